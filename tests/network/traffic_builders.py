@@ -1,4 +1,4 @@
-"""Services, tasks, and small servers that tests route to."""
+"""Builders for services, tasks, proxies and small backend servers."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
@@ -28,7 +28,7 @@ async def until(condition: Callable[[], bool], deadline_s: float = DEADLINE_S) -
 
 
 def a_template(*ports: tuple[int, int]) -> TaskTemplate:
-    """`ports` are pairs of published and target."""
+    """Build a template from (published, target) port pairs."""
     return TaskTemplate(image="web", ports=tuple(PublishedPort(published=p, target=t) for p, t in ports))
 
 
@@ -101,7 +101,7 @@ def a_table(port: int, *endpoints: RoutedEndpoint) -> dict[PublishedAddress, Rou
 
 @dataclass
 class Backend:
-    """A server that says its name, then echoes; ends its direction when the client ends its own."""
+    """A server that sends its name, then echoes, and half-closes when the client does."""
 
     name: bytes
     address: Address = ANY_PORT
@@ -154,7 +154,7 @@ async def a_proxy(
 
 
 async def ask(port: int, body: bytes = b"") -> bytes:
-    """Everything the other end sends to a client that sends `body` and ends its direction."""
+    """Send `body`, half-close, and return the whole response."""
     async with asyncio.timeout(DEADLINE_S):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         try:

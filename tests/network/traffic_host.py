@@ -1,4 +1,4 @@
-"""A host's real traffic processes, told by a test what an agent would tell them."""
+"""Starts real data plane processes and lets a test act as their agent."""
 
 import asyncio
 import subprocess
@@ -25,7 +25,7 @@ Said = AsyncGenerator[tuple[str, tuple[Any, ...]], None]
 
 
 class Host:
-    """One data directory, and the traffic processes that were started for it."""
+    """A data directory and the data plane processes started for it."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -45,7 +45,7 @@ class Host:
     async def agent(
         self,
     ) -> AsyncIterator[tuple[asyncio.StreamWriter, Said]]:
-        """What an agent has of it: where to write, and what is said."""
+        """Connect as the agent, and yield the writer and the stream of received messages."""
         await until((self.directory / SOCKET_NAME).exists)
         with short_socket_path(self.directory, SOCKET_NAME) as path:
             reader, writer = await asyncio.open_unix_connection(path)

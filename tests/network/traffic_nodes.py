@@ -1,4 +1,4 @@
-"""Two nodes' ends of what is relayed between them."""
+"""Two nodes connected by relays."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -14,13 +14,13 @@ from tests.network.traffic_builders import ALICE, BOB
 
 
 class TwoNodes:
-    """Alice's proxy relays to Bob; `serving` is what Bob's node says it runs."""
+    """Alice's proxy relays to Bob. `serving` holds the tasks that Bob's node runs."""
 
     def __init__(self, descriptors: int) -> None:
         self.serving: dict[tuple[TaskId, int], Address] = {}
         self.addresses: dict[NodeId, Address] = {}
         self.budget = ConnectionBudget.from_descriptor_limit(descriptors)
-        """Of Bob's node."""
+        """The connection budget of Bob's node."""
         self.alice, self.bob = self._network(ALICE), self._network(BOB, self.budget)
         self.relay_server = RelayServer(lambda task, port, _protocol: self.serving.get((task, port)), self.budget)
         self.bob.on_relay(self.relay_server)

@@ -53,7 +53,7 @@ from swarmlet.node.tasks.machine import TaskStateMachine
 
 NODE = NodeId("node-1")
 SETTINGS = NodeSettings(steady_s=0.0, restart_jitter=0.0)
-"""A task that nothing probes is ready at once, and restarts come when they are due: both have tests of their own."""
+"""Settings without the steady period and restart jitter, both of which have their own tests."""
 ALWAYS = RestartPolicy()
 NEVER = RestartPolicy(condition=RestartCondition.NEVER)
 ON_FAILURE = RestartPolicy(condition=RestartCondition.ON_FAILURE)
@@ -104,29 +104,29 @@ def start_of(container: ContainerId) -> ContainerEvent:
 
 
 def exit_of(container: ContainerId, exit_code: int | None) -> ContainerEvent:
-    """May be told late, and more than once."""
+    """Build an exit event. The engine may deliver one late or more than once."""
     return ContainerEvent(container, TaskId("t1"), EventKind.EXITED, exit_code)
 
 
 @dataclass(slots=True)
 class Bench:
-    """Call `answer` to let the engine carry out the operation that is out; `settle` to let all go well for a while."""
+    """Drives a state machine: `answer` completes the pending operation, and `settle` lets everything succeed."""
 
     task: Task
     machine: TaskStateMachine
     now: float = 1000.0
     drain_s: float = 1.0
     held: Container | None = None
-    """What the engine really has."""
+    """The container's actual state in the engine."""
     operation: OperationEffect | None = None
     probe: RunProbe | None = None
     readiness_probe: RunProbe | None = None
     statuses: list[TaskStatus | None] = field(default_factory=list)
     effects: list[Effect] = field(default_factory=list)
     effects_at: list[float] = field(default_factory=list)
-    """When each of `effects` came."""
+    """The time of each entry in `effects`."""
     verdict: ProbeVerdict = ProbeVerdict.PASSED
-    """What probes say while settling."""
+    """The probe result used by `settle`."""
     made: int = 0
 
     @classmethod
@@ -144,7 +144,7 @@ class Bench:
 
     @property
     def phases(self) -> list[Phase]:
-        """Each phase published, repetitions left out."""
+        """The published phases, without consecutive duplicates."""
         phases: list[Phase] = []
         for status in self.statuses:
             if status is not None and phases[-1:] != [status.phase]:
@@ -178,7 +178,7 @@ class Bench:
         self.feed(ContainerListed(self.held, self.now))
 
     def pass_time(self, seconds: float) -> None:
-        """Time passes and timers fire; nothing that is out is answered."""
+        """Advance the clock and fire timers, without completing pending operations or probes."""
         end = self.now + seconds
         while not self.finished and self.machine.wake_at is not None and self.machine.wake_at <= end:
             self.now = max(self.now, self.machine.wake_at)
@@ -186,7 +186,7 @@ class Bench:
         self.now = end
 
     def answer(self) -> None:
-        """The engine carries out what is out, and says so."""
+        """Perform the pending operation and report its result."""
         operation = self.operation
         assert operation is not None
         event = self.carry_out(operation)
@@ -194,7 +194,7 @@ class Bench:
         self.feed(event)
 
     def refuse(self, failure: type[ContainerRuntimeError], message: str = "no", done: bool = False) -> None:
-        """What is out fails, though the engine may have `done` it."""
+        """Fail the pending operation. With `done`, the engine performs it anyway."""
         assert self.operation is not None
         if done:
             self.carry_out(self.operation)
@@ -212,7 +212,7 @@ class Bench:
         self.feed(ProbeFinished(run, verdict, message, readiness=True))
 
     def settle_until(self, kind: type[OperationEffect]) -> None:
-        """Time passes, and all is answered, until such an operation is out."""
+        """Advance the clock and complete operations until one of this kind is pending."""
         while not isinstance(self.operation, kind):
             if self.operation is not None:
                 self.answer()
@@ -221,7 +221,7 @@ class Bench:
                 self.pass_time(self.machine.wake_at - self.now)
 
     def settle(self, seconds: float = 0.0) -> None:
-        """All that is out is answered, at once, for so long."""
+        """Complete all operations and probes immediately for the given duration."""
         end = self.now + seconds
         while True:
             if self.operation is not None:

@@ -36,7 +36,7 @@ def _due_after(
     return round(due_at - 50.0, 6)
 
 
-def test_ten_minutes_of_health_wipe_the_slate() -> None:
+def test_backoff_resets_after_ten_healthy_minutes() -> None:
     restarts = RestartTracker(SETTINGS, TASK)
     assert [_due_after(restarts, ALWAYS) for _ in range(3)] == [0.1, 0.2, 0.4]
 
@@ -58,7 +58,7 @@ def test_restarts_stop_when_the_policy_s_attempts_are_used_up() -> None:
     assert restarts.message == "exited with status 1; all 2 restarts of its policy are used up"
 
 
-def test_on_failure_leaves_a_task_that_ended_well() -> None:
+def test_on_failure_policy_does_not_restart_after_a_clean_exit() -> None:
     restarts = RestartTracker(SETTINGS, TASK)
 
     restarts.record_exit(ON_FAILURE, False, 0.0, "exited with status 0", now=60.0)
@@ -66,7 +66,7 @@ def test_on_failure_leaves_a_task_that_ended_well() -> None:
     assert restarts.given_up
 
 
-def test_no_restart_where_the_policy_says_no() -> None:
+def test_never_policy_does_not_restart() -> None:
     restarts = RestartTracker(SETTINGS, TASK)
     assert not restarts.can_restart(NEVER)
 
@@ -75,7 +75,7 @@ def test_no_restart_where_the_policy_says_no() -> None:
     assert restarts.given_up and restarts.due_at is None
 
 
-def test_tasks_that_fail_together_do_not_come_back_together() -> None:
+def test_restart_delays_are_jittered_per_task() -> None:
     settings = NodeSettings()
     delays = [
         [_due_after(restarts, ALWAYS) for _ in range(5)]
@@ -109,14 +109,14 @@ def test_a_program_that_cant_be_run_at_all_is_parked_sooner() -> None:
         assert restarts.parked is (attempt == 6)
 
 
-def test_a_task_that_ends_well_again_and_again_is_never_parked() -> None:
+def test_repeated_clean_exits_never_park_a_task() -> None:
     restarts = RestartTracker(SETTINGS, TASK)
 
     assert [_due_after(restarts, ALWAYS, failed=False) for _ in range(20)][-1] == 300.0
     assert not restarts.parked
 
 
-def test_a_start_that_was_refused_is_no_restart_and_a_parked_task_is_tried_when_somebody_asks() -> None:
+def test_refused_start_is_not_a_restart_and_retry_unparks_the_task() -> None:
     restarts = RestartTracker(SETTINGS, TASK)
     for _ in range(6):
         restarts.record_exit(ALWAYS, True, 0.0, "the name is taken", now=50.0, refused=True)

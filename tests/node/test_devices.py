@@ -1,4 +1,4 @@
-"""Named devices: who gets which, what is held and by whom; containers on the fake runtime."""
+"""Tests for allocating named devices to containers, on the fake runtime."""
 
 import asyncio
 
@@ -21,7 +21,7 @@ GPUS = ("vendor.com/gpu=0", "vendor.com/gpu=1", "vendor.com/gpu=2")
 OFFERED = {"gpu": dict(zip("012", GPUS, strict=True)), "stick": {"left": "/dev/ttyUSB0"}}
 
 
-def test_the_first_free_ones_are_chosen_and_counted_kinds_are_nobodys_business() -> None:
+def test_first_free_devices_are_chosen_and_count_only_kinds_are_ignored() -> None:
     assert choose_free_devices(OFFERED, {"gpu": 2, "licence": 1}, {GPUS[0]}) == {"gpu": GPUS[1:]}
     assert choose_free_devices(OFFERED, {"gpu": ALL_DEVICES, "stick": 1}, set()) == {
         "gpu": GPUS,
@@ -30,7 +30,7 @@ def test_the_first_free_ones_are_chosen_and_counted_kinds_are_nobodys_business()
 
 
 @pytest.mark.parametrize("count", [3, ALL_DEVICES])
-def test_what_lacks_is_said_with_who_has_it(count: int) -> None:
+def test_shortage_error_names_the_devices_in_use(count: int) -> None:
     with pytest.raises(NoDeviceFree) as refused:
         choose_free_devices(OFFERED, {"gpu": count}, {GPUS[1]})
 
@@ -38,13 +38,13 @@ def test_what_lacks_is_said_with_who_has_it(count: int) -> None:
     assert str(refused.value).endswith(f"of which others hold {GPUS[1]}")
 
 
-def test_all_of_none_is_not_given() -> None:
+def test_requesting_all_devices_fails_when_there_are_none() -> None:
     with pytest.raises(NoDeviceFree, match="it has none"):
         choose_free_devices({"gpu": {}}, {"gpu": ALL_DEVICES}, set())
 
 
 class Given:
-    """A node's devices, its containers, and what it says of its tasks."""
+    """A node's device allocator, containers and task statuses."""
 
     def __init__(self, runtime: FakeRuntime | None = None) -> None:
         self.runtime = runtime or FakeRuntime(node_id=NODE)
@@ -71,7 +71,7 @@ class Given:
         return self.runtime.containers[container].seen.devices
 
 
-async def test_each_gets_its_own_and_is_told_which() -> None:
+async def test_each_task_gets_distinct_devices_listed_in_its_environment() -> None:
     given_ = Given()
     first, second = await given_.create("a", gpu=1, stick=1), await given_.create("b", gpu=2)
 
@@ -84,7 +84,7 @@ async def test_each_gets_its_own_and_is_told_which() -> None:
     assert given_.has(await given_.create("d")) == ()
 
 
-async def test_one_that_may_be_started_again_keeps_its_own_and_one_that_is_over_does_not() -> None:
+async def test_restarting_task_keeps_its_devices_and_a_finished_one_frees_them() -> None:
     given_ = Given()
     for name in ("a", "b", "c"):
         container = await given_.create(name, gpu=1)
@@ -98,10 +98,10 @@ async def test_one_that_may_be_started_again_keeps_its_own_and_one_that_is_over_
     assert given_.has(await given_.create("d", gpu=1)) == (GPUS[0],)
     given_.says("b", Phase.STOPPED)
     with pytest.raises(NoDeviceFree):
-        await given_.create("e", gpu=1)  # whatever is said of it, it runs
+        await given_.create("e", gpu=1)  # the container still runs, regardless of its status
 
 
-async def test_an_agent_that_returns_knows_who_has_what() -> None:
+async def test_allocations_survive_an_agent_restart() -> None:
     before = Given()
     await before.runtime.start(await before.create("a", gpu=2))
 
@@ -109,7 +109,7 @@ async def test_an_agent_that_returns_knows_who_has_what() -> None:
     assert after.has(await after.create("b", gpu=1)) == (GPUS[2],)
 
 
-async def test_what_the_leader_gave_is_what_it_gets_and_others_choose_round_it() -> None:
+async def test_devices_assigned_by_the_leader_are_reserved_for_their_task() -> None:
     given_ = Given()
     given_.leader_gives("a", gpu=("1",), stick=("left",))
     assert given_.has(await given_.create("b", gpu=1)) == (GPUS[0],)
@@ -123,7 +123,7 @@ async def test_what_the_leader_gave_is_what_it_gets_and_others_choose_round_it()
     assert environment["SWARMLET_DEVICES_GPU"] == GPUS[1] and environment["SWARMLET_DEVICES_STICK"] == "/dev/ttyUSB0"
 
 
-async def test_whoever_gave_it_what_another_container_holds_is_not_given_and_what_is_gone_neither() -> None:
+async def test_assigned_device_is_refused_if_it_is_held_or_no_longer_configured() -> None:
     given_ = Given()
     await given_.runtime.start(await given_.create("a", gpu=1))
     given_.leader_gives("b", gpu=("0",))
@@ -140,7 +140,7 @@ async def test_whoever_gave_it_what_another_container_holds_is_not_given_and_wha
 
 @settings(max_examples=scaled(60))
 @given(wishes=st.lists(st.sampled_from([1, 2, 3, ALL_DEVICES]), max_size=6))
-def test_whatever_comes_at_once_no_two_have_the_same(wishes: list[int]) -> None:
+def test_concurrent_allocations_never_share_a_device(wishes: list[int]) -> None:
     async def made() -> list[tuple[str, ...]]:
         given_ = Given()
         names = [f"t{number}" for number in range(len(wishes))]

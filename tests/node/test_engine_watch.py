@@ -1,11 +1,11 @@
-"""What is told of an engine that does not answer, and of rules that somebody removed."""
+"""Tests for reporting an unreachable engine and removed firewall rules."""
 
 from swarmlet.node.engine_monitor import EngineMonitor
 from swarmlet.node.runtime.interface import FirewallRulesLost
 from tests.node.runtime.fake_runtime import FakeRuntime
 
 
-async def test_the_words_stay_the_same_while_an_engine_is_silent_and_end_with_it() -> None:
+async def test_outage_problem_is_stable_and_clears_on_recovery() -> None:
     runtime, times, came_back = FakeRuntime(), iter((3600.0, 3700.0)), []
     watch = EngineMonitor(runtime, lambda: True, lambda: came_back.append(True), lambda: next(times))
 
@@ -22,7 +22,7 @@ async def test_the_words_stay_the_same_while_an_engine_is_silent_and_end_with_it
     assert watch.problems() == () and came_back == [True]
 
 
-async def test_rules_that_were_put_back_are_counted_and_those_that_cant_be_are_told() -> None:
+async def test_rule_repairs_are_counted_and_failures_are_reported() -> None:
     runtime = FakeRuntime()
     watch = EngineMonitor(runtime, lambda: True, lambda: None)
     await watch.repair_firewall_rules()

@@ -1,4 +1,4 @@
-"""Leases of exclusive tasks on a real node: asked for, renewed, and forgotten with their tasks."""
+"""Tests for requesting, renewing and removing the leases of exclusive tasks on a real node."""
 
 import asyncio
 from pathlib import Path
@@ -47,7 +47,7 @@ async def test_a_lease_is_granted_renewed_and_forgotten_with_its_task(tmp_path: 
         await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_what_a_former_agent_left_of_tasks_that_are_no_more_is_forgotten(tmp_path: Path) -> None:
+async def test_stale_lease_files_from_a_previous_agent_are_removed(tmp_path: Path) -> None:
     files = LeaseFiles(tmp_path / "leases")
     async with nodes(tmp_path, 1) as made:
         node = await made.led()

@@ -1,4 +1,4 @@
-"""Which ports of a host are others': read as the kernel tells it, told once they stay."""
+"""Tests for detecting and reporting host ports that other programs use."""
 
 import asyncio
 import socket
@@ -19,9 +19,7 @@ TABLE = """\
 """
 
 
-def test_listeners_below_the_random_ports_are_read_and_connections_are_not(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_listeners_below_the_ephemeral_range_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "tcp").write_text(TABLE)
     monkeypatch.setattr(
         host_reports, "listening_sockets", lambda: read_proc_listeners([tmp_path / "tcp", tmp_path / "missing"])
@@ -30,7 +28,7 @@ def test_listeners_below_the_random_ports_are_read_and_connections_are_not(
     assert listening_ports() == {22}
 
 
-async def test_a_programs_port_is_told_and_a_services_or_the_agents_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_ports_of_other_programs_are_reported_as_foreign(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_reports, "PORTS_INTERVAL_S", 0.01)
     told: list[HostPorts] = []
     arrived = asyncio.Event()

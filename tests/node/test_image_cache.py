@@ -1,4 +1,4 @@
-"""What a node has already is looked up when something happened to its tasks, and told when it differs."""
+"""Tests that a node's image cache is refreshed after task changes and published only when it differs."""
 
 from swarmlet.model.image_cache import KEYS_MAX, image_key, pin_image_digest, sort_and_limit_keys, volume_key
 from swarmlet.node.host_reports import CACHE_IDLE_INTERVAL_S, CacheKeys, ImageCacheLoop
@@ -18,7 +18,7 @@ class Node:
         return sum(call == "image_cache" for call, _ in self.runtime.calls)
 
 
-async def test_what_is_there_is_told_once() -> None:
+async def test_unchanged_cache_is_published_once() -> None:
     node = Node()
     node.runtime.images, node.runtime.volumes = {"web:1"}, {"shop_data"}
 
@@ -30,7 +30,7 @@ async def test_what_is_there_is_told_once() -> None:
     assert node.asked == 2
 
 
-async def test_the_engine_is_left_alone_while_nothing_happens() -> None:
+async def test_engine_is_polled_rarely_while_tasks_do_not_change() -> None:
     node = Node()
     for _ in range(5):
         await node.loop.refresh()
@@ -58,7 +58,7 @@ def test_a_digest_beside_a_tag_pins_an_image() -> None:
     assert pin_image_digest("web:1", "") == "web:1"
 
 
-def test_a_record_stays_small() -> None:
+def test_number_and_length_of_cache_keys_are_bounded() -> None:
     keys = sort_and_limit_keys(image_key(f"web:{number}") for number in range(1_000))
 
     assert len(keys) == KEYS_MAX and list(keys) == sorted(keys)

@@ -1,4 +1,4 @@
-"""Exclusive tasks on their node: nothing runs without a lease, and what loses its lease is stopped in time."""
+"""Tests that an exclusive task starts only with a lease and is stopped before the lease expires."""
 
 from swarmlet.model.exclusive import EXPIRY_GRACE_S, HELD_S, STOP_AHEAD_S
 from swarmlet.model.objects import Task
@@ -26,7 +26,7 @@ def running(bench: Bench) -> Bench:
     return bench
 
 
-def test_without_a_lease_all_is_prepared_and_nothing_is_started() -> None:
+def test_container_is_created_but_not_started_without_a_lease() -> None:
     bench = Bench.of(an_exclusive_task()).run()
 
     assert bench.held is not None and not bench.engine_runs
@@ -50,7 +50,7 @@ def test_a_renewed_lease_changes_nothing() -> None:
     assert len(bench.statuses) == published
 
 
-def test_one_that_loses_its_lease_is_withdrawn_and_stopped_before_its_guard_would_kill_it() -> None:
+def test_task_losing_its_lease_is_drained_and_stopped_before_expiry() -> None:
     bench = running(Bench.of(an_exclusive_task(grace_s=60)))
     until = bench.now + HELD_S
 
@@ -67,7 +67,7 @@ def test_one_that_loses_its_lease_is_withdrawn_and_stopped_before_its_guard_woul
     assert bench.status.endpoints == ()
 
 
-def test_one_that_lost_its_lease_starts_again_at_once_with_the_next_whatever_its_restart_policy() -> None:
+def test_task_restarts_with_a_new_lease_regardless_of_restart_policy() -> None:
     bench = running(Bench.of(an_exclusive_task(restart=NEVER)))
     bench.settle(HELD_S + 60)
     assert bench.status.phase is Phase.PENDING
@@ -79,7 +79,7 @@ def test_one_that_lost_its_lease_starts_again_at_once_with_the_next_whatever_its
     assert bench.status.restarts == 0
 
 
-def test_one_that_its_guard_killed_has_not_failed_either() -> None:
+def test_kill_by_the_lease_guard_is_not_a_failure() -> None:
     bench = running(Bench.of(an_exclusive_task(restart=NEVER)))
     bench.pass_time(HELD_S - STOP_AHEAD_S)
 
@@ -91,7 +91,7 @@ def test_one_that_its_guard_killed_has_not_failed_either() -> None:
     assert bench.status.ready
 
 
-def test_a_task_that_ends_with_the_guards_status_while_it_has_a_lease_has_failed() -> None:
+def test_lease_expired_exit_code_with_a_valid_lease_is_a_failure() -> None:
     bench = running(Bench.of(an_exclusive_task(restart=NEVER)))
 
     bench.pass_time(2)
@@ -101,7 +101,7 @@ def test_a_task_that_ends_with_the_guards_status_while_it_has_a_lease_has_failed
     assert bench.status.phase is Phase.EXITED
 
 
-def test_a_lease_that_comes_while_it_is_being_stopped_lets_it_start_again() -> None:
+def test_lease_renewed_during_the_stop_restarts_the_task() -> None:
     bench = running(Bench.of(an_exclusive_task()))
     bench.pass_time(HELD_S - STOP_AHEAD_S + bench.drain_s)
     assert isinstance(bench.operation, StopContainer)
@@ -113,7 +113,7 @@ def test_a_lease_that_comes_while_it_is_being_stopped_lets_it_start_again() -> N
     assert sum(isinstance(effect, StartContainer) for effect in bench.effects) == 2
 
 
-def test_one_that_was_told_to_stop_has_its_whole_grace_period() -> None:
+def test_regular_stop_gets_the_full_grace_period() -> None:
     bench = running(Bench.of(an_exclusive_task(grace_s=60)))
 
     bench.assign(stopped(bench.task))

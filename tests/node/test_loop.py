@@ -1,4 +1,4 @@
-"""The node loop against the fake runtime: assignments in, containers and statuses out."""
+"""Tests for the node reconciler on the fake runtime: assignments in, containers and statuses out."""
 
 import asyncio
 import re
@@ -37,7 +37,7 @@ T1 = TaskId("t1")
 
 @dataclass(slots=True)
 class Node:
-    """A node loop that runs, its engine, and everything it published."""
+    """A running node reconciler, its runtime, and all statuses it has published."""
 
     runtime: FakeRuntime
     loop: NodeReconciler
@@ -51,7 +51,7 @@ class Node:
         return [call for call, _ in self.runtime.calls if call in names]
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Looks again whenever a status was published or a call made."""
+        """Wait for the condition, rechecking after each published status or runtime call."""
         async with asyncio.timeout(DEADLINE_S):
             while not condition():
                 self.changed.clear()
@@ -85,7 +85,7 @@ def in_host_network(task: Task) -> Task:
 async def a_node(
     runtime: FakeRuntime | None = None, drain_s: float = 0.0, settings: NodeSettings = QUICK
 ) -> AsyncIterator[Node]:
-    """Cancelled at the end, as an agent that stops does."""
+    """Run a node reconciler and cancel it at the end, like a stopping agent."""
     engine = runtime or FakeRuntime(node_id=NODE)
     changed = asyncio.Event()
     published: list[tuple[TaskId, TaskStatus | None]] = []
@@ -105,7 +105,7 @@ async def a_node(
 
 
 async def a_container(runtime: FakeRuntime, task: Task, started: bool = True) -> None:
-    """One that an agent before this one has left."""
+    """Create a container as if a previous agent had left it."""
     container = await runtime.create(ContainerSpec(task.id, task.service, f"swarmlet-x-{task.id}", task.template))
     if started:
         await runtime.start(container)
@@ -113,7 +113,7 @@ async def a_container(runtime: FakeRuntime, task: Task, started: bool = True) ->
 
 @asynccontextmanager
 async def a_listener() -> AsyncIterator[Endpoint]:
-    """Something that accepts connections, as a task's port would."""
+    """Run a server that accepts connections like a task's port."""
 
     async def accept(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.close()
@@ -145,7 +145,7 @@ async def test_an_assigned_task_runs_with_its_environment() -> None:
         assert (T1, status) in node.published
 
 
-async def test_what_happens_to_tasks_is_counted() -> None:
+async def test_task_changes_are_counted() -> None:
     async with a_node() as node:
         assert node.loop.changes == 0
         node.loop.set_desired_tasks([a_task()])
@@ -168,7 +168,7 @@ async def test_endpoints_are_published_once_the_port_answers_and_withdrawn_befor
         plain_stop, at_stop = node.runtime.stop, list[tuple[float, TaskStatus]]()
 
         async def stop(container_id: ContainerId, grace_s: float) -> None:
-            """Notes how things stand: the drain may be over before the test looks."""
+            """Record the status at stop time, since the drain may end before the test checks it."""
             at_stop.append((time.monotonic(), node.status()))
             await plain_stop(container_id, grace_s)
 
@@ -183,7 +183,7 @@ async def test_endpoints_are_published_once_the_port_answers_and_withdrawn_befor
         assert len(node.runtime.containers) == 1, "kept for its logs"
 
 
-async def test_thirty_tasks_at_once_share_one_look_at_the_image_and_few_listings() -> None:
+async def test_concurrent_tasks_share_one_image_check_and_few_listings() -> None:
     async with a_node() as node:
         node.loop.set_desired_tasks([])
         await node.until(lambda: bool(node.calls("list")))
@@ -201,7 +201,7 @@ async def test_thirty_tasks_at_once_share_one_look_at_the_image_and_few_listings
         assert len(node.calls("list")) <= 3
 
 
-async def test_those_who_wait_for_one_image_share_its_pull_and_what_comes_of_it() -> None:
+async def test_concurrent_requests_share_one_pull_and_its_result() -> None:
     runtime = FakeRuntime()
     runtime.missing_images["web:1"] = "no route to host"
     images = SharedImagePuller(runtime, lambda: 0.0, timeout_s=5.0)
@@ -212,7 +212,7 @@ async def test_those_who_wait_for_one_image_share_its_pull_and_what_comes_of_it(
     assert len({id(error) for error in pulls}) == 1 and isinstance(pulls[0], ImageUnavailable)
 
 
-async def test_those_who_come_one_after_the_other_ask_a_registry_once_in_a_while() -> None:
+async def test_recent_pull_result_is_reused() -> None:
     runtime, now = FakeRuntime(), [0.0]
     images = SharedImagePuller(runtime, lambda: now[0], timeout_s=5.0)
 
@@ -226,9 +226,7 @@ async def test_those_who_come_one_after_the_other_ask_a_registry_once_in_a_while
 
 
 @pytest.mark.parametrize(("policy", "questions"), [(PullPolicy.ALWAYS, 2), (PullPolicy.MISSING, 1)])
-async def test_a_revision_that_always_pulls_takes_no_answer_of_the_one_before(
-    policy: PullPolicy, questions: int
-) -> None:
+async def test_new_revision_with_pull_always_queries_the_registry_again(policy: PullPolicy, questions: int) -> None:
     runtime = FakeRuntime()
     images = SharedImagePuller(runtime, lambda: 0.0, timeout_s=5.0)
 
@@ -238,7 +236,7 @@ async def test_a_revision_that_always_pulls_takes_no_answer_of_the_one_before(
     assert runtime.calls == [("ensure_image", "web:1")] * questions
 
 
-async def test_a_pinned_image_is_had_exactly_and_one_that_is_gone_by_its_name() -> None:
+async def test_pinned_digest_is_used_and_falls_back_to_the_tag_if_deleted() -> None:
     async with a_node() as node:
         node.runtime.unknown_images.add("old:1@sha256:gone")
         node.runtime.images.add("old:1")
@@ -257,7 +255,7 @@ async def test_a_pinned_image_is_had_exactly_and_one_that_is_gone_by_its_name() 
         assert made == {"t1": "web:1@sha256:aa", "t2": "old:1"}
 
 
-async def test_a_pinned_image_that_can_t_be_had_now_is_waited_for_though_there_is_another_by_its_name() -> None:
+async def test_unavailable_pinned_image_does_not_fall_back_to_the_tag() -> None:
     async with a_node() as node:
         node.runtime.images.add("web:1")
         node.runtime.missing_images["web:1@sha256:aa"] = "503 Service Unavailable"
@@ -282,7 +280,7 @@ async def test_a_slow_pull_holds_up_no_other_task() -> None:
         await node.until_phase(Phase.RUNNING)
 
 
-async def test_a_missing_image_is_told_and_had_when_it_appears() -> None:
+async def test_missing_image_is_reported_and_pulled_once_available() -> None:
     async with a_node() as node:
         node.runtime.missing_images["web:1"] = "manifest unknown"
         node.loop.set_desired_tasks([a_task()])
@@ -306,7 +304,7 @@ async def test_a_killed_container_is_started_again_in_place() -> None:
         assert len(node.calls("list")) <= 2, "the way back asks nothing that it need not know"
 
 
-async def test_a_task_without_an_object_is_stopped_removed_and_no_longer_spoken_of() -> None:
+async def test_deleted_task_is_removed_and_its_status_withdrawn() -> None:
     async with a_node() as node:
         node.loop.set_desired_tasks([a_task()])
         await node.until_phase(Phase.RUNNING)
@@ -363,7 +361,7 @@ async def test_a_cancelled_node_loop_leaves_containers_running_and_the_next_adop
         assert node.calls("create", "start", "stop", "remove") == ["create", "start"]
 
 
-async def test_an_exit_nobody_saw_is_found_by_the_resync() -> None:
+async def test_resync_detects_a_missed_exit() -> None:
     async with a_node() as node:
         node.loop.set_desired_tasks([a_task()])
         await node.until_phase(Phase.RUNNING)
@@ -375,7 +373,7 @@ async def test_an_exit_nobody_saw_is_found_by_the_resync() -> None:
         await node.until(lambda: node.status().restarts == 1 and node.status().ready)
 
 
-async def test_an_engine_that_is_away_at_the_start_is_waited_for() -> None:
+async def test_engine_that_is_down_at_startup_is_waited_for() -> None:
     runtime = FakeRuntime(node_id=NODE)
     runtime.unavailable = "connection refused"
     async with a_node(runtime) as node:
@@ -387,7 +385,7 @@ async def test_an_engine_that_is_away_at_the_start_is_waited_for() -> None:
         assert (await node.until_phase(Phase.RUNNING)).message == ""
 
 
-async def test_a_call_that_takes_too_long_is_told_and_looked_into() -> None:
+async def test_timed_out_engine_call_is_reported_and_recovered_from() -> None:
     runtime = FakeRuntime(node_id=NODE)
     first = asyncio.Event()
 
@@ -428,7 +426,7 @@ async def test_a_failing_command_probe_restarts_the_task() -> None:
         await node.until(lambda: node.status().ready)
 
 
-async def test_the_images_own_health_check_counts_where_the_task_has_none_also_for_who_adopts_it() -> None:
+async def test_image_health_check_is_the_default_and_survives_adoption() -> None:
     asked: list[tuple[str, ...]] = []
 
     def answer(_task: TaskId, argv: tuple[str, ...]) -> ExecResult:
@@ -450,7 +448,7 @@ async def test_the_images_own_health_check_counts_where_the_task_has_none_also_f
     assert asked == [("own",), ("own",)]
 
 
-async def test_a_fault_at_one_task_is_told_and_costs_the_others_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_internal_error_in_one_task_is_reported_and_spares_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     plain_step, faults = TaskStateMachine.step, 2
 
     def step(machine: TaskStateMachine, event: Event, now: float) -> list[Effect]:
@@ -471,7 +469,7 @@ async def test_a_fault_at_one_task_is_told_and_costs_the_others_nothing(monkeypa
         assert node.status().message == "" and node.calls("create") == ["create", "create"]
 
 
-async def test_a_task_that_is_deleted_during_the_pause_after_a_fault_is_no_longer_spoken_of(
+async def test_task_deleted_after_an_internal_error_is_cleaned_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     plain_step = TaskStateMachine.step
@@ -511,7 +509,7 @@ async def test_a_successor_in_the_hosts_network_starts_when_its_predecessor_has_
         assert runtime.running(T1) is None
 
 
-async def test_an_engine_that_does_not_answer_is_told_and_what_waited_for_it_goes_on_when_it_does() -> None:
+async def test_engine_outage_is_reported_and_tasks_resume_on_recovery() -> None:
     runtime = FakeRuntime(node_id=NODE)
     runtime.unavailable = "connection refused"
     settings = NodeSettings(steady_s=0.0, engine=Backoff(600.0, 600.0))
@@ -527,7 +525,7 @@ async def test_an_engine_that_does_not_answer_is_told_and_what_waited_for_it_goe
         assert node.status().message == "" and node.loop.problems() == ()
 
 
-async def test_a_parked_task_is_tried_at_once_when_somebody_asks_for_it() -> None:
+async def test_manual_retry_starts_a_parked_task_immediately() -> None:
     runtime = FakeRuntime(node_id=NODE)
     runtime.start_failures[T1] = "no space left on device"
     async with a_node(runtime) as node:
@@ -565,7 +563,7 @@ async def test_logs_of_running_and_stopped_tasks_are_read_until_they_are_gone() 
             node.loop.task_logs(T1, None, False)
 
 
-async def test_the_time_of_change_is_that_of_phase_and_health_only() -> None:
+async def test_changed_at_advances_only_with_phase_or_health() -> None:
     times = iter(range(1, 100))
     runtime = FakeRuntime(node_id=NODE)
     published: list[TaskStatus] = []
@@ -592,7 +590,7 @@ async def test_the_time_of_change_is_that_of_phase_and_health_only() -> None:
         before = (status.phase, status.changed_at)
 
 
-async def test_containers_of_other_nodes_tasks_are_refused_at_the_door() -> None:
+async def test_tasks_assigned_to_another_node_are_rejected() -> None:
     async with a_node() as node:
         with pytest.raises(AssertionError):
             node.loop.set_desired_tasks([a_task().model_copy(update={"node": NodeId("node-2")})])
@@ -609,7 +607,7 @@ async def test_a_container_that_was_created_and_never_started_is_started() -> No
         assert [container.seen.state for container in runtime.containers.values()] == [ContainerState.RUNNING]
 
 
-async def test_a_task_that_cant_be_read_whole_keeps_its_container_and_gets_no_new_one() -> None:
+async def test_partly_unreadable_task_keeps_its_container_but_gets_no_new_one() -> None:
     engine = FakeRuntime(node_id=NODE)
     kept, lost, unread = a_task("kept"), a_task("lost"), a_task("unread")
     await a_container(engine, kept)

@@ -1,4 +1,4 @@
-"""Who had a task's place before, for what they have left there."""
+"""Tests for finding a task's predecessors, whose anonymous volumes it inherits."""
 
 from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import Task
@@ -11,7 +11,7 @@ def of_generation(number: int, slot: int = 1) -> Task:
     return a_task(f"t{number}", slot=slot).model_copy(update={"generation": number})
 
 
-def test_they_are_those_of_its_slot_since_that_was_on_another_node() -> None:
+def test_predecessors_are_the_consecutive_local_tasks_of_the_slot() -> None:
     here = [of_generation(number) for number in (1, 3, 4, 5)]
 
     assert previous_tasks_in_slot(here[-1], here) == ("t4", "t3"), (
@@ -21,7 +21,7 @@ def test_they_are_those_of_its_slot_since_that_was_on_another_node() -> None:
     assert previous_tasks_in_slot(of_generation(6, slot=2), here) == ()
 
 
-def test_each_task_of_a_job_begins_anew() -> None:
+def test_job_tasks_have_no_predecessors() -> None:
     before, retry = (of_generation(number).model_copy(update={"run": RunId("1")}) for number in (0, 1))
 
     assert previous_tasks_in_slot(retry, [before]) == ()

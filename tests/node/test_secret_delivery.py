@@ -1,4 +1,4 @@
-"""Which node gets the keys of a task's values, and how the values lie on that node."""
+"""Tests for which node gets the keys to a task's secrets, and how the secrets are stored there."""
 
 # ruff: noqa: ASYNC230, ASYNC240  (the files are in memory)
 
@@ -93,7 +93,9 @@ def test_t6_5_a_node_gets_no_key_unless_it_is_to_run_the_task(what: Stored, chan
 
 
 @pytest.mark.parametrize("end", [status(Phase.EXITED), status(Phase.STOPPED), None])
-async def test_files_stay_for_restarts_without_a_voter_and_go_at_the_end(folder: Path, end: TaskStatus | None) -> None:
+async def test_files_survive_restarts_without_a_voter_and_are_removed_at_exit(
+    folder: Path, end: TaskStatus | None
+) -> None:
     world = World()
     await world.agent(folder).ensure_files(TASK)
     world.has_voter, agent = False, world.agent(folder)
@@ -107,7 +109,7 @@ async def test_files_stay_for_restarts_without_a_voter_and_go_at_the_end(folder:
     assert list(folder.iterdir()) == []
 
 
-async def test_a_rotation_that_an_agent_has_missed_reaches_the_mounted_file_before_the_signal(folder: Path) -> None:
+async def test_missed_rotation_updates_the_mounted_file_before_the_signal(folder: Path) -> None:
     world, sent = World(), asyncio.Queue[tuple[int, bytes]]()
     with Path(await world.agent(folder).ensure_files(TASK), "run/secrets/db").open("rb") as mounted:
         world.set(b"shorter", version=2, signal=1)
@@ -123,7 +125,7 @@ async def test_a_rotation_that_an_agent_has_missed_reaches_the_mounted_file_befo
 
 
 @pytest.mark.parametrize("trap", ["link", "open folder"])
-async def test_t6_10_a_folder_that_somebody_has_planted_is_neither_filled_nor_emptied(folder: Path, trap: str) -> None:
+async def test_t6_10_planted_directory_is_neither_written_nor_cleaned(folder: Path, trap: str) -> None:
     planted = folder.with_name("elsewhere") if trap == "link" else folder
     (planted / "precious").mkdir(parents=True)
     folder.symlink_to(planted) if trap == "link" else folder.chmod(0o777)
@@ -137,7 +139,7 @@ async def test_t6_10_a_folder_that_somebody_has_planted_is_neither_filled_nor_em
 
 
 @pytest.mark.parametrize(("for_processes", "modes"), [(False, [0o700, 0o755]), (True, [0o711, 0o500])])
-def test_t6_10_a_file_stays_in_its_folder_and_from_other_users(
+def test_t6_10_file_cannot_escape_its_directory_or_be_read_by_other_users(
     folder: Path, for_processes: bool, modes: list[int]
 ) -> None:
     files = SecretFiles(folder, for_processes)
@@ -155,7 +157,7 @@ async def test_nothing_is_written_to_a_disk(tmp_path: Path) -> None:
         await World().agent(tmp_path / "node").ensure_files(TASK)
 
 
-async def test_a_task_that_keeps_failing_starts_with_the_rotated_value_once_a_voter_gives_it(folder: Path) -> None:
+async def test_restarting_task_gets_the_rotated_value_once_a_voter_is_reachable(folder: Path) -> None:
     world = World()
     agent = world.agent(folder)
     file = Path(await agent.ensure_files(TASK), "run/secrets/db")

@@ -1,4 +1,4 @@
-"""The watchdog on real event loops: a stuck one is found with the culprit, a quiet or a starved one is not."""
+"""Tests that the watchdog reports a blocked event loop with its stack, but not an idle or CPU-starved loop."""
 
 import asyncio
 import linecache
@@ -31,19 +31,19 @@ def block_the_loop_by_computing(duration_s: float) -> None:
 
 
 async def beats(count: int, beat_s: float) -> None:
-    """Lets the loop be idle for so many beats: the length of the observation, not a wait for something."""
+    """Keep the loop idle for an observation period of `count` beats."""
     for _ in range(count):
         await asyncio.sleep(beat_s)
 
 
 def naming(culprit: str, told: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """A busy machine makes other stalls, too, and may keep the watchdog from sampling one."""
+    """Return the stalls whose stack names `culprit`. A busy machine can add other stalls or hide one."""
     return [each for each in told if culprit in each.get("stack", "")]
 
 
 @pytest.fixture
 def on_one_cpu() -> Iterator[None]:
-    """A virtual machine's host may take away the loop's CPU and leave the watchdog's: that looks like a stuck loop."""
+    """Pin to one CPU. A hypervisor could pause the loop's CPU but not the watchdog's, which looks like a stall."""
     allowed = os.sched_getaffinity(0)
     os.sched_setaffinity(0, {min(allowed)})
     yield
@@ -51,24 +51,24 @@ def on_one_cpu() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("block", [block_the_loop_by_sleeping, block_the_loop_by_computing])
-async def test_a_stuck_loop_is_found_with_the_stack_that_names_the_culprit(block: Callable[[float], None]) -> None:
+async def test_blocked_loop_is_reported_with_the_blocking_stack(block: Callable[[float], None]) -> None:
     culprit = block.__name__  # type: ignore[attr-defined]
     with capture_logs() as told, EventLoopWatchdog(beat_s=0.02) as watchdog:
         async with asyncio.timeout(DEADLINE_S):
-            while not naming(culprit, told):  # where others take all CPUs, a stall may pass before a beat was sent
+            while not naming(culprit, told):  # under CPU contention, a stall may end before a ping is sent
                 block(0.3)
                 await asyncio.sleep(0.05)
 
     stall = naming(culprit, told)[0]
-    assert stall["event"] == "event_loop_stalled" and stall["duration_s"] >= 0.1  # it is rounded
+    assert stall["event"] == "event_loop_stalled" and stall["duration_s"] >= 0.1  # the duration is rounded
     assert not linecache.cache, "the sources that a stack is told with are not kept"
     assert watchdog.stalls >= 1
 
 
-def test_an_idle_loop_is_not_woken_and_a_stuck_one_is_found_where_the_agent_runs(
+def test_idle_uvloop_is_not_pinged_and_a_blocked_one_is_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """On uvloop, as an agent does it."""
+    """This runs on uvloop, like the agent."""
     asked: list[LoopPing] = []
     monkeypatch.setattr(
         LoopPing, "acknowledge", lambda beat, answer=LoopPing.acknowledge: (asked.append(beat), answer(beat))
@@ -87,12 +87,12 @@ def test_an_idle_loop_is_not_woken_and_a_stuck_one_is_found_where_the_agent_runs
     with capture_logs() as told, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         asked_at_rest = runner.run(watched())
 
-    assert asked_at_rest <= 2  # it began at work, of about 50
+    assert asked_at_rest <= 2  # out of about 50 beats, since the loop was busy at the start
     assert naming(block_the_loop_by_sleeping.__name__, told)[0]["event"] == "event_loop_stalled"
 
 
 @pytest.mark.usefixtures("on_one_cpu")
-async def test_a_quiet_loop_is_not_accused() -> None:
+async def test_idle_loop_is_not_reported() -> None:
     with EventLoopWatchdog(beat_s=0.01) as watchdog:
         await beats(20, 0.01)
 
@@ -100,7 +100,7 @@ async def test_a_quiet_loop_is_not_accused() -> None:
 
 
 def _judged(watchdog: EventLoopWatchdog, delay_s: float, late_s: float, queued_s: float, cpu_s: float) -> int:
-    """What it makes of an answer that came late, when the clocks said this of the meantime."""
+    """Return how many stalls the watchdog reports for a late ping with these clock readings."""
     before = watchdog.stalls
     beat = LoopPing(cpu_s=time.process_time() - cpu_s, queued_s=-queued_s)
     watchdog._report_if_stalled(beat, delay_s, late_s, "the stack")
@@ -115,7 +115,7 @@ async def test_time_spent_waiting_for_a_cpu_does_not_count(monkeypatch: pytest.M
     assert _judged(watchdog, delay_s=0.5, late_s=0.0, queued_s=0.45, cpu_s=0.0) == 0
 
 
-async def test_a_stopped_process_is_not_stuck_but_one_that_holds_the_interpreter_lock_is(
+async def test_stopped_process_is_not_a_stall_but_holding_the_gil_is(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("swarmlet.node.watchdog.run_queue_delay_s", lambda _: 0.0)
@@ -148,10 +148,10 @@ raise SystemExit(asyncio.run(main()))
 
 
 @pytest.mark.usefixtures("on_one_cpu")
-def test_a_process_that_is_frozen_while_a_beat_waits_is_not_accused() -> None:
+def test_process_frozen_during_a_ping_is_not_reported() -> None:
     with subprocess.Popen([sys.executable, "-c", FROZEN_WHILE_ASKED]) as process:
         os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-        time.sleep(0.5)  # the length of the fault
+        time.sleep(0.5)  # the duration of the freeze
         process.send_signal(signal.SIGCONT)
 
         assert process.wait(DEADLINE_S) == 0
@@ -162,7 +162,7 @@ def test_run_queue_delay_is_read_from_the_kernel_and_0_where_there_is_none() -> 
     assert run_queue_delay_s(2**22 + os.getpid()) == 0.0
 
 
-def test_it_ends_when_its_loop_is_closed() -> None:
+def test_watchdog_exits_when_its_loop_is_closed() -> None:
     async def entered() -> EventLoopWatchdog:
         return EventLoopWatchdog(beat_s=0.01).__enter__()
 
@@ -172,7 +172,7 @@ def test_it_ends_when_its_loop_is_closed() -> None:
     assert not watchdog._thread.is_alive()
 
 
-def test_it_ends_when_its_loop_is_closed_before_it_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchdog_exits_when_its_loop_is_closed_with_a_ping_pending(monkeypatch: pytest.MonkeyPatch) -> None:
     loop = asyncio.new_event_loop()
     asked, ask = threading.Event(), loop.call_soon_threadsafe
     monkeypatch.setattr(loop, "call_soon_threadsafe", lambda *what: (ask(*what), asked.set()))
@@ -182,14 +182,14 @@ def test_it_ends_when_its_loop_is_closed_before_it_answers(monkeypatch: pytest.M
 
     watchdog = loop.run_until_complete(made())
     watchdog.__enter__()
-    assert asked.wait(DEADLINE_S)  # the loop no longer runs: the beat waits in it for ever
+    assert asked.wait(DEADLINE_S)  # the loop has stopped, so the ping stays queued forever
     loop.close()
 
     watchdog._thread.join(DEADLINE_S)
     assert not watchdog._thread.is_alive()
 
 
-async def test_the_loop_of_a_node_that_no_quorum_waits_for_is_looked_at_seldom(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_loop_of_a_non_urgent_node_is_checked_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmlet.node.watchdog.RELAXED_PAUSE_S", 3_600.0)
 
     with EventLoopWatchdog(beat_s=0.01, is_urgent=lambda: False) as watchdog:

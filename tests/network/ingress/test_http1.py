@@ -177,7 +177,7 @@ async def test_client_can_detect_a_truncated_response() -> None:
 
 
 async def test_body_of_an_h2c_upgrade_request_is_forwarded_as_a_body() -> None:
-    """Java's client sends such requests (RFC 7540, section 3.2), and llhttp would parse the body as the next request."""
+    """Java's client sends these (RFC 7540, section 3.2). llhttp would parse the body as the next request."""
     fields = "Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAAA"
     for length, body in (("Content-Length: 4", b"body"), ("Transfer-Encoding: chunked", b"4\r\nbody\r\n0\r\n\r\n")):
         async with a_service() as web, an_ingress(to=[web.address]) as served:

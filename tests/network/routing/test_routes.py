@@ -1,4 +1,4 @@
-"""The route table as a function of desired and observed state, and the balancer's choices."""
+"""Tests for deriving the route table from desired and observed state."""
 
 import random
 
@@ -47,7 +47,7 @@ def tasks_of(table: RouteTable, published: PublishedAddress = PORT_80) -> list[s
     return [endpoint.task for endpoint in table.routes[published].endpoints]
 
 
-def test_a_port_leads_to_local_and_remote_tasks() -> None:
+def test_published_port_routes_to_local_and_remote_tasks() -> None:
     one, two = a_task("t1", ALICE, TEMPLATE), a_task("t2", BOB, TEMPLATE)
     state = a_state(a_service("web", TEMPLATE), one, two)
     observed = observed_nodes({ALICE: [a_status(one, (8080, HERE))], BOB: [a_status(two, (8080, THERE))]})
@@ -61,7 +61,7 @@ def test_a_port_leads_to_local_and_remote_tasks() -> None:
     )
 
 
-def test_t3_11_a_status_counts_only_from_the_node_that_has_the_task() -> None:
+def test_t3_11_status_is_accepted_only_from_the_assigned_node() -> None:
     task = a_task("t1", BOB, TEMPLATE)
     state = a_state(a_service("web", TEMPLATE), task)
 
@@ -71,7 +71,7 @@ def test_t3_11_a_status_counts_only_from_the_node_that_has_the_task() -> None:
     assert list(diff_observed_state(observed_nodes({BOB: [], CAROL: []}), observed, state, revision=1)) == []
 
 
-def test_a_port_stays_open_when_a_newer_agent_writes_what_this_one_cant_read_whole() -> None:
+def test_port_stays_open_when_a_newer_agent_writes_unknown_fields() -> None:
     service, task = a_service("web", TEMPLATE), a_task("t1", ALICE, TEMPLATE)
     state = a_state(service, task)
     observed = observed_nodes({ALICE: [a_status(task, (8080, HERE))]})
@@ -84,7 +84,7 @@ def test_a_port_stays_open_when_a_newer_agent_writes_what_this_one_cant_read_who
     assert RouteTable.from_state(state, observed, ALICE) == before
 
 
-def test_tasks_of_a_node_whose_agent_is_silent_are_a_last_resort() -> None:
+def test_tasks_of_an_unreachable_node_are_a_last_resort() -> None:
     tasks = [a_task(f"t{number}", node, TEMPLATE) for number, node in enumerate([ALICE, BOB])]
     state = a_state(a_service("web", TEMPLATE), *tasks)
     statuses = {task.node: [a_status(task, (8080, THERE))] for task in tasks}
@@ -95,7 +95,7 @@ def test_tasks_of_a_node_whose_agent_is_silent_are_a_last_resort() -> None:
         assert endpoints == {"t0": False, "t1": True}
 
 
-def test_what_a_node_has_not_said_yet_is_not_taken_for_a_no() -> None:
+def test_task_without_a_health_report_is_unknown_rather_than_failed() -> None:
     names = ("unheard of", "just found", "failed", "fails its probe", "starts again")
     silent, found, failed, unwell, restarted = tasks = [a_task(name, ALICE, TEMPLATE) for name in names]
     statuses = [
@@ -114,7 +114,7 @@ def test_what_a_node_has_not_said_yet_is_not_taken_for_a_no() -> None:
         assert set(route.unheard) == {silent.id, found.id}
 
 
-def test_a_task_that_is_to_stop_is_gone_or_has_no_endpoint_is_out() -> None:
+def test_stopping_deleted_and_endpointless_tasks_are_excluded() -> None:
     stopping = a_task("t1", ALICE, TEMPLATE, desired=DesiredTaskState.STOP)
     deleted, silent = a_task("t2", ALICE, TEMPLATE), a_task("t3", ALICE, TEMPLATE)
     state = a_state(a_service("web", TEMPLATE), stopping, silent)
@@ -131,7 +131,7 @@ def test_a_status_from_another_node_than_the_assigned_one_is_ignored() -> None:
 
 
 @pytest.mark.parametrize(("serving", "reached"), [("1", ["t1"]), ("2", ["t2"]), ("", ["t1", "t2"])])
-def test_while_a_rollout_names_who_has_the_traffic_nobody_else_gets_any(serving: str, reached: list[str]) -> None:
+def test_only_the_serving_revision_of_a_rollout_gets_traffic(serving: str, reached: list[str]) -> None:
     old, new = TEMPLATE, TEMPLATE.model_copy(update={"image": "web:2"})
     revisions = {"1": old.revision(), "2": new.revision(), "": RevisionHash("")}
     one, two = a_task("t1", ALICE, old), a_task("t2", ALICE, new)
@@ -160,7 +160,7 @@ def test_during_a_rollout_each_task_is_reached_on_its_own_revisions_ports() -> N
     assert tasks_of(table, PublishedAddress("", 81)) == ["t1"]
 
 
-def test_the_older_service_keeps_a_port_and_the_conflict_is_told() -> None:
+def test_older_service_wins_a_port_conflict_which_is_reported() -> None:
     older, newer = a_service("web", TEMPLATE), a_service("api", TEMPLATE)
 
     table = RouteTable.from_state(a_state(older, newer), observed_nodes({}), ALICE)
@@ -170,7 +170,7 @@ def test_the_older_service_keeps_a_port_and_the_conflict_is_told() -> None:
     assert str(table.conflicts[0]) == "port 80 of shop.api is taken by shop.web"
 
 
-def test_what_can_not_be_understood_of_one_service_leaves_its_ports_and_all_others_as_they_are() -> None:
+def test_error_in_one_service_keeps_its_routes_and_spares_other_services() -> None:
     good, odd = a_service("web", TEMPLATE), a_service("api", a_template((81, 8081)))
     task = a_task("t1", ALICE, odd.spec.template, odd.id)
     state, status = a_state(good, odd, task), a_status(task, (8081, HERE))
@@ -186,7 +186,7 @@ def test_what_can_not_be_understood_of_one_service_leaves_its_ports_and_all_othe
     assert routes.update(state, observed_nodes({ALICE: [status]})) == before
 
 
-def test_a_later_change_of_the_service_that_has_a_port_does_not_hand_it_over() -> None:
+def test_updating_a_service_does_not_lose_its_port() -> None:
     older, newer = a_service("web", TEMPLATE), a_service("api", TEMPLATE)
     state = a_state(older, newer)
 
@@ -195,7 +195,7 @@ def test_a_later_change_of_the_service_that_has_a_port_does_not_hand_it_over() -
     assert RouteTable.from_state(state, observed_nodes({}), ALICE).routes[PORT_80].service == older.id
 
 
-def test_another_status_of_a_task_that_answers_as_before_leaves_the_table_as_it_is() -> None:
+def test_irrelevant_status_change_reuses_the_table() -> None:
     task = a_task("t1", ALICE, TEMPLATE)
     state, status = a_state(a_service("web", TEMPLATE), task), a_status(task, (8080, HERE))
     routes = RouteTableBuilder(ALICE)
@@ -206,20 +206,20 @@ def test_another_status_of_a_task_that_answers_as_before_leaves_the_table_as_it_
     assert routes.update(state, observed_nodes({ALICE: [restarted]})) is before
 
 
-def test_a_change_that_was_missed_does_not_linger() -> None:
+def test_forced_recomputation_picks_up_a_missed_change() -> None:
     task = a_task("t1", ALICE, TEMPLATE)
     state, observed = a_state(a_service("web", TEMPLATE), task), observed_nodes({ALICE: [a_status(task, (8080, HERE))]})
     routes = RouteTableBuilder(ALICE)
     before = routes.update(state, observed)
     stopped = task.model_copy(update={"desired": DesiredTaskState.STOP})
-    state.put(task.key, encode(stopped), state.revision)  # no transaction writes without another revision
+    state.put(task.key, encode(stopped), state.revision)  # a real transaction always bumps the revision
     assert routes.update(state, observed) is before
 
     assert tasks_of(routes.update(state, observed, again=[WEB])) == []
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_was_there_before_makes_no_difference_to_a_table(seed: int) -> None:
+def test_incremental_table_equals_a_full_rebuild(seed: int) -> None:
     rng, routes = random.Random(seed), RouteTableBuilder(ALICE)
     templates = [a_template((80, 8080)), a_template((80, 9090), (81, 8080)), a_template()]
     state, statuses, liveness = a_state(), dict[NodeId, dict[str, TaskStatus]](), dict[NodeId, Liveness]()
@@ -258,7 +258,7 @@ def test_a_removed_services_port_is_gone_even_if_its_tasks_still_run() -> None:
     ).routes
 
 
-def test_nodes_and_zones_are_as_near_as_they_say() -> None:
+def test_locality_preference_marks_endpoints_as_far() -> None:
     tasks = [a_task(name, node, TEMPLATE) for name, node in (("t1", ALICE), ("t2", BOB), ("t3", CAROL))]
     statuses = {each.node: [a_status(each, (8080, HERE))] for each in tasks}
     observed = observed_nodes(statuses)
@@ -295,7 +295,7 @@ def test_weights_follow_the_labels_of_nodes_and_limits_reach_the_route() -> None
         assert (route.endpoints[0].weight, route.choice.connections_max) == (weight, 7)
 
 
-def test_a_service_is_reached_at_its_virtual_address_and_any_port() -> None:
+def test_service_ip_routes_any_port_to_ready_tasks() -> None:
     one, two, unready = (a_task(name, node, TEMPLATE) for name, node in (("t1", ALICE), ("t2", BOB), ("t3", BOB)))
     given = ServiceIp(address="10.211.0.5", service=WEB), Subnet(subnet="10.210.7.0", node=BOB)
     state = a_state(a_service("web", TEMPLATE), one, two, unready, *given)
@@ -321,7 +321,7 @@ def test_a_service_is_reached_at_its_virtual_address_and_any_port() -> None:
     assert map_local_task_ips(state, here_too, BOB)[0] == {"10.210.7.2": WEB, "10.210.7.3": WEB}
 
 
-def test_other_tasks_reach_one_that_is_not_healthy_yet_as_a_last_resort() -> None:
+def test_unready_task_is_a_last_resort_for_service_ip_traffic() -> None:
     exclusive = TEMPLATE.model_copy(update={"exclusive": True})
     one, two, alone = (
         a_task("t1", ALICE, TEMPLATE),
@@ -349,7 +349,7 @@ def test_other_tasks_reach_one_that_is_not_healthy_yet_as_a_last_resort() -> Non
     assert tasks_of(table, PublishedAddress("10.211.0.5", ANY_PORT)) == ["t1"], "who wakes it waits"
 
 
-def test_a_task_on_its_nodes_own_network_is_reached_at_its_own_ports_alone() -> None:
+def test_host_network_task_is_reached_only_on_its_declared_ports() -> None:
     template = TEMPLATE.model_copy(update={"options": ContainerOptions(network=NetworkMode.HOST)})
     task = a_task("t1", ALICE, template)
     given = ServiceIp(address="10.211.0.5", service=WEB), Subnet(subnet="10.210.7.0", node=ALICE)
@@ -364,7 +364,7 @@ def test_a_task_on_its_nodes_own_network_is_reached_at_its_own_ports_alone() -> 
     assert route_for_port(route, 22).endpoints == ()
 
 
-def test_services_are_named_by_their_stack_unless_they_say_more() -> None:
+def test_services_get_the_default_stack_network_unless_they_declare_others() -> None:
     plain, joined = a_service("web", TEMPLATE), a_service("db", TEMPLATE)
     changes = {"networks": {"edge": ("postgres",)}, "links": {"cache": "redis"}}
     joined = joined.model_copy(update={"spec": joined.spec.model_copy(update=changes)})
@@ -381,7 +381,7 @@ def test_services_are_named_by_their_stack_unless_they_say_more() -> None:
     assert db.links == {"cache": f"{joined.stack}.redis"}
 
 
-def test_an_agent_that_has_yet_to_find_what_runs_here_says_so() -> None:
+def test_local_task_map_is_incomplete_until_all_tasks_are_observed() -> None:
     template = a_template((80, 80))
     tasks = [a_task(name, ALICE, template) for name in ("t1", "t2")]
     state = a_state(a_service("web", template), *tasks)
@@ -398,7 +398,7 @@ def test_an_agent_that_has_yet_to_find_what_runs_here_says_so() -> None:
     assert here(one, waiting.model_copy(update={"out_of_sight": True})) == ({"10.88.0.1": WEB}, False)
 
 
-def test_a_service_names_its_callers_for_each_of_its_ports() -> None:
+def test_allow_from_is_resolved_per_port() -> None:
     template = a_template((80, 8080), (90, 9100))
     service = a_service("web", template)
     everywhere, metrics = AllowedSource(service="shop.front"), AllowedSource(addresses="10.0.0.0/8", ports=(9100,))

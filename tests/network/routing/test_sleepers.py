@@ -1,4 +1,4 @@
-"""When a node tells the leader that services are used which sleep otherwise."""
+"""Tests for when a node reports the use of scale-to-zero services to the leader."""
 
 import asyncio
 from types import SimpleNamespace
@@ -19,8 +19,8 @@ def a_consensus(**idle_s: float) -> Any:
     return SimpleNamespace(replica=SimpleNamespace(state=SimpleNamespace(services=services, asleep={})))
 
 
-async def test_a_service_that_soon_sleeps_does_not_wait_for_one_that_does_late() -> None:
-    """The leader would take it for unused, and end its tasks under their clients."""
+async def test_report_for_a_short_idle_timeout_is_not_delayed_by_a_long_one() -> None:
+    """Otherwise the leader would consider the service idle and stop its tasks while they have clients."""
     told = asyncio.Queue[ServiceUseCounts]()
     sleepers = ServiceWaker(cast(Any, a_consensus(slow=1_800.0, quick=0.4)), told.put_nowait)
     sleepers.record_use(SLOW)

@@ -1,4 +1,4 @@
-"""What is said of a connection that a task would make."""
+"""Tests for tracing a connection from a task."""
 
 import pytest
 from msgspec.structs import replace
@@ -79,7 +79,7 @@ STATE = a_state(*SERVICES, *TASKS.values(), *ADDRESSES, *SUBNETS)
         ("192.0.2.1", "is none of this cluster's: it is reached as from the node itself", True),
     ],
 )
-def test_a_connection_is_followed_as_far_as_it_gets(to: str, last: str, arrives: bool) -> None:
+def test_trace_ends_where_the_connection_stops(to: str, last: str, arrives: bool) -> None:
     steps = trace_task_connection(
         STATE, observed_nodes(STATUSES), TASKS[ServiceId("shop.web")], TraceDestination.parse(to)
     )
@@ -89,7 +89,7 @@ def test_a_connection_is_followed_as_far_as_it_gets(to: str, last: str, arrives:
 
 
 @pytest.mark.parametrize("to", ["example.org:443", "192.0.2.1", "b.node:22", "127.0.0.1:8080"])
-def test_a_task_in_internal_networks_gets_to_tasks_alone(to: str) -> None:
+def test_task_on_internal_networks_reaches_only_other_tasks(to: str) -> None:
     db = next(each for each in SERVICES if each.id == "shop.db")
     shut_in = db.model_copy(update={"spec": db.spec.model_copy(update={"isolated": True})})
     state = a_state(*(shut_in if each is db else each for each in SERVICES), *TASKS.values(), *ADDRESSES, *SUBNETS)
@@ -104,7 +104,7 @@ def test_a_task_in_internal_networks_gets_to_tasks_alone(to: str) -> None:
     assert not arrives(to)
 
 
-def test_a_task_that_is_not_healthy_is_said_to_be_asked_last() -> None:
+def test_unhealthy_task_is_shown_as_a_last_resort() -> None:
     starting = STATUSES[BOB][0].model_copy(update={"health": Health.UNKNOWN, "message": "joins"})
 
     steps = trace_task_connection(
@@ -115,7 +115,7 @@ def test_a_task_that_is_not_healthy_is_said_to_be_asked_last() -> None:
     assert all(step.passes for step in steps)
 
 
-def test_a_task_that_is_to_stop_is_none_that_is_waited_for() -> None:
+def test_stopping_task_is_not_shown_as_pending() -> None:
     leaving = TASKS[ServiceId("shop.idle")].model_copy(update={"desired": DesiredTaskState.STOP})
     state = a_state(*SERVICES, TASKS[ServiceId("shop.web")], leaving, *ADDRESSES)
 
@@ -127,7 +127,7 @@ def test_a_task_that_is_to_stop_is_none_that_is_waited_for() -> None:
 
 
 @pytest.mark.parametrize("written", ["", ":80", "db:", "db:x", "db:0", "db:65536"])
-def test_what_is_no_destination_is_told(written: str) -> None:
+def test_invalid_destination_is_rejected(written: str) -> None:
     with pytest.raises(ValueError, match="as in db:5432"):
         TraceDestination.parse(written)
 

@@ -1,4 +1,4 @@
-"""The kernel's rules, in a network that each test has for itself, and what firewalls do to them."""
+"""Tests for the nftables rules and their interaction with host firewalls, in private network namespaces."""
 
 import pytest
 
@@ -34,7 +34,7 @@ print("mended")
 """
 
 
-def test_rules_that_somebody_removes_come_back() -> None:
+def test_removed_rules_are_restored() -> None:
     assert said_in_own_network(IN_A_NETWORK_OF_ITS_OWN) == "mended\n"
 
 
@@ -51,7 +51,7 @@ def test_rules_that_somebody_removes_come_back() -> None:
         ("", False),
     ],
 )
-def test_a_firewall_that_drops_what_tasks_ask_is_told(ruleset: str, is_in_the_way: bool) -> None:
+def test_firewall_that_blocks_task_traffic_is_reported(ruleset: str, is_in_the_way: bool) -> None:
     assert ("ufw allow" in detect_firewall_problem(ruleset, 8423, "10.210.7.0/24")) is is_in_the_way
 
 
@@ -89,7 +89,7 @@ table ip filter {
         (DOCKER + OWN_FIREWALL.replace("ct state established", 'iifname "sw-*"'), False),
     ],
 )
-def test_a_firewall_that_forwards_nothing_between_containers_is_found(ruleset: str, is_shut: bool) -> None:
+def test_firewall_that_blocks_forwarding_is_detected(ruleset: str, is_shut: bool) -> None:
     assert is_forwarding_blocked(ruleset, "10.210.7.0/24") is is_shut
 
 
@@ -105,7 +105,7 @@ eth1	0005D30A	00000000	0001	0	0	0	00FFFFFF	0	0	0
     ("virtual", "found"),
     [("10.211.0.0/16", "10.211.5.0/24"), ("10.211.5.64/26", "10.211.5.0/24"), ("10.212.0.0/16", "")],
 )
-def test_a_range_that_the_host_uses_itself_is_found(virtual: str, found: str) -> None:
+def test_overlap_with_a_host_route_is_detected(virtual: str, found: str) -> None:
     assert find_overlapping_network(virtual, ROUTES) == found
 
 
@@ -143,7 +143,7 @@ print(tables.count("table ip "))
 
 
 @pytest.mark.parametrize("containers", ["10.210.0.0/16", "10.210.7.0/24"])
-def test_a_firewall_that_flushes_twice_while_it_starts_anew_leaves_no_rule_out(containers: str) -> None:
+def test_rules_survive_a_second_flush_during_repair(containers: str) -> None:
     assert said_in_own_network(RESTARTED.format(containers=containers)) == "3\n"
 
 
@@ -159,7 +159,7 @@ print(subprocess.run(["nft", "list", "tables"], check=True, capture_output=True,
 """
 
 
-def test_an_agent_without_names_removes_the_rules_of_the_one_before_it() -> None:
+def test_cleanup_removes_only_swarmlet_tables() -> None:
     assert said_in_own_network(LEFT_BY_ANOTHER) == "table ip of_somebody_else\n"
 
 
@@ -176,5 +176,5 @@ assert rules.table("ip", "_foreign").exists(), "it has not been told its subnet 
 """
 
 
-def test_a_process_that_knows_some_tasks_writes_fences_only_where_there_are_none() -> None:
+def test_partial_task_list_does_not_overwrite_existing_isolation_rules() -> None:
     assert said_in_own_network(BEFORE_ALL_IS_KNOWN) == "True\nFalse\n"

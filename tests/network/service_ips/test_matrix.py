@@ -1,4 +1,4 @@
-"""Who reaches whom, by the kernel's rules, by the process that takes connections, and as the documentation says it."""
+"""Tests that the kernel rules, the proxy and the documented policy agree on which tasks can connect."""
 
 from tests.network.own_network import said_in_own_network
 
@@ -127,7 +127,7 @@ print(*decided)
 """
 
 
-def test_the_kernel_the_process_and_the_documentation_let_the_same_tasks_meet() -> None:
+def test_kernel_proxy_and_documented_policy_allow_the_same_connections() -> None:
     refused, allowed = map(int, said_in_own_network(f"CONTAINER = {CONTAINER!r}\n{MATRIX}").split())
     assert refused + allowed > 10_000
     assert min(refused, allowed) > 1_000

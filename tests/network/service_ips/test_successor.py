@@ -1,4 +1,4 @@
-"""A process that answers names is succeeded by another one, as at each upgrade."""
+"""Tests for the handover of a data plane that serves DNS, as happens on every upgrade."""
 
 from tests.network.own_network import said_in_own_network
 
@@ -58,5 +58,5 @@ print("succeeded")
 """
 
 
-def test_a_process_that_answers_names_is_succeeded_with_all_its_ports() -> None:
+def test_successor_takes_over_dns_and_published_ports() -> None:
     assert said_in_own_network(SUCCEEDED) == "succeeded\n"

@@ -6,17 +6,17 @@ from swarmlet.node.config import Config, ConfigError
 from swarmlet.node.config.loader import ConfigFile
 
 LOOPBACK = 'name = "node1"\naddress = "127.0.0.1:8421"\n'
-"""All that a file needs, for a node whose peers are on its own host."""
+"""The minimal config for a node whose peers are on the same host."""
 FILE = Path("/etc/swarmlet/node.toml")
 
 
 def a_config(text: str = "", file: Path = FILE) -> Config:
-    """What a file with the two needed keys and this text makes."""
+    """Parse a config made of the two required keys and `text`."""
     return Config.parse(ConfigFile(file, LOOPBACK + text))
 
 
 def the_error_of(text: str) -> ConfigError:
-    """The error of a file with just this text; fails when it is accepted."""
+    """Return the error for a config with exactly this text. Fail if the config is accepted."""
     try:
         config = Config.parse(ConfigFile(FILE, text))
     except ConfigError as error:

@@ -70,7 +70,7 @@ def test_an_api_port_in_use_is_refused(tmp_path: Path) -> None:
             check_addresses(config)
 
 
-def test_a_unix_socket_that_somebody_answers_on_is_refused_and_a_left_over_file_is_not(tmp_path: Path) -> None:
+def test_unix_socket_in_use_is_refused_but_a_stale_socket_file_is_not(tmp_path: Path) -> None:
     config = a_local_config(tmp_path, *free_ports(2))
     with socket.socket(socket.AF_UNIX) as other:
         other.bind(str(tmp_path / "api.sock"))
@@ -97,7 +97,7 @@ def test_an_address_of_another_host_is_refused(tmp_path: Path) -> None:
     assert refused.value.key == "address"
 
 
-def test_a_data_directory_of_another_node_or_cluster_is_refused_with_what_to_set(tmp_path: Path) -> None:
+def test_data_directory_of_another_node_or_cluster_is_refused_with_a_hint(tmp_path: Path) -> None:
     DataDirectory.open(tmp_path / "data", "swarmlet", "node1").close()
 
     check_data_dir(a_config(f'data_dir = "{tmp_path}/data"\n'))
@@ -119,19 +119,19 @@ def test_a_data_directory_that_is_a_file_or_damaged_is_refused(tmp_path: Path) -
         check_data_dir(a_config(f'data_dir = "{tmp_path}"\n'))
 
 
-def test_peers_reach_a_node_at_its_address_or_where_it_says(tmp_path: Path) -> None:
+def test_advertised_address_defaults_to_the_listen_address(tmp_path: Path) -> None:
     assert advertised_address(a_config()) == Address("127.0.0.1", 8421)
     assert advertised_address(a_config('advertise = "10.9.9.9:1"\n')) == Address("10.9.9.9", 1)
 
 
-def test_a_node_that_listens_everywhere_is_reached_at_the_address_of_its_way_to_its_peers(tmp_path: Path) -> None:
+def test_wildcard_listener_advertises_the_source_address_toward_its_peers(tmp_path: Path) -> None:
     text = 'name = "a"\naddress = "0.0.0.0:9000"\njoin = ["127.0.0.2:9000"]\n'
     config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
 
     assert advertised_address(config) == Address("127.0.0.1", 9000)
 
 
-def test_a_node_is_reached_at_home_whenever_its_host_has_that_address(tmp_path: Path) -> None:
+def test_home_address_is_advertised_whenever_the_host_has_it(tmp_path: Path) -> None:
     text = 'name = "node1"\naddress = "0.0.0.0:9000"\njoin = ["127.0.0.1:8000"]\n'
     config = Config.parse(ConfigFile(tmp_path / "node.toml", text))
     home, other, lost = (Address(host, 9000) for host in ("127.0.0.2", "127.0.0.3", "192.0.2.7"))
@@ -156,7 +156,7 @@ def test_a_secret_that_others_can_read_is_refused_before_the_start(tmp_path: Pat
     assert load_secrets(config) == secret
 
 
-def test_config_check_refuses_the_token_file_that_an_agent_would_and_names_who_runs_plain_processes(
+def test_check_config_rejects_an_exposed_token_and_shows_the_process_user(
     tmp_path: Path,
 ) -> None:
     file, key = tmp_path / "node.toml", tmp_path / "api.token"
@@ -172,7 +172,7 @@ def test_config_check_refuses_the_token_file_that_an_agent_would_and_names_who_r
     assert ("as root" in runtime) is (os.geteuid() == 0)
 
 
-def test_without_podman_a_new_node_is_told_what_to_start_and_one_that_has_run_goes_on(tmp_path: Path) -> None:
+def test_missing_podman_stops_a_new_node_but_not_an_existing_one(tmp_path: Path) -> None:
     config = a_local_config(tmp_path, *free_ports(2))
     socket_url = f"unix://{tmp_path}/podman.sock"
     podman = config.model_copy(
@@ -189,7 +189,7 @@ def test_without_podman_a_new_node_is_told_what_to_start_and_one_that_has_run_go
         check_engine(podman)
 
 
-def test_a_slow_podman_is_called_slow_and_not_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_podman_is_reported_as_slow_not_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmlet.node.runtime.podman.engine_check.RESPONSE_TIMEOUT_S", 0.05)
     config, path = a_local_config(tmp_path, *free_ports(2)), tmp_path / "podman.sock"
     runtime = config.runtime.model_copy(update={"kind": "podman", "podman_socket": f"unix://{path}"})
@@ -214,7 +214,7 @@ def test_a_slow_podman_is_called_slow_and_not_missing(tmp_path: Path, monkeypatc
         ),
     ],
 )
-def test_the_engines_version_is_told(tmp_path: Path, version: str, told: str) -> None:
+def test_podman_version_is_reported_and_checked(tmp_path: Path, version: str, told: str) -> None:
     config = a_local_config(tmp_path, *free_ports(2))
     path = tmp_path / "podman.sock"
     runtime = config.runtime.model_copy(update={"kind": "podman", "podman_socket": f"unix://{path}"})
@@ -230,7 +230,7 @@ def test_the_engines_version_is_told(tmp_path: Path, version: str, told: str) ->
 
 @contextmanager
 def an_engine(path: Path, version: str) -> Iterator[None]:
-    """It answers one request: which version it is."""
+    """Run a fake Podman that answers a single version request."""
 
     def answer() -> None:
         connection, _ = listener.accept()
@@ -248,6 +248,6 @@ def an_engine(path: Path, version: str) -> Iterator[None]:
         answering.join(5)
 
 
-def test_a_missing_certificate_of_the_api_is_told_at_the_start() -> None:
+def test_missing_api_certificate_is_reported_at_startup() -> None:
     with pytest.raises(ConfigError, match=r"api.cert_file .* can't be read"):
         load_secrets(a_config('[api]\ncert_file = "none.crt"\nkey_file = "none.key"\n'))

@@ -1,4 +1,4 @@
-"""Whatever is wrong with a file is said in one line: file, line, key, value, and what would be right."""
+"""Tests that each config error is one line with the file, line, key, value and a hint."""
 
 import pytest
 
@@ -12,11 +12,11 @@ def test_an_unknown_key_suggests_the_nearest() -> None:
     assert (error.file, error.key, error.value, error.line) == (FILE, "raft.heartbeat", "0.2", 4)
 
 
-def test_a_misspelt_key_is_reported_before_the_one_that_is_missing_for_it() -> None:
+def test_misspelt_key_is_reported_before_the_missing_key() -> None:
     assert the_error_of('name = "a"\nadress = "127.0.0.1"\n').message == "is an unknown key; did you mean address?"
 
 
-def test_a_key_in_the_wrong_section_is_sent_to_the_right_one() -> None:
+def test_key_in_the_wrong_section_names_the_right_section() -> None:
     in_raft = the_error_of(LOOPBACK + "podman_socket = 1\n")
     at_the_top = the_error_of(LOOPBACK + "[log]\nbootstrap = true\n")
 
@@ -24,11 +24,11 @@ def test_a_key_in_the_wrong_section_is_sent_to_the_right_one() -> None:
     assert at_the_top.message == "is an unknown key here; bootstrap belongs at the top, before the first [section]"
 
 
-def test_a_key_like_no_other_lists_what_is_known() -> None:
+def test_unknown_key_without_a_close_match_lists_the_known_keys() -> None:
     assert the_error_of(LOOPBACK + "[log]\nzzz = 1\n").message == "is an unknown key; known here: level, format"
 
 
-def test_a_missing_key_says_what_it_is_for_and_how_to_write_it() -> None:
+def test_missing_key_error_has_a_description_and_an_example() -> None:
     assert str(the_error_of('name = "a"\n')).startswith(
         f"{FILE}: address: is missing: The local IP address and port for peer traffic"
     )
@@ -92,7 +92,7 @@ def test_a_missing_key_says_what_it_is_for_and_how_to_write_it() -> None:
         ),
     ],
 )
-def test_a_wrong_value_says_what_would_be_right(text: str, key: str, message: str) -> None:
+def test_invalid_value_error_describes_the_expected_value(text: str, key: str, message: str) -> None:
     error = the_error_of(LOOPBACK + text + "\n")
 
     assert error.key == key
@@ -126,7 +126,7 @@ def test_a_long_value_is_cut_so_that_the_error_stays_one_line() -> None:
         ("[raft]\nelection_max_s = 0.5", "raft.election_max_s", "more than election_min_s (0.5)"),
     ],
 )
-def test_a_contradiction_is_explained_at_the_key_to_change(text: str, key: str, words: str) -> None:
+def test_conflicting_settings_are_reported_at_the_key_to_change(text: str, key: str, words: str) -> None:
     error = the_error_of(LOOPBACK + text + "\n")
 
     assert error.key == key

@@ -1,4 +1,4 @@
-"""Which nodes take requests from outside, and at which floating addresses."""
+"""Tests for the settings that select ingress nodes and floating IPs."""
 
 import pytest
 
@@ -12,7 +12,7 @@ def test_a_node_takes_ingress_unless_it_is_left_out_or_has_no_port() -> None:
     assert not a_config("ingress = { http_port = 0, https_port = 0 }").serves_ingress
 
 
-def test_a_floating_address_has_one_spelling_and_so_one_lease() -> None:
+def test_floating_ips_are_normalized_and_deduplicated() -> None:
     config = a_config('proxy.listen_address = "::"\ningress.vip = ["2001:DB8:0::1", "2001:db8::1", "192.0.2.1"]')
 
     assert config.ingress.vip == ("2001:db8::1", "192.0.2.1")
@@ -31,5 +31,5 @@ def test_a_floating_address_has_one_spelling_and_so_one_lease() -> None:
         ('"192.0.2.1"\nadvertise = "192.0.2.1"', "a node's own address"),
     ],
 )
-def test_an_address_that_cannot_float_is_refused(text: str, said: str) -> None:
+def test_invalid_floating_ip_is_refused(text: str, said: str) -> None:
     assert said in str(the_error_of(f"{LOOPBACK}ingress.vip = {text}"))

@@ -17,7 +17,7 @@ def test_a_name_and_an_address_are_enough() -> None:
     assert (config.raft.heartbeat_s, config.gossip.probe_interval_s, config.runtime.workers) == (0.12, 0.5, 4)
 
 
-def test_paths_that_are_not_given_follow_from_the_data_directory() -> None:
+def test_default_paths_derive_from_the_data_directory() -> None:
     config = a_config('data_dir = "/srv/swarm"\n')
 
     assert config.api.unix == Path("/srv/swarm/api.sock")
@@ -33,7 +33,7 @@ def test_a_config_made_in_python_is_completed_in_the_same_way() -> None:
     assert config.runtime.images_dir == Path("/d/images")
 
 
-def test_the_default_data_directory_is_the_systems_for_root_and_the_homes_for_others() -> None:
+def test_default_data_directory_differs_for_root_and_other_users() -> None:
     assert default_data_dir("node1", 0) == Path("/var/lib/swarmlet")
     assert default_data_dir("node1", 1000) == Path("~/.local/share/swarmlet/node1")
 
@@ -73,7 +73,7 @@ def test_an_empty_unix_socket_path_means_none() -> None:
         ("[0::1]:9000", Address("::1", 9000)),
     ],
 )
-def test_addresses_have_the_peer_port_unless_they_name_another(written: str, meant: Address) -> None:
+def test_addresses_default_to_the_peer_port(written: str, meant: Address) -> None:
     config = a_config(f'join = ["{written}", "127.0.0.9"]\n')
 
     assert config.join[0] == meant
@@ -86,14 +86,14 @@ def test_memory_is_bytes_or_a_size(written: str, size_bytes: int) -> None:
     assert a_config(f"[resources]\nmemory = {written}\n").resources.memory == size_bytes
 
 
-def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_file_error_names_the_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as refused:
         Config.load(tmp_path / "none.toml")
 
     assert str(refused.value) == f"{tmp_path}/none.toml: can't be read: No such file or directory"
 
 
-def test_a_file_that_is_no_text_or_far_too_long_is_refused(tmp_path: Path) -> None:
+def test_binary_or_oversized_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a.toml").write_bytes(b"name = 1\n\xff\xfe")
     (tmp_path / "b.toml").write_bytes(b"#" * (1024 * 1024 + 1))
 
@@ -103,7 +103,7 @@ def test_a_file_that_is_no_text_or_far_too_long_is_refused(tmp_path: Path) -> No
         Config.load(tmp_path / "b.toml")
 
 
-def test_the_configs_that_come_with_the_project_load() -> None:
+def test_bundled_configs_load() -> None:
     configs = Path(__file__).parents[3] / "configs"
     nodes = [Config.load(configs / f"node{number}.toml") for number in (1, 2, 3)]
 
@@ -115,7 +115,7 @@ def test_the_configs_that_come_with_the_project_load() -> None:
     assert len({node.data_dir for node in nodes}) == 3
 
 
-def test_devices_are_counted_also_where_they_have_names() -> None:
+def test_named_devices_are_counted() -> None:
     gpus = '["vendor.com/gpu=0", { name = "/dev/dri/1", id = "b" }, { name = "/dev/dri/2" }]'
     config = a_config(f"[resources]\ndevices = {{ gpu = {gpus}, licence = 3, none = [] }}\n")
 

@@ -12,14 +12,14 @@ def overridden(*settings: str) -> Config:
     return Config.parse(ConfigFile(FILE, LOOPBACK + '[api]\nlisten = "127.0.0.1:9"\n', settings))
 
 
-def test_a_key_on_the_command_line_counts_more_than_the_file() -> None:
+def test_command_line_setting_overrides_the_file() -> None:
     config = overridden("api.listen=127.0.0.1:9000", "name=other", "log.level=debug", "bootstrap=true")
 
     assert config.api.listen == Address("127.0.0.1", 9000)
     assert (config.name, config.log.level, config.bootstrap) == ("other", "debug", True)
 
 
-def test_values_that_are_toml_are_read_as_such_and_others_as_text() -> None:
+def test_values_are_parsed_as_toml_or_else_as_strings() -> None:
     config = overridden('join=["127.0.0.2"]', "labels.zone=a b", 'labels.rack="7"', "raft.heartbeat_s=0.2")
 
     assert config.join == (Address("127.0.0.2", 8421),)
@@ -27,7 +27,7 @@ def test_values_that_are_toml_are_read_as_such_and_others_as_text() -> None:
     assert config.raft.heartbeat_s == 0.2
 
 
-def test_paths_start_at_the_file_and_others_follow_from_them() -> None:
+def test_override_paths_are_relative_to_the_config_file() -> None:
     config = overridden("data_dir=data")
 
     assert (config.data_dir, config.api.unix) == (FILE.parent / "data", FILE.parent / "data" / "api.sock")
@@ -49,14 +49,14 @@ def test_anything_but_key_and_value_is_refused(setting: str) -> None:
         ('join=["x"]', '--set: join[0] = "x": must be an IP address'),
     ],
 )
-def test_an_error_in_it_names_the_command_line_not_the_file(setting: str, line: str) -> None:
+def test_override_error_names_the_command_line_not_the_file(setting: str, line: str) -> None:
     with pytest.raises(ConfigError) as refused:
         overridden(setting)
 
     assert str(refused.value).startswith(line)
 
 
-def test_loading_takes_the_settings_along(tmp_path: Path) -> None:
+def test_load_applies_overrides(tmp_path: Path) -> None:
     (tmp_path / "node.toml").write_text(LOOPBACK)
 
     assert Config.load(tmp_path / "node.toml", ["cluster=lab"]).cluster == "lab"

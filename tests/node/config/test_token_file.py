@@ -1,4 +1,4 @@
-"""The file of the API token."""
+"""Tests for loading the API token file."""
 
 from pathlib import Path
 
@@ -37,6 +37,6 @@ def test_a_missing_file_and_a_directory_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["short\n", "two words of some length", "", "ä" * 20, "x" * 5000], ids=range(5))
-def test_a_token_is_one_long_word(tmp_path: Path, text: str) -> None:
+def test_malformed_token_is_refused(tmp_path: Path, text: str) -> None:
     with pytest.raises(BadTokenFile, match=str(tmp_path)):
         load_token(a_token_file(tmp_path, text))

@@ -1,4 +1,4 @@
-"""Worlds for the contract tests: the fake, processes in a temporary folder, and a Podman engine of their own."""
+"""Fixtures for the runtime contract tests: the fake, plain processes, and a private Podman engine."""
 
 import os
 import signal
@@ -26,7 +26,7 @@ NODE = NodeId("00000000000000aa")
 
 
 def _by_itself(*_: object) -> None:
-    """Real containers do what their command says."""
+    """Do nothing, since a real container's command produces the behaviour."""
 
 
 @pytest.fixture(scope="session")
@@ -94,7 +94,7 @@ def _process_world(folder: Path) -> World:
         run = ContainerStateDir(folder / "state/containers" / container_id).read_run()
         assert run is not None
         os.kill(run.supervisor.pid, signal.SIGKILL)
-        with suppress(ProcessLookupError):  # a runtime that sees the supervisor end kills it, too
+        with suppress(ProcessLookupError):  # the runtime also kills it when it sees the supervisor exit
             os.kill(run.process.pid, signal.SIGKILL)
 
     itself = (_by_itself, _by_itself, _by_itself)

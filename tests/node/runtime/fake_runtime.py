@@ -1,9 +1,9 @@
-"""A runtime in memory, for unit tests: it keeps the interface's promises and does what the test says.
+"""An in-memory runtime for unit tests that follows the runtime contract and is controlled by the test.
 
-Rules:
-- Deterministic: no clock but the one handed in, no randomness, no task of its own; ids are `fake-1`, `fake-2` …
-- Each call is written to `calls`, also one that then fails: `("start", container id)`.
-- Failures are switched on by task, since a test knows its tasks before it knows container ids.
+- It is deterministic: it uses only the injected clock, no randomness and no background tasks. Ids are `fake-1`,
+  `fake-2` and so on.
+- Every call is recorded in `calls`, even if it fails: `("start", container id)`.
+- Failures are injected by task id, since a test knows its tasks before it knows container ids.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ FETCHED = "sha256:fetched"
 KILLED = 137
 TERMINATED = 143
 EVENTS_WAITING_MAX = 10_000
-"""Per reader; a test that leaves more unread has lost its reader."""
+"""Limit per event reader. Reaching it means that a test has abandoned its reader."""
 
 
 @dataclass(slots=True)
@@ -64,7 +64,7 @@ def _succeed(_task: TaskId, _argv: tuple[str, ...]) -> ExecResult:
 
 
 class FakeRuntime:
-    """Knobs are plain attributes; what a container does by itself is told by `exit` and `log`."""
+    """A fake runtime configured through attributes. `exit` and `log` simulate container activity."""
 
     name = "fake"
 
@@ -80,32 +80,32 @@ class FakeRuntime:
         self.calls: list[tuple[str, str]] = []
         self.containers: dict[ContainerId, FakeContainer] = {}
         self.pods: dict[str, int] = {}
-        """Those with containers, and what tells their addresses apart."""
+        """Pods that have containers, each with the number used in its address."""
         self.volumes: set[str] = set()
         self.images: set[str] = set()
-        """Here already; any other is fetched at once unless `missing_images` or `hold_pull` says otherwise."""
+        """Local images. Others are pulled immediately, subject to `missing_images` and `hold_pull`."""
 
         self.missing_images: dict[str, str] = {}
-        """Image -> the engine's words of why it can't be had."""
+        """The engine's error message for each image that cannot be pulled."""
         self.unknown_images: set[str] = set()
-        """Their registry has no such image."""
+        """Images that do not exist in their registry."""
         self.image_checks: dict[str, HealthCheck] = {}
         self.create_failures: dict[TaskId, str] = {}
         self.start_failures: dict[TaskId, str] = {}
         self.ignores_sigterm: set[TaskId] = set()
-        """These end only by SIGKILL: `stop` waits for `end_grace` (or `exit`) before it kills them."""
+        """Tasks that only SIGKILL stops: `stop` waits for `end_grace` or `exit` before killing them."""
         self.endpoints: dict[TaskId, tuple[Endpoint, ...]] = {}
-        """Instead of the made-up 10.88.0.N."""
+        """Overrides for the default 10.88.0.N endpoints."""
         self.exec_handler: ExecHandler = _succeed
         """May raise `TimeoutError`."""
         self.foreign_ports: set[int] = set()
-        """Of the host: somebody else answers there."""
+        """Host ports on which another program listens."""
         self.network_cut = False
-        """Somebody removed the rules by which containers reach others."""
+        """Whether the firewall rules for container traffic have been removed."""
         self.used: dict[TaskId, ContainerUsage] = {}
-        """What running containers use; nothing where nothing is said."""
+        """Resource usage of running containers. The default is zero."""
         self.unavailable = ""
-        """Not empty: every call raises `RuntimeUnavailable` with these words."""
+        """If not empty, every call raises `RuntimeUnavailable` with this message."""
 
         self._numbers = itertools.count(1)
         self._pod_numbers = itertools.count(1)
@@ -115,24 +115,24 @@ class FakeRuntime:
         self._waiters: list[asyncio.Future[None]] = []
         self._closed = False
 
-    # what the test does to it
+    # test controls
 
     def hold_pull(self, image: str) -> None:
-        """`ensure_image` of this image waits until `release_pull`."""
+        """Make `ensure_image` for this image block until `release_pull`."""
         self._held_pulls[image] = asyncio.Event()
 
     def release_pull(self, image: str) -> None:
         self._held_pulls.pop(image).set()
 
     def exit(self, task: TaskId, exit_code: int | None) -> None:
-        """The task's running container ends by itself; None: and nobody sees how."""
+        """Make the task's running container exit. None means that the exit code is unknown."""
         container_id = self.running(task)
         if container_id is None:
             raise AssertionError(f"task {task} has no running container")
         self._end(container_id, exit_code)
 
     def end_grace(self, task: TaskId) -> None:
-        """The grace period of a container that ignores SIGTERM is over."""
+        """End the grace period of a container that ignores SIGTERM."""
         for container_id, grace in self._graces.items():
             if self.containers[container_id].spec.task == task:
                 grace.set()
@@ -144,7 +144,7 @@ class FakeRuntime:
         self._wake()
 
     def resync(self) -> None:
-        """The engine was away and is back: readers of events are told to list."""
+        """Simulate an engine reconnect, which tells event readers to list containers again."""
         self._emit(RESYNC)
 
     def running(self, task: TaskId) -> ContainerId | None:
@@ -158,10 +158,10 @@ class FakeRuntime:
         async with asyncio.timeout(timeout_s):
             await self._wait_for(condition)
 
-    # the interface
+    # runtime interface
 
     async def ping(self) -> None:
-        """Not in `calls`: it comes all the time."""
+        """Check availability. Pings are too frequent to record in `calls`."""
         if self.unavailable:
             raise RuntimeUnavailable(self.name, self.unavailable)
 
@@ -303,7 +303,7 @@ class FakeRuntime:
         return ImageCache(tuple(sorted(self.images)), tuple(sorted(self.volumes)))
 
     async def send_signal(self, container_id: ContainerId, number: int) -> None:
-        """Its programs ignore signals."""
+        """Ignore the signal."""
 
     async def mend_network(self) -> bool:
         was_cut, self.network_cut = self.network_cut, False
@@ -315,7 +315,7 @@ class FakeRuntime:
             reader.put_nowait(None)
         self._wake()
 
-    # how it works
+    # internals
 
     def _called(self, call: str, about: str) -> None:
         self.calls.append((call, about))
@@ -359,7 +359,7 @@ class FakeRuntime:
             await waiter
 
     def _wake(self) -> None:
-        """Let whoever waits for a change look again."""
+        """Wake all waiters so that they recheck their conditions."""
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:
             if not waiter.done():

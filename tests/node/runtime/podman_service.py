@@ -1,12 +1,11 @@
-"""A Podman engine of its own for tests: private storage, network book and socket, gone without a trace at the end.
+"""A private Podman engine for tests, with its own storage, network config and socket, fully removed afterwards.
 
-Rules:
-- Nothing of the machine's own Podman is read or written: storage, run and temporary folders, network
-  configuration, and what lies in `/run` (tmpfs in a private mount namespace) belong to the engine
-  started here. A small process holds that namespace, as containers outlive a service that is killed.
-- It is ended by its process id, after its containers were removed through it: their monitors (conmon) outlive
-  the service otherwise.
-- Where it can't work (no root, no Podman), `missing()` says why and how to get it.
+- The machine's own Podman state is never read or written. Storage, run and temporary directories, network configuration
+  and `/run` (a tmpfs in a private mount namespace) belong to this engine. A small process holds that namespace, because
+  containers outlive a killed service.
+- The service is killed by pid after its containers have been removed through it. Otherwise their monitors (conmon)
+  would outlive it.
+- If it cannot run (no root, no Podman), `missing()` gives the reason and the fix.
 
 No registry is needed: the test image is a tar of the static busybox with a link for each applet.
 """
@@ -38,8 +37,8 @@ BUSYBOX = Path("/bin/busybox")
 START_DEADLINE_S = 30.0
 STOP_DEADLINE_S = 20.0
 
-# runc: crun 1.8 refuses hybrid cgroups. The limits: a root without CAP_SYS_RESOURCE may not raise its own.
-# The hosts file: what a machine's own one says is another on each.
+# Use runc because crun 1.8 rejects hybrid cgroups. Set ulimits because root without CAP_SYS_RESOURCE cannot raise its
+# own. Use a fixed hosts file because each machine's differs.
 CONTAINERS_CONF = """\
 [containers]
 base_hosts_file = "{hosts}"
@@ -50,13 +49,13 @@ events_logger = "file"
 """
 
 KNOWN_TO_THE_HOST = "printer"
-"""A name in its hosts file."""
+"""A name in the engine's hosts file."""
 
 HOW_TO_GET_THEM = "apt-get install podman runc netavark aardvark-dns busybox-static conmon catatonit"
 
 
 def missing() -> str:
-    """Why no engine can be started here; empty when one can."""
+    """Return why no engine can be started here, or an empty string if one can."""
     if os.geteuid() != 0:
         return "needs root: run the tests as root to have the Podman runtime tested"
     absent = [tool for tool in ("podman", "runc", "conmon", "unshare", "nsenter") if shutil.which(tool) is None]
@@ -110,7 +109,7 @@ class PodmanService:
         return PodmanClient(base_url=self.url, timeout=30)
 
     def kill(self) -> None:
-        """The engine vanishes; its containers stay."""
+        """Kill the engine and leave its containers running."""
         if self.process is not None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.process.pid, signal.SIGKILL)
@@ -118,7 +117,7 @@ class PodmanService:
             self.process = None
 
     def lose_power(self) -> None:
-        """Its host stops at once and is started anew: nothing noted the end of what ran."""
+        """Simulate a power loss and reboot, so that no container exit is recorded."""
         self.kill()
         assert self.holder is not None
         self.holder.kill()
@@ -151,7 +150,7 @@ class PodmanService:
                 )
 
     def load_test_image(self) -> None:
-        """Busybox as `TEST_IMAGE`: `sh`, `httpd`, `nc`, `sleep` and the rest; `/www` is there to be served."""
+        """Load busybox as `TEST_IMAGE`, with `sh`, `httpd`, `nc`, `sleep` and a `/www` directory to serve."""
         with self.client() as client:
             response = client.api.post(
                 "/images/import",
@@ -163,7 +162,7 @@ class PodmanService:
             response.raise_for_status()
 
     def build(self, name: str, *lines: str) -> str:
-        """The test image with these lines of a Dockerfile. Gives its name."""
+        """Build an image from the test image and these Dockerfile lines, and return its name."""
         image, remote = f"localhost/{name}", ("podman", "--remote", "--url", self.url)
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "Dockerfile").write_text("\n".join((f"FROM {TEST_IMAGE}", *lines)))

@@ -1,4 +1,4 @@
-"""Small builders for runtime tests, and one world per runtime so that the same test runs on all three."""
+"""Builders for runtime tests, and the `World` adapter that lets one test run on all three runtimes."""
 
 import asyncio
 import contextlib
@@ -28,7 +28,7 @@ _numbers = itertools.count(1)
 
 @dataclass(slots=True)
 class World:
-    """A runtime and what a test needs to make its containers do things."""
+    """A runtime, with hooks for controlling its containers."""
 
     kind: str
     runtime: Runtime
@@ -38,11 +38,11 @@ class World:
     stranger: Callable[[], Runtime]
     """A runtime of another cluster on the same machine."""
     says: Callable[[TaskId, str], None]
-    """Only the fake's containers need to be told what to print; elsewhere their command does it."""
+    """Make a fake container print a line. Real containers print through their command."""
     ends: Callable[[TaskId, int], None]
     ignores_sigterm: Callable[[TaskId], None]
     loses_power: Callable[[ContainerId], None]
-    """The host stops and is started anew, with this container on it: nobody sees how that one ends."""
+    """Simulate a reboot of the host, so that this container's exit goes unrecorded."""
 
 
 def shell(script: str) -> tuple[str, ...]:
@@ -97,7 +97,7 @@ def texts(lines: list[LogLine]) -> list[str]:
 
 
 def commands() -> list[str]:
-    """Of all processes of this machine."""
+    """Return the command lines of all processes on this machine."""
     return [command for _, command in processes()]
 
 
@@ -111,7 +111,7 @@ def processes() -> list[tuple[int, str]]:
 
 
 WithFiles = Callable[[ContainerSpec, dict[FileMount, bytes]], ContainerSpec]
-"""The fixture `with_files`."""
+"""The type of the `with_files` fixture."""
 
 
 def a_file(target: str, **options: Any) -> FileMount:

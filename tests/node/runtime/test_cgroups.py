@@ -1,7 +1,7 @@
-"""What a container has used, read from control groups as each kind of host has them.
+"""Tests for reading container usage from cgroup v1, v2 and hybrid hierarchies.
 
-`data/cgroups-v2.json` was recorded in a virtual machine with Debian 13 and nothing but version 2: the files of a
-container of 16 MiB, one of whose processes the kernel had ended, and the engine's word on one that ended as a whole.
+`data/cgroups-v2.json` was recorded in a Debian 13 VM with cgroup v2 only. It holds the files of a 16 MiB container in
+which one process was OOM-killed, and the engine's inspection of a container that was OOM-killed as a whole.
 """
 
 import json
@@ -21,7 +21,7 @@ MEMORY_STAT = "cache 1000\nrss 5000\ninactive_file 200\ntotal_inactive_file 300\
 
 
 class Machine:
-    """A folder with a `proc` and hierarchies, as the kernel shows them."""
+    """A directory with a fake `proc` and fake cgroup hierarchies."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -52,7 +52,7 @@ def machine(tmp_path: Path) -> Machine:
     return Machine(tmp_path)
 
 
-def test_a_real_hosts_unified_hierarchy_is_understood(machine: Machine) -> None:
+def test_recorded_cgroup_v2_files_are_parsed(machine: Machine) -> None:
     for path, text in RECORDED["files"].items():
         machine.write(path, text.replace(" /sys/fs/cgroup ", f" {machine.folder}/sys/fs/cgroup "))
     cgroups, container = CgroupReader(machine.folder / "proc"), (RECORDED["pid"], RECORDED["id"])
@@ -66,7 +66,7 @@ def test_a_real_hosts_unified_hierarchy_is_understood(machine: Machine) -> None:
     assert describe_oom_kill(gauges) == "ran out of memory (limit 16 MiB, peak 16 MiB)"
 
 
-def test_the_engine_of_such_a_host_tells_of_the_lack_of_memory_by_itself() -> None:
+def test_podman_reports_an_oom_kill_on_cgroup_v2() -> None:
     seen = observation_from_inspection(
         parse_response(ContainerInspection, json.dumps(RECORDED["out_of_memory"]).encode())
     )
@@ -74,7 +74,7 @@ def test_the_engine_of_such_a_host_tells_of_the_lack_of_memory_by_itself() -> No
     assert (seen.exit_code, seen.exit_reason) == (137, "ran out of memory")
 
 
-def test_the_unified_hierarchy(machine: Machine) -> None:
+def test_usage_is_read_from_cgroup_v2(machine: Machine) -> None:
     group = f"/machine.slice/libpod-{ID}.scope"
     machine.mount("sys/fs/cgroup", "cgroup2", "rw,nsdelegate")
     machine.write(f"sys/fs/cgroup{group}/cpu.stat", "usage_usec 2500000\nuser_usec 1\nsystem_usec 2\n")
@@ -87,7 +87,7 @@ def test_the_unified_hierarchy(machine: Machine) -> None:
     )
 
 
-def test_hybrid_each_figure_comes_from_where_its_controller_is(machine: Machine) -> None:
+def test_hybrid_hierarchy_reads_each_metric_from_its_controller(machine: Machine) -> None:
     machine.mount("sys/fs/cgroup/cpuacct", "cgroup", "rw,cpu,cpuacct")
     machine.mount("sys/fs/cgroup/memory", "cgroup", "rw,memory")
     machine.mount("sys/fs/cgroup/unified", "cgroup2", "rw")
@@ -99,7 +99,7 @@ def test_hybrid_each_figure_comes_from_where_its_controller_is(machine: Machine)
     assert machine.used(groups) == ContainerUsage(1.5, 5700)
 
 
-def test_a_mount_of_a_part_of_the_hierarchy(machine: Machine) -> None:
+def test_usage_is_read_from_a_mounted_subtree(machine: Machine) -> None:
     machine.mount("sys/fs/cgroup", "cgroup2", "rw", root="/box")
     machine.write(f"sys/fs/cgroup/libpod-{ID}/cpu.stat", "usage_usec 1000000\n")
     machine.write(f"sys/fs/cgroup/libpod-{ID}/memory.current", "100\n")
@@ -108,20 +108,20 @@ def test_a_mount_of_a_part_of_the_hierarchy(machine: Machine) -> None:
     assert machine.used(f"0::/box/libpod-{ID}\n") == ContainerUsage(1.0, 100)
 
 
-def test_another_process_with_the_same_pid_is_not_taken_for_it(machine: Machine) -> None:
+def test_reused_pid_is_not_mistaken_for_the_container(machine: Machine) -> None:
     machine.mount("sys/fs/cgroup", "cgroup2", "rw")
     machine.write("sys/fs/cgroup/system.slice/cpu.stat", "usage_usec 1000000\n")
 
     assert machine.used("0::/system.slice\n") is None
 
 
-def test_one_that_is_gone_has_no_figures(machine: Machine) -> None:
+def test_removed_cgroup_has_no_usage(machine: Machine) -> None:
     machine.mount("sys/fs/cgroup", "cgroup2", "rw")
 
     assert machine.used(f"0::/libpod-{ID}\n") is None
 
 
-def test_what_the_kernel_ended_for_lack_of_memory_is_told_with_its_figures(machine: Machine) -> None:
+def test_oom_kill_is_reported_with_limit_and_peak(machine: Machine) -> None:
     unified, memory = f"sys/fs/cgroup/libpod-{ID}", f"sys/fs/cgroup/memory/libpod-{ID}"
     for path, text in {
         f"{unified}/memory.events": "low 0\nhigh 0\nmax 31\noom 1\noom_kill 1\noom_group_kill 0\n",
@@ -142,7 +142,7 @@ def test_what_the_kernel_ended_for_lack_of_memory_is_told_with_its_figures(machi
     assert machine.shortage(f"8:memory:/libpod-{ID}\n0::/\n") == ""
 
 
-def test_the_unified_hierarchy_gives_all_figures_against_their_limits(machine: Machine) -> None:
+def test_cgroup_v2_gauges_include_their_limits(machine: Machine) -> None:
     files = {
         "memory.events": "low 0\nmax 31\noom_kill 0\n",
         "memory.max": "max\n",

@@ -1,4 +1,4 @@
-"""What every runtime promises, asserted on the fake, on processes and on Podman alike."""
+"""Contract tests that run on the fake, process and Podman runtimes."""
 
 import asyncio
 from contextlib import aclosing
@@ -55,7 +55,7 @@ async def test_a_started_container_runs_and_starting_it_twice_changes_nothing(wo
     assert await seen(world.runtime, container_id) == first
 
 
-async def test_endpoints_are_there_while_it_runs_in_the_order_of_its_ports(world: World) -> None:
+async def test_endpoints_follow_port_order_and_exist_only_while_running(world: World) -> None:
     container_id = await started(world, a_spec(world, ports=(8080, 80)))
 
     running = await seen(world.runtime, container_id)
@@ -74,7 +74,7 @@ async def test_a_name_that_is_taken_is_refused(world: World) -> None:
         await world.runtime.create(spec)
 
 
-async def test_a_missing_image_is_told_in_the_engines_words(world: World) -> None:
+async def test_missing_image_raises_with_the_engine_message(world: World) -> None:
     with pytest.raises(ImageUnavailable) as raised:
         await world.runtime.ensure_image("no-such-image")
 
@@ -82,7 +82,7 @@ async def test_a_missing_image_is_told_in_the_engines_words(world: World) -> Non
     assert raised.value.message
 
 
-async def test_events_begin_with_a_resync_and_tell_starts_and_exits_in_order(world: World) -> None:
+async def test_events_begin_with_a_resync_then_report_starts_and_exits_in_order(world: World) -> None:
     async with aclosing(world.runtime.events()) as events:
         assert (await anext(events)).kind is EventKind.RESYNC
         spec = a_spec(world, script="trap 'exit 7' TERM; while true; do sleep 0.02; done")
@@ -96,7 +96,7 @@ async def test_events_begin_with_a_resync_and_tell_starts_and_exits_in_order(wor
     assert ended.exit_code == 137
 
 
-async def test_a_container_that_ends_by_itself_is_told_with_its_exit_code(world: World) -> None:
+async def test_exit_event_carries_the_exit_code(world: World) -> None:
     async with aclosing(world.runtime.events()) as events:
         await anext(events)
         spec = a_spec(world, script="sleep 0.2; exit 3")
@@ -110,7 +110,7 @@ async def test_a_container_that_ends_by_itself_is_told_with_its_exit_code(world:
     assert (container.state, container.exit_code) == (ContainerState.EXITED, 3)
 
 
-async def test_an_ended_container_can_be_started_again_and_each_run_is_told_once(world: World) -> None:
+async def test_restarted_container_reports_each_run_once(world: World) -> None:
     told: list[tuple[EventKind, int | None]] = []
     async with aclosing(world.runtime.events()) as events:
         await anext(events)
@@ -129,7 +129,7 @@ async def test_an_ended_container_can_be_started_again_and_each_run_is_told_once
     assert told == [(EventKind.STARTED, None), (EventKind.EXITED, 137)] * 3
 
 
-async def test_stopping_asks_first(world: World) -> None:
+async def test_stop_sends_sigterm_first(world: World) -> None:
     spec = a_spec(world, script="trap 'exit 143' TERM; echo ready; while true; do sleep 0.02; done")
     container_id = await started(world, spec)
     world.says(spec.task, "ready")
@@ -140,7 +140,7 @@ async def test_stopping_asks_first(world: World) -> None:
     assert (await seen(world.runtime, container_id)).exit_code == 143
 
 
-async def test_a_container_that_ignores_the_question_is_killed_after_its_grace(world: World) -> None:
+async def test_container_ignoring_sigterm_is_killed_after_the_grace_period(world: World) -> None:
     spec = a_spec(world, script=STUBBORN)
     world.ignores_sigterm(spec.task)
     container_id = await started(world, spec)
@@ -157,7 +157,7 @@ async def test_a_container_that_ignores_the_question_is_killed_after_its_grace(w
     assert (await seen(world.runtime, container_id)).exit_code == 137
 
 
-async def test_stopping_and_killing_what_ended_changes_nothing(world: World) -> None:
+async def test_stopping_an_exited_container_changes_nothing(world: World) -> None:
     container_id = await started(world, a_spec(world))
     await world.runtime.stop(container_id, 0)
     before = await seen(world.runtime, container_id)
@@ -168,7 +168,7 @@ async def test_stopping_and_killing_what_ended_changes_nothing(world: World) -> 
     assert await seen(world.runtime, container_id) == before
 
 
-async def test_removing_ends_it_and_forgets_it_and_is_harmless_twice(world: World) -> None:
+async def test_remove_stops_the_container_and_is_idempotent(world: World) -> None:
     spec = a_spec(world)
     container_id = await started(world, spec)
 
@@ -181,7 +181,7 @@ async def test_removing_ends_it_and_forgets_it_and_is_harmless_twice(world: Worl
     await world.runtime.create(spec)
 
 
-async def test_what_does_not_exist_is_an_error_by_its_own_name(world: World) -> None:
+async def test_unknown_container_raises_no_such_container(world: World) -> None:
     for call in (
         world.runtime.start(NOWHERE),
         world.runtime.stop(NOWHERE, 1),
@@ -220,7 +220,7 @@ async def test_containers_outlive_their_agent_and_are_found_again(world: World) 
     world.runtime = returned
 
 
-async def test_nobody_knows_how_a_run_ended_that_ended_with_its_host(world: World) -> None:
+async def test_exit_code_is_unknown_after_a_power_loss(world: World) -> None:
     spec = a_spec(world, "[ -e again ] && exec sleep 600; echo > again")
     container_id = await started(world, spec)
     world.ends(spec.task, 0)
@@ -246,7 +246,7 @@ async def test_logs_keep_both_streams_and_their_last_lines(world: World) -> None
         world.says(spec.task, "one")
         world.runtime.log(spec.task, "two", "stderr")  # type: ignore[attr-defined]
         world.says(spec.task, "three")
-    for text in ("one", "two", "three"):  # two pipes have no order: each line waits until the one before is logged
+    for text in ("one", "two", "three"):  # two pipes are unordered, so each line waits until the previous one is logged
         await _said(world, container_id, text)
         await world.runtime.execute(container_id, ("touch", text), DEADLINE_S)
     await world.runtime.stop(container_id, 0)
@@ -306,7 +306,7 @@ async def test_a_container_that_never_ran_has_no_logs(world: World) -> None:
     assert await all_lines(world.runtime, container_id) == []
 
 
-async def test_commands_in_what_does_not_run_are_refused(world: World) -> None:
+async def test_exec_in_a_container_that_is_not_running_is_refused(world: World) -> None:
     container_id = await world.runtime.create(a_spec(world))
 
     with pytest.raises(ContainerFailed, match="running"):
@@ -320,7 +320,7 @@ async def test_the_image_of_a_task_is_in_the_image_cache(world: World) -> None:
     assert image_key(world.image) in {image_key(name) for name in (await world.runtime.image_cache()).images}
 
 
-async def test_closing_ends_the_readers(world: World) -> None:
+async def test_close_ends_event_streams(world: World) -> None:
     async with aclosing(world.runtime.events()) as events:
         await anext(events)
         reading = asyncio.create_task(_drain(events))
@@ -354,7 +354,7 @@ async def _said(world: World, container_id: ContainerId, text: str, times: int =
     await eventually(said)
 
 
-async def test_what_a_running_container_uses_is_measured_with_all_its_processes(world: World) -> None:
+async def test_usage_covers_all_processes_of_a_running_container(world: World) -> None:
     spec = a_spec(world, script="(while :; do :; done) & while :; do sleep 1; done")
     container_id = await started(world, spec)
     if isinstance(world.runtime, FakeRuntime):
@@ -371,7 +371,7 @@ async def test_what_a_running_container_uses_is_measured_with_all_its_processes(
     assert spec.task not in await world.runtime.usage()
 
 
-async def test_containers_of_one_pod_have_one_address_and_others_have_not(world: World) -> None:
+async def test_containers_share_an_address_only_within_a_pod(world: World) -> None:
     if world.kind == "process":
         pytest.skip("processes have their host's network, all of them")
     web = replace(a_spec(world, "exec httpd -f -p 8080 -h /www", ports=(8080,)), pod="swarmlet-pod-demo.front-1")
@@ -387,7 +387,7 @@ async def test_containers_of_one_pod_have_one_address_and_others_have_not(world:
     assert len(await world.runtime.list()) == 3, "nothing of the pod itself is a container of a task"
 
 
-async def test_one_of_a_pod_ends_starts_again_and_goes_without_the_others(world: World) -> None:
+async def test_pod_member_can_be_restarted_or_removed_independently(world: World) -> None:
     if world.kind == "process":
         pytest.skip("processes have their host's network, all of them")
     specs = [replace(a_spec(world, ports=(port,)), pod="swarmlet-pod-demo.front-2") for port in (8080, 9090)]

@@ -1,4 +1,4 @@
-"""The fake's knobs: what other packages' tests lean on."""
+"""Tests for the fake runtime's controls, which other packages' tests rely on."""
 
 import asyncio
 
@@ -50,7 +50,7 @@ async def test_an_unavailable_engine_refuses_everything() -> None:
         await runtime.list()
 
 
-async def test_commands_are_answered_by_the_test() -> None:
+async def test_exec_uses_the_configured_handler() -> None:
     runtime = FakeRuntime()
     runtime.exec_handler = lambda task, argv: ExecResult(1, f"{task} {argv[0]}")
     container_id = await runtime.create(a_container_spec())
@@ -59,5 +59,5 @@ async def test_commands_are_answered_by_the_test() -> None:
     assert await runtime.execute(container_id, ("check",), 1.0) == ExecResult(1, "t1 check")
 
 
-async def test_the_same_calls_make_the_same_ids() -> None:
+async def test_container_ids_are_deterministic() -> None:
     assert [await FakeRuntime().create(a_container_spec()) for _ in range(2)] == ["fake-1", "fake-1"]

@@ -1,4 +1,4 @@
-"""Exclusive tasks run while they have a lease and not a moment longer, whoever else lives or does not."""
+"""Tests that exclusive tasks run only while they hold a lease, even without the agent."""
 
 import asyncio
 from dataclasses import replace
@@ -36,7 +36,10 @@ async def leased(world: World, tmp_path: Path, seconds: float, script: str, **te
 
 
 async def lease_ends_in(world: World, tmp_path: Path, container_id: ContainerId, seconds: float) -> float:
-    """Gives its end as a guard reads it. A short lease is given after the start, which may take longer than that."""
+    """Set the lease to expire in `seconds`, and return the expiry as a guard reads it.
+
+    Short leases are written after the start, because starting may take longer than the lease.
+    """
     leases, task = leases_of(world, tmp_path), (await seen(world.runtime, container_id)).task
     leases.write(task, boot_clock_s() + seconds)
     return leases.read(task)
@@ -50,16 +53,14 @@ async def ended(world: World, container_id: ContainerId) -> int | None:
     return (await seen(world.runtime, container_id)).exit_code
 
 
-async def test_a_task_with_a_lease_runs_as_any_other_and_ends_with_its_own_status(
-    guarded: World, tmp_path: Path
-) -> None:
+async def test_leased_task_runs_normally_and_keeps_its_exit_code(guarded: World, tmp_path: Path) -> None:
     container_id = await leased(guarded, tmp_path, 60, "echo ready; exit 3")
 
     assert await ended(guarded, container_id) == 3
     assert texts(await all_lines(guarded.runtime, container_id)) == ["ready"]
 
 
-async def test_its_stop_signal_reaches_it(guarded: World, tmp_path: Path) -> None:
+async def test_stop_signal_reaches_the_guarded_task(guarded: World, tmp_path: Path) -> None:
     script = "trap 'echo bye; exit 4' TERM; echo ready; while :; do sleep 0.1; done"
     container_id = await leased(guarded, tmp_path, 60, script)
 
@@ -73,9 +74,7 @@ async def test_its_stop_signal_reaches_it(guarded: World, tmp_path: Path) -> Non
     assert "bye" in texts(await all_lines(guarded.runtime, container_id))
 
 
-async def test_a_task_that_ignores_everything_is_killed_in_time_when_its_lease_runs_out(
-    guarded: World, tmp_path: Path
-) -> None:
+async def test_task_ignoring_signals_is_killed_promptly_when_its_lease_expires(guarded: World, tmp_path: Path) -> None:
     container_id = await leased(guarded, tmp_path, 60, STUBBORN)
     until = await lease_ends_in(guarded, tmp_path, container_id, 2)
 
@@ -84,10 +83,10 @@ async def test_a_task_that_ignores_everything_is_killed_in_time_when_its_lease_r
     assert until <= boot_clock_s() <= until + KILL_S + 1, "with a second for the test to see it"
 
 
-async def test_a_renewed_lease_lets_it_go_on(guarded: World, tmp_path: Path) -> None:
+async def test_renewed_lease_keeps_the_task_running(guarded: World, tmp_path: Path) -> None:
     container_id = await leased(guarded, tmp_path, 60, "sleep 600")
     await lease_ends_in(guarded, tmp_path, container_id, 2.5)
-    await asyncio.sleep(0.5)  # two looks of its guard at the lease that is to be renewed
+    await asyncio.sleep(0.5)  # the guard checks the old lease twice before it is renewed
     until = await lease_ends_in(guarded, tmp_path, container_id, 4)
 
     assert await ended(guarded, container_id) == LEASE_EXPIRED_EXIT_CODE
@@ -95,8 +94,8 @@ async def test_a_renewed_lease_lets_it_go_on(guarded: World, tmp_path: Path) -> 
     assert boot_clock_s() >= until
 
 
-async def test_without_the_runtime_it_ends_too(guarded: World, tmp_path: Path) -> None:
-    """As when the agent was killed: nobody is there who could stop it."""
+async def test_lease_expiry_is_enforced_without_the_agent(guarded: World, tmp_path: Path) -> None:
+    """This simulates a killed agent, which can no longer stop the task."""
     world = replace(guarded, runtime=guarded.another())
     container_id = await leased(world, tmp_path, 60, "sleep 600")
     await lease_ends_in(world, tmp_path, container_id, 2)
@@ -138,7 +137,7 @@ async def test_killing_the_guard_kills_the_task(podman: World, podman_engine: Po
     assert await ended(podman, container_id) == 137
 
 
-def test_a_lease_of_another_boot_is_none(tmp_path: Path) -> None:
+def test_lease_from_another_boot_is_invalid(tmp_path: Path) -> None:
     leases, task = LeaseFiles(tmp_path), TaskId("one")
     leases.write(task, 100.0)
     assert leases.read(task) == 100.0
@@ -149,7 +148,7 @@ def test_a_lease_of_another_boot_is_none(tmp_path: Path) -> None:
     assert leases.read(TaskId("none")) == 0.0
 
 
-def test_leases_of_tasks_that_are_no_more_are_removed(tmp_path: Path) -> None:
+def test_leases_of_deleted_tasks_are_removed(tmp_path: Path) -> None:
     leases = LeaseFiles(tmp_path / "leases")
     leases.remove_all_except(())
     leases.write(TaskId("one"), 1.0)
@@ -160,17 +159,17 @@ def test_leases_of_tasks_that_are_no_more_are_removed(tmp_path: Path) -> None:
     assert [path.name for path in (tmp_path / "leases").iterdir()] == ["two"]
 
 
-def test_a_host_without_a_static_busybox_is_told_how_to_get_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_static_busybox_error_has_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
 
     with pytest.raises(ContainerFailed, match="apt-get install busybox-static"):
         LeaseGuard(tmp_path / "guard", tmp_path / "leases").install()
 
 
-def test_a_program_that_needs_a_loader_is_known() -> None:
+def test_dynamically_linked_program_is_detected() -> None:
     assert is_dynamically_linked(Path("/bin/sh").resolve())
     assert not is_dynamically_linked(Path("/bin/busybox"))
 
 
-def test_both_guards_say_the_same_when_a_lease_has_run_out() -> None:
+def test_both_guards_use_the_same_exit_code_for_an_expired_lease() -> None:
     assert supervisor.LEASE_EXPIRED_EXIT_CODE == LEASE_EXPIRED_EXIT_CODE

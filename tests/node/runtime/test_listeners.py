@@ -1,4 +1,4 @@
-"""Who listens on this host."""
+"""Tests for listing the host's listening sockets."""
 
 import os
 import socket
@@ -17,7 +17,8 @@ def test_all_listeners_are_found_and_no_connection(has_sock_diag: bool, monkeypa
     else:
         monkeypatch.setattr("pyroute2.netlink.diag.SOCK_DIAG_BY_FAMILY", 99)  # the kernel responds with an error
     with ExitStack() as opened:
-        servers = [opened.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(400)]  # several answers
+        # enough to span several netlink messages
+        servers = [opened.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(400)]
         client = opened.enter_context(socket.create_connection(servers[0].getsockname()))
 
         found = set(listening_sockets())

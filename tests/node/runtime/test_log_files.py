@@ -1,4 +1,4 @@
-"""Log files as conmon writes and rotates them."""
+"""Tests for reading log files as conmon writes and rotates them."""
 
 from contextlib import aclosing
 from datetime import UTC, datetime
@@ -10,7 +10,7 @@ from swarmlet.node.runtime import log_files
 from swarmlet.node.runtime.log_files import ROTATED, read_lines
 
 LATER = "2999-01-01T00:00:00.123456789+01:00"
-"""Than the birth of a file, as in a container's first one."""
+"""A timestamp after the file's creation time, as in a container's first log file."""
 
 
 def write(path: Path, *records: str, at: str = LATER) -> None:
@@ -24,7 +24,7 @@ def rotate(path: Path, *records: str) -> None:
 
 
 def wait_for_a_tick(path: Path) -> None:
-    """Of the clock that files have."""
+    """Wait until the file system's clock advances."""
     changed_ns = path.stat().st_ctime_ns
     while path.stat().st_ctime_ns == changed_ns:
         path.touch()
@@ -63,7 +63,7 @@ async def test_a_follower_loses_nothing_at_a_rotation(log: Path) -> None:
         assert [(await anext(lines)).text for _ in range(3)] == ["2", "33", "4"]
 
 
-async def test_a_follower_that_has_missed_a_whole_file_says_so(log: Path) -> None:
+async def test_follower_reports_a_missed_log_file(log: Path) -> None:
     write(log, "stdout F 1")
     async with aclosing(read_lines(log, None, True, lambda: True)) as lines:
         await anext(lines)
@@ -75,7 +75,7 @@ async def test_a_follower_that_has_missed_a_whole_file_says_so(log: Path) -> Non
         assert [(await anext(lines)).text for _ in range(2)] == [ROTATED, "3"]
 
 
-async def test_a_rotation_is_told_only_to_a_reader_who_wants_more_than_is_left(log: Path) -> None:
+async def test_rotation_is_reported_only_if_the_tail_exceeds_the_remaining_lines(log: Path) -> None:
     rotate(log, "stdout F 8", "stdout F 9")
 
     assert await texts(log) == await texts(log, 3) == [ROTATED, "8", "9"]

@@ -1,4 +1,4 @@
-"""Whether a network's rules are there, as netavark's two drivers write them."""
+"""Tests for detecting a network's firewall rules, as written by netavark's iptables and nftables drivers."""
 
 from contextlib import nullcontext
 from types import SimpleNamespace
@@ -29,13 +29,13 @@ table inet netavark {
 
 
 @pytest.mark.parametrize("ruleset", [IPTABLES, NFTABLES])
-def test_a_network_has_its_way_out_while_its_own_chain_is_entered(ruleset: str) -> None:
+def test_outbound_rules_are_detected_by_the_jump_to_the_network_chain(ruleset: str) -> None:
     assert has_outbound_rules(ruleset, "10.88.0.0/16")
     assert not has_outbound_rules(ruleset, "10.89.0.0/24")
     assert not has_outbound_rules("", "10.88.0.0/16")
 
 
-def test_the_rules_of_an_agent_are_not_the_engines() -> None:
+def test_agent_rules_are_not_mistaken_for_engine_rules() -> None:
     own = "table ip swarmlet_8423 {\n\tip saddr 10.88.0.0/16 ip daddr 10.211.0.0/16 jump redirected"
     assert not has_outbound_rules(f"{own}\n}}\n", "10.88.0.0/16")
     assert has_outbound_rules(f"{own}\n}}\n{NFTABLES}", "10.88.0.0/16")
@@ -49,10 +49,10 @@ def test_the_rules_of_an_agent_are_not_the_engines() -> None:
     ],
     ids=["flushed again while they are put back", "held by another firewall"],
 )
-async def test_rules_are_put_back_until_that_was_in_vain_time_after_time(
+async def test_rule_repair_gives_up_after_repeated_failures(
     monkeypatch: pytest.MonkeyPatch, read: list[str], mended: list[bool]
 ) -> None:
-    """`read`: all that `nft` may be asked for, before and after each attempt."""
+    """`read` lists the rulesets that `nft` returns, before and after each attempt."""
     rulesets = iter(read)
 
     async def ruleset() -> str:

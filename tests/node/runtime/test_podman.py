@@ -1,4 +1,4 @@
-"""What only the Podman runtime does: the template's fields, pulls, and an engine that goes away."""
+"""Podman-specific tests: template fields, image pulls and engine outages."""
 
 import asyncio
 import json
@@ -44,7 +44,7 @@ NODE = NodeId("00000000000000aa")
 
 
 async def run_to_end(world: World, script: str, **template: Any) -> list[str]:
-    """What a container with this template prints."""
+    """Run a container with this template and return its output lines."""
     container_id = await started(world, a_spec(world, script, **template))
 
     async def ended() -> bool:
@@ -68,12 +68,12 @@ async def test_environment_user_and_working_dir_reach_the_process(podman: World)
     assert printed == ["hi 65534 /tmp"]
 
 
-async def test_an_empty_entrypoint_is_not_the_images_and_the_command_follows_it(podman: World) -> None:
+async def test_entrypoint_overrides_the_image_and_precedes_the_command(podman: World) -> None:
     assert await run_to_end(podman, "", entrypoint=("echo", "first"), command=("second",)) == ["first second"]
     assert await run_to_end(podman, "", entrypoint=(), command=("echo", "alone")) == ["alone"]
 
 
-async def test_a_container_is_known_to_run_while_others_wait_to_be_started(
+async def test_started_container_is_listed_while_other_starts_are_queued(
     podman: World, podman_engine: PodmanService, tmp_path: Path
 ) -> None:
     runtime = PodmanRuntime(podman_engine.url, "test", NODE, tmp_path / "of-one-worker", workers=1)
@@ -138,7 +138,7 @@ async def test_limits_labels_and_the_log_limit_are_given_to_the_engine(
     assert found["Config"]["Labels"]["io.swarmlet.service"] == "demo.web"
 
 
-async def test_a_command_that_does_not_exist_fails_in_the_engines_words_and_can_be_removed(podman: World) -> None:
+async def test_missing_command_fails_the_start_with_the_engine_message(podman: World) -> None:
     container_id = await podman.runtime.create(a_spec(podman, command=("/no/such/program",)))
 
     with pytest.raises(ContainerFailed, match="/no/such/program"):
@@ -177,7 +177,7 @@ async def test_an_images_own_health_check_is_read_and_kept_with_its_containers(
     assert (await seen(podman.runtime, container_id)).image_check == check
 
 
-async def test_an_empty_command_takes_the_images_own_away_but_not_its_entrypoint(
+async def test_empty_command_clears_the_image_cmd_but_keeps_its_entrypoint(
     podman: World, podman_engine: PodmanService
 ) -> None:
     lines = ('ENTRYPOINT ["echo", "own"]', 'CMD ["command"]')
@@ -187,7 +187,7 @@ async def test_an_empty_command_takes_the_images_own_away_but_not_its_entrypoint
     assert await run_to_end(podman, "", **of_image, command=()) == ["own"]
 
 
-async def test_a_task_may_swap_as_much_as_its_memory_limit_is(podman: World, podman_engine: PodmanService) -> None:
+async def test_swap_allowance_equals_the_memory_limit(podman: World, podman_engine: PodmanService) -> None:
     spec = a_spec(podman, limits=Resources(memory_bytes=64 << 20))
 
     container_id = await started(podman, spec)
@@ -197,7 +197,7 @@ async def test_a_task_may_swap_as_much_as_its_memory_limit_is(podman: World, pod
     assert inspect(podman_engine, container_id)["HostConfig"]["MemorySwap"] in (128 << 20, 0), "0: no swap is counted"
 
 
-async def test_a_name_that_a_foreign_container_has_costs_a_task_nothing_but_its_name(
+async def test_name_conflict_with_a_foreign_container_adds_a_suffix(
     podman: World, podman_engine: PodmanService
 ) -> None:
     spec = a_spec(podman)
@@ -234,7 +234,7 @@ async def test_commands_leave_no_processes_behind(podman: World) -> None:
     await eventually(gone)
 
 
-async def test_a_command_that_hangs_is_ended_with_all_that_came_of_it(podman: World) -> None:
+async def test_timed_out_exec_is_killed_with_all_its_descendants(podman: World) -> None:
     container_id = await started(podman, a_spec(podman))
     hangs = "sleep 77 & (sleep 77 &); setsid sleep 77 & env -i sleep 77 & sleep 77"
 
@@ -244,7 +244,7 @@ async def test_a_command_that_hangs_is_ended_with_all_that_came_of_it(podman: Wo
     assert "sleep 77" not in (await podman.runtime.execute(container_id, ("ps",), 20)).output
 
 
-async def test_a_check_that_hangs_leaves_no_dead_processes_to_a_program_that_is_no_init(podman: World) -> None:
+async def test_timed_out_exec_leaves_no_zombies_without_an_init(podman: World) -> None:
     container_id = await started(podman, a_spec(podman))
 
     with pytest.raises(ExecTimedOut):
@@ -254,7 +254,7 @@ async def test_a_check_that_hangs_leaves_no_dead_processes_to_a_program_that_is_
     assert not [line for line in listed.splitlines() if line.startswith("Z")]
 
 
-async def test_what_others_do_to_a_container_is_told(podman: World, podman_engine: PodmanService) -> None:
+async def test_external_kill_and_start_produce_events(podman: World, podman_engine: PodmanService) -> None:
     async with aclosing(podman.runtime.events()) as events:
         await anext(events)
         container_id = await started(podman, a_spec(podman))
@@ -269,7 +269,7 @@ async def test_what_others_do_to_a_container_is_told(podman: World, podman_engin
     assert ended.exit_code == 137
 
 
-async def test_a_container_taken_away_by_others_is_told_as_ended(podman: World, podman_engine: PodmanService) -> None:
+async def test_external_removal_produces_an_exit_event(podman: World, podman_engine: PodmanService) -> None:
     async with aclosing(podman.runtime.events()) as events:
         await anext(events)
         container_id = await started(podman, a_spec(podman))
@@ -282,7 +282,7 @@ async def test_a_container_taken_away_by_others_is_told_as_ended(podman: World, 
     assert await podman.runtime.list() == []
 
 
-async def test_without_an_engine_everything_says_so(tmp_path: Path) -> None:
+async def test_calls_raise_runtime_unavailable_without_an_engine(tmp_path: Path) -> None:
     runtime = PodmanRuntime(f"unix://{tmp_path}/nothing.sock", "test", NODE, tmp_path / "files")
 
     for call in (runtime.list(), runtime.ensure_image("x"), runtime.start(ContainerId("x"))):
@@ -292,7 +292,7 @@ async def test_without_an_engine_everything_says_so(tmp_path: Path) -> None:
     await runtime.close()
 
 
-async def test_an_engine_that_comes_back_is_resynced_with(podman_engine: PodmanService, tmp_path: Path) -> None:
+async def test_engine_restart_triggers_a_resync(podman_engine: PodmanService, tmp_path: Path) -> None:
     runtime = PodmanRuntime(podman_engine.url, "test", NODE, tmp_path / "files")
     world = World("podman", runtime, "localhost/swarmlet-test:1", *[lambda *_: None] * 6)  # type: ignore[arg-type]
     container_id = await started(world, a_spec(world))
@@ -316,7 +316,7 @@ async def test_closing_does_not_wait_for_a_follower(podman: World) -> None:
     container_id = await started(podman, a_spec(podman, "echo one; exec sleep 600"))
     lines = podman.runtime.logs(container_id, None, follow=True)
     async with asyncio.timeout(DEADLINE_S):
-        await anext(lines)  # only now it is known to follow
+        await anext(lines)  # after the first line the reader is known to be following
     reading = asyncio.ensure_future(anext(lines))
     await asyncio.wait([reading], timeout=0.2)
 
@@ -328,7 +328,7 @@ async def test_closing_does_not_wait_for_a_follower(podman: World) -> None:
     podman.runtime = podman.another()
 
 
-async def test_ten_containers_start_side_by_side(podman: World) -> None:
+async def test_ten_containers_start_concurrently(podman: World) -> None:
     ids = await asyncio.gather(*(started(podman, a_spec(podman, ports=(80,))) for _ in range(10)))
 
     containers = await podman.runtime.list()

@@ -1,7 +1,7 @@
-"""The engine's answers: those of a version that no test host has, and those that nobody has foreseen.
+"""Tests for parsing recorded Podman 4.9 responses and unexpected responses.
 
-Podman 4.3 and 5.4 answer for themselves, in the tests beside this one. The answers of 4.9 were recorded from 4.9.3, the
-release in Ubuntu 24.04, built from its source. With that program first in `PATH` those tests run against it, too.
+The neighbouring tests cover Podman 4.3 and 5.4 directly. The 4.9 responses were recorded from 4.9.3, the release in
+Ubuntu 24.04, built from source. With that binary first in `PATH`, those tests run against it too.
 """
 
 import json
@@ -28,7 +28,7 @@ def written(name: str) -> bytes:
     return json.dumps(ANSWERS[name]).encode()
 
 
-def test_podman_4_9_is_understood() -> None:
+def test_podman_4_9_responses_are_parsed() -> None:
     seen = observation_from_inspection(parse_response(ContainerInspection, written("inspection")))
     rows = [validate_response(ContainerSummary, row) for row in ANSWERS["list"]]
     pod = parse_response(Pod, written("pod"))
@@ -45,6 +45,6 @@ def test_podman_4_9_is_understood() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b"[]", b"null", b'{"Id": "c1", "State": "running"}', b"<html>"])
-def test_an_answer_of_an_unforeseen_form_is_one_error_that_says_what_was_expected(body: bytes) -> None:
+def test_unexpected_response_raises_an_error_naming_the_known_versions(body: bytes) -> None:
     with pytest.raises(ContainerFailed, match=r"unknown form .*known are those of 4\.3, 4\.9, 5\.4"):
         parse_response(ContainerInspection, body)

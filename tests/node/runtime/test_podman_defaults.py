@@ -1,4 +1,4 @@
-"""What a container may do where its service says nothing, tried from inside: docs/guides/hardening.md."""
+"""Tests from inside a container for the security defaults in docs/guides/hardening.md."""
 
 import os
 import resource
@@ -47,7 +47,7 @@ async def said(world: World, script: str, **template: Any) -> str:
 
 
 async def test_t9_1_a_set_user_id_program_gains_nothing(podman: World) -> None:
-    # Busybox keeps root for `su` alone, and says so where it has none.
+    # Busybox keeps root only for `su`, and reports an error if it has no root privileges.
     script = "cp /bin/busybox /su; chmod 4755 /su; su nobody -c '/su root -c true' 2>&1; grep NoNew /proc/1/status"
     allowed = ContainerOptions(security=SecurityOptions(may_gain_privileges=True))
 
@@ -90,13 +90,13 @@ async def test_t9_3_seccomp_refuses_rare_system_calls(podman: World) -> None:
     assert await said(podman, attempt, options=unconfined) == "without ASLR"
 
 
-async def test_t9_4_a_task_that_forks_without_end_is_stopped(podman: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_t9_4_fork_bomb_is_stopped(podman: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(defaults, "DEFAULT_PIDS_LIMIT", 40)
 
     assert "can't fork" in await said(podman, "for each in $(seq 100); do sleep 60 & done")
 
 
-async def test_t9_4_a_task_has_limits_and_ten_capabilities_unasked(podman: World) -> None:
+async def test_t9_4_task_has_limits_and_ten_capabilities_by_default(podman: World) -> None:
     host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 
@@ -116,7 +116,7 @@ async def test_the_limits_of_a_service_win(podman: World) -> None:
     assert list(map(int, found.split())) == [4_194_304, 4096 * GIB, 100, 200]
 
 
-async def test_t9_5_root_of_a_user_namespace_is_nobody_on_its_node(podman: World, with_files: WithFiles) -> None:
+async def test_t9_5_root_in_a_user_namespace_is_unprivileged_on_the_node(podman: World, with_files: WithFiles) -> None:
     script = "cat /proc/self/uid_map /config; head -c 0 /shadow 2>&1"
     shadow = Mount(kind=MountKind.BIND, source="/etc/shadow", target="/shadow", read_only=True)
     specs = [a_spec(podman, script, options=OWN_USERS, mounts=(shadow,)) for _ in range(2)]
@@ -127,7 +127,7 @@ async def test_t9_5_root_of_a_user_namespace_is_nobody_on_its_node(podman: World
     assert one.split()[2:4] == ["65536", "readable"] and one.endswith("Permission denied")
 
 
-async def test_a_task_with_other_users_owns_the_anonymous_volume_that_it_inherits(podman: World) -> None:
+async def test_task_in_a_user_namespace_owns_its_inherited_anonymous_volume(podman: World) -> None:
     volume = Mount(kind=MountKind.VOLUME, source="", target="/data")
     first, second = (a_spec(podman, "echo x >>/data/f; cat /data/f", options=OWN_USERS, mounts=(volume,)) for _ in "12")
 
@@ -138,11 +138,11 @@ async def test_a_task_with_other_users_owns_the_anonymous_volume_that_it_inherit
 @pytest.mark.parametrize(
     ("host", "limit"), [(256 * MIB, 128 * MIB), (GIB, 768 * MIB), (10 * GIB, 9 * GIB), (256 * GIB, 254 * GIB)]
 )
-def test_a_task_may_have_nearly_all_memory(host: int, limit: int) -> None:
+def test_default_memory_limit_is_nearly_all_host_memory(host: int, limit: int) -> None:
     assert DefaultLimits.for_host(host, ["memory"], 1024, 1024).memory_bytes == limit
 
 
-def test_the_default_is_never_below_a_reservation_and_absent_where_the_host_cannot_enforce_it() -> None:
+def test_default_limit_covers_the_reservation_and_needs_host_support() -> None:
     template = TaskTemplate(image="db", reservations=Resources(memory_bytes=GIB))
 
     assert apply_container_defaults(template, DefaultLimits.for_host(GIB, ["memory"], 1024, 1024)).limits == Resources(

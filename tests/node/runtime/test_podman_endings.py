@@ -1,4 +1,4 @@
-"""What is said of a container's end, without an engine."""
+"""Tests for determining a container's exit reason, without an engine."""
 
 import asyncio
 import os
@@ -18,7 +18,7 @@ def an_observation(state: ContainerState, exit_code: int | None = None) -> Conta
     return ContainerObservation(ID, TaskId("t"), state, exit_code, started_at=100.0, pid=42, address="", stop_signal=15)
 
 
-async def test_the_event_loop_does_not_wait_for_the_kernel_to_open_a_control_groups_file(tmp_path: Path) -> None:
+async def test_opening_a_cgroup_file_does_not_block_the_event_loop(tmp_path: Path) -> None:
     group = tmp_path / "sys" / f"libpod-{ID}"
     group.mkdir(parents=True)
     os.mkfifo(group / "memory.events")  # opening it waits for a writer

@@ -1,4 +1,4 @@
-"""Commands in containers, where the engine does what a real one does too seldom to be waited for."""
+"""Tests for exec against a fake engine that reproduces a rare Podman behaviour."""
 
 import struct
 from pathlib import Path
@@ -10,7 +10,7 @@ from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.execs import ExecRunner
 
 OUTPUT = b"accepting connections\nError: read unixpacket @->/proc/self/fd/12/attach: read: connection reset by peer\n"
-"""For a command that had ended before the engine began to read."""
+"""Podman's output for a command that exited before the engine began to read."""
 
 
 async def answer(request: web.Request) -> web.Response:
@@ -23,7 +23,7 @@ async def answer(request: web.Request) -> web.Response:
             return web.json_response({"ExitCode": 0})
 
 
-async def test_the_engines_complaint_about_its_own_socket_is_no_part_of_a_commands_output(tmp_path: Path) -> None:
+async def test_podman_socket_error_is_stripped_from_exec_output(tmp_path: Path) -> None:
     runner = web.ServerRunner(web.Server(answer))
     await runner.setup()
     await web.UnixSite(runner, tmp_path / "engine").start()

@@ -1,4 +1,4 @@
-"""Which paths of its host a node remembers that its tasks have mounted."""
+"""Tests for the node's record of host paths that its tasks have mounted."""
 
 import os
 from pathlib import Path
@@ -15,7 +15,7 @@ def a_bind(source: str) -> Mount:
     return Mount(kind=MountKind.BIND, source=source, target="/data")
 
 
-def test_paths_with_data_are_remembered_by_the_next_agent_too(tmp_path: Path) -> None:
+def test_writable_bind_paths_persist_across_agent_restarts(tmp_path: Path) -> None:
     assert WrittenHostPaths(tmp_path / "paths").list_recent() == []
 
     volume = Mount(kind=MountKind.VOLUME, source="data", target="/data")
@@ -27,7 +27,7 @@ def test_paths_with_data_are_remembered_by_the_next_agent_too(tmp_path: Path) ->
     assert WrittenHostPaths(tmp_path / "paths").list_recent() == ["/srv/a"]
 
 
-def test_those_that_nobody_has_mounted_for_longest_are_forgotten(tmp_path: Path) -> None:
+def test_least_recently_mounted_paths_are_evicted(tmp_path: Path) -> None:
     paths, many = WrittenHostPaths(tmp_path), [f"/srv/{number}" for number in range(KEYS_MAX + 1)]
     for at, path in enumerate(many):
         paths.record_mounts([a_bind(path)])
@@ -39,7 +39,7 @@ def test_those_that_nobody_has_mounted_for_longest_are_forgotten(tmp_path: Path)
     assert len(list(tmp_path.iterdir())) == KEYS_MAX
 
 
-def test_what_is_on_a_networks_file_system_is_everywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_on_network_file_systems_are_not_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mounts = tmp_path / "mounts"
     lines = ("/dev/sda / ext4 rw 0 0", "nas:/export /srv/nas nfs4 rw 0 0", "brick /srv/brick fuse.glusterfs rw 0 0")
     mounts.write_text("\n".join(lines))
@@ -51,7 +51,7 @@ def test_what_is_on_a_networks_file_system_is_everywhere(tmp_path: Path, monkeyp
     assert {*paths.list_recent()} == {"/srv/nas-like", "/srv"}
 
 
-def test_a_full_disk_keeps_no_task_from_starting(tmp_path: Path) -> None:
+def test_failure_to_record_a_path_does_not_raise(tmp_path: Path) -> None:
     (tmp_path / "paths").write_text("no folder can be made here")
 
     WrittenHostPaths(tmp_path / "paths").record_mounts([a_bind("/srv/a")])

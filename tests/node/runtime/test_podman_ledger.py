@@ -1,4 +1,4 @@
-"""The ledger: events follow from two observations of a container, never from a late word of the engine."""
+"""Tests for the container state cache, which derives events from observations rather than from late engine events."""
 
 from datetime import UTC, datetime
 
@@ -55,13 +55,13 @@ def told(*observations: ContainerObservation) -> list[ContainerEvent]:
         ([created()], []),
     ],
 )
-def test_each_transition_is_told_once_in_order(
+def test_each_transition_is_emitted_once_in_order(
     observations: list[ContainerObservation], events: list[ContainerEvent]
 ) -> None:
     assert told(*observations) == events
 
 
-def test_a_running_container_that_is_gone_has_ended() -> None:
+def test_removal_of_a_running_container_emits_an_exit() -> None:
     ledger = ContainerStateCache()
     ledger.observe(running(1.0))
 
@@ -69,7 +69,7 @@ def test_a_running_container_that_is_gone_has_ended() -> None:
     assert ledger.record_removal(ID) == []
 
 
-def test_a_late_word_of_an_earlier_end_is_no_news() -> None:
+def test_late_event_from_an_earlier_run_is_ignored() -> None:
     ledger = ContainerStateCache()
     ledger.observe(running(100.0))
 
@@ -79,7 +79,7 @@ def test_a_late_word_of_an_earlier_end_is_no_news() -> None:
     assert ledger.is_new_event(ContainerId("another"), "start", at=1.0)
 
 
-def test_an_end_that_was_seen_is_not_looked_at_again() -> None:
+def test_event_for_an_already_observed_exit_is_ignored() -> None:
     ledger = ContainerStateCache()
     ledger.observe(running(100.0))
     ledger.observe(exited(100.0, 1))
@@ -88,7 +88,7 @@ def test_an_end_that_was_seen_is_not_looked_at_again() -> None:
     assert ledger.is_new_event(ID, "start", at=101.0)
 
 
-def test_the_removal_of_a_container_that_is_known_to_be_gone_is_no_news() -> None:
+def test_repeated_removal_event_is_ignored() -> None:
     ledger = ContainerStateCache()
     ledger.observe(running(100.0))
 
@@ -97,7 +97,7 @@ def test_the_removal_of_a_container_that_is_known_to_be_gone_is_no_news() -> Non
     assert not ledger.is_new_event(ID, "remove", at=101.0)
 
 
-def test_a_row_of_the_list_agrees_by_state_and_whole_seconds() -> None:
+def test_listing_matches_by_state_and_start_second() -> None:
     ledger = ContainerStateCache()
     ledger.observe(running(100.7))
 
@@ -106,7 +106,7 @@ def test_a_row_of_the_list_agrees_by_state_and_whole_seconds() -> None:
     assert not ledger.matches_listing(ID, ContainerState.EXITED, 100)
 
 
-def test_the_engines_other_states_count_as_one_of_ours() -> None:
+def test_podman_states_map_to_container_states() -> None:
     assert parse_container_state("stopping") is ContainerState.RUNNING
     assert parse_container_state("configured") is ContainerState.CREATED
     assert parse_container_state("stopped") is ContainerState.EXITED
@@ -127,14 +127,14 @@ def _written(at: float) -> str:
     ("inspection", "exit_code"),
     [
         (an_inspection("exited", started=100.0, finished=101.0, exit_code=3), 3),
-        (an_inspection("exited", started=100.0, finished=99.999, exit_code=3), 3),  # it ended within the same tick
-        (an_inspection("exited", started=100.0, finished=50.0), None),  # the run before this one
+        (an_inspection("exited", started=100.0, finished=99.999, exit_code=3), 3),  # exited within the same clock tick
+        (an_inspection("exited", started=100.0, finished=50.0), None),  # the previous run's finish time
         (an_inspection("exited", started=100.0, finished=0.0), None),
         (an_inspection("created", started=100.0, finished=0.0), None),
         (an_inspection("stopped", started=100.0, finished=101.0, exit_code=-1), None),
     ],
 )
-def test_an_exit_code_counts_only_with_an_end_after_the_start(
+def test_exit_code_is_valid_only_if_the_finish_follows_the_start(
     inspection: ContainerInspection, exit_code: int | None
 ) -> None:
     seen = observation_from_inspection(inspection)
@@ -146,15 +146,13 @@ def test_an_exit_code_counts_only_with_an_end_after_the_start(
     ("exit_code", "finished", "told"),
     [(143, 150.0, None), (137, 150.0, None), (1, 150.0, 1), (0, 150.0, 0), (143, 250.0, 143)],
 )
-def test_the_signal_by_which_a_host_ended_all_says_nothing_of_a_program(
-    exit_code: int, finished: float, told: int | None
-) -> None:
+def test_signal_exit_before_a_reboot_has_no_exit_code(exit_code: int, finished: float, told: int | None) -> None:
     inspection = an_inspection("exited", started=100.0, finished=finished, exit_code=exit_code)
 
     assert observation_from_inspection(inspection, booted_at=200.0).exit_code == told
 
 
-def test_an_end_that_is_new_counts_also_where_the_clock_was_set_back() -> None:
+def test_new_exit_is_accepted_after_the_clock_was_set_back() -> None:
     before = observation_from_inspection(an_inspection("running", started=10_000.0, finished=50.0))
 
     assert (
@@ -171,7 +169,7 @@ def test_an_end_that_is_new_counts_also_where_the_clock_was_set_back() -> None:
     )
 
 
-def test_of_a_container_that_ended_at_once_the_engine_may_note_the_start_after_the_end() -> None:
+def test_instant_exit_is_accepted_although_its_start_is_recorded_later() -> None:
     made = observation_from_inspection(an_inspection("created", started=0.0, finished=0.0))
 
     assert (

@@ -1,4 +1,4 @@
-"""Containers' own addresses: out of their node's subnet, and the engine's own choice where that can't be had."""
+"""Tests that containers get addresses from their node's subnet, or from Podman's default network as a fallback."""
 
 import asyncio
 import json
@@ -42,7 +42,7 @@ async def test_containers_have_addresses_of_their_nodes_subnet(podman: World, po
     assert (await address_of(podman, a_networked(podman))).startswith("10.210.7."), "somebody had tidied up"
 
 
-async def test_where_the_host_uses_such_addresses_itself_the_engine_chooses(podman: World) -> None:
+async def test_default_network_is_used_when_the_subnet_overlaps_the_host(podman: World) -> None:
     said("ip", "link", "add", "own-subnet", "type", "bridge")
     try:
         said("ip", "address", "add", "10.210.9.1/24", "dev", "own-subnet")
@@ -54,7 +54,7 @@ async def test_where_the_host_uses_such_addresses_itself_the_engine_chooses(podm
     assert address.startswith("10.88.")
 
 
-async def test_the_gateway_stays_at_its_link_when_the_first_container_ends(podman: World) -> None:
+async def test_gateway_mac_is_stable_when_the_first_container_is_removed(podman: World) -> None:
     def link() -> str:
         return str(json.loads(said("ip", "-j", "link", "show", BRIDGE))[0]["address"])
 
@@ -65,13 +65,14 @@ async def test_the_gateway_stays_at_its_link_when_the_first_container_ends(podma
     await podman.runtime.remove(first)
 
     assert link() == known
-    with pytest.raises(ConnectionRefusedError):  # so packets pass both ways
+    with pytest.raises(ConnectionRefusedError):  # a refusal proves that packets pass both ways
         await asyncio.wait_for(asyncio.open_connection(stays, 9), 10)
 
 
-async def test_a_container_is_not_sought_at_the_link_of_one_that_had_its_address(podman: World) -> None:
+async def test_stale_neighbour_entry_is_cleared_when_an_address_is_reused(podman: World) -> None:
     following, gone = str(ip_address(await address_of(podman, a_networked(podman))) + 1), "02:00:00:00:00:01"
-    said("ip", "link", "set", BRIDGE, "address", "02:00:00:00:00:02")  # as systemd does: a change would forget all
+    # pin the MAC as systemd does, since a change would flush the neighbour cache
+    said("ip", "link", "set", BRIDGE, "address", "02:00:00:00:00:02")
     said("ip", "neighbour", "replace", following, "lladdr", gone, "nud", "reachable", "dev", BRIDGE)
 
     assert await address_of(podman, a_networked(podman)) == following
@@ -93,7 +94,7 @@ async def test_removed_firewall_rules_of_a_subnet_come_back(podman: World) -> No
 
 
 @pytest.mark.parametrize("pod", ["", "swarmlet-pod-demo.front-2"])
-async def test_tasks_have_no_addresses_that_rules_for_networks_do_not_know(podman: World, pod: str) -> None:
+async def test_tasks_have_no_ipv6_address_outside_loopback(podman: World, pod: str) -> None:
     spec = replace(a_spec(podman, "cat /proc/net/if_inet6; exec sleep 600"), network=SUBNET, pod=pod)
     container = await started(podman, spec)
 
@@ -105,7 +106,7 @@ async def test_tasks_have_no_addresses_that_rules_for_networks_do_not_know(podma
 
 
 @pytest.mark.parametrize("pod", ["", "swarmlet-pod-demo.front-4"])
-async def test_the_kernel_knows_containers_by_how_their_links_addresses_begin(podman: World, pod: str) -> None:
+async def test_containers_get_the_configured_mac_prefix(podman: World, pod: str) -> None:
     spec = a_spec(podman, "cat /sys/class/net/eth0/address; exec sleep 600")
     container = await started(podman, replace(spec, network=replace(SUBNET, mac_prefix="0a:73"), pod=pod))
 
@@ -118,7 +119,7 @@ async def test_the_kernel_knows_containers_by_how_their_links_addresses_begin(po
 
 
 @pytest.mark.parametrize("pod", ["", "swarmlet-pod-demo.front-3"])
-async def test_whoever_a_program_runs_as_it_may_listen_at_port_80(podman: World, pod: str) -> None:
+async def test_non_root_user_can_listen_on_port_80(podman: World, pod: str) -> None:
     spec = a_spec(podman, "httpd -p 80 && echo listens; exec sleep 600", user="1000")
     container = await started(podman, replace(spec, network=SUBNET, pod=pod))
 
@@ -129,7 +130,7 @@ async def test_whoever_a_program_runs_as_it_may_listen_at_port_80(podman: World,
 
 
 @pytest.mark.parametrize("pod", ["", "swarmlet-pod-demo.front-4"])
-async def test_a_service_may_be_called_as_another_machine_in_the_hosts_file(
+async def test_host_entries_from_etc_hosts_are_not_inherited(
     podman: World, podman_engine: PodmanService, pod: str
 ) -> None:
     with podman_engine.client() as client:
@@ -150,7 +151,7 @@ async def test_a_service_may_be_called_as_another_machine_in_the_hosts_file(
 
 
 async def test_the_engine_does_not_give_a_removed_containers_address_to_the_next_one(podman: World) -> None:
-    """It goes round the subnet, also where the bridge was gone meanwhile. We rely on that (decision 160)."""
+    """We rely on Podman cycling through the subnet, even if the bridge was deleted in between."""
     given = set()
     for _ in range(3):
         container = await started(podman, a_networked(podman))
@@ -161,7 +162,7 @@ async def test_the_engine_does_not_give_a_removed_containers_address_to_the_next
 
 
 async def lines_of(world: World, path: str, network: ContainerNetwork, options: ContainerOptions) -> list[list[str]]:
-    """The words of a file in a container."""
+    """Return the lines of a file in a container, split into words."""
     spec = a_spec(world, f"cat {path}; echo end; exec sleep 600", options=options)
     container = await started(world, replace(spec, network=network))
 
@@ -181,7 +182,7 @@ async def test_host_gateway_is_the_node(podman: World, mode: NetworkMode, addres
     assert [words[0] for words in lines if "host.docker.internal" in words] == [address]
 
 
-async def test_the_nodes_name_server_is_the_only_one_and_names_are_asked_as_they_are(podman: World) -> None:
+async def test_resolv_conf_has_only_the_node_dns_server_and_ndots_0(podman: World) -> None:
     network = replace(SUBNET, name_server="10.211.0.1")
     options = ContainerOptions(dns=("192.0.2.53",), dns_search=("corp.example",), dns_options=("timeout:1",))
 

@@ -1,4 +1,4 @@
-"""Containers that went wrong, each as it was made on a real engine: told in plain words, and no others pay for them."""
+"""Tests that broken containers on a real engine get clear errors and do not affect other containers."""
 
 import asyncio
 import json
@@ -45,7 +45,7 @@ async def ended(world: World, container_id: ContainerId) -> Container:
     return await seen(world.runtime, container_id)
 
 
-async def test_a_container_that_ends_with_its_monitor_has_ended_and_can_be_removed(
+async def test_container_killed_with_its_conmon_is_exited_and_removable(
     podman: World, podman_engine: PodmanService
 ) -> None:
     gone, left = [await started(podman, a_spec(podman)) for _ in range(2)]
@@ -57,7 +57,7 @@ async def test_a_container_that_ends_with_its_monitor_has_ended_and_can_be_remov
     container = await ended(podman, gone)
     assert (container.exit_code, "conmon" in container.exit_reason) == (None, True)
 
-    with pytest.raises(NoSuchContainer):  # the engine starts it no more: another is to be made
+    with pytest.raises(NoSuchContainer):  # the engine cannot start it again, so it must be recreated
         await podman.runtime.start(gone)
     await podman.runtime.remove(left)
     assert await podman.runtime.list() == []
@@ -104,7 +104,7 @@ async def test_one_container_without_its_network_namespace_does_not_hide_the_oth
         process = await asyncio.create_subprocess_exec(*enter, *command)
         assert await process.wait() == 0
 
-    successor = podman.another()  # one that has never seen them
+    successor = podman.another()  # a runtime that has never seen these containers
     try:
         found = {container.id: container.state for container in await successor.list()}
     finally:
@@ -115,7 +115,7 @@ async def test_one_container_without_its_network_namespace_does_not_hide_the_oth
     assert len(await podman.runtime.list()) == 2
 
 
-async def test_the_end_of_a_pods_network_is_the_end_of_its_members(podman: World, podman_engine: PodmanService) -> None:
+async def test_pod_members_exit_when_the_infra_container_dies(podman: World, podman_engine: PodmanService) -> None:
     ids = [await started(podman, replace(a_spec(podman), pod=POD)) for _ in range(2)]
     with podman_engine.client() as client:
         pod = client.api.get(f"/pods/{inspect(podman_engine, ids[0])['Pod']}/json").json()
@@ -139,13 +139,11 @@ def lose_storage(podman_engine: PodmanService, container_id: str) -> None:
         storage = Path(client.api.get("/info").json()["store"]["graphRoot"])
     for index in storage.glob("*-containers/*containers.json"):
         index.write_text(json.dumps([each for each in json.loads(index.read_text()) if each["id"] != container_id]))
-        index.with_name("containers.lock").write_bytes(os.urandom(64))  # so the engine reads it anew
+        index.with_name("containers.lock").write_bytes(os.urandom(64))  # makes the engine reload the index
 
 
-async def test_what_a_removal_that_was_cut_short_has_left_is_removed(
-    podman: World, podman_engine: PodmanService
-) -> None:
-    """As by a power cut: its storage is gone, and the engine still lists it."""
+async def test_partially_removed_container_can_be_removed(podman: World, podman_engine: PodmanService) -> None:
+    """After a power loss, the container's storage can be gone while the engine still lists it."""
     container_id = await started(podman, a_spec(podman, "true"))
     await ended(podman, container_id)
     lose_storage(podman_engine, container_id)
@@ -155,13 +153,13 @@ async def test_what_a_removal_that_was_cut_short_has_left_is_removed(
     assert container_id not in [container.id for container in await podman.runtime.list()]
 
 
-async def test_out_of_memory_is_told_as_that(podman: World, tmp_path: Path) -> None:
+async def test_oom_kill_is_the_reported_exit_reason(podman: World, tmp_path: Path) -> None:
     greedy = "until [ -e /gate/open ]; do sleep 0.05; done; exec dd if=/dev/zero of=/dev/null bs=64M"
     gate = Mount(kind=MountKind.BIND, source=str(tmp_path), target="/gate", read_only=True)
     spec = a_spec(podman, greedy, mounts=(gate,), limits=Resources(memory_bytes=16 << 20))
     container_id = await started(podman, spec)
 
-    (tmp_path / "open").touch()  # no sooner: the runtime finds its control group while it runs
+    (tmp_path / "open").touch()  # only now, because the runtime must find the cgroup while the container runs
     container = await ended(podman, container_id)
 
     assert container.exit_code == 137
@@ -180,7 +178,7 @@ FOREIGN = b"\x7fELF\x02\x01\x01" + bytes(9) + b"\x02\x00\xf3\x00\x01\x00\x00\x00
     ],
     ids=["processor", "interpreter", "arguments"],
 )
-async def test_why_a_program_cant_be_run_is_said_in_plain_words(
+async def test_exec_format_errors_get_a_readable_exit_reason(
     podman: World, tmp_path: Path, content: bytes, argument: str, exit_code: int, reason: str
 ) -> None:
     program = tmp_path / "program"
@@ -195,7 +193,7 @@ async def test_why_a_program_cant_be_run_is_said_in_plain_words(
     assert reason in container.exit_reason
 
 
-async def test_a_command_whose_monitor_is_gone_says_nothing_of_its_container(podman: World) -> None:
+async def test_exec_that_loses_its_conmon_raises_runtime_unavailable(podman: World) -> None:
     container_id = await started(podman, a_spec(podman))
     running = asyncio.ensure_future(podman.runtime.execute(container_id, ("sleep", "77"), 60))
 
@@ -204,7 +202,7 @@ async def test_a_command_whose_monitor_is_gone_says_nothing_of_its_container(pod
             return False
         found = [pid for pid, line in processes() if container_id in line and "--exec-attach" in line]
         for pid in found:
-            with suppress(ProcessLookupError):  # those of `ps` are among them, and end by themselves
+            with suppress(ProcessLookupError):  # this includes the monitors of `ps`, which exit by themselves
                 os.kill(pid, signal.SIGKILL)
         return bool(found)
 
@@ -213,9 +211,7 @@ async def test_a_command_whose_monitor_is_gone_says_nothing_of_its_container(pod
         await running
 
 
-async def test_a_grace_period_may_be_longer_than_the_engines_calls(
-    podman: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_grace_period_may_exceed_the_engine_call_timeout(podman: World, monkeypatch: pytest.MonkeyPatch) -> None:
     assert isinstance(podman.runtime, PodmanRuntime)
     slow = "trap 'sleep 4; exit 5' TERM; echo yes >/tmp/listens; while :; do sleep 0.1; done"
     container_id = await started(podman, a_spec(podman, slow))

@@ -1,4 +1,4 @@
-"""What a template asks for beside its program, seen from inside of real containers. Few of them, each asked a lot."""
+"""Tests for container options, observed from inside real containers. Each container checks many options."""
 
 import base64
 import json
@@ -40,7 +40,7 @@ from tests.node.runtime.runtime_builders import (
     texts,
 )
 
-# A root without CAP_SYS_RESOURCE may lower limits but not raise them: both are set, lest the engine raised one.
+# Root without CAP_SYS_RESOURCE cannot raise limits, so both are set to keep the engine from raising either.
 LIMITS = (Ulimit(name="nofile", soft=100, hard=200), Ulimit(name="nproc", soft=300, hard=400))
 
 
@@ -123,7 +123,7 @@ async def test_options_reach_the_container(podman: World, podman_engine: PodmanS
     assert host["LogConfig"]["Size"] == "1.049MB"
 
 
-async def test_a_container_may_share_everything_with_its_node(podman: World) -> None:
+async def test_privileged_container_can_share_the_host_namespaces(podman: World) -> None:
     port = a_free_port()
     spec = a_spec(
         podman,
@@ -147,7 +147,7 @@ async def test_a_container_may_share_everything_with_its_node(podman: World) -> 
     assert int(pid) > 1
     assert name == os.uname().nodename
     assert int(devices) > 20
-    # All that this machine's root has, and more than a container's usual set.
+    # All capabilities of this machine's root, which is more than a container's default set.
     assert int(capabilities.split()[1], 16).bit_count() > 20
     (endpoint,) = (await seen(podman.runtime, container_id)).endpoints
     assert (endpoint.host, endpoint.port) == ("127.0.0.1", port)
@@ -162,7 +162,7 @@ async def test_a_container_without_network_has_only_its_own_loopback(podman: Wor
 async def test_an_init_process_reaps_and_passes_the_stop_signal_on(podman: World, podman_engine: PodmanService) -> None:
     if not HAS_INIT:
         pytest.skip("needs catatonit, the engine's init: apt-get install catatonit")
-    # Asked to end by SIGUSR1, it says so; SIGTERM would end it without a word.
+    # The script prints a line on SIGUSR1. SIGTERM would kill it silently.
     script = "trap 'echo asked; exit 7' USR1; echo $$; while :; do sleep 0.05; done"
     options = ContainerOptions(init=True, stop_signal=10)
     container_id = await started(podman, a_spec(podman, script, options=options))
@@ -179,7 +179,7 @@ async def test_an_init_process_reaps_and_passes_the_stop_signal_on(podman: World
     assert rest == ["asked"]
 
 
-async def test_files_are_there_read_only_with_their_owner_and_permissions(
+async def test_files_are_mounted_read_only_with_their_owner_and_mode(
     podman: World, podman_engine: PodmanService, with_files: WithFiles
 ) -> None:
     spec = with_files(
@@ -202,7 +202,7 @@ async def test_files_are_there_read_only_with_their_owner_and_permissions(
     assert base64.b64encode(b"top\0\xffsecret").decode() not in json.dumps(inspected(podman_engine, container_id))
 
 
-async def test_a_missing_path_is_made_as_by_docker_and_known_from_then_on(podman: World, tmp_path: Path) -> None:
+async def test_missing_bind_source_is_created_and_recorded(podman: World, tmp_path: Path) -> None:
     one, two = tmp_path / "data/one", tmp_path / "two"
     mounts = tuple(Mount(kind=MountKind.BIND, source=str(each), target=f"/{each.name}") for each in (one, two))
 
@@ -214,7 +214,7 @@ async def test_a_missing_path_is_made_as_by_docker_and_known_from_then_on(podman
     assert {str(one), str(two)} <= {*(await podman.runtime.image_cache()).volumes}
 
 
-async def test_a_missing_file_is_no_directory(podman: World, tmp_path: Path) -> None:
+async def test_missing_bind_source_file_is_not_created_as_a_directory(podman: World, tmp_path: Path) -> None:
     file = tmp_path / "nginx.conf"
     mounts = (Mount(kind=MountKind.BIND, source=str(file), target="/etc/nginx/nginx.conf"),)
 
@@ -224,7 +224,7 @@ async def test_a_missing_file_is_no_directory(podman: World, tmp_path: Path) -> 
     assert not file.exists()
 
 
-async def test_a_container_that_was_made_before_keeps_its_files(podman: World, with_files: WithFiles) -> None:
+async def test_duplicate_create_does_not_remove_the_files_of_the_original(podman: World, with_files: WithFiles) -> None:
     spec = with_files(a_spec(podman, "cat /a"), {a_file("/a"): b"still here"})
     container_id = await podman.runtime.create(spec)
 
@@ -268,12 +268,12 @@ async def test_a_pull_policy_decides_whether_the_registry_is_asked(podman: World
 
     with pytest.raises(ImageUnavailable, match="its pull policy is never"):
         await podman.runtime.ensure_image("localhost:1/nobody/has:never", PullPolicy.NEVER)
-    # It is here, and known to be here; still its registry is asked, which is not there.
+    # The image is present and cached, but its unreachable registry is still queried.
     with pytest.raises(ImageUnavailable):
         await podman.runtime.ensure_image(podman.image, PullPolicy.ALWAYS)
 
 
-async def test_commands_in_a_container_with_a_terminal_answer_as_elsewhere(podman: World) -> None:
+async def test_exec_output_is_unaffected_by_a_tty(podman: World) -> None:
     container_id = await started(podman, a_spec(podman, options=ContainerOptions(tty=True, stdin_open=True)))
 
     result = await podman.runtime.execute(container_id, shell("echo out; exit 4"), 20)
@@ -283,7 +283,7 @@ async def test_commands_in_a_container_with_a_terminal_answer_as_elsewhere(podma
 
 @pytest.fixture
 def cdi_file() -> Iterator[Path]:
-    """A CDI specification, where the engine looks for them."""
+    """A CDI specification in the directory that the engine searches."""
     if os.geteuid() != 0:
         pytest.skip("needs root to write a CDI specification")
     folder = Path("/run/cdi")
@@ -332,9 +332,7 @@ async def test_a_device_is_given_by_its_path_or_by_its_cdi_name(podman: World, t
         assert said[2:] == ["3", "one"], said
 
 
-async def test_a_volume_is_mounted_from_where_its_options_say(
-    podman: World, podman_engine: PodmanService, tmp_path: Path
-) -> None:
+async def test_volume_driver_options_are_applied(podman: World, podman_engine: PodmanService, tmp_path: Path) -> None:
     (tmp_path / "given").write_text("from elsewhere")
     options = {"type": "none", "o": "bind", "device": str(tmp_path)}
     share = Mount(kind=MountKind.VOLUME, source="shop_share", target="/data", driver_options=options)

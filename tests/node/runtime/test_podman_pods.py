@@ -1,4 +1,4 @@
-"""Pods of the engine's own: their life, and what becomes of them when the agent or the host goes down."""
+"""Tests for the lifecycle of Podman pods, including agent restarts and host reboots."""
 
 import asyncio
 from typing import Any
@@ -34,7 +34,7 @@ async def test_members_reach_each_other_by_localhost(podman: World) -> None:
     await eventually(answered)
 
 
-async def test_the_pod_goes_with_its_last_container(podman: World, podman_engine: PodmanService) -> None:
+async def test_pod_is_removed_with_its_last_container(podman: World, podman_engine: PodmanService) -> None:
     one, other = [await started(podman, a_member(podman)) for _ in range(2)]
     (name,) = pods(podman_engine)
     assert name.startswith(POD)
@@ -53,7 +53,7 @@ async def test_a_container_that_cant_be_made_leaves_no_pod_behind(podman: World,
     assert pods(podman_engine) == []
 
 
-async def test_first_members_made_at_once_are_in_one_pod(podman: World, podman_engine: PodmanService) -> None:
+async def test_concurrently_created_members_share_one_pod(podman: World, podman_engine: PodmanService) -> None:
     ids = await asyncio.gather(*(started(podman, a_member(podman, ports=(port,))) for port in (80, 81, 82)))
 
     assert len(pods(podman_engine)) == 1
@@ -67,7 +67,7 @@ async def test_the_next_agent_adopts_pods_and_removes_empty_ones(podman: World, 
     kept = await started(podman, a_member(podman, ports=(80,)))
     emptied = await started(podman, replace(a_spec(podman), pod="swarmlet-pod-demo.front-2"))
     before = await seen(podman.runtime, kept)
-    with podman_engine.client() as client:  # as when an agent is killed before it removed the pod
+    with podman_engine.client() as client:  # simulates an agent killed before it removed the pod
         client.api.delete(f"/containers/{emptied}", params={"force": True, "timeout": 0})
     assert len(pods(podman_engine)) == 2
 
@@ -81,7 +81,7 @@ async def test_the_next_agent_adopts_pods_and_removes_empty_ones(podman: World, 
         await successor.close()
 
 
-async def test_a_pod_that_cant_be_removed_now_is_removed_later_and_holds_up_no_listing(
+async def test_failed_pod_removal_is_retried_and_does_not_block_listing(
     podman: World, podman_engine: PodmanService
 ) -> None:
     left = await started(podman, a_member(podman))
@@ -110,12 +110,12 @@ async def test_after_a_reboot_a_started_member_has_its_pods_network_again(
     podman: World, podman_engine: PodmanService
 ) -> None:
     one, other = [await started(podman, a_member(podman, ports=(port,))) for port in (80, 81)]
-    with podman_engine.client() as client:  # everything is dead, the engine's own container too
+    with podman_engine.client() as client:  # kill everything, including the infra container
         for row in client.api.get("/containers/json", params={"all": True}).json():
             client.api.post(f"/containers/{row['Id']}/kill", params={"signal": "KILL"})
 
     async def all_ended() -> bool:
-        with podman_engine.client() as client:  # the runtime does not list the engine's own container
+        with podman_engine.client() as client:  # the runtime does not list the infra container
             if client.api.get("/containers/json").json():
                 return False
         return {container.state for container in await podman.runtime.list()} == {ContainerState.EXITED}

@@ -1,4 +1,4 @@
-"""Images from a registry: one that was fetched has a digest, by which others get the same when its tag moves on."""
+"""Tests for pulling from a registry, including pinning by digest so that all nodes get the same image."""
 
 import io
 import secrets
@@ -33,7 +33,7 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Pat
 
 @pytest.fixture
 def registry(started: tuple[str, Path]) -> str:
-    """Its address."""
+    """The registry's address."""
     return started[0]
 
 
@@ -57,7 +57,7 @@ async def runtime(engine: PodmanService, tmp_path: Path) -> AsyncIterator[Podman
 
 
 def publish(engine: PodmanService, name: str, content: str) -> None:
-    """An image by that name, in the registry and nowhere else."""
+    """Push an image with this name to the registry and remove the local copy."""
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as tar:
         file = tarfile.TarInfo("content")
@@ -77,7 +77,7 @@ def image_id(engine: PodmanService, name: str) -> str:
 
 
 @pytest.mark.engine
-async def test_a_tag_that_has_moved_on_is_had_as_it_was_by_the_digest(
+async def test_digest_pulls_the_original_image_after_the_tag_has_moved(
     engine: PodmanService, runtime: PodmanRuntime, registry: str
 ) -> None:
     name = f"{registry}/app:1"
@@ -97,7 +97,7 @@ async def test_a_tag_that_has_moved_on_is_had_as_it_was_by_the_digest(
 
 
 @pytest.mark.engine
-async def test_an_image_that_its_registry_does_not_have_is_told_from_one_that_can_t_be_had_now(
+async def test_missing_image_and_unreachable_registry_raise_different_errors(
     engine: PodmanService, runtime: PodmanRuntime, registry: str
 ) -> None:
     publish(engine, f"{registry}/kept:1", "kept")
@@ -124,7 +124,7 @@ async def test_an_image_that_its_registry_does_not_have_is_told_from_one_that_ca
         (["reading manifest 1 in a/web: manifest unknown", "pinging container registry b: i/o timeout"], False),
     ],
 )
-def test_only_a_registry_s_own_answer_says_that_it_has_no_such_image(answers: list[str], unknown: bool) -> None:
+def test_image_is_not_found_only_if_the_registry_itself_says_so(answers: list[str], unknown: bool) -> None:
     attempts = [f"* initializing source docker://web:1: {answer}" for answer in answers]
 
     assert is_image_not_found_error("\n".join((f"{len(answers)} errors occurred while pulling:", *attempts))) is unknown
@@ -136,7 +136,7 @@ def a_container_of(image: str) -> ContainerSpec:
 
 
 @pytest.mark.engine
-async def test_t8_7_another_stacks_image_does_not_pass_for_a_short_name(
+async def test_t8_7_short_name_does_not_resolve_to_the_image_of_another_stack(
     engine: PodmanService, runtime: PodmanRuntime, registry: str
 ) -> None:
     real, planted = f"{registry}/bank/ledger:1", f"{registry}/thief/ledger:1"
@@ -154,7 +154,7 @@ async def test_t8_7_another_stacks_image_does_not_pass_for_a_short_name(
     assert [each.image for each in await runtime.list() if each.id == made] == [real]
 
 
-def test_a_short_name_means_what_the_host_says() -> None:
+def test_short_name_expands_using_the_search_registries_of_the_host() -> None:
     settings = [{"unqualified-search-registries": ["old.example"]}, {"unqualified-search-registries": ["a.example"]}]
 
     assert expand_short_name("db:1", settings) == ["localhost/db:1", "a.example/db:1", "docker.io/library/db:1"]
@@ -163,7 +163,7 @@ def test_a_short_name_means_what_the_host_says() -> None:
 
 @pytest.mark.parametrize("name", ["run.oci.seccomp.plugins", "org.systemd.property.DeviceAllow"])
 @pytest.mark.engine
-async def test_t7_11_an_image_gives_no_orders_to_the_oci_runtime(
+async def test_t7_11_image_annotations_cannot_configure_the_oci_runtime(
     engine: PodmanService, runtime: PodmanRuntime, registry: str, name: str
 ) -> None:
     repository = Repository(registry)
@@ -173,7 +173,7 @@ async def test_t7_11_an_image_gives_no_orders_to_the_oci_runtime(
     with engine.client() as client:
         is_copied = name in client.api.get(f"/containers/{made}/json").text
 
-    with pytest.raises(ContainerFailed) as refused:  # it has no program either
+    with pytest.raises(ContainerFailed) as refused:  # the start fails either way, since the image has no program
         await runtime.start(made)
 
     assert (f"annotation {name!r}" in str(refused.value)) is is_copied

@@ -1,4 +1,4 @@
-"""Files in memory, as a container sees them."""
+"""Tests for tmpfs-backed secret files, observed from inside a container."""
 
 import signal
 import tempfile
@@ -16,7 +16,7 @@ SCRIPT = "trap '{0}' HUP; (echo >>/say) 2>/dev/null || {0}; while :; do sleep 60
 
 
 @pytest.mark.parametrize("own_users", [False, True])
-async def test_a_container_runs_its_file_cannot_write_it_and_sees_it_renewed(podman: World, own_users: bool) -> None:
+async def test_secret_file_is_executable_read_only_and_updated_in_place(podman: World, own_users: bool) -> None:
     file = FileMount(target="/say", content_base64="", mode=0o777, source="say", value="v")
     script = SCRIPT.format("sh /say" if own_users else "/say")
     spec = a_spec(

@@ -1,4 +1,4 @@
-"""The agent adds to the host's signature policy for a moment, and leaves it as it was."""
+"""Tests that the agent temporarily extends the host's signature policy and then restores it."""
 
 import json
 from pathlib import Path
@@ -15,7 +15,7 @@ OWN = json.dumps({"default": [ANYTHING]})
 
 
 @pytest.mark.parametrize("scope", ["", "*.example.org", IMAGE.registry, f"{IMAGE.registry}/shop", IMAGE.repository])
-def test_what_the_host_requires_of_the_image_still_holds(scope: str) -> None:
+def test_host_requirements_for_the_image_are_preserved(scope: str) -> None:
     own = {"default": [ANYTHING], "transports": {"dir": {"": [REJECT]}, "docker": {"": [ANYTHING], scope: [REJECT]}}}
     own["transports"]["docker"][f"{IMAGE.repository}:{IMAGE.tag}"] = [ANYTHING]
 
@@ -25,7 +25,7 @@ def test_what_the_host_requires_of_the_image_still_holds(scope: str) -> None:
     assert merged == own
 
 
-def test_the_hosts_own_file_returns_also_after_a_crash_and_as_a_link(tmp_path: Path) -> None:
+def test_original_policy_is_restored_after_a_crash_and_stays_a_symlink(tmp_path: Path) -> None:
     (tmp_path / "managed").write_text(OWN)
     (tmp_path / "policy.json").symlink_to("managed")
     SignaturePolicyFiles(tmp_path).add_requirement(IMAGE, REJECT)
@@ -39,7 +39,7 @@ def test_the_hosts_own_file_returns_also_after_a_crash_and_as_a_link(tmp_path: P
     assert files.policy.is_symlink() and files.policy.read_text() == OWN
 
 
-def test_what_somebody_writes_meanwhile_stays(tmp_path: Path) -> None:
+def test_concurrent_edit_of_the_policy_is_not_overwritten(tmp_path: Path) -> None:
     files = SignaturePolicyFiles(tmp_path)
     files.policy.write_text(OWN)
     files.add_requirement(IMAGE, OURS)
@@ -50,7 +50,7 @@ def test_what_somebody_writes_meanwhile_stays(tmp_path: Path) -> None:
     assert files.policy.read_text() == "newer"
 
 
-def test_a_user_without_a_policy_has_the_systems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_without_a_policy_inherits_the_system_policy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(signature_policy, "SYSTEM_FOLDER", tmp_path)
     (tmp_path / "policy.json").write_text(json.dumps({"default": [REJECT]}))
     files = SignaturePolicyFiles(tmp_path / "user")

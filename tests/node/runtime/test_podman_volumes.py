@@ -1,4 +1,4 @@
-"""Anonymous volumes: a task goes on with what the one before it in its place has left there."""
+"""Tests that a task inherits the anonymous volumes of its predecessor."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ DECLARED = (Mount(kind=MountKind.VOLUME, target="/declared"),)
 
 
 async def printed(world: World, container_id: ContainerId) -> list[str]:
-    """By one that ends."""
+    """Wait for the container to exit and return its output lines."""
 
     async def has_ended() -> bool:
         return (await seen(world.runtime, container_id)).state is ContainerState.EXITED
@@ -23,7 +23,9 @@ async def printed(world: World, container_id: ContainerId) -> list[str]:
     return texts(await all_lines(world.runtime, container_id))
 
 
-async def test_they_pass_to_the_next_task_and_go_with_the_last(podman: World, podman_engine: PodmanService) -> None:
+async def test_anonymous_volumes_pass_to_the_successor_and_are_removed_with_it(
+    podman: World, podman_engine: PodmanService
+) -> None:
     image = await asyncio.to_thread(podman_engine.build, "with-volume", "VOLUME /of-image /no-longer")
     newer = await asyncio.to_thread(podman_engine.build, "with-less", "VOLUME /of-image")
     before = await podman.runtime.image_cache()
@@ -42,7 +44,7 @@ async def test_they_pass_to_the_next_task_and_go_with_the_last(podman: World, po
     assert {*(await podman.runtime.image_cache()).volumes} == {*before.volumes}
 
 
-async def test_no_two_tasks_have_the_same(podman: World) -> None:
+async def test_volume_of_a_running_predecessor_is_not_shared(podman: World) -> None:
     first = a_spec(podman, "echo kept > /declared/note; exec sleep 600", mounts=DECLARED)
     await started(podman, first)
 

@@ -1,4 +1,4 @@
-"""What only the process runtime does: images as folders, loopback ports, adoption, refusals, log limits."""
+"""Tests specific to the process runtime: image directories, ports, adoption, unsupported options and log limits."""
 
 import asyncio
 import errno
@@ -101,7 +101,7 @@ async def test_ports_are_given_by_the_environment(processes: World) -> None:
     assert {endpoint.host for endpoint in endpoints} == {"127.0.0.1"}
 
 
-async def test_an_end_that_no_agent_saw_is_known_to_the_next_one(processes: World, tmp_path: Path) -> None:
+async def test_exit_while_no_agent_runs_is_seen_by_the_next_agent(processes: World, tmp_path: Path) -> None:
     spec = a_spec(processes, "read -r line < gate; exit 5", working_dir="")
     container_id = await processes.runtime.create(spec)
     gate = folder_of(tmp_path, container_id).ensure_working_dir(None) / "gate"
@@ -119,7 +119,7 @@ async def test_an_end_that_no_agent_saw_is_known_to_the_next_one(processes: Worl
     assert (await seen(returned, container_id)).exit_code == 5
 
 
-async def test_a_supervisor_that_is_killed_takes_its_task_along(processes: World, tmp_path: Path) -> None:
+async def test_killing_the_supervisor_kills_its_task(processes: World, tmp_path: Path) -> None:
     async with aclosing(processes.runtime.events()) as events:
         await anext(events)
         container_id = await started(processes, a_spec(processes))
@@ -157,7 +157,7 @@ async def test_children_left_behind_end_with_their_task(processes: World) -> Non
     await eventually(gone)
 
 
-async def test_a_command_that_can_not_run_is_told_by_start(processes: World) -> None:
+async def test_start_fails_for_a_missing_command(processes: World) -> None:
     container_id = await processes.runtime.create(a_spec(processes, command=("/no/such/program",)))
 
     with pytest.raises(ContainerFailed, match="/no/such/program: No such file or directory"):
@@ -167,7 +167,7 @@ async def test_a_command_that_can_not_run_is_told_by_start(processes: World) -> 
 
 
 async def one_whose_start_is_given_up(processes: World, script: str) -> ContainerId:
-    """By its caller, while it is under way."""
+    """Create a container, begin to start it, and cancel the caller midway."""
     container_id = await processes.runtime.create(a_spec(processes, script))
     starting = asyncio.create_task(processes.runtime.start(container_id))
     await asyncio.sleep(0.01)
@@ -175,13 +175,13 @@ async def one_whose_start_is_given_up(processes: World, script: str) -> Containe
     return container_id
 
 
-async def test_a_start_goes_on_when_its_caller_is_cancelled_and_is_not_done_twice(processes: World) -> None:
+async def test_cancelled_start_completes_and_is_not_repeated(processes: World) -> None:
     container_id = await one_whose_start_is_given_up(processes, "exec sleep 611")
 
     await processes.runtime.start(container_id)
 
     async def sleeps() -> bool:
-        """A start is over when the shell runs, which has yet to become `sleep`."""
+        """The start returns once the shell runs, which is before it execs `sleep`."""
         return any(line.startswith("sleep 611") for line in commands())
 
     await eventually(sleeps)
@@ -198,7 +198,7 @@ async def test_a_removal_waits_for_a_start_that_is_under_way(processes: World) -
 
 
 async def test_a_start_that_can_not_be_recorded_leaves_no_process(processes: World, tmp_path: Path) -> None:
-    """As on a full disk."""
+    """This simulates a full disk."""
     container_id = await processes.runtime.create(a_spec(processes, "exec sleep 612"))
     (folder_of(tmp_path, container_id).path / "run.new").mkdir()
 
@@ -206,7 +206,7 @@ async def test_a_start_that_can_not_be_recorded_leaves_no_process(processes: Wor
         await processes.runtime.start(container_id)
 
     async def all_are_gone() -> bool:
-        """The supervisor tells of the failure before it ends itself."""
+        """The supervisor reports the failure before it exits."""
         return not [line for line in commands() if "sleep 612" in line]
 
     await eventually(all_are_gone)
@@ -226,7 +226,7 @@ async def test_a_container_that_can_not_be_made_leaves_no_folder(
     assert list((tmp_path / "state" / "containers").iterdir()) == []
 
 
-async def test_a_command_that_nobody_waits_for_any_more_is_ended_with_its_children(processes: World) -> None:
+async def test_cancelled_exec_is_killed_with_its_children(processes: World) -> None:
     container_id = await started(processes, a_spec(processes))
     running = asyncio.create_task(processes.runtime.execute(container_id, shell("setsid sleep 613 & sleep 613"), 60))
 
@@ -248,7 +248,7 @@ async def test_a_command_that_nobody_waits_for_any_more_is_ended_with_its_childr
         ({"cap_add": ("NET_ADMIN",), "cap_drop": ("ALL",)}, "cap_add, cap_drop"),
     ],
 )
-async def test_what_a_process_can_not_have_is_refused_by_name(
+async def test_unsupported_template_fields_are_refused_by_name(
     processes: World, template: dict[str, Any], named: str
 ) -> None:
     with pytest.raises(ContainerFailed, match=f"can't give a process {named}"):
@@ -276,7 +276,7 @@ async def test_a_process_runs_as_its_user(processes: World) -> None:
     ]
 
 
-async def test_commands_run_beside_with_the_tasks_environment(processes: World) -> None:
+async def test_exec_uses_the_environment_of_the_task(processes: World) -> None:
     container_id = await started(processes, a_spec(processes, environment={"GREETING": "hi"}, ports=(80,)))
     (endpoint,) = (await seen(processes.runtime, container_id)).endpoints
 
@@ -286,7 +286,7 @@ async def test_commands_run_beside_with_the_tasks_environment(processes: World) 
     assert (await processes.runtime.execute(container_id, ("/no/such/program",), 20)).exit_code == 127
 
 
-async def test_a_command_that_hangs_is_ended_with_its_children(processes: World) -> None:
+async def test_timed_out_exec_is_killed_with_its_children(processes: World) -> None:
     container_id = await started(processes, a_spec(processes))
 
     with pytest.raises(ExecTimedOut, match="did not end within"):
@@ -295,7 +295,7 @@ async def test_a_command_that_hangs_is_ended_with_its_children(processes: World)
     assert not [line for line in commands() if "sleep 607" in line]
 
 
-async def test_logs_of_a_loud_container_are_bounded_and_their_end_is_kept(tmp_path: Path) -> None:
+async def test_log_size_is_bounded_and_the_newest_lines_are_kept(tmp_path: Path) -> None:
     log = RotatingLog(str(tmp_path), bytes_max=4_000)
     for number in range(1_000):
         log.write(b"o", b"line %d" % number)
@@ -307,7 +307,7 @@ async def test_logs_of_a_loud_container_are_bounded_and_their_end_is_kept(tmp_pa
     assert len(lines) > 50
 
 
-async def test_a_follower_goes_on_when_the_log_is_turned_over(tmp_path: Path) -> None:
+async def test_follower_continues_across_log_rotation(tmp_path: Path) -> None:
     log = RotatingLog(str(tmp_path), bytes_max=2_000)
     log.write(b"o", b"line 0")
     running = True
@@ -328,14 +328,14 @@ async def test_a_follower_goes_on_when_the_log_is_turned_over(tmp_path: Path) ->
     assert (tmp_path / "log.1").exists()
 
 
-def test_a_pid_given_out_again_is_not_the_same_process() -> None:
+def test_reused_pid_is_not_the_same_process() -> None:
     me = os.getpid()
 
     assert ProcessIdentity(me, process_start_ticks(me)).alive
     assert not ProcessIdentity(me, process_start_ticks(me) + 1).alive
 
 
-async def test_templates_survive_the_folder(tmp_path: Path, processes: World) -> None:
+async def test_spec_survives_a_round_trip_through_the_state_directory(tmp_path: Path, processes: World) -> None:
     node = NodeId("00000000000000aa")
     spec = a_spec(processes, environment={"A": "b"}, ports=(80,))
     folder = ContainerStateDir(tmp_path / "c1")
@@ -346,7 +346,7 @@ async def test_templates_survive_the_folder(tmp_path: Path, processes: World) ->
     assert folder.read_spec("other", node) is None
 
 
-async def test_a_folder_is_read_by_agents_of_other_releases(tmp_path: Path, processes: World) -> None:
+async def test_state_directory_is_compatible_across_releases(tmp_path: Path, processes: World) -> None:
     node = NodeId("00000000000000aa")
     spec = a_spec(processes, environment={"A": "b"})
     folder = ContainerStateDir(tmp_path / "c1")
@@ -361,7 +361,7 @@ async def test_a_folder_is_read_by_agents_of_other_releases(tmp_path: Path, proc
 
 
 def _is_gone(pid: int) -> bool:
-    """A zombie counts: in a container without an init nobody collects orphans."""
+    """Treat a zombie as gone, since nothing reaps orphans in a container without an init."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
     except OSError:
@@ -380,20 +380,18 @@ def _bytes_in(folder: Path) -> int:
         ({"options": ContainerOptions(network=NetworkMode.NONE)}, "network_mode: none"),
     ],
 )
-async def test_what_only_a_container_can_have_is_refused_by_name(
-    processes: World, asked: dict[str, Any], named: str
-) -> None:
+async def test_container_only_options_are_refused_by_name(processes: World, asked: dict[str, Any], named: str) -> None:
     with pytest.raises(ContainerFailed, match=f"can't give a process {named}:"):
         await processes.runtime.create(a_spec(processes, **asked))
 
 
-async def test_what_a_process_has_anyway_is_passed_over(processes: World) -> None:
+async def test_options_that_are_harmless_for_a_process_are_ignored(processes: World) -> None:
     options = ContainerOptions(init=True, annotations={"a": "b"}, network=NetworkMode.HOST)
 
     assert await run_to_end(processes, "echo ran", options=options) == ["ran"]
 
 
-async def test_a_process_is_stopped_by_its_own_signal(processes: World) -> None:
+async def test_process_is_stopped_with_its_configured_stop_signal(processes: World) -> None:
     script = "trap 'exit 7' USR1; echo up; while :; do sleep 0.02; done"
     container_id = await started(processes, a_spec(processes, script, options=ContainerOptions(stop_signal=10)))
 

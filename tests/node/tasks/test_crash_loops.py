@@ -1,4 +1,4 @@
-"""What counts as a crash loop, and what its policy does on the node."""
+"""Tests for crash loop detection and the crash loop policy on the node."""
 
 import pytest
 
@@ -20,11 +20,11 @@ def after(ends: int, failed: bool = True, healthy_s: float = 0.0, action: str = 
     ("ends", "failed", "healthy_s", "loops"),
     [(3, True, 0, False), (4, True, 120, True), (9, True, 600, False), (4, False, 1, True), (9, False, 60, False)],
 )
-def test_four_bad_ends_in_a_row_are_a_crash_loop(ends: int, failed: bool, healthy_s: float, loops: bool) -> None:
+def test_four_consecutive_bad_exits_are_a_crash_loop(ends: int, failed: bool, healthy_s: float, loops: bool) -> None:
     assert (after(ends, failed, healthy_s).crash_loop_until is not None) is loops
 
 
-def test_a_task_that_pages_is_never_parked() -> None:
+def test_page_policy_never_parks_the_task() -> None:
     paged = after(30, action="page")
 
     assert (after(30).parked, after(30, action="rollback").parked, paged.parked) == (True, True, False)

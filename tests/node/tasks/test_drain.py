@@ -1,4 +1,4 @@
-"""How long a task that is to stop keeps its connections."""
+"""Tests for how long a stopping task is drained."""
 
 import pytest
 from msgspec.structs import replace
@@ -15,7 +15,7 @@ def assert_stops_after(bench: Bench, drain_s: float) -> None:
 
 
 @pytest.mark.parametrize(("is_removed", "drain_s"), [(False, 20.0), (True, 1.0)])
-def test_its_own_drain_time_holds_unless_it_is_removed(is_removed: bool, drain_s: float) -> None:
+def test_task_drain_time_applies_unless_the_task_is_deleted(is_removed: bool, drain_s: float) -> None:
     task = a_task(port=80)
     task = task.model_copy(update={"template": task.template.model_copy(update={"drain_s": 20.0})})
     bench = Bench.of(task, drain_s=1.0).run()
@@ -25,7 +25,7 @@ def test_its_own_drain_time_holds_unless_it_is_removed(is_removed: bool, drain_s
     assert_stops_after(bench, drain_s)
 
 
-def test_a_task_without_ports_is_drained_where_clients_reach_it_by_name() -> None:
+def test_task_without_ports_is_drained_when_service_discovery_is_on() -> None:
     bench = Bench.of(a_task(), drain_s=1.0, settings=replace(SETTINGS, has_names=True)).run()
     bench.held = replace(bench.held, address="10.210.1.2")
     bench.resync()

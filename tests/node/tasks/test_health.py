@@ -1,4 +1,4 @@
-"""When a running task is healthy, and when its next probe is due."""
+"""Tests for task health state and probe scheduling."""
 
 from itertools import pairwise
 
@@ -16,7 +16,7 @@ def _tracker(port: int | None = None, check: HealthCheck | None = None) -> Healt
 
 
 def _fail_until(health: HealthTracker, end: float) -> list[float]:
-    """All probes fail until then; returns when they were sent."""
+    """Fail all probes until `end` and return their send times."""
     sent: list[float] = []
     while health.probe_at is not None and health.probe_at <= end:
         now = health.probe_at
@@ -26,7 +26,7 @@ def _fail_until(health: HealthTracker, end: float) -> list[float]:
     return sent
 
 
-def test_nothing_to_be_probed_by_is_healthy_when_it_has_run_steadily() -> None:
+def test_task_without_a_probe_is_healthy_after_the_steady_period() -> None:
     health = HealthTracker(None, NodeSettings(steady_s=1.0), now=5.0)
 
     assert (health.health, health.probe_at, health.steady_at) == (Health.UNKNOWN, None, 6.0)
@@ -36,11 +36,11 @@ def test_nothing_to_be_probed_by_is_healthy_when_it_has_run_steadily() -> None:
     assert health.healthy_for_s(7.0) == 1.0
 
 
-def test_a_proven_run_that_nothing_probes_is_healthy_at_once() -> None:
+def test_proven_task_without_a_probe_is_healthy_immediately() -> None:
     assert HealthTracker(None, NodeSettings(), now=5.0, proven=True).health is Health.HEALTHY
 
 
-def test_ports_without_a_check_are_tried_quickly_then_slower_until_one_connects() -> None:
+def test_default_tcp_probe_backs_off_until_the_port_connects() -> None:
     health = _tracker(port=80)
     assert health.check is not None and health.check.probe == TcpProbe(port=80)
     assert health.message == "waiting for port 80 to accept connections"
@@ -54,7 +54,7 @@ def test_ports_without_a_check_are_tried_quickly_then_slower_until_one_connects(
     assert health.message == ""
 
 
-def test_a_udp_port_accepts_no_connections_to_try_it_by() -> None:
+def test_udp_ports_get_no_default_probe() -> None:
     ports = PublishedPort(target=53, published=53, protocol="udp"), PublishedPort(target=80, published=80)
     task = a_task().template
 
@@ -63,7 +63,7 @@ def test_a_udp_port_accepts_no_connections_to_try_it_by() -> None:
     assert found is not None and found.probe == TcpProbe(port=80)
 
 
-def test_a_task_that_never_becomes_healthy_is_condemned_no_sooner_than_by_compose_rules() -> None:
+def test_task_is_marked_unhealthy_no_sooner_than_under_compose_rules() -> None:
     health = _tracker(check=an_http_check(interval_s=10, retries=3, start_period_s=0, start_interval_s=0.5))
 
     sent = _fail_until(health, 29.0)
@@ -86,7 +86,7 @@ def test_failures_within_the_start_period_do_not_count() -> None:
     assert health.health is Health.UNHEALTHY
 
 
-def test_after_a_success_failures_in_a_row_count_at_each_interval() -> None:
+def test_only_consecutive_failures_count_after_a_success() -> None:
     health = _tracker(check=an_http_check(interval_s=10, retries=3, start_period_s=60))
     health.record_probe_result(ProbeVerdict.PASSED, "", 1.0)
     assert health.probe_at == 11.0
@@ -116,9 +116,7 @@ PING = CommandProbe(argv=("rabbitmq-diagnostics", "ping"))
         (HealthCheck(probe=PING, start_interval_s=1), 1.0),
     ],
 )
-def test_a_command_that_passes_before_docker_would_ask_is_asked_again_then(
-    check: HealthCheck, counts_at: float
-) -> None:
+def test_early_command_success_is_rechecked_on_the_docker_schedule(check: HealthCheck, counts_at: float) -> None:
     health = _tracker(check=check)
 
     health.record_probe_result(ProbeVerdict.PASSED, "", 0.25)
@@ -130,14 +128,14 @@ def test_a_command_that_passes_before_docker_would_ask_is_asked_again_then(
     assert not health.is_early
 
 
-def test_neither_a_probe_by_the_node_nor_a_container_that_was_met_running_is_early() -> None:
+def test_http_probes_and_adopted_containers_are_never_early() -> None:
     for health in _tracker(check=an_http_check()), HealthTracker(HealthCheck(probe=PING), SETTINGS, 0.0, adopted=True):
         health.record_probe_result(ProbeVerdict.PASSED, "", 0.25)
 
         assert (health.health, health.is_early) == (Health.HEALTHY, False)
 
 
-def test_a_probe_that_could_not_be_carried_out_says_nothing() -> None:
+def test_inconclusive_probe_does_not_change_health() -> None:
     health = _tracker(check=an_http_check(interval_s=10, retries=1))
     health.record_probe_result(ProbeVerdict.PASSED, "", 1.0)
 

@@ -1,4 +1,4 @@
-"""Probes against real sockets, and commands through the fake runtime."""
+"""Tests for HTTP and TCP probes against real sockets, and command probes on the fake runtime."""
 
 import asyncio
 import re
@@ -23,7 +23,7 @@ from tests.node.runtime.fake_runtime import FakeRuntime
 
 @asynccontextmanager
 async def a_server(answer: bytes | None) -> AsyncIterator[tuple[Endpoint, list[bytes]]]:
-    """Answers each connection with these bytes; None: reads and never answers."""
+    """Run a server that sends `answer` on each connection. With None, it reads and never responds."""
     requests: list[bytes] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -53,14 +53,14 @@ async def _probe(
     return answer.verdict, answer.message
 
 
-async def test_http_asks_for_the_path_and_reads_the_status_only() -> None:
+async def test_http_probe_requests_the_path_and_reads_only_the_status() -> None:
     async with a_server(b"HTTP/1.1 204 No Content\r\n\r\n") as (endpoint, requests):
         assert await _probe(HttpProbe(port=80, path="/ready?x=1"), endpoint) == (ProbeVerdict.PASSED, "")
 
         assert requests[0].startswith(b"GET /ready?x=1 HTTP/1.1\r\nHost: 127.0.0.1:")
 
 
-async def test_a_program_that_expects_to_hear_who_calls_hears_that_its_node_does() -> None:
+async def test_probe_sends_a_local_proxy_protocol_header_when_configured() -> None:
     async with a_server(b"HTTP/1.1 200 OK\r\n\r\n") as (endpoint, requests):
         request = RunProbe(7, HttpProbe(port=80), ContainerId("fake-1"), endpoint, 5.0, sends_proxy_header=True)
 
@@ -86,10 +86,10 @@ async def test_http_is_healthy_from_200_to_399(answer: bytes, verdict: ProbeVerd
         assert await _probe(HttpProbe(port=80), endpoint) == (verdict, message)
 
 
-async def test_a_server_that_hangs_is_given_up_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_probe_of_a_hung_server_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "swarmlet.node.tasks.probes.LOOP_LAG_MAX_S", 60.0
-    )  # a pause of this process would be no verdict
+    )  # a pause of this process would make the probe inconclusive
     async with a_server(None) as (endpoint, _):
         verdict, message = await _probe(HttpProbe(port=80), endpoint, timeout_s=0.05)
 
@@ -104,7 +104,7 @@ async def test_tcp_is_healthy_when_the_port_accepts() -> None:
     assert verdict is ProbeVerdict.FAILED and message.startswith("port 80: ")
 
 
-async def test_a_port_without_an_address_fails_in_words() -> None:
+async def test_probe_of_a_port_without_an_address_fails_with_a_message() -> None:
     assert await _probe(TcpProbe(port=80)) == (ProbeVerdict.FAILED, "port 80 has no address yet")
 
 
@@ -125,7 +125,7 @@ async def test_a_command_is_healthy_when_it_exits_with_0() -> None:
     assert await _probe(probe, runtime=runtime) == (ProbeVerdict.FAILED, "check exited with status 2: no disk left")
 
 
-async def test_a_command_that_does_not_end_fails_and_an_engine_that_is_away_says_nothing() -> None:
+async def test_command_timeout_fails_and_an_engine_outage_is_inconclusive() -> None:
     runtime = await _a_running_container()
     probe = CommandProbe(argv=("check",))
 
@@ -140,9 +140,9 @@ async def test_a_command_that_does_not_end_fails_and_an_engine_that_is_away_says
     assert verdict is ProbeVerdict.INCONCLUSIVE and "connection refused" in message
 
 
-async def test_what_this_node_lacks_is_no_verdict_on_the_task() -> None:
+async def test_descriptor_exhaustion_on_the_node_is_inconclusive() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))  # what is open stays so
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))  # already open descriptors stay open
     try:
         verdict, message = await _probe(TcpProbe(port=80), Endpoint(target_port=80, host="127.0.0.1", port=1))
     finally:
@@ -151,12 +151,12 @@ async def test_what_this_node_lacks_is_no_verdict_on_the_task() -> None:
     assert (verdict, message) == (ProbeVerdict.INCONCLUSIVE, "this node can't probe: Too many open files")
 
 
-async def test_a_time_out_that_passed_while_the_agent_stood_still_is_no_verdict() -> None:
+async def test_timeout_during_an_agent_stall_is_inconclusive() -> None:
     began = time.monotonic()
     with socket.create_server(("127.0.0.1", 0)) as silent:
         endpoint = Endpoint(target_port=80, host="127.0.0.1", port=silent.getsockname()[1])
         probing = asyncio.create_task(_probe(HttpProbe(port=80), endpoint, timeout_s=0.1))
-        await asyncio.sleep(0)  # it has begun, and none of its timers can fire before the stall
+        await asyncio.sleep(0)  # the probe has started, and none of its timers can fire before the stall
         time.sleep(0.8)  # noqa: ASYNC251  (this is the stall)
 
         verdict, message = await probing
@@ -166,7 +166,7 @@ async def test_a_time_out_that_passed_while_the_agent_stood_still_is_no_verdict(
     assert 0.7 <= float(stood[1]) < time.monotonic() - began
 
 
-async def test_a_probe_whose_program_is_missing_says_so() -> None:
+async def test_missing_probe_program_is_reported() -> None:
     runtime = await _a_running_container()
     runtime.exec_handler = lambda _task, _argv: ExecResult(127, "sh: curl: not found\n")
 
@@ -175,7 +175,7 @@ async def test_a_probe_whose_program_is_missing_says_so() -> None:
     assert answer == (ProbeVerdict.FAILED, "a program that it needs is missing: sh: curl: not found")
 
 
-async def test_another_program_on_the_port_of_a_task_in_the_hosts_network_does_not_answer_for_it() -> None:
+async def test_probe_fails_if_another_program_owns_the_host_port() -> None:
     runtime = FakeRuntime()
     async with a_server(b"") as (endpoint, _):
         runtime.foreign_ports.add(endpoint.port)
@@ -185,7 +185,7 @@ async def test_another_program_on_the_port_of_a_task_in_the_hosts_network_does_n
     assert answer == (ProbeVerdict.FAILED, "port 80 is another program's on this host")
 
 
-async def test_a_failed_answer_is_kept_word_for_word_without_its_headers() -> None:
+async def test_failed_response_is_kept_verbatim_without_headers() -> None:
     async with a_server(b"HTTP/1.1 503 Busy\r\nSet-Cookie: a=b\r\n\r\nno database") as (endpoint, _):
         answer = await run_probe(RunProbe(7, HttpProbe(port=80), ContainerId("c"), endpoint, 5.0), FakeRuntime(), 1.0)
 

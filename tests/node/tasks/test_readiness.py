@@ -1,4 +1,4 @@
-"""Readiness, apart from liveness: it decides over connections and over nothing else."""
+"""Tests for readiness checks, which unlike liveness checks only control whether a task gets traffic."""
 
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Health, Phase
@@ -16,7 +16,7 @@ def a_task_with_readiness(check: HealthCheck | None = None) -> Task:
 
 
 def a_running_one(check: HealthCheck | None = None) -> Bench:
-    """Healthy, and its readiness probe is out."""
+    """Return a bench with a healthy task whose readiness probe is pending."""
     bench = Bench.of(a_task_with_readiness(check))
     bench.assign(bench.task)
     for _ in range(4):
@@ -25,7 +25,7 @@ def a_running_one(check: HealthCheck | None = None) -> Bench:
     return bench
 
 
-def test_its_readiness_is_probed_beside_its_health() -> None:
+def test_readiness_and_health_are_probed_separately() -> None:
     bench = Bench.of(a_task_with_readiness())
     bench.assign(bench.task)
     for _ in range(4):
@@ -51,7 +51,7 @@ def test_a_healthy_task_gets_connections_only_when_it_is_ready() -> None:
     assert bench.status.message == ""
 
 
-def test_a_task_that_is_no_longer_ready_loses_its_connections_and_runs_on() -> None:
+def test_unready_task_loses_its_endpoints_but_keeps_running() -> None:
     bench = a_running_one()
     bench.answer_readiness(ProbeVerdict.PASSED)
 
@@ -69,7 +69,7 @@ def test_a_task_that_is_no_longer_ready_loses_its_connections_and_runs_on() -> N
     assert bench.status.ready
 
 
-def test_an_unhealthy_task_is_restarted_although_it_says_that_it_is_ready() -> None:
+def test_unhealthy_task_is_restarted_even_if_ready() -> None:
     bench = a_running_one(an_http_check(retries=1))
     bench.answer_readiness(ProbeVerdict.PASSED)
 
@@ -80,7 +80,7 @@ def test_an_unhealthy_task_is_restarted_although_it_says_that_it_is_ready() -> N
     assert bench.status.restarts == 1
 
 
-def test_the_next_run_has_to_get_ready_anew() -> None:
+def test_readiness_resets_after_a_restart() -> None:
     bench = a_running_one()
     bench.answer_readiness(ProbeVerdict.PASSED)
     bench.pass_time(5.0)

@@ -1,4 +1,4 @@
-"""One task's life, told step by step against an engine that does what the test says."""
+"""Step-by-step tests of the task state machine against a scripted engine."""
 
 import pytest
 
@@ -56,7 +56,7 @@ def test_a_new_task_is_pulled_created_started_and_serves_once_its_port_answers()
     assert bench.machine.wake_at is None
 
 
-def test_a_task_without_ports_needs_no_look_and_no_probe() -> None:
+def test_task_without_ports_needs_no_inspection_and_no_probe() -> None:
     bench = Bench.of(a_task()).run()
 
     assert bench.status.ready
@@ -67,7 +67,7 @@ def test_a_task_without_ports_needs_no_look_and_no_probe() -> None:
     ]
 
 
-def test_a_task_without_ports_is_ready_when_it_has_run_steadily_and_never_in_a_crash_loop() -> None:
+def test_task_without_ports_is_ready_only_after_the_steady_period() -> None:
     bench = Bench.of(a_task(), settings=NodeSettings(steady_s=1.0)).run()
 
     for _ in range(4):
@@ -84,7 +84,7 @@ def test_a_task_without_ports_is_ready_when_it_has_run_steadily_and_never_in_a_c
     assert not bench.status.never_served
 
 
-def test_a_task_without_ports_that_has_run_steadily_is_ready_again_as_soon_as_it_is_back() -> None:
+def test_task_without_ports_is_ready_immediately_after_a_steady_run() -> None:
     bench = Bench.of(a_task(), settings=NodeSettings(steady_s=1.0)).run()
     bench.pass_time(60.0)
 
@@ -97,7 +97,7 @@ def test_a_task_without_ports_that_has_run_steadily_is_ready_again_as_soon_as_it
         assert bench.status.ready is ready, "a run that did not last proves nothing"
 
 
-def test_a_task_that_runs_what_has_served_before_is_ready_at_once_but_not_in_a_crash_loop() -> None:
+def test_proven_task_is_ready_immediately_unless_it_keeps_crashing() -> None:
     bench = Bench.of(a_task(), settings=NodeSettings(steady_s=1.0))
     bench.assign(bench.task, is_proven=True)
     bench.settle()
@@ -110,7 +110,7 @@ def test_a_task_that_runs_what_has_served_before_is_ready_at_once_but_not_in_a_c
     assert bench.status.phase is Phase.RUNNING and not bench.status.ready
 
 
-def test_an_image_that_cannot_be_had_is_told_in_the_engine_s_words_and_tried_again() -> None:
+def test_failed_pull_is_reported_and_retried_with_backoff() -> None:
     bench = Bench.of(a_task())
     bench.assign(bench.task)
 
@@ -127,7 +127,7 @@ def test_an_image_that_cannot_be_had_is_told_in_the_engine_s_words_and_tried_aga
     assert bench.status.ready and bench.status.message == ""
 
 
-def test_an_image_is_asked_for_as_its_pull_policy_says() -> None:
+def test_pull_policy_is_passed_to_the_engine() -> None:
     task = a_task()
     always = task.template.model_copy(update={"pull_policy": PullPolicy.ALWAYS})
     bench = Bench.of(task.model_copy(update={"template": always}))
@@ -137,7 +137,7 @@ def test_an_image_is_asked_for_as_its_pull_policy_says() -> None:
     assert bench.operation == EnsureImage("web:1", PullPolicy.ALWAYS)
 
 
-def test_a_container_that_cant_be_started_again_is_replaced_at_once_and_counts_as_one_failure() -> None:
+def test_container_missing_at_restart_is_replaced_and_counts_one_failure() -> None:
     bench = Bench.of(a_task()).run()
     bench.pass_time(60.0)
     bench.die(None)
@@ -153,7 +153,7 @@ def test_a_container_that_cant_be_started_again_is_replaced_at_once_and_counts_a
     assert bench.status.phase is Phase.RUNNING and bench.status.restarts == 1
 
 
-def test_told_to_stop_while_pulling_calls_the_pull_back() -> None:
+def test_stop_during_a_pull_cancels_the_pull() -> None:
     bench = Bench.of(a_task())
     bench.assign(bench.task)
 
@@ -179,7 +179,7 @@ def test_a_killed_container_is_started_again_in_place_after_100_ms() -> None:
     assert bench.made == 1
 
 
-def test_a_crash_loop_slows_down_and_the_delay_is_forgotten_after_ten_minutes_of_health() -> None:
+def test_restart_backoff_grows_and_resets_after_ten_healthy_minutes() -> None:
     bench = Bench.of(a_task()).run()
 
     for delay_s in (0.1, 0.2, 0.4):
@@ -195,7 +195,7 @@ def test_a_crash_loop_slows_down_and_the_delay_is_forgotten_after_ten_minutes_of
     assert bench.status.message.endswith("starts again after 0.1 s")
 
 
-def test_an_exit_told_right_after_a_start_is_looked_into_since_it_may_be_old() -> None:
+def test_exit_event_right_after_a_start_is_verified_by_inspection() -> None:
     bench = Bench.of(a_task()).run()
     assert bench.held is not None
 
@@ -222,7 +222,7 @@ def test_an_exit_during_the_start_is_not_overlooked() -> None:
     assert bench.status.phase is Phase.BACKOFF and bench.status.exit_code == 1
 
 
-def test_an_exit_during_the_first_look_makes_it_look_again() -> None:
+def test_exit_during_the_first_inspection_triggers_another() -> None:
     bench = Bench.of(a_task(), absent=False)
     bench.assign(bench.task)
     assert bench.operation == Inspect()
@@ -265,7 +265,7 @@ def test_the_restart_policy_decides_what_an_exit_means(policy: RestartPolicy, ex
     assert (bench.status.phase, bench.status.exit_code) == (phase, exit_code)
 
 
-def test_told_to_stop_leaves_the_proxies_first_drains_and_is_stopped_after() -> None:
+def test_stop_withdraws_endpoints_then_drains_then_stops_the_container() -> None:
     bench = Bench.of(a_task(port=80, grace_s=7.0), drain_s=1.0).run()
     assert bench.status.endpoints
 
@@ -282,7 +282,7 @@ def test_told_to_stop_leaves_the_proxies_first_drains_and_is_stopped_after() -> 
     assert bench.held is not None, "kept for its logs"
 
 
-def test_a_task_that_is_replaced_because_it_failed_still_says_why_it_failed() -> None:
+def test_replaced_task_keeps_its_failure_reason() -> None:
     bench = Bench.of(a_task()).run()
     bench.pass_time(60.0)
     bench.die(3)
@@ -304,7 +304,7 @@ def test_a_task_that_never_served_is_stopped_without_a_drain() -> None:
     assert isinstance(bench.operation, StopContainer)
 
 
-def test_told_to_stop_while_starting_is_stopped_once_started() -> None:
+def test_stop_during_a_start_takes_effect_after_the_start() -> None:
     bench = Bench.of(a_task(port=80))
     bench.assign(bench.task)
     bench.answer()
@@ -317,7 +317,7 @@ def test_told_to_stop_while_starting_is_stopped_once_started() -> None:
     assert isinstance(bench.operation, StopContainer)
 
 
-def test_a_task_whose_object_is_gone_is_stopped_and_removed_and_forgotten() -> None:
+def test_deleted_task_is_stopped_removed_and_forgotten() -> None:
     bench = Bench.of(a_task(port=80)).run()
 
     bench.assign(None)
@@ -327,7 +327,7 @@ def test_a_task_whose_object_is_gone_is_stopped_and_removed_and_forgotten() -> N
     assert bench.held is None and bench.finished and bench.statuses[-1] is None
 
 
-def test_a_stopped_task_keeps_its_container_until_its_object_is_gone() -> None:
+def test_stopped_task_keeps_its_container_until_deleted() -> None:
     bench = Bench.of(a_task()).run()
     bench.assign(stopped(bench.task))
     bench.settle()
@@ -340,7 +340,7 @@ def test_a_stopped_task_keeps_its_container_until_its_object_is_gone() -> None:
     assert bench.finished
 
 
-def test_a_container_without_a_task_object_is_stopped_and_removed_without_a_word() -> None:
+def test_orphan_container_is_removed_without_publishing_a_status() -> None:
     bench = Bench.of(a_task(), absent=False)
     bench.held = Container(ContainerId("c9"), bench.task.id, ContainerState.RUNNING, None, 1.0, (), "web:1")
 
@@ -351,7 +351,7 @@ def test_a_container_without_a_task_object_is_stopped_and_removed_without_a_word
     assert bench.held is None and bench.finished and bench.statuses == []
 
 
-def test_a_running_container_is_adopted_without_a_restart_and_probed_anew() -> None:
+def test_running_container_is_adopted_and_probed_without_a_restart() -> None:
     first = Bench.of(a_task(port=80)).run()
     bench = Bench.of(first.task, absent=False)
     bench.held = first.held
@@ -365,7 +365,7 @@ def test_a_running_container_is_adopted_without_a_restart_and_probed_anew() -> N
     assert not any(isinstance(effect, StartContainer | StopContainer | CreateContainer) for effect in bench.effects)
 
 
-def test_a_container_that_ended_while_nobody_watched_counts_as_an_exit() -> None:
+def test_container_found_exited_at_adoption_counts_as_an_exit() -> None:
     bench = Bench.of(a_task(), absent=False)
     bench.held = Container(ContainerId("c9"), bench.task.id, ContainerState.EXITED, 3, 1.0, (), "web:1")
 
@@ -375,7 +375,7 @@ def test_a_container_that_ended_while_nobody_watched_counts_as_an_exit() -> None
     assert (bench.status.phase, bench.status.exit_code) == (Phase.BACKOFF, 3)
 
 
-def test_an_unhealthy_task_leaves_the_proxies_at_once_and_is_restarted_after_the_drain() -> None:
+def test_unhealthy_task_is_withdrawn_drained_and_restarted() -> None:
     bench = Bench.of(a_task(port=80, check=an_http_check(interval_s=10, retries=2)), drain_s=1.0).run()
     bench.pass_time(10.0)
     bench.answer_probe(ProbeVerdict.FAILED, "GET / answered 500")
@@ -396,7 +396,7 @@ def test_an_unhealthy_task_leaves_the_proxies_at_once_and_is_restarted_after_the
     assert bench.status.ready and bench.status.restarts == 1 and bench.made == 1
 
 
-def test_an_unhealthy_task_that_would_not_be_restarted_is_left_running_out_of_the_proxies() -> None:
+def test_unhealthy_task_with_restart_never_keeps_running() -> None:
     bench = Bench.of(a_task(port=80, check=an_http_check(retries=1), restart=NEVER)).run()
     bench.pass_time(10.0)
     bench.answer_probe(ProbeVerdict.FAILED)
@@ -406,7 +406,7 @@ def test_an_unhealthy_task_that_would_not_be_restarted_is_left_running_out_of_th
     assert bench.status.health is Health.UNHEALTHY and bench.operation is None
 
 
-def test_a_container_that_the_engine_never_starts_gives_way_to_a_new_one() -> None:
+def test_container_that_never_starts_is_recreated() -> None:
     bench = Bench.of(a_task())
     bench.assign(bench.task)
     bench.answer()
@@ -423,8 +423,8 @@ def test_a_container_that_the_engine_never_starts_gives_way_to_a_new_one() -> No
     assert bench.status.ready and bench.made == 2
 
 
-def test_a_container_that_has_run_is_kept_however_often_its_start_is_refused() -> None:
-    """What it has written, in anonymous volumes too, would be lost with it."""
+def test_container_that_has_run_is_kept_despite_failed_starts() -> None:
+    """Removing the container would lose its data, including anonymous volumes."""
     bench = Bench.of(a_task()).run()
     bench.die(1)
     for _ in range(8):
@@ -434,7 +434,7 @@ def test_a_container_that_has_run_is_kept_however_often_its_start_is_refused() -
     assert bench.status.parked and bench.made == 1
 
 
-def test_what_its_node_lacks_is_no_failure_of_a_task_and_is_not_asked_for_all_the_time() -> None:
+def test_host_resource_exhaustion_backs_off_without_counting_as_a_failure() -> None:
     bench = Bench.of(a_task()).run()
     bench.die(1)
     for lacking, kind in ((bench, StartContainer), (Bench.of(a_task()), CreateContainer)):
@@ -454,10 +454,10 @@ def test_what_its_node_lacks_is_no_failure_of_a_task_and_is_not_asked_for_all_th
         assert lacking.status.ready and lacking.status.restarts == (kind is StartContainer)
 
 
-def test_an_engine_that_is_away_changes_neither_health_nor_endpoints() -> None:
+def test_engine_outage_changes_neither_health_nor_endpoints() -> None:
     bench = Bench.of(a_task(port=80)).run()
     assert bench.held is not None
-    bench.feed(exit_of(bench.held.id, 1))  # too early to be believed: it is looked into
+    bench.feed(exit_of(bench.held.id, 1))  # too soon after the start to trust, so the container is inspected
     served = bench.status.endpoints
 
     for delay_s in (0.5, 1.0, 2.0):
@@ -472,7 +472,7 @@ def test_an_engine_that_is_away_changes_neither_health_nor_endpoints() -> None:
 
 
 @pytest.mark.parametrize("done", [True, False])
-def test_after_an_unanswered_start_it_looks_before_it_acts(done: bool) -> None:
+def test_container_is_inspected_after_a_start_without_a_response(done: bool) -> None:
     bench = Bench.of(a_task())
     bench.assign(bench.task)
     bench.answer()
@@ -489,7 +489,7 @@ def test_after_an_unanswered_start_it_looks_before_it_acts(done: bool) -> None:
     assert bench.status.ready and bench.made == 1
 
 
-def test_a_vanished_container_is_made_anew() -> None:
+def test_vanished_container_is_recreated() -> None:
     bench = Bench.of(a_task(port=80)).run()
     bench.held = None
 
@@ -500,7 +500,7 @@ def test_a_vanished_container_is_made_anew() -> None:
     assert bench.status.ready and bench.made == 2
 
 
-def test_a_listing_older_than_what_happened_since_is_not_believed() -> None:
+def test_stale_listing_is_ignored() -> None:
     bench = Bench.of(a_task())
     asked_at = bench.now
     bench.now += 0.5
@@ -511,7 +511,7 @@ def test_a_listing_older_than_what_happened_since_is_not_believed() -> None:
     assert bench.status.ready
 
 
-def test_a_listing_finds_the_exit_that_no_event_told() -> None:
+def test_listing_detects_an_exit_whose_event_was_missed() -> None:
     bench = Bench.of(a_task()).run()
     bench.die(9, told=False)
 
@@ -520,7 +520,7 @@ def test_a_listing_finds_the_exit_that_no_event_told() -> None:
     assert (bench.status.phase, bench.status.exit_code) == (Phase.BACKOFF, 9)
 
 
-def test_a_container_that_somebody_else_started_is_looked_at() -> None:
+def test_externally_started_container_is_inspected() -> None:
     bench = Bench.of(a_task(restart=NEVER)).run()
     bench.pass_time(5.0)
     bench.die(0)
@@ -533,7 +533,7 @@ def test_a_container_that_somebody_else_started_is_looked_at() -> None:
     assert bench.status.ready
 
 
-def test_a_stop_that_the_engine_only_claims_is_repeated_without_a_hot_loop() -> None:
+def test_ineffective_stop_is_retried_with_a_delay() -> None:
     bench = Bench.of(a_task()).run()
     running = bench.held
     bench.assign(stopped(bench.task))
@@ -547,7 +547,7 @@ def test_a_stop_that_the_engine_only_claims_is_repeated_without_a_hot_loop() -> 
     assert isinstance(bench.operation, StopContainer)
 
 
-def test_a_container_is_not_started_before_the_one_has_ended_that_it_takes_the_place_of() -> None:
+def test_start_waits_for_the_task_that_holds_its_host_port() -> None:
     bench = Bench.of(a_task())
     bench.assign(bench.task)
     bench.feed(HostPortBlocked(TaskId("old")))
@@ -562,7 +562,7 @@ def test_a_container_is_not_started_before_the_one_has_ended_that_it_takes_the_p
     assert bench.status.ready and bench.status.message == ""
 
 
-def test_a_late_answer_of_a_probe_of_the_run_before_is_ignored() -> None:
+def test_late_probe_result_from_the_previous_run_is_ignored() -> None:
     bench = Bench.of(a_task(port=80))
     bench.assign(bench.task)
     for _ in range(4):
@@ -591,8 +591,8 @@ def test_a_long_message_is_cut_to_what_a_datagram_can_carry() -> None:
     assert bench.status.message.startswith("line one xxx") and len(bench.status.message) == 400
 
 
-def test_of_a_task_from_before_an_agent_knows_nothing_until_the_engine_answers() -> None:
-    """It may serve: so its rollout has not failed for that."""
+def test_existing_task_is_unobserved_until_the_engine_responds() -> None:
+    """The task may still be serving, so this must not fail its rollout."""
     before = Bench.of(a_task(), absent=False)
     before.assign(before.task)
     before.refuse(RuntimeUnavailable)

@@ -1,4 +1,4 @@
-"""Whatever happens in whatever order: what must hold at each step, and where it must end once all goes well again."""
+"""Property test: for any event order, invariants hold at each step and the task converges once faults stop."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -51,7 +51,7 @@ Action = Callable[["Hostile"], None]
 
 @dataclass(slots=True)
 class Hostile:
-    """A bench whose every effect is checked, and which remembers what may be told late."""
+    """A bench that checks every effect and keeps events for late delivery."""
 
     bench: Bench
     wanted: str = "none"
@@ -204,7 +204,7 @@ def _world(port: int | None, check: HealthCheck | None, policy: RestartPolicy, t
 
 
 def _end_well(world: Hostile, wanted: str) -> None:
-    """From here on the engine does what it is asked, and a listing comes by now and then."""
+    """Stop injecting faults, and run with a working engine and periodic listings."""
     _assign(wanted)(world)
     if not world.bench.finished:
         _block(False)(world)
@@ -227,7 +227,7 @@ def _end_well(world: Hostile, wanted: str) -> None:
     actions=st.lists(st.sampled_from(sorted(ACTIONS)), max_size=40),
     ending=st.sampled_from(["stop", "gone", "run"]),
 )
-def test_no_order_of_events_breaks_the_rules(
+def test_invariants_hold_for_any_order_of_events(
     port: int | None,
     check: HealthCheck | None,
     policy: RestartPolicy,

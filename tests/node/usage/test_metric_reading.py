@@ -1,4 +1,4 @@
-"""One metric out of a page: strict where it is the metric's own line, blind everywhere else."""
+"""Tests for reading one metric from a Prometheus page. Its own lines are parsed strictly and all others ignored."""
 
 import pytest
 from hypothesis import given
@@ -45,7 +45,7 @@ def test_all_series_with_the_labels_count() -> None:
     assert total(a_metric("jobs_waiting")) == (False, 7)
 
 
-def test_what_only_grows_is_a_counter() -> None:
+def test_counters_are_detected_by_type_or_name() -> None:
     assert total(a_metric("latency_seconds_count")) == (True, 4)
     assert total(a_metric("untyped_total")) == (True, 4)
     assert total(a_metric("untyped_total"), "# TYPE untyped_total gauge\nuntyped_total 4\n") == (False, 4)
@@ -62,7 +62,7 @@ def test_what_only_grows_is_a_counter() -> None:
         (a_metric("http_infinite"), "http_infinite is infinite"),
     ],
 )
-def test_what_cannot_be_had_is_said(metric: PrometheusMetric, why: str) -> None:
+def test_unreadable_metric_raises_with_the_reason(metric: PrometheusMetric, why: str) -> None:
     with pytest.raises(MetricUnreadable, match=why):
         read_metric(PAGE, metric)
 
@@ -88,7 +88,7 @@ def test_a_number_too_large_for_a_float_is_an_error() -> None:
 
 
 @given(st.text(max_size=400))
-def test_no_page_does_anything_but_fail_in_words(page: str) -> None:
+def test_arbitrary_page_raises_only_metric_unreadable(page: str) -> None:
     try:
         read_metric("m" + page, a_metric("m"))
     except MetricUnreadable as error:
@@ -99,7 +99,7 @@ ONE = (TaskId("one"), "key")
 A, B = (("path", "/a"),), (("path", "/b"),)
 
 
-def test_a_counter_counts_as_its_rate_and_a_gauge_as_it_is() -> None:
+def test_counter_yields_a_rate_and_a_gauge_its_value() -> None:
     meter = MetricMeter(window_s=10)
     other = (TaskId("two"), "key")
 
@@ -112,7 +112,7 @@ def test_a_counter_counts_as_its_rate_and_a_gauge_as_it_is() -> None:
     assert {each[other] for each in values} == {7}
 
 
-def test_a_counter_that_began_anew_and_a_series_that_appears() -> None:
+def test_counter_resets_and_new_series_are_handled() -> None:
     meter = MetricMeter()
     meter.take({ONE: MetricReading(True, {A: 1000.0})}, 0)
 

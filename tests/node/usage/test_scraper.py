@@ -1,4 +1,4 @@
-"""Asking a task for its metrics: over a real connection, and with everything that a task may answer."""
+"""Tests for scraping a task's metrics over a real connection, including bad responses."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 
@@ -56,7 +56,7 @@ async def served() -> AsyncIterator[Served]:
     await runner.cleanup()
 
 
-async def test_a_page_is_asked_for_once_for_all_its_metrics(served: Served) -> None:
+async def test_page_is_fetched_once_for_all_its_metrics(served: Served) -> None:
     other = WAITING.model_copy(update={"path": "/other"})
 
     found = await served.scraped(REQUESTS, WAITING, other)
@@ -103,7 +103,7 @@ async def say_far_too_much(request: web.Request) -> web.StreamResponse:
         (say_far_too_much, "GET /metrics answered more than 1 MiB"),
     ],
 )
-async def test_what_a_task_answers_instead_is_said(served: Served, handler: Handler, problem: str) -> None:
+async def test_bad_response_is_reported_as_a_problem(served: Served, handler: Handler, problem: str) -> None:
     served.handler = handler
 
     found = await served.scraped(REQUESTS)
@@ -111,9 +111,7 @@ async def test_what_a_task_answers_instead_is_said(served: Served, handler: Hand
     assert (found.readings, found.problems) == ({}, {ONE: problem})
 
 
-async def test_a_task_that_does_not_answer_costs_no_more_than_the_deadline(
-    served: Served, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_endless_response_is_cut_off_at_the_deadline(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scraper, "DEADLINE_S", 0.05)
 
     async def never(request: web.Request) -> web.StreamResponse:
@@ -128,7 +126,7 @@ async def test_a_task_that_does_not_answer_costs_no_more_than_the_deadline(
     assert "no answer on port 9100" in (await served.scraped(REQUESTS)).problems[ONE]
 
 
-async def test_a_closed_port_and_one_without_an_address(served: Served) -> None:
+async def test_closed_port_and_missing_address_are_reported(served: Served) -> None:
     served.port = 1
 
     assert (await served.scraped(REQUESTS)).problems[ONE].startswith("port 9100: Cannot connect")
@@ -136,7 +134,7 @@ async def test_a_closed_port_and_one_without_an_address(served: Served) -> None:
     assert (await served.scraped(elsewhere)).problems == {ONE: "port 9999 has no address yet"}
 
 
-async def test_a_look_publishes_the_metrics_of_watched_tasks(served: Served) -> None:
+async def test_sampling_publishes_the_metrics_of_watched_tasks(served: Served) -> None:
     runtime = FakeRuntime()
     now, published = [0.0], []
     spec = ContainerSpec(ONE, ServiceId("demo.web"), "one", TaskTemplate(image="web:1"))

@@ -1,4 +1,4 @@
-"""Usage: rates from what was used so far, when they are told, and one look at a real (fake) runtime."""
+"""Tests for computing usage rates, throttling their publication, and sampling the fake runtime."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -28,7 +28,7 @@ def test_a_rate_needs_two_samples_and_covers_the_window() -> None:
     assert meter.current_usage() == {ONE: (100, 2048)}, "a second in the last ten"
 
 
-def test_the_work_of_starting_up_is_no_load() -> None:
+def test_startup_cpu_use_is_discarded_once_the_task_is_ready() -> None:
     meter = UsageMeter()
     meter.take({ONE: ContainerUsage(0.0, MIB)}, set(), now=0)
     meter.take({ONE: ContainerUsage(5.0, MIB)}, set(), now=5)
@@ -41,7 +41,7 @@ def test_the_work_of_starting_up_is_no_load() -> None:
     assert meter.current_usage() == {ONE: (100, 1024)}
 
 
-def test_a_restarted_container_begins_anew_and_one_that_ended_is_forgotten() -> None:
+def test_restart_resets_the_rate_and_an_exited_container_is_dropped() -> None:
     meter = UsageMeter()
     meter.take({ONE: ContainerUsage(50.0, MIB)}, {ONE}, now=0)
     meter.take({ONE: ContainerUsage(0.1, MIB)}, {ONE}, now=5)
@@ -58,7 +58,7 @@ def usage(cpu_milli: int, memory_kib: int = 10_000, task: TaskId = ONE) -> NodeU
     return NodeUsage(tasks={task: (cpu_milli, memory_kib)})
 
 
-def test_small_changes_are_no_news() -> None:
+def test_small_changes_are_not_published() -> None:
     news = UsagePublishThrottle()
 
     assert news.should_publish(usage(500), {ONE}, nodes=3, now=0)
@@ -68,7 +68,7 @@ def test_small_changes_are_no_news() -> None:
     assert news.should_publish(NodeUsage(), {ONE}, nodes=3, now=20)
 
 
-def test_what_nothing_is_scaled_by_is_told_seldom() -> None:
+def test_usage_of_tasks_without_autoscaling_is_published_rarely() -> None:
     news = UsagePublishThrottle()
     assert news.should_publish(usage(500), set(), nodes=3, now=0)
 
@@ -77,7 +77,7 @@ def test_what_nothing_is_scaled_by_is_told_seldom() -> None:
     assert news.should_publish(usage(900), set(), nodes=3, now=COARSE_S)
 
 
-def test_a_metric_that_moves_or_its_failure_is_news() -> None:
+def test_metric_change_or_failure_is_published() -> None:
     news = UsagePublishThrottle()
     base = {"tasks": {ONE: (500, 10_000)}}
 
@@ -91,7 +91,7 @@ def test_a_metric_that_moves_or_its_failure_is_news() -> None:
     nodes=st.integers(1, 200),
     changes=st.lists(st.tuples(st.floats(0.1, 30), st.integers(0, 64_000)), min_size=1, max_size=60),
 )
-def test_whatever_changes_gossip_carries_no_more_than_its_budget(nodes: int, changes: list[tuple[float, int]]) -> None:
+def test_published_usage_stays_within_the_gossip_budget(nodes: int, changes: list[tuple[float, int]]) -> None:
     news, now, sent = UsagePublishThrottle(), 0.0, []
     for gap_s, cpu_milli in changes:
         now += gap_s
@@ -109,7 +109,7 @@ def a_status(task: TaskId) -> TaskStatus:
     )
 
 
-async def test_a_look_publishes_what_the_runtime_measured() -> None:
+async def test_sampling_publishes_the_usage_measured_by_the_runtime() -> None:
     runtime = FakeRuntime(node_id=NodeId("node-1"))
     now, published = [0.0], []
     spec = ContainerSpec(ONE, ServiceId("demo.web"), "one", TaskTemplate(image="web:1"))
@@ -126,7 +126,7 @@ async def test_a_look_publishes_what_the_runtime_measured() -> None:
     assert published == [NodeUsage(tasks={ONE: (400, 3072)})]
 
 
-async def test_without_tasks_nothing_is_asked_for() -> None:
+async def test_runtime_is_not_queried_without_tasks() -> None:
     runtime = FakeRuntime()
 
     await UsageLoop(runtime, dict, dict, lambda: 1, lambda _: None, lambda: 0.0).sample_and_publish({})
