@@ -1,4 +1,4 @@
-"""For all tests."""
+"""Setup shared by all tests."""
 
 import sys
 
@@ -8,14 +8,14 @@ import structlog
 from swarmlet.cli.options import CONTEXT, DRY_RUN
 from swarmlet.cli.output import OutputFormat, set_output_format
 
-# Left alone, structlog prints to whatever `sys.stdout` is at the moment. While a command runs, that is the command's
-# output, and a peer in the same process would write its events into it. pytest captures the descriptor all the same.
+# By default, structlog prints to the current `sys.stdout`. While a command runs, that is the command's output, so an
+# in-process agent would log into it. pytest still captures the real descriptor.
 structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.__stderr__))
 
 
 @pytest.fixture(autouse=True)
 def for_people() -> None:
-    """As each command begins; the one before may have been told otherwise."""
+    """Reset the CLI's global options, which a previous test may have changed."""
     set_output_format(OutputFormat.TABLE)
     DRY_RUN.set(False)
     CONTEXT.set(None)

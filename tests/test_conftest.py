@@ -1,10 +1,10 @@
-"""What all tests rely on."""
+"""Tests of the shared test setup."""
 
 import structlog
 from typer.testing import CliRunner
 
 
-def test_an_event_of_a_peer_in_this_process_is_no_part_of_a_commands_output() -> None:
+def test_in_process_agent_logs_do_not_appear_in_command_output() -> None:
     with CliRunner().isolation() as (stdout, stderr, _):
         structlog.get_logger().info("raft_role_changed")
 

@@ -18,12 +18,12 @@ def test_each_case_has_its_own_stack_and_names_its_own_services() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"cause": "unknown"}, {"subject": f"{FAULT.stack}.web"}, {"subject": "other.db"}])
-def test_only_the_first_finding_counts_with_its_cause_and_its_place(wrong: dict[str, str]) -> None:
+def test_only_the_first_finding_counts_and_must_match_cause_and_subject(wrong: dict[str, str]) -> None:
     assert FAULT.is_answered_by([RIGHT, RIGHT | wrong])
     assert not FAULT.is_answered_by([RIGHT | wrong, RIGHT])
 
 
-def test_silence_is_right_only_without_a_fault() -> None:
+def test_no_findings_is_correct_only_without_a_fault() -> None:
     healthy = Case("b", "file", "healthy", {})
 
     assert healthy.is_answered_by([]) and not healthy.is_answered_by([RIGHT]) and not FAULT.is_answered_by([])

@@ -1,4 +1,4 @@
-"""What is run by hand, as benchmarks are, goes on finding what it uses."""
+"""Checks that manually run scripts, such as the benchmarks, keep working."""
 
 import json
 import os
@@ -39,7 +39,7 @@ def test_every_module_of_the_scripts_loads(module: str) -> None:
         (2.0, "the peer's", 0, "all measured bars are met; NOT MEASURED: the peer's"),
     ],
 )
-def test_a_benchmarks_last_line_names_the_bars_that_it_has_not_met(
+def test_benchmark_summary_names_the_missed_targets(
     took_s: float,
     unmeasured: str,
     status: int,
@@ -55,7 +55,7 @@ def test_a_benchmarks_last_line_names_the_bars_that_it_has_not_met(
     assert capsys.readouterr().out.splitlines()[-1] == last
 
 
-def test_a_bar_whose_peer_was_not_measured_is_not_called_met(
+def test_target_is_not_reported_as_met_if_its_baseline_was_not_measured(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(report, "RESULTS", tmp_path / "docs/benchmark-results")
@@ -69,14 +69,16 @@ def test_a_bar_whose_peer_was_not_measured_is_not_called_met(
     ("address", "answered_until", "gone_s"),
     [("a", 5, []), ("a", 12, [2]), ("a", 25, []), ("b", 5, [float("inf")])],
 )
-def test_an_address_is_gone_between_its_lives(address: str, answered_until: float, gone_s: list[float]) -> None:
+def test_stale_address_duration_is_measured_between_its_lifetimes(
+    address: str, answered_until: float, gone_s: list[float]
+) -> None:
     assert list(gone_for_s([(address, answered_until)], [Life("a", 0, 10), Life("a", 20)])) == gone_s
 
 
 @pytest.mark.parametrize(
     ("connected_at", "ended_at", "is_in_flight"), [(9, 12, True), (None, 12, False), (11.1, 12, False), (8, 9, False)]
 )
-def test_only_a_request_that_was_connected_at_a_kill_is_counted_apart(
+def test_only_a_request_connected_during_a_kill_counts_as_in_flight(
     connected_at: float | None, ended_at: float, is_in_flight: bool
 ) -> None:
     assert was_in_flight(Request(8, connected_at, ended_at, "", "reset"), [(10, 11)]) == is_in_flight
@@ -90,7 +92,7 @@ def test_the_soak_sees_an_exclusive_service_that_ran_twice(second_began: str, ov
     assert len(checks.exclusive_overlaps(tmp_path)) == overlaps
 
 
-def test_after_a_power_cut_no_supervisor_notes_an_end_and_the_tasks_come_back_with_the_host() -> None:
+def test_power_cut_records_no_exits_and_tasks_restart_with_the_host() -> None:
     with cluster(1, "process") as one:
         one.start()
         (agent,) = one.agents
@@ -112,7 +114,7 @@ def test_after_a_power_cut_no_supervisor_notes_an_end_and_the_tasks_come_back_wi
         eventually("all run again", lambda: supervisors_alive() == before, 60)
 
 
-def test_the_soak_sees_a_traffic_process_that_crashed_and_was_replaced() -> None:
+def test_soak_detects_a_data_plane_crash_and_restart() -> None:
     with cluster(1, "process") as made:
         made.start()
         (agent,) = made.agents
@@ -140,12 +142,12 @@ def test_the_soak_counts_connections_of_peers_apart_from_an_agents_other_descrip
     assert (apart["connections of peers"], apart["descriptors"]) == (1, together["descriptors"] - 1)
 
 
-def test_the_soak_takes_no_store_for_correct_that_answers_nobody() -> None:
+def test_soak_fails_if_the_store_answers_no_requests() -> None:
     with cluster(1, "process") as never_started, pytest.raises(Violation, match="only 0 of the clients'"):
         Clients(never_started, round_number=1, seed=1).finish()
 
 
-def test_the_sbom_has_each_locked_package_with_its_hashes_and_who_needs_it() -> None:
+def test_sbom_lists_each_locked_package_with_hashes_and_dependents() -> None:
     lock = (ROOT / "requirements.lock").read_text()
 
     text = subprocess.run([sys.executable, ROOT / "scripts/sbom"], capture_output=True, text=True, check=True).stdout

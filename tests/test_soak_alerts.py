@@ -1,11 +1,11 @@
-"""The soak's judge of alerts objects to what it should."""
+"""The soak test's alert checker flags the right alerts."""
 
 from lab.webhook import Posted
 from soaking.alerts import AlertJudge, FaultSpan, explanation
 from soaking.timeline import Timeline
 
 
-def test_only_a_fitting_and_recent_fault_explains_an_alert() -> None:
+def test_only_a_matching_recent_fault_explains_an_alert() -> None:
     spans = [FaultSpan("n1", "cut_off", 10, 20), FaultSpan("n2", "container_killed", 10, 20)]
 
     assert explanation("node-lost", "n1", 15, spans) == "cut_off on n1"
@@ -13,7 +13,7 @@ def test_only_a_fitting_and_recent_fault_explains_an_alert() -> None:
         assert not explanation(*alert, spans)
 
 
-def test_an_incident_may_be_told_again_only_after_its_resolution() -> None:
+def test_incident_may_fire_again_only_after_it_is_resolved() -> None:
     judge = AlertJudge(None, Timeline())
     judge.fault_begins("n1", "cut_off")
 
@@ -24,7 +24,7 @@ def test_an_incident_may_be_told_again_only_after_its_resolution() -> None:
     assert judge.finish() == 1
 
 
-def test_only_cuts_at_both_of_its_peers_explain_the_loss_of_a_healthy_node() -> None:
+def test_healthy_node_may_be_reported_lost_only_if_both_peers_are_cut_off() -> None:
     cuts = [FaultSpan(node, "cut_one_way", 0) for node in ("node1", "node3")]
 
     assert explanation("node-lost", "node2", 5, cuts)

@@ -38,7 +38,7 @@ def one_off_tasks(shop: Cluster) -> list[dict[str, Any]]:
     return [task for task in shop.tasks(WEB, everything=True) if task["id"] not in replicas]
 
 
-def test_the_output_and_the_exit_status_are_the_commands_and_nothing_is_left(shop: Cluster) -> None:
+def test_run_returns_the_commands_output_and_exit_status_and_cleans_up(shop: Cluster) -> None:
     done = shop.agents[0].cli("run", WEB, "sh", "-c", "echo $GREETING; echo oops >&2; exit 3", check=False)
 
     assert (done.returncode, done.stdout) == (3, "hello\n")
@@ -76,7 +76,7 @@ def test_a_program_that_does_not_exist_fails(shop: Cluster) -> None:
     assert done.returncode != 0 and "no-such-program" in done.stderr
 
 
-def test_it_needs_both_rights_is_audited_and_its_command_is_stored_encrypted(shop: Cluster) -> None:
+def test_run_needs_both_permissions_is_audited_and_stores_its_command_encrypted(shop: Cluster) -> None:
     agent, wanted = shop.agents[0], OneOffRequest(command=("echo", "hunter2"))
 
     def start(name: str, role: str, rights: list[str], stack: str = "shop") -> None:

@@ -1,4 +1,4 @@
-"""A backup's secrets come back with a person's age key when the whole cluster is lost, and with no other."""
+"""After losing the whole cluster, a backup's secrets can be restored with a recipient's age key and no other."""
 
 import json
 import shutil
@@ -18,7 +18,7 @@ def an_age_key(file: Path) -> str:
     return str(identity.to_public())
 
 
-def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_former_one(tmp_path: Path) -> None:
+def test_t6_11_only_a_current_recipient_can_decrypt_and_restore_a_backup(tmp_path: Path) -> None:
     ada, former, backup = tmp_path / "ada", tmp_path / "former", tmp_path / "backup"
     with cluster(2, "process", workers=1) as two:
         two.start()
@@ -78,7 +78,7 @@ def test_t6_11_a_backup_is_opened_and_restored_by_its_recipient_and_not_by_a_for
         assert not voter.get("/v1/kv")["items"][0]["is_lost"]
 
 
-def test_a_backup_that_no_key_opens_is_restored_and_its_secrets_are_given_again(tmp_path: Path) -> None:
+def test_backup_can_be_restored_without_a_key_and_its_secrets_set_again(tmp_path: Path) -> None:
     service = {"image": "swarmlet-demo:latest", "command": ["counter"], "secrets": ["db"], "configs": ["own"]}
     service["environment"] = ["WORD=kept"]
     stack = {"services": {"web": service}, "secrets": {"db": {"external": True}}, "configs": {"own": {"content": "a"}}}

@@ -1,4 +1,4 @@
-"""A thief with a worker's keys against real agents; then roles change and nodes are removed. In this order."""
+"""An attacker with a worker's keys against real agents, then role changes and node removal. Test order matters."""
 
 import asyncio
 import json
@@ -108,7 +108,9 @@ async def test_t2_1_a_worker_cannot_write(made: Cluster, key: str) -> None:
     ],
     ids=lambda each: type(each).__name__,
 )
-async def test_t2_2_a_worker_has_no_say_in_raft(made: Cluster, message: messages.Message, epochs_ahead: int) -> None:
+async def test_t2_2_raft_messages_from_a_worker_are_dropped(
+    made: Cluster, message: messages.Message, epochs_ahead: int
+) -> None:
     lineage = lineage_of(made.agents[4])
     envelope = msgspec.msgpack.encode(lineage._replace(epoch=lineage.epoch + epochs_ahead))
     wire = VersionedMessageCodec(envelope=bytes([len(envelope)]) + envelope)
@@ -128,11 +130,11 @@ async def test_t2_2_a_worker_has_no_say_in_raft(made: Cluster, message: messages
 
 
 @pytest.mark.parametrize("method", [peer_calls.LOGS, peer_calls.RETRY, peer_calls.TRAFFIC])
-async def test_t2_3_a_worker_cannot_make_the_calls_of_others(made: Cluster, method: str) -> None:
+async def test_t2_3_worker_cannot_call_rpcs_reserved_for_other_roles(made: Cluster, method: str) -> None:
     assert await refusal(made, made.agents[4], method) == NOT_PERMITTED
 
 
-async def test_t2_11_a_worker_has_only_the_environments_commands_and_labels_of_its_own_tasks(made: Cluster) -> None:
+async def test_t2_11_worker_can_decrypt_only_its_own_tasks_sensitive_fields(made: Cluster) -> None:
     voter, stolen, (task,) = made.agents[0], made.agents[4], made.tasks("bank.app")
     eventually("the task has it", lambda: voter.cli("logs", "bank.app").stdout.count(PLANTED) == 2, WITHIN_S)
     voter.request("PUT", "/v1/kv/planted-key", PLANTED)
@@ -169,7 +171,7 @@ async def test_t2_13_malformed_messages_do_not_fill_the_log(made: Cluster) -> No
     assert 0 < leader.log_file.read_text().count("handler_failed") < count / 5
 
 
-async def test_t9_13_the_traffic_process_of_each_node_shows_a_key_for_relays_only(made: Cluster) -> None:
+async def test_t9_13_data_plane_key_is_valid_only_for_relays(made: Cluster) -> None:
     async with posing_as(made.agents[4], made, RELAY_PORT) as asking:
         for agent in made.agents[:4]:
             with pytest.raises(PeerUnavailable, match="good for relays only"):
@@ -182,7 +184,7 @@ def test_a_client_of_a_worker_wakes_a_sleeping_service(made: Cluster) -> None:
     eventually("it answers", lambda: ask(made.agents[4].host.address, 8081), WITHIN_S)
 
 
-def test_a_worker_that_was_away_follows_a_leader_that_was_promoted_meanwhile(made: Cluster) -> None:
+def test_offline_worker_follows_a_leader_promoted_in_its_absence(made: Cluster) -> None:
     first, _, _, promoted, away = made.agents
     assert first.cli("node", "ls").stdout.count(" worker ") == 2
     away.stop()
@@ -199,13 +201,14 @@ def test_a_worker_that_was_away_follows_a_leader_that_was_promoted_meanwhile(mad
     wait_for_voters(away, promoted)
 
 
-async def test_t2_10_a_demoted_leader_gives_way_and_cannot_write(made: Cluster) -> None:
+async def test_t2_10_demoted_leader_steps_down_and_cannot_write(made: Cluster) -> None:
     *voters, demoted, _ = made.agents
     (known_root,) = load_trust_bundle(demoted.data_directory).roots
     async with posing_as(demoted, made) as thief:
         assert "was a voter" in voters[0].cli("node", "demote", demoted.name).stdout
 
-        with pytest.raises(CallFailed, match=r"its role does not allow it|unavailable"):  # the latter: its root is gone
+        # the latter if its root CA is already retired
+        with pytest.raises(CallFailed, match=r"its role does not allow it|unavailable"):
             await thief.call(id_of(voters[0]), SUBMIT, b"", WITHIN_S)
     wait_for_voters(voters[0], *voters)
     for agent in made.agents:
@@ -243,7 +246,7 @@ async def test_t2_8_a_removed_node_is_cut_off_everywhere_and_stays_so(made: Clus
     assert [each["name"] for each in others[0].get("/v1/nodes")["items"]] == [each.name for each in others]
 
 
-def test_the_cluster_goes_on_when_its_leader_is_removed(made: Cluster) -> None:
+def test_cluster_survives_the_removal_of_its_leader(made: Cluster) -> None:
     leader = made.leader()
     others = [each for each in made.agents[:4] if each is not leader]
     others[0].request("PUT", f"/v1/nodes/{others[2].name}/role", {"role": "voter"})

@@ -1,4 +1,4 @@
-"""The full screen of `swarmlet top`, with a real agent behind it."""
+"""The full-screen mode of `swarmlet top`, against a real agent."""
 
 import asyncio
 import os
@@ -54,14 +54,14 @@ def text(app: TopApp, of: str) -> str:
 
 def follows_logs() -> bool:
     for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has ended
+        with suppress(OSError):  # the process has exited
             is_child = f"PPid:\t{os.getpid()}\n" in (process / "status").read_text()
             if is_child and b"--follow" in (process / "cmdline").read_bytes():
                 return True
     return False
 
 
-async def test_keys_lead_from_a_service_to_its_tasks_and_their_logs() -> None:
+async def test_keys_navigate_from_a_service_to_its_tasks_and_their_logs() -> None:
     async with (app := TopApp(None)).run_test() as pilot:
         await until(lambda: names(app) == TASKS)
         await pilot.press("3")
@@ -89,7 +89,7 @@ async def test_a_wrong_filter_is_explained() -> None:
         await until(lambda: names(app) == TASKS)
 
 
-def test_on_a_terminal_the_command_takes_the_screen_until_q() -> None:
+def test_top_is_full_screen_on_a_terminal_until_q_is_pressed() -> None:
     ours, theirs = pty.openpty()
     seen, env = b"", {**os.environ, "TERM": "xterm"}
     with subprocess.Popen([SWARMLET, "top", "shop.web"], stdin=theirs, stdout=theirs, stderr=theirs, env=env) as top:
@@ -107,7 +107,7 @@ def test_on_a_terminal_the_command_takes_the_screen_until_q() -> None:
     assert b"shop.db" not in seen
 
 
-async def test_the_screen_outlasts_its_agent(shop: Cluster) -> None:
+async def test_top_survives_an_agent_restart(shop: Cluster) -> None:
     async with (app := TopApp(None)).run_test():
         await until(lambda: names(app) == TASKS)
 

@@ -1,4 +1,4 @@
-"""Users' connections while the agent of their host goes and comes: they are in a process of their own."""
+"""Client connections survive agent restarts because the data plane is a separate process."""
 
 import os
 import signal
@@ -30,7 +30,7 @@ def made() -> Iterator[Cluster]:
 
 @contextmanager
 def clients(made: Cluster, agent: Agent) -> Iterator[None]:
-    """None of them may fail: requests at a steady rate to all hosts, and connections that say nothing for long."""
+    """Keep steady load on all hosts and hold long-idle connections. Fail if any of them fails."""
     with ExitStack() as idle, made.under_load(RATE) as load:
         address = (agent.host.address, 8080)
         held = [idle.enter_context(socket.create_connection(address, timeout=10)) for _ in range(IDLE_CONNECTIONS)]
@@ -55,7 +55,7 @@ def restart(made: Cluster, agent: Agent, how: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["stop", "crash"])
-def test_a_restart_of_an_agent_is_nothing_to_clients(made: Cluster, how: str) -> None:
+def test_agent_restart_does_not_affect_clients(made: Cluster, how: str) -> None:
     for agent in (made.leader(), next(each for each in made.agents if each is not made.leader())):
         serving = traffic_processes(agent.data_directory)
         assert len(serving) == 1
@@ -66,7 +66,7 @@ def test_a_restart_of_an_agent_is_nothing_to_clients(made: Cluster, how: str) ->
         assert traffic_processes(agent.data_directory) == serving
 
 
-def test_an_upgrade_of_an_agent_is_nothing_to_clients(made: Cluster) -> None:
+def test_agent_upgrade_does_not_affect_clients(made: Cluster) -> None:
     agent = made.agents[0]
     (old,) = traffic_processes(agent.data_directory)
 
@@ -81,7 +81,7 @@ def test_an_upgrade_of_an_agent_is_nothing_to_clients(made: Cluster) -> None:
     restart(made, agent, "stop")
 
 
-def test_a_traffic_process_that_dies_is_replaced_at_once_and_that_is_told(made: Cluster) -> None:
+def test_crashed_data_plane_is_replaced_immediately_and_logged(made: Cluster) -> None:
     agent = made.agents[1]
     (dead,) = traffic_processes(agent.data_directory)
     os.kill(dead, signal.SIGKILL)
@@ -92,7 +92,7 @@ def test_a_traffic_process_that_dies_is_replaced_at_once_and_that_is_told(made: 
     assert "traffic_process_gone" in agent.log_file.read_text()
 
 
-def test_an_agent_that_stands_still_holds_up_no_client(made: Cluster) -> None:
+def test_paused_agent_does_not_block_clients(made: Cluster) -> None:
     agent = made.leader()
     agent.signal(signal.SIGSTOP)
     try:

@@ -1,4 +1,4 @@
-"""An agent in which the CEL library cannot be imported refuses what custom rules cover, and does everything else."""
+"""Without the CEL library, an agent rejects changes that custom rules cover and otherwise works normally."""
 
 import json
 import subprocess

@@ -65,7 +65,7 @@ def shared_cluster() -> Iterator[SharedCluster]:
 
 @pytest.fixture(scope="module")
 def images() -> Path | None:
-    """A module whose hosts need more than the demo's says here where they are."""
+    """The directory of extra images. Modules that need more than the demo image override this fixture."""
     return None
 
 

@@ -1,8 +1,7 @@
-"""Hosts as a new user has them, on which the commands of a page are typed as they are printed.
+"""Freshly installed hosts on which a documentation page's commands are run verbatim.
 
-Each is a root directory of a Debian release of its own, a network namespace and a process namespace. What such a host
-lacks has a stand-in: `systemctl` starts what the units say, and the images that the
-page takes from a registry are made here.
+Each host has its own Debian root directory, network namespace and PID namespace. Missing parts are substituted: a stub
+`systemctl` starts what the units specify, and the images that the page pulls from a registry are built locally.
 """
 
 import re
@@ -70,14 +69,14 @@ class FreshHost:
         run("cp", "--archive", "--reflink=auto", str(installed), str(self.root))
         (self.root / "etc/hostname").write_text(self.name)
         _put_checkout(self.root)
-        # Its first process: whatever is typed runs beside it, and ends with it.
+        # The host's PID 1: all commands run in its namespaces and end with it.
         argv = [*link.enter(), "unshare", "--uts", *distribution.enter(self.root), "sleep", "infinity"]
         self._outside = workspace.spawn(argv, link.directory / "first.log")
         self._first = eventually(f"{self.name} is up", self._entered)
         self.type(f"hostname {self.name}; mkdir -p /run/systemd/system")
 
     def type(self, commands: str, check: bool = True) -> str:
-        """Run them in the checkout, as in a terminal; what they say."""
+        """Run shell commands in the checkout and return their output."""
         inside = ("nsenter", f"--target={self._first}", "--mount", "--pid", "--net", "--uts")
         try:
             done = subprocess.run(
@@ -94,12 +93,12 @@ class FreshHost:
         return done.stdout
 
     def power_off(self) -> None:
-        """`unshare` hears no other signal, and takes all that runs there with it."""
+        """Kill the host and all its processes. `unshare` ignores every signal but SIGKILL."""
         self._outside.kill()
         self._outside.wait()
 
     def _entered(self) -> str | None:
-        """The process id, as seen from here."""
+        """Return the PID of the host's first process in our namespace, or None if it is not up yet."""
         outside = self._outside.pid
         children = Path(f"/proc/{outside}/task/{outside}/children").read_text().split()
         hostname = Path(f"/proc/{children[0]}/root/etc/hostname") if children else None
@@ -111,13 +110,13 @@ class FreshHost:
 
 
 def blocks(page: Path) -> list[tuple[str, str]]:
-    """The page's commands, in order: on which host, and what."""
+    """Return the page's command blocks in order, as (host, commands)."""
     return BLOCK.findall(page.read_text())
 
 
 @contextmanager
 def fresh_hosts(release: str, count: int, install: str) -> Iterator[list[FreshHost]]:
-    """With what the page's first commands have installed; those were run as printed when the root was made."""
+    """Yield hosts from a cached root directory in which the page's install commands have been run verbatim."""
     lock = "".join((ROOT / each).read_text() for each in LOCKS)
     installed = distribution.prepared(
         release, "installed", install + lock + SYSTEMCTL, lambda root: _install(root, install)
@@ -142,7 +141,7 @@ def _install(root: Path, commands: str) -> None:
     subprocess.run(
         [*distribution.enter(root, CHECKOUT), "bash", "-exc", commands], stdin=subprocess.DEVNULL, check=True
     )
-    (root / "etc/pip.conf").write_text("[global]\nno-index = true\n")  # the hosts have no way there
+    (root / "etc/pip.conf").write_text("[global]\nno-index = true\n")  # the hosts cannot reach an index
     conf = root / "etc/containers/containers.conf"
     conf.parent.mkdir(parents=True, exist_ok=True)
     conf.write_text(CONTAINERS_CONF)
@@ -150,7 +149,7 @@ def _install(root: Path, commands: str) -> None:
 
 
 def _put_checkout(root: Path) -> None:
-    """The present files, also where those of then were installed."""
+    """Copy the current sources into the root, also replacing the version installed when it was cached."""
     target = root / CHECKOUT.lstrip("/")
     for folder in ("swarmlet", "configs", "docs"):
         shutil.copytree(ROOT / folder, target / folder, dirs_exist_ok=True, ignore=distribution.NOT_COPIED)

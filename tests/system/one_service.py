@@ -1,4 +1,4 @@
-"""A stack of one service on real hosts, and ways to get at its container behind the agent's back."""
+"""A single-service stack on real hosts, and helpers that access its container without going through the agent."""
 
 import json
 from pathlib import Path
@@ -15,7 +15,7 @@ PORT = 8091
 def deploy(
     agent: Agent, folder: Path, check: bool = True, detach: bool = False, beside: Any = None, **service: Any
 ) -> Any:
-    """A stack `shop` with the service `app`, and another one `beside` it if any."""
+    """Deploy the stack `shop` with the service `app`, and with `side` if `beside` is given."""
     compose = folder / "compose.yaml"
     common = {"image": "swarmlet-demo:latest", "pull_policy": "never", "stop_grace_period": "1s", "init": False}
     services = {"app": common | service, **({"side": common | beside} if beside else {})}
@@ -53,7 +53,7 @@ def in_container(agent: Agent, task: str, *argv: str) -> str:
 
 
 def restore(cluster: Cluster) -> None:
-    """All agents run, and no stack is left."""
+    """Start all stopped agents and remove all stacks."""
     for agent in cluster.agents:
         if agent not in cluster.alive():
             agent.start(cluster.addresses)

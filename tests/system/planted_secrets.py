@@ -1,6 +1,6 @@
-"""Secrets that are planted in a cluster, and the search for them in a host's files and in its processes' memory.
+"""Canary secrets, and searches for them in a host's files and process memory.
 
-With SWARMLET_CORE_DUMPS=1 it also searches a real core dump of each process. That needs gdb, and minutes.
+With SWARMLET_CORE_DUMPS=1, a real core dump of each process is searched too. That needs gdb and takes minutes.
 """
 
 import hashlib
@@ -21,7 +21,7 @@ Haystacks = Iterable[tuple[str, bytes]]
 
 
 class Planted:
-    """All values begin alike, so that one search finds any of them."""
+    """Secret values with a common prefix, so that one search finds any of them."""
 
     def __init__(self, count: int) -> None:
         mark = secrets.token_hex(12).encode()
@@ -32,12 +32,12 @@ class Planted:
             self._needles |= {digest.digest(): "sha256", digest.hexdigest()[:12].encode(): "sha256"}
 
     def found_in(self, haystacks: Haystacks) -> set[tuple[str, str]]:
-        """Where, and in which form."""
+        """Return the location and encoding of each match."""
         return {(place, form) for place, text in haystacks for needle, form in self._needles.items() if needle in text}
 
 
 def on_disk(agent: Agent) -> Haystacks:
-    """The agent's data and log, and all of its engine's."""
+    """Yield the agent's data and log files and all of its container engine's files."""
     return _files(agent.host.directory)
 
 
@@ -46,7 +46,7 @@ def on_tmpfs(agent: Agent) -> Haystacks:
 
 
 def processes_of(agent: Agent) -> list[int]:
-    """All in the host's network: agent, traffic, engine, monitors."""
+    """Return the PIDs in the host's network namespace: agent, data plane, engine and container monitors."""
     assert isinstance(agent.host, NamespaceHost)
     network, found = Path("/run/netns", agent.host.namespace).stat(), []
     for each in Path("/proc").glob("[0-9]*"):
@@ -57,7 +57,7 @@ def processes_of(agent: Agent) -> list[int]:
 
 
 def in_memory(pid: int) -> Iterator[tuple[str, bytes]]:
-    """Its arguments, its environment, and all that a core dump would hold."""
+    """Yield a process's arguments, environment and all memory that a core dump would contain."""
     process = Path(f"/proc/{pid}")
     with suppress(FileNotFoundError, ProcessLookupError), (process / "mem").open("rb", buffering=0) as memory:
         words = (process / "cmdline").read_bytes()
@@ -66,7 +66,7 @@ def in_memory(pid: int) -> Iterator[tuple[str, bytes]]:
         for span, rights, *_ in map(str.split, (process / "maps").read_text().splitlines()):
             start, end = (int(each, 16) for each in span.split("-"))
             for at in range(start, end, CHUNK_BYTES) if rights.startswith("rw") else ():
-                with suppress(OSError):  # given back meanwhile
+                with suppress(OSError):  # unmapped in the meantime
                     chunk = os.pread(memory.fileno(), min(CHUNK_BYTES + OVERLAP_BYTES, end - at), at)
                     if chunk != bytes(len(chunk)):
                         yield f"memory of {name}", chunk
@@ -75,7 +75,7 @@ def in_memory(pid: int) -> Iterator[tuple[str, bytes]]:
 
 
 def _core_dump(pid: int) -> Iterator[bytes]:
-    """By a debugger: the kernel makes none of an agent."""
+    """Yield a core dump taken with a debugger, because the kernel does not dump an agent."""
     with TemporaryDirectory() as folder:
         run("gcore", "-o", f"{folder}/core", str(pid), timeout_s=180)
         core = Path(folder, f"core.{pid}")

@@ -19,7 +19,7 @@ def give_addresses(agent: Agent, *addresses: str) -> None:
     run(*inside, "route", "replace", "default", "via", f"{addresses[0].rpartition('.')[0]}.254")
 
 
-def test_a_node_whose_host_gets_another_address_is_found_there_until_it_has_the_old_one_again() -> None:
+def test_node_is_reachable_after_its_address_changes_and_changes_back() -> None:
     with cluster(3, "linked") as made:
         made.start("--set", "address=0.0.0.0:8421")
         asked, moved, third = made.agents

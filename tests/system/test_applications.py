@@ -1,7 +1,7 @@
-"""Applications as people have them for Docker Compose, each service on another host than those that it calls.
+"""Real-world Compose applications, with each service on a different host from the services it calls.
 
-The files know nothing of hosts: where their services run is added here. All is asked from outside, through published
-ports, and has to work again after the container with the data was killed.
+The Compose files do not mention hosts; placement is added here. Requests come from outside through published ports and
+must succeed again after the container with the data is killed.
 """
 
 import json
@@ -24,9 +24,9 @@ pytestmark = pytest.mark.full
 
 FILES = Path(__file__).parent / "applications"
 SETTLED_WITHIN_S = 60.0
-"""Databases recover from their logs, on two processors for all hosts."""
+"""Allows for database log recovery with two CPUs shared by all hosts."""
 ANSWERED_WITHIN_S = 30.0
-"""Programs load most of themselves for their first client."""
+"""Allows for programs that load lazily on their first request."""
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +39,7 @@ def images() -> Path:
 
 @contextmanager
 def deployed(cluster: Cluster, name: str, directory: Path, **hosts: int) -> Iterator[None]:
-    """`hosts`: the number of the one that each service is on."""
+    """Deploy an application for the duration of the block. `hosts` maps each service to a host number."""
     places = {
         service: {"deploy": {"placement": {"constraints": [f"node.hostname == {cluster.agents[number - 1].name}"]}}}
         for service, number in hosts.items()
@@ -55,7 +55,7 @@ def deployed(cluster: Cluster, name: str, directory: Path, **hosts: int) -> Iter
 
 
 def visit(host: str, port: int, path: str = "/", **form: str) -> str:
-    """With a form, if something is given."""
+    """Send a request, with a form if fields are given."""
     return ask(host, port, path, ANSWERED_WITHIN_S, form or None)
 
 
@@ -64,7 +64,7 @@ def crash(cluster: Cluster, service: str) -> None:
     kill_container(next(agent for agent in cluster.agents if agent.name == task["node"]), task["id"])
 
 
-def test_a_blog_and_its_database(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_wordpress_recovers_from_a_database_crash(three_hosts: Cluster, tmp_path: Path) -> None:
     one, two, three = three_hosts.addresses
 
     def titles() -> list[str]:
@@ -87,7 +87,7 @@ def test_a_blog_and_its_database(three_hosts: Cluster, tmp_path: Path) -> None:
         eventually("the blog is back", lambda: "Note G" in titles(), SETTLED_WITHIN_S)
 
 
-def test_a_guest_book_behind_a_proxy(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_proxied_web_app_recovers_from_a_database_crash(three_hosts: Cluster, tmp_path: Path) -> None:
     one, two, three = three_hosts.addresses
     own_address = one.rpartition(".")[0] + ".254"
 
@@ -103,7 +103,7 @@ def test_a_guest_book_behind_a_proxy(three_hosts: Cluster, tmp_path: Path) -> No
         assert json.loads(visit(one, 8082))["guests"].keys() == {"Ada", "Grace"}
 
 
-def test_a_club_with_a_queue_and_a_worker(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_app_with_a_queue_and_a_worker_recovers_from_a_database_crash(three_hosts: Cluster, tmp_path: Path) -> None:
     one, two, _ = three_hosts.addresses
 
     def is_welcomed(name: str) -> bool:
@@ -120,7 +120,7 @@ def test_a_club_with_a_queue_and_a_worker(three_hosts: Cluster, tmp_path: Path) 
         eventually("the worker welcomes them", lambda: is_welcomed(latest), SETTLED_WITHIN_S)
 
 
-def test_a_monitor_with_an_exporter_on_every_host(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_prometheus_scrapes_every_host_and_keeps_its_data_after_a_crash(three_hosts: Cluster, tmp_path: Path) -> None:
     _, two, three = three_hosts.addresses
 
     def asked(path: str) -> Any:
@@ -141,12 +141,12 @@ def test_a_monitor_with_an_exporter_on_every_host(three_hosts: Cluster, tmp_path
         eventually("all targets are up again", lambda: up(f"{time.time()}") == everybody, SETTLED_WITHIN_S)
 
 
-def test_databases_that_agree_on_their_leader(three_hosts: Cluster, tmp_path: Path) -> None:
-    """They tell each other their own addresses."""
+def test_replicated_postgres_recovers_from_a_leader_crash(three_hosts: Cluster, tmp_path: Path) -> None:
+    """The members advertise their own addresses to each other."""
     one, two, _ = three_hosts.addresses
 
     def query(host: str, statement: str) -> str:
-        """Through the published port."""
+        """Run a statement through the published port."""
         server = f"host={host} user=postgres password=elephant connect_timeout=5"
         return on(three_hosts, "postgres.proxy", "psql", server, "-Atc", statement).strip()
 

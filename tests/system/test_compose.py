@@ -1,4 +1,4 @@
-"""A Compose file as people write them, on three hosts with real containers."""
+"""Typical real-world Compose files, on three hosts with real containers."""
 
 import json
 from pathlib import Path
@@ -32,7 +32,7 @@ services:
 """
 
 
-def test_odd_names_a_shared_network_and_a_port_of_the_clusters_choice(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_unusual_names_a_shared_network_and_an_auto_assigned_port_work(three_hosts: Cluster, tmp_path: Path) -> None:
     compose = tmp_path / "compose.yaml"
     compose.write_text(FILE)
     agent = three_hosts.agents[0]
@@ -48,9 +48,7 @@ def test_odd_names_a_shared_network_and_a_port_of_the_clusters_choice(three_host
     assert agent.get("/v1/services/shop.Front.Door")["ports"] == [port], "kept for the service's life"
 
 
-def test_the_next_task_finds_what_is_beside_the_file_and_in_anonymous_volumes(
-    three_hosts: Cluster, tmp_path: Path
-) -> None:
+def test_relative_bind_mounts_and_anonymous_volumes_survive_a_redeploy(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, compose = three_hosts.agents[2], tmp_path / "compose.yaml"
     script = "for each in data anonymous; do echo $$VERSION >> /$$each/notes; done; exec sleep 600"
     service = {"image": "swarmlet-demo:latest", "command": ["sh", "-c", script], "stop_grace_period": "0s"}

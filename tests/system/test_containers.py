@@ -1,4 +1,4 @@
-"""Containers that go wrong on real hosts: what people are told by any peer, and that the service comes back."""
+"""Container failures on real hosts: any agent reports the cause, and the service recovers."""
 
 import os
 import signal
@@ -38,7 +38,7 @@ def restored(three_hosts: Cluster) -> Iterator[None]:
 
 
 def wait_told(cluster: Cluster, words: str) -> None:
-    """By a peer that does not run the task."""
+    """Wait until an agent that does not run the task reports the text."""
 
     def is_told() -> bool:
         shown = cluster.agents[0].cli("ps", "--all").stdout
@@ -58,7 +58,7 @@ def wait_serving_again(cluster: Cluster) -> None:
 
 
 @pytest.mark.cluster
-def test_out_of_memory_is_told_as_that(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_oom_kill_is_reported(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, greedy = three_hosts.agents[1], ["sh", "-c", "sleep 0.3; exec busybox dd if=/dev/zero of=/dev/null bs=64M"]
 
     deploy(agent, tmp_path, detach=True, command=greedy, mem_limit="16m", deploy=pinned(agent))
@@ -69,13 +69,13 @@ def test_out_of_memory_is_told_as_that(three_hosts: Cluster, tmp_path: Path) -> 
 def test_the_signal_that_ended_a_program_is_named(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, crashes = three_hosts.agents[1], ["sh", "-c", "sleep 0.3; kill -SEGV $$$$"]
 
-    # Process 1 takes no signal that it has no handler for.
+    # PID 1 ignores signals for which it has no handler.
     deploy(agent, tmp_path, detach=True, command=crashes, init=True, deploy=pinned(agent))
 
     wait_told(three_hosts, "SIGSEGV")
 
 
-def test_a_program_for_another_processor_is_told_as_that(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_wrong_cpu_architecture_is_reported(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, program = three_hosts.agents[1], tmp_path / "program"
     program.write_bytes(FOR_RISC_V)
     program.chmod(0o755)
@@ -85,7 +85,7 @@ def test_a_program_for_another_processor_is_told_as_that(three_hosts: Cluster, t
     wait_told(three_hosts, "made for another processor")
 
 
-def test_an_argument_that_no_kernel_takes_is_refused_before_anything_runs(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_oversized_argument_is_rejected_before_anything_runs(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[1]
 
     refused = deploy(agent, tmp_path, check=False, command=["echo", "x" * 200_000])
@@ -94,8 +94,8 @@ def test_an_argument_that_no_kernel_takes_is_refused_before_anything_runs(three_
     assert three_hosts.tasks() == []
 
 
-def test_an_environment_that_no_kernel_takes_is_told_as_that(three_hosts: Cluster, tmp_path: Path) -> None:
-    """It is the image's own, which no check of the file can see."""
+def test_oversized_environment_is_reported(three_hosts: Cluster, tmp_path: Path) -> None:
+    """The environment comes from the image, so validating the Compose file cannot catch it."""
     agent, tag = three_hosts.agents[1], "localhost/stuffed:1"
     (tmp_path / "Dockerfile").write_text(f"FROM {image.NAME}\nENV PART={'x' * 50_000}\nENV ALL=$PART$PART$PART$PART\n")
     run(*host_of(agent).podman(), "build", "--tag", tag, str(tmp_path))
@@ -156,7 +156,7 @@ def test_a_pod_whose_infra_container_is_killed_serves_again(three_hosts: Cluster
     eventually("both are in one network again", lambda: len(found := networks()) == 2 and len(set(found)) == 1, 30)
 
 
-def test_different_images_by_one_tag_are_told_with_their_nodes(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_different_images_under_one_tag_are_reported_with_their_nodes(three_hosts: Cluster, tmp_path: Path) -> None:
     archive, tag = tmp_path / "image.tar", "localhost/own:1"
     image.build_archive(archive)
     for agent in three_hosts.agents:
@@ -172,7 +172,7 @@ def test_different_images_by_one_tag_are_told_with_their_nodes(three_hosts: Clus
 
 
 @pytest.mark.cluster
-def test_a_revision_keeps_the_image_that_it_began_with_when_its_tag_moves_on(
+def test_revision_keeps_its_image_when_the_tag_is_updated(
     three_hosts: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second, publisher = three_hosts.agents

@@ -93,7 +93,7 @@ def test_a_service_never_starts_on_an_empty_copy_of_its_volume(three_hosts: Clus
     home.start(cluster.addresses)
     check_rows("2")
 
-    # Only removing the node gives the data up.
+    # Only removing the node abandons the data.
     home.kill()
     home.host.power_off()
     wait_for_problem("(is down)")

@@ -1,6 +1,6 @@
-"""UDP flows outlive the tasks of their service: by its name and by its published port, on the task's host and others.
+"""UDP flows survive task replacement, by service name and by published port, on the task's host and on others.
 
-No clock is asked. As soon as a new flow gets an answer, each old one has to get an answer to its very next datagram.
+The tests do not depend on timing: once a new flow gets a reply, every old flow must get a reply to its next datagram.
 """
 
 import json
@@ -35,11 +35,11 @@ socket.send_fds(socket.socket(fileno=0), [b"."], [each.fileno() for each in made
 """
 
 Way = list[socket.socket]
-"""Flows from one client to one address. The first one is kept for finding out whether the service is back."""
+"""Flows from one client to one address. The first is reserved for probing whether the service is back."""
 
 
 def sockets_of(cluster: Cluster, service: str) -> Way:
-    """In the network of its only task."""
+    """Create UDP sockets in the network namespace of the service's only task."""
     engine, container = container_of(cluster, service)
     pid = run(*engine, "inspect", "--format", "{{.State.Pid}}", container).strip()
     ours, theirs = socket.socketpair()
@@ -58,7 +58,7 @@ def deploy(cluster: Cluster, **ours: Any) -> None:
 
 @contextmanager
 def answered_flows(cluster: Cluster, **ours: Any) -> Iterator[list[Way]]:
-    """By name from another host and from the task's, then the same by the published port."""
+    """Yield working flows: by name from another host and from the task's host, then likewise by published port."""
     deploy(cluster, **ours)
     cluster.wait_converged("flows", 60)
     networks = cluster.agents[0].get("/v1/networks")["items"]
@@ -74,9 +74,9 @@ def answered_flows(cluster: Cluster, **ours: Any) -> Iterator[list[Way]]:
 
 
 def seen_as(flow: socket.socket, word: bytes, within_s: float = 10.0) -> str:
-    """Sends one datagram. Returns the client's address as the task saw it; empty where no answer comes."""
+    """Send one datagram and return the client address that the task saw, or an empty string if there is no reply."""
     flow.settimeout(within_s)
-    flow.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)  # forgets that an earlier one was refused
+    flow.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)  # clears an earlier ECONNREFUSED
     with suppress(TimeoutError, ConnectionRefusedError):
         flow.send(word)
         while True:
@@ -103,7 +103,7 @@ def has_no_task(cluster: Cluster) -> bool:
     return not cluster.tasks("flows.echo")
 
 
-def test_no_flow_is_black_holed_after_a_service_slept_and_a_look_up_wakes_it_too(three_hosts: Cluster) -> None:
+def test_flows_resume_after_a_service_sleeps_and_a_dns_lookup_wakes_it(three_hosts: Cluster) -> None:
     with answered_flows(three_hosts, connections={"udp_idle": "2s"}) as ways:
         deploy(three_hosts, scale_to_zero={"idle": "5s"}, connections={"udp_idle": "2s"})
         eventually("it sleeps", lambda: has_no_task(three_hosts), 60)
@@ -128,7 +128,7 @@ def test_no_flow_is_black_holed_after_a_scale_to_zero_and_back(three_hosts: Clus
         assert_all_are_answered(ways, b"after")
 
 
-def test_a_task_sees_clients_that_come_by_another_node(three_hosts: Cluster) -> None:
+def test_task_sees_the_address_of_clients_relayed_by_another_node(three_hosts: Cluster) -> None:
     with answered_flows(three_hosts) as (by_name, _, by_port, _):
         for flow in by_name[-1], by_port[-1]:
             assert seen_as(flow, b"who") == flow.getsockname()[0]

@@ -1,4 +1,4 @@
-"""Records of deaths, and logs, of real containers on three hosts."""
+"""Crash records and logs of real containers on three hosts."""
 
 import json
 import os
@@ -30,7 +30,7 @@ def a_service(script: str, **others: object) -> dict[str, object]:
 
 WAIT = "until [ -e /tmp/go ]; do sleep 0.2; done"
 SEEN = {"test": "echo > /tmp/go", "interval": "60s"}
-"""Together: the program goes on once its agent has seen it run."""
+"""A health check that, together with `WAIT`, holds the program until its agent has seen it running."""
 SERVICES = {
     "hog": a_service(
         f"{WAIT}; exec dd if=/dev/zero of=/dev/null bs=64M", mem_limit="16m", healthcheck=SEEN, tmpfs=["/tmp"]
@@ -64,7 +64,7 @@ SERVICES = {
 
 @pytest.fixture(scope="module", autouse=True)
 def tracefs() -> Iterator[None]:
-    """Mounted before the agents start, as systemd would have it."""
+    """Mount tracefs before the agents start, as systemd would."""
     with ExitStack() as undo:
         if not TRACEFS_INSTANCE.parent.exists():
             run("mount", "-t", "tracefs", "tracefs", str(TRACEFS_INSTANCE.parents[1]), check=False)
@@ -89,7 +89,7 @@ def first_death(cluster: Cluster, service: str) -> TaskSnapshotView:
 
 
 @pytest.mark.cluster
-def test_a_crash_is_recorded_with_its_last_lines_names_and_refused_connections(shop: Cluster) -> None:
+def test_crash_record_has_the_last_lines_dns_lookups_and_refused_connections(shop: Cluster) -> None:
     death = first_death(shop, "web").record
 
     assert death.end is not None and (death.end.by, death.end.exit_code) == (TerminationCause.ITSELF, 3)
@@ -103,11 +103,12 @@ def test_a_crash_is_recorded_with_its_last_lines_names_and_refused_connections(s
     assert {"", "/"} <= {each.path for each in death.disks}
 
 
-def test_the_kernels_kill_is_recorded_with_the_peak_against_the_limit(shop: Cluster) -> None:
+def test_oom_kill_is_recorded_with_the_peak_memory_and_the_limit(shop: Cluster) -> None:
     death = first_death(shop, "hog").record
 
     assert death.end is not None and (death.end.signal, death.gauges.memory_limit_bytes) == ("SIGKILL", 16 << 20)
-    if not any("last figures" in each for each in death.missing):  # a starved agent comes after the engine's clean-up
+    # a CPU-starved agent may read them only after the engine's cleanup
+    if not any("last figures" in each for each in death.missing):
         assert death.end.by is TerminationCause.OUT_OF_MEMORY and death.gauges.memory_events["oom_kill"] >= 1
         assert (death.gauges.memory_peak_bytes or 0) > 15 << 20
 
@@ -132,7 +133,7 @@ def test_the_process_that_kills_a_container_is_named(shop: Cluster, service: str
         assert f"{sender} sent it" in shop.agents[0].cli("diagnose", name, check=False).stdout
 
 
-def test_a_failed_health_check_is_quoted_word_for_word(shop: Cluster) -> None:
+def test_failed_health_check_output_is_recorded_verbatim(shop: Cluster) -> None:
     death = first_death(shop, "sick").record
 
     assert death.end is not None and death.end.by is TerminationCause.HEALTH_CHECK and not death.was_ready
@@ -147,7 +148,7 @@ def test_a_task_that_never_started_has_a_record(shop: Cluster) -> None:
     )
 
 
-def test_a_living_task_gives_the_same_facts(shop: Cluster) -> None:
+def test_snapshot_of_a_running_task_has_the_same_fields(shop: Cluster) -> None:
     (task,) = eventually("db is placed", lambda: shop.tasks("shop.db"), PATIENCE_S)
 
     def listening() -> TaskSnapshot | None:
@@ -174,7 +175,7 @@ def test_the_commands_show_the_record_and_the_whole_previous_run(shop: Cluster) 
     assert eventually("it is gossiped", lambda: agent.get(f"/v1/tasks/{task}")["last_death"])["exit_code"] == 3
 
 
-def test_records_outlast_their_containers_and_their_agent(shop: Cluster) -> None:
+def test_records_survive_container_removal_and_agent_restart(shop: Cluster) -> None:
     before = first_death(shop, "web")
     keeper = next(each for each in shop.agents if each.name == before.node)
 
@@ -195,10 +196,10 @@ COUNTER = (
     "n=0; say() { seq $((n + 1)) $1; n=$1; }; trap 'say 210' USR1; trap 'say 450; exit' TERM; say 200;"
     "while :; do sleep 600 & wait; done"
 )
-"""Its last 250 lines are one write, in the midst of which a log of 16 KiB is rotated."""
+"""A script whose last 250 lines are a single write, during which a 16 KiB log is rotated."""
 
 
-def test_a_followed_log_has_each_line_once_through_20_replacements_and_rotations_and_a_lost_peer(
+def test_followed_log_has_each_line_once_across_rollouts_rotations_and_failover(
     three_hosts: Cluster, tmp_path: Path
 ) -> None:
     entry, output = three_hosts.agents[0], tmp_path / "output"

@@ -1,4 +1,4 @@
-"""Named devices on three hosts: each container gets its own, sees no other, and who finds none free waits."""
+"""Named devices on three hosts: each container sees only its own, and a task waits if none is free."""
 
 import json
 import os
@@ -35,7 +35,7 @@ def names(agent: Agent) -> list[str]:
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Cluster]:
-    """Sticks that are like /dev/zero: two on the first node, one on the second."""
+    """A cluster with "stick" devices that behave like /dev/zero: two on the first node and one on the second."""
     with cluster(3, "podman") as made:
         for agent in made.agents:
             for name in names(agent):
@@ -55,7 +55,7 @@ def a_file(cluster: Cluster, folder: Path, version: str, replicas: int, count: i
 
 
 def given(cluster: Cluster) -> list[str]:
-    """What each task was told, having looked what it sees and what the leader gave it."""
+    """Return the devices announced to the tasks, checking that they match the visible and the assigned ones."""
     found: list[str] = []
     for task in cluster.tasks("sticks.app"):
         if not task["ready"]:
@@ -91,7 +91,7 @@ def test_each_task_gets_its_own_device_and_the_next_one_waits(hosts: Cluster, tm
     agent.cli("stack", "rm", "sticks")
 
 
-def test_who_asks_for_all_gets_all_of_a_node(hosts: Cluster, tmp_path: Path) -> None:
+def test_count_all_assigns_all_devices_of_a_node(hosts: Cluster, tmp_path: Path) -> None:
     agent = hosts.agents[1]
 
     agent.cli("deploy", "sticks", "-f", a_file(hosts, tmp_path, "1", 2, "all"))
@@ -101,7 +101,7 @@ def test_who_asks_for_all_gets_all_of_a_node(hosts: Cluster, tmp_path: Path) -> 
     agent.cli("stack", "rm", "sticks")
 
 
-def test_a_certain_one_is_given_to_one_and_the_others_are_told_why_not(hosts: Cluster, tmp_path: Path) -> None:
+def test_device_id_is_assigned_to_one_task_and_the_other_waits_with_a_reason(hosts: Cluster, tmp_path: Path) -> None:
     agent, wanted = hosts.agents[2], names(hosts.agents[0])[1]
     written = Path(a_file(hosts, tmp_path, "1", 2))
     written.write_text(written.read_text().replace("count: 1", f'device_ids: ["{wanted}"]'))

@@ -1,4 +1,4 @@
-"""On three real hosts: causes are found, and stand where people look. `scripts/bench diagnose` plants many more."""
+"""Root causes are found on three real hosts and shown in the usual commands. `scripts/bench diagnose` has more."""
 
 import json
 from pathlib import Path
@@ -22,7 +22,7 @@ def a_service(script: str, **keys: Any) -> dict[str, Any]:
 
 
 @pytest.mark.cluster
-def test_a_chain_is_followed_to_its_root_from_any_peer(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_failure_chain_is_traced_to_its_root_cause_from_any_node(three_hosts: Cluster, tmp_path: Path) -> None:
     db = a_service("cat /dev/zero > /data/wal", tmpfs=["/data:size=1m"], environment={"MOTTO": "hunter2"})
     three_hosts.deploy("shop", json.dumps({"services": {"db": db, "web": a_service("wget -O- http://db/")}}))
     file = tmp_path / "bundle.json"

@@ -1,4 +1,4 @@
-"""A host whose disk is full: what runs there goes on, whatever becomes of its agent, and what is new runs elsewhere."""
+"""On a host with a full disk, running tasks survive agent restarts and new tasks run elsewhere."""
 
 import pytest
 
@@ -32,7 +32,7 @@ def problems_of(agent: Agent, asked: Agent) -> str:
 
 
 @pytest.mark.parametrize("runtime", ["linked", "podman"])
-def test_an_agent_that_starts_on_a_full_disk_goes_on_with_its_tasks_and_with_what_becomes_of_them(runtime: str) -> None:
+def test_agent_started_on_a_full_disk_adopts_and_manages_its_tasks(runtime: str) -> None:
     with cluster(3, runtime) as made:
         asked, full = made.agents[0], made.agents[2]
         disk.mount(full, DISK_MIB)
@@ -60,7 +60,7 @@ def test_an_agent_that_starts_on_a_full_disk_goes_on_with_its_tasks_and_with_wha
         made.wait_formed()
 
 
-def test_the_only_node_goes_on_with_its_tasks_when_its_agent_starts_on_a_full_disk() -> None:
+def test_single_node_keeps_its_tasks_when_its_agent_starts_on_a_full_disk() -> None:
     with cluster(1, "linked") as made:
         (agent,) = made.agents
         disk.mount(agent, DISK_MIB)
@@ -79,7 +79,7 @@ def test_the_only_node_goes_on_with_its_tasks_when_its_agent_starts_on_a_full_di
 
 
 @pytest.mark.cluster
-def test_what_a_full_disk_keeps_from_starting_runs_elsewhere() -> None:
+def test_tasks_that_cannot_start_on_a_full_disk_run_elsewhere() -> None:
     with cluster(3, "linked") as made:
         asked, full = made.agents[0], made.agents[2]
         disk.mount(full, DISK_MIB)

@@ -1,4 +1,4 @@
-"""`swarmlet doctor` on hosts and clusters that really have the faults."""
+"""`swarmlet doctor` on hosts and clusters with real faults."""
 
 import json
 import os
@@ -36,7 +36,7 @@ def a_config(host: Host, podman: Path) -> Path:
 
 
 def typed(host: Host, command: str, before: str = "") -> subprocess.CompletedProcess[str]:
-    """`before`: commands whose mounts and limits last for this one."""
+    """Run a swarmlet command on the host. `before` sets mounts and limits that apply only to this command."""
     words = [*host.enter(), "unshare", "--mount", "sh", "-ec", f"{before}\nexec {SWARMLET} {command}"]
     return subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
 
@@ -67,7 +67,7 @@ def finds(agent: Agent, *expected: str) -> None:
     eventually(f"the doctor finds {expected}", is_found, SETTLED_S, 0.2)
 
 
-def test_a_host_without_an_agent_before_and_after_it_is_spoilt() -> None:
+def test_host_without_an_agent_passes_until_it_is_misconfigured() -> None:
     with cluster(1) as made:
         (host,) = made.hosts
         config, data = a_config(host, host.socket), host.directory / "data"
@@ -105,7 +105,7 @@ def test_a_host_without_an_agent_before_and_after_it_is_spoilt() -> None:
 
 
 @pytest.mark.cluster
-def test_the_ports_routes_and_networks_of_a_working_node_are_no_flaws() -> None:
+def test_working_nodes_own_ports_routes_and_networks_are_not_problems() -> None:
     with cluster(1) as made:
         (host,) = made.hosts
         made.start()
@@ -118,7 +118,7 @@ def test_the_ports_routes_and_networks_of_a_working_node_are_no_flaws() -> None:
         assert not lacking(told, *FINE, "it runs as node1", "quorum note"), told
 
 
-def test_podman_is_absent_and_then_badly_set_up() -> None:
+def test_missing_and_misconfigured_podman_are_reported() -> None:
     with cluster(1, "linked") as made:
         (host,) = made.hosts
         at = host.directory
@@ -136,7 +136,7 @@ def test_podman_is_absent_and_then_badly_set_up() -> None:
         assert not lacking(told, "ends after 300 s", "driver vfs", "reports no events"), told
 
 
-def test_init_warns_and_goes_on_and_a_node_without_its_agent_is_a_failure() -> None:
+def test_init_continues_after_warnings_and_a_stopped_agent_is_a_failure() -> None:
     with cluster(1, "linked") as made:
         (host,) = made.hosts
         config, keys = host.directory / "node.toml", f"--set runtime.kind=process --set data_dir={host.directory}/data"
@@ -147,7 +147,7 @@ def test_init_warns_and_goes_on_and_a_node_without_its_agent_is_a_failure() -> N
         assert "its agent does not run" in examined(host, config)
 
 
-def test_links_that_work_one_way_and_a_lost_quorum() -> None:
+def test_one_way_links_and_a_lost_quorum_are_reported() -> None:
     with cluster(3, "linked") as made:
         one, two, three = made.agents
         run(*two.host.enter(), "ip", "link", "set", "eth0", "mtu", "1440")
@@ -179,7 +179,7 @@ def test_links_that_work_one_way_and_a_lost_quorum() -> None:
 
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler for a clock: apt-get install gcc libc6-dev")
-def test_the_node_whose_clock_is_off_blames_itself() -> None:
+def test_node_with_a_skewed_clock_reports_itself() -> None:
     with cluster(3, "linked") as made:
         wrong = made.agents[2]
         give_clock(wrong)

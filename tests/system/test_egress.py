@@ -1,4 +1,4 @@
-"""What real containers reach beside services' names: ports of nodes, fixed addresses, name servers of their own."""
+"""What containers can reach besides services: node ports, static addresses and custom DNS servers."""
 
 import json
 import sys
@@ -37,7 +37,7 @@ while True:
     record = bytes.fromhex("c00c 0001 0001 00000000 0004") + socket.inet_aton("192.0.2.53")
     at.sendto(asked[:2] + bytes.fromhex("8180 0001 0001 0000 0000") + asked[12:] + record, client)
 """
-"""Knows every name."""
+"""A DNS server that resolves every name."""
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +65,7 @@ def hosts() -> Iterator[Cluster]:
 
 
 def called(hosts: Cluster, service: str, host: str, port: int) -> list[str]:
-    """What a task hears by TCP and by UDP."""
+    """Return the replies that a task gets over TCP and UDP."""
     return on(hosts, f"out.{service}", *PYTHON, CALL, host, str(port)).split()
 
 
@@ -75,7 +75,7 @@ def hears(hosts: Cluster, service: str, host: str, port: int, said: str) -> None
 
 
 @pytest.mark.cluster
-def test_a_task_is_refused_at_nodes_but_for_public_ports(hosts: Cluster) -> None:
+def test_task_can_reach_only_the_published_ports_of_nodes(hosts: Cluster) -> None:
     for node in hosts.addresses[:2]:
         hears(hosts, "plain", node, 8080, "out.web")
         hears(hosts, "plain", node, OWN_PROGRAM, REFUSED)
@@ -86,7 +86,7 @@ def test_a_task_is_refused_at_nodes_but_for_public_ports(hosts: Cluster) -> None
 
 
 @pytest.mark.cluster
-def test_a_task_reaches_the_ports_of_nodes_that_it_asks_for(hosts: Cluster) -> None:
+def test_task_reaches_the_node_ports_that_its_spec_allows(hosts: Cluster) -> None:
     own, other, _ = hosts.addresses
     hears(hosts, "gateway", "host.docker.internal", 8080, "out.web")
     hears(hosts, "gateway", own, OWN_PROGRAM, own)
@@ -95,19 +95,19 @@ def test_a_task_reaches_the_ports_of_nodes_that_it_asks_for(hosts: Cluster) -> N
     hears(hosts, "scraper", other, OWN_PROGRAM, other)
 
 
-def test_a_service_on_its_nodes_network_is_reached_from_its_own_networks(hosts: Cluster) -> None:
+def test_host_network_service_is_reachable_only_from_its_own_networks(hosts: Cluster) -> None:
     hears(hosts, "plain", "exporter", 9100, "out.exporter")
     hears(hosts, "plain", "tasks.exporter", 9100, "out.exporter")
     hears(hosts, "scraper", hosts.addresses[1], 9100, REFUSED)
 
 
-def test_a_fixed_address_answers_the_tasks_of_its_network(hosts: Cluster) -> None:
+def test_static_address_is_reachable_only_from_its_network(hosts: Cluster) -> None:
     hears(hosts, "plain", "172.20.0.2", 80, "out.web")
     hears(hosts, "shut-in", "172.21.0.2", 80, "out.web")
     assert "out.web" not in called(hosts, "shut-in", "172.20.0.2", 80)
 
 
-def test_own_name_servers_are_asked_for_all_but_services(hosts: Cluster) -> None:
+def test_custom_dns_servers_resolve_everything_except_services(hosts: Cluster) -> None:
     def address_of(name: str) -> str:
         return on(hosts, "out.plain", *PYTHON, f"import socket; print(socket.gethostbyname({name!r}))").strip()
 
@@ -115,7 +115,7 @@ def test_own_name_servers_are_asked_for_all_but_services(hosts: Cluster) -> None
     assert address_of("web").startswith("10.211."), "it is the first question: web.corp.example has an answer, too"
 
 
-def test_published_ports_answer_by_ipv6_with_the_task_near_or_far(hosts: Cluster) -> None:
+def test_published_ports_work_over_ipv6_for_local_and_remote_tasks(hosts: Cluster) -> None:
     for number, host in enumerate(hosts.hosts):
         run(*host.enter(), "ip", "address", "add", f"2001:db8::{number + 1}/64", "dev", "eth0", "nodad")
 

@@ -1,4 +1,4 @@
-"""A host's own loop as things go wrong beside it: its engine, its rules, its disk, its power, and tasks' own checks."""
+"""A node's reconcile loop under local faults: container engine, firewall, disk, power and health checks."""
 
 import time
 from collections.abc import Iterator
@@ -33,7 +33,7 @@ def restored(three_hosts: Cluster) -> Iterator[None]:
     restore(three_hosts)
 
 
-def test_a_check_that_hangs_leaves_no_process_behind_and_one_without_its_program_says_so(
+def test_hung_health_check_leaks_no_processes_and_a_missing_one_is_reported(
     three_hosts: Cluster, tmp_path: Path
 ) -> None:
     agent = three_hosts.agents[0]
@@ -55,7 +55,7 @@ def test_a_check_that_hangs_leaves_no_process_behind_and_one_without_its_program
 
 
 def sessions_after_some_checks(agent: Agent, container: str) -> set[str]:
-    """But for those that were there before: the engine keeps this test's own for minutes."""
+    """Return the new exec sessions. Earlier ones are excluded because the engine keeps this test's own for minutes."""
     before, seen = set(inspected(agent, container)["ExecIDs"]), set[str]()
 
     def sessions() -> set[str]:
@@ -67,7 +67,7 @@ def sessions_after_some_checks(agent: Agent, container: str) -> set[str]:
     return sessions()
 
 
-def test_an_engine_that_hangs_is_told_at_once_and_what_waits_for_it_follows(
+def test_hung_engine_is_reported_promptly_and_pending_tasks_start_afterwards(
     three_hosts: Cluster, tmp_path: Path
 ) -> None:
     asked, other = three_hosts.agents[0], three_hosts.agents[1]
@@ -99,9 +99,7 @@ def _problem_of(agent: Agent, asked: Agent) -> str:
 
 
 @pytest.mark.cluster
-def test_an_engine_that_is_killed_and_has_another_socket_afterwards_costs_no_task_anything(
-    three_hosts: Cluster, tmp_path: Path
-) -> None:
+def test_engine_crash_and_restart_does_not_affect_tasks(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[1]
     deploy(agent, tmp_path, command=["web"], ports=[f"{PORT}:8080"], deploy=pinned(agent))
     before = the_task(three_hosts)
@@ -135,9 +133,7 @@ def test_an_engine_whose_socket_is_replaced_under_open_connections_is_found_agai
     agent.cli("service", "scale", APP, "3")
 
 
-def test_containers_find_their_way_out_again_when_somebody_flushed_the_firewall(
-    three_hosts: Cluster, tmp_path: Path
-) -> None:
+def test_outbound_traffic_recovers_after_a_firewall_flush(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, other = three_hosts.agents[0], three_hosts.agents[1]
     deploy(agent, tmp_path, command=["web"], ports=[f"{PORT}:8080"], deploy=pinned(agent))
     task = the_task(three_hosts)["id"]
@@ -147,7 +143,7 @@ def test_containers_find_their_way_out_again_when_somebody_flushed_the_firewall(
 
     run(*agent.host.enter(), "nft", "flush", "ruleset")
     answer = in_container(agent, task, *fetch)
-    # The agent's regular look at the rules may fall into this very moment.
+    # The agent's periodic check may already have restored the rules.
     assert answer == "" or "netavark" in run(*agent.host.enter(), "nft", "list", "ruleset").lower()
 
     eventually("it reaches other hosts again", lambda: task in in_container(agent, task, *fetch), 40)
@@ -156,7 +152,9 @@ def test_containers_find_their_way_out_again_when_somebody_flushed_the_firewall(
 
 
 @pytest.mark.parametrize("command", ["deploy", "retry-by-id", "retry-by-name"])
-def test_a_parked_task_runs_as_soon_as_somebody_says_so(three_hosts: Cluster, tmp_path: Path, command: str) -> None:
+def test_parked_task_runs_immediately_after_a_retry_or_redeploy(
+    three_hosts: Cluster, tmp_path: Path, command: str
+) -> None:
     agent, missing = three_hosts.agents[0], tmp_path / "missing.conf"
     service = {"command": ["sleep", "600"], "volumes": [f"{missing}:/etc/app.conf"], "deploy": pinned(agent)}
     deploy(agent, tmp_path, detach=True, **service)
@@ -185,7 +183,7 @@ def test_a_container_that_was_restarted_by_hand_is_found_at_its_new_address(
     container = container_of(agent, task["id"])
     before = address_of(agent, container)
 
-    # Podman reports a failure where the agent starts the container anew before the command has cleaned up.
+    # Podman reports a failure if the agent restarts the container before this command has cleaned up.
     run(*podman, "stop", "-t", "1", container, check=False)
     run(*podman, "run", "-d", "--name", "squatter", "--network", "podman", "swarmlet-demo:latest", "sleep", "60")
 
@@ -199,7 +197,7 @@ def address_of(agent: Agent, container: str) -> str:
     return str(network["IPAddress"])
 
 
-def test_a_task_has_all_of_its_grace_though_calls_to_the_engine_have_less(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_grace_period_longer_than_the_engine_call_timeout_is_honored(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, notes = three_hosts.agents[2], tmp_path / "notes"
     notes.mkdir(mode=0o777)
     notes.chmod(0o777)
@@ -213,9 +211,7 @@ def test_a_task_has_all_of_its_grace_though_calls_to_the_engine_have_less(three_
     assert (notes / "end").read_text() == "done\n"
 
 
-def test_a_host_that_is_back_within_two_seconds_does_its_half_done_job_again(
-    three_hosts: Cluster, tmp_path: Path
-) -> None:
+def test_job_interrupted_by_a_quick_reboot_runs_again(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[2]
     asked = three_hosts.agents[0]
     notes = tmp_path / "notes"
@@ -237,7 +233,7 @@ def test_a_host_that_is_back_within_two_seconds_does_its_half_done_job_again(
 
 @pytest.mark.cluster
 def test_after_a_power_cut_a_container_starts_at_the_first_try(three_hosts: Cluster, tmp_path: Path) -> None:
-    """The other agents end, too, so that nobody replaces the task meanwhile."""
+    """The other agents are killed too, so that the task is not replaced in the meantime."""
     agent = three_hosts.leader()
     deploy(agent, tmp_path, command=["sleep", "600"], deploy=pinned(agent))
     logged_bytes = agent.log_file.stat().st_size

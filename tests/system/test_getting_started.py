@@ -1,4 +1,4 @@
-"""docs/getting-started.md as a new user follows it: its commands, as printed, on three fresh hosts of each release."""
+"""Run the commands of docs/getting-started.md verbatim on three fresh hosts of each release."""
 
 import re
 
@@ -10,14 +10,14 @@ from tests.system.fresh_hosts import PUBLIC_IMAGE, FreshHost, blocks, fresh_host
 
 PAGE = ROOT / "docs/getting-started.md"
 FORMED_DEADLINE_S = 60.0
-"""A command takes seconds to begin where three hosts share two processors with all else."""
+"""Generous because a command takes seconds to start when three hosts share two busy CPUs."""
 TOKEN = re.compile(r"swarmlet join (\S+)")
 
 pytestmark = pytest.mark.full
 
 
 def typed(hosts: list[FreshHost], where: str, commands: str) -> str:
-    """On the hosts that the page says, with their own addresses; what the last one answers."""
+    """Run commands on the hosts that the page names, with their real addresses, and return the last host's output."""
     said = ""
     for host in {"every": hosts, "first": hosts[:1], "other": hosts[1:], "last": hosts[-1:]}[where]:
         said = host.type(commands.replace("10.77.0.", hosts[0].address.removesuffix("1")))
@@ -27,12 +27,12 @@ def typed(hosts: list[FreshHost], where: str, commands: str) -> str:
 
 
 def wait_formed(host: FreshHost) -> None:
-    """As the page says: a few seconds after the start, and before the next host."""
+    """Wait for the cluster after a start and before the next host, as the page instructs."""
     eventually("all are alive", lambda: "3 of 3 alive" in host.type("swarmlet status", check=False), FORMED_DEADLINE_S)
 
 
 @pytest.mark.parametrize("release", distribution.RELEASES)
-def test_the_page_leads_from_fresh_hosts_to_a_first_stack_and_back(release: str) -> None:
+def test_tutorial_works_from_installation_to_removal(release: str) -> None:
     try:
         follow(release)
     except distribution.CantBeHad as reason:

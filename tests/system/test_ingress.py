@@ -1,4 +1,4 @@
-"""HTTP and HTTPS from outside: any host answers by name, and clients notice nothing of what becomes of the cluster."""
+"""External HTTP and HTTPS: every node routes by host name, and cluster changes do not affect clients."""
 
 import http.client
 import json
@@ -20,11 +20,11 @@ pytestmark = pytest.mark.full
 
 NAME, PORT, RATE, REPLICAS = "shop.example.org", 8080, 300, 6
 ENGINES: dict[str, Sequence[str]] = {"embedded": (), "envoy": ("--set", "ingress.engine=envoy")}
-"""Every test runs with each engine: the words that its agents are started with."""
+"""The agent arguments for each ingress engine. Every test runs with each engine."""
 RESPOND = r"printf 'HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s' $${#SWARMLET_TASK} $$SWARMLET_TASK"
 FOR_EACH_REQUEST = f"while read -r line; do [ $${{#line}} -gt 1 ] || {RESPOND}; done"
 SERVER = ["nc", "-" + "l" * 64, "-p", str(PORT), "-e", "sh", "-c", FOR_EACH_REQUEST]
-"""It keeps connections, as real servers do and busybox's httpd does not. Each `l` is a place in its listen backlog."""
+"""A server with keep-alive, which busybox's httpd lacks. Each `l` adds one slot to its listen backlog."""
 ANY_CERTIFICATE = ssl._create_unverified_context()
 
 
@@ -48,7 +48,7 @@ class Answer(NamedTuple):
 
 
 def ask(address: str, name: str, path: str = "/", *, tls: bool = False) -> Answer:
-    """As a browser does that has found this address for the name."""
+    """Send a request as a browser would after resolving `name` to `address`."""
     with ExitStack() as sockets:
         opened = sockets.enter_context(socket.create_connection((address, 443 if tls else 80), timeout=5))
         if tls:
@@ -104,7 +104,7 @@ def under_load(made: Cluster) -> Iterator[Browsers]:
 
 
 @pytest.mark.cluster
-def test_every_host_answers_by_name_whoever_has_the_tasks(three_hosts: Cluster) -> None:
+def test_every_node_routes_by_host_name_wherever_the_tasks_run(three_hosts: Cluster) -> None:
     tasks = {task["id"] for task in three_hosts.tasks("shop.web")}
 
     for address in three_hosts.addresses:
@@ -143,7 +143,7 @@ def test_no_request_fails_while_an_agent_restarts(three_hosts: Cluster, settings
 
 
 @pytest.mark.alone
-def test_no_request_fails_while_a_traffic_process_restarts(three_hosts: Cluster) -> None:
+def test_no_request_fails_while_the_data_plane_restarts(three_hosts: Cluster) -> None:
     agent = busiest(three_hosts)
     (before,) = traffic_processes(agent.data_directory)
     with under_load(three_hosts) as browsers:
@@ -180,7 +180,7 @@ def test_only_requests_in_flight_to_a_lost_host_fail(three_hosts: Cluster, setti
         wait_answering(three_hosts)
 
     assert len(browsers.failures) <= IN_FLIGHT_MAX + KEPT_MAX, "those under way, and those sent on kept connections"
-    # Nobody can complete a response that a task of the lost host had begun.
+    # A response that a task on the lost host had already begun cannot be completed.
     elsewhere = [each.error for each in browsers.failures if each.address != lost.host.address]
     assert [error for error in elsewhere if not isinstance(error, http.client.IncompleteRead)] == []
     at_lost_host = [each.error for each in browsers.failures if each.address == lost.host.address]

@@ -1,7 +1,7 @@
-"""Who reaches whom on three hosts: by the traffic processes, by the kernel, and as the documentation says it.
+"""Network policy on three hosts matches the documentation, whether the data plane or the kernel enforces it.
 
-Every task calls every virtual IP and every task's own address, at each port, by TCP and by UDP. A call has passed when
-a task has recorded its payload, whatever the caller saw.
+Every task calls every service IP and every task address, on each port, over TCP and UDP. A call counts as delivered if
+a task recorded its payload, regardless of what the caller saw.
 """
 
 import selectors
@@ -39,7 +39,7 @@ class Call(NamedTuple):
     kind: int
     port: int
     behind: tuple[Container, ...]
-    """The tasks for which the address stands."""
+    """The tasks behind the destination address."""
     is_allowed: bool
 
     @property
@@ -54,7 +54,7 @@ class Call(NamedTuple):
 
 
 def generated(subnets: list[str]) -> tuple[list[Member], Callers]:
-    """Every second service names its callers, in each of the three ways."""
+    """Generate services. Every second one has an `allow_from` list with all three kinds of caller."""
     rng = Random(SEED)
     services = [Member(f"s{number}", rng.sample([*NETWORKS], rng.randint(1, 2))) for number in range(SERVICES)]
 
@@ -97,7 +97,10 @@ def all_calls(made: Cluster, services: list[Member], callers: Callers) -> list[C
 
 
 def make(calls: list[Call], within_s: float) -> None:
-    """Forbidden calls go first, and stay open for as long as any allowed one. Fails when one of these has no answer."""
+    """Make the calls and fail if an allowed one gets no reply.
+
+    Forbidden calls start first and stay open as long as any allowed call.
+    """
     for first in range(0, len(calls), AT_ONCE):
         with ExitStack() as opened:
             waiting = opened.enter_context(selectors.DefaultSelector())
@@ -110,7 +113,7 @@ def make(calls: list[Call], within_s: float) -> None:
 
 
 def exchange(waiting: selectors.BaseSelector, deadline: float) -> None:
-    """A busy host may lose a datagram, so these are sent again. Connections get one attempt."""
+    """Send the payloads and await replies. Datagrams are resent, as a busy host may drop them; connections are not."""
     while True:
         ready = waiting.select(RESEND_S)
         for key, _ in ready:
@@ -135,7 +138,7 @@ def exchange(waiting: selectors.BaseSelector, deadline: float) -> None:
 
 
 def passes_by_kernel(made: Cluster, calls: list[Call]) -> bool:
-    """One allowed call of each task to each address by each protocol, but for those that may lead to itself."""
+    """With the data plane paused, make one allowed call per task, address and protocol, except possible self-calls."""
     allowed = (call for call in calls if call.is_allowed and call.source not in call.behind)
     with traffic_stopped(made):
         make(list({(call.source, call.host, call.kind): call for call in allowed}.values()), within_s=2.0)
@@ -148,7 +151,7 @@ def subnets_of(made: Cluster) -> list[str]:
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_ten_thousand_calls_are_decided_as_the_documentation_says(mode: str) -> None:
+def test_ten_thousand_calls_are_allowed_or_denied_as_documented(mode: str) -> None:
     with cluster_in(mode) as made:
         services, callers = generated(eventually("each node has a subnet", lambda: subnets_of(made), 30))
         deploy_all(made, services, callers)

@@ -34,7 +34,7 @@ def start_missing(cluster: Cluster) -> None:
 def restored(three_hosts: Cluster) -> Iterator[None]:
     start_missing(three_hosts)
     yield
-    start_missing(three_hosts)  # an agent that is gone can't say that a removed task has ended
+    start_missing(three_hosts)  # a stopped agent cannot report that a removed task has exited
     for stack in three_hosts.alive()[0].get("/v1/stacks")["items"]:
         three_hosts.alive()[0].cli("stack", "rm", stack["name"])
 
@@ -60,7 +60,7 @@ def tasks_of(agent: Agent, run_id: str) -> list[dict[str, Any]]:
 
 
 def containers(cluster: Cluster) -> list[str]:
-    """Of jobs, that run."""
+    """Return the job's running containers."""
     found: list[str] = []
     for agent in cluster.alive():
         assert isinstance(agent.host, NamespaceHost)
@@ -88,9 +88,7 @@ def test_completions_are_reached_in_parallel_and_their_logs_outlive_them(three_h
 
 
 @pytest.mark.cluster
-def test_a_completion_that_fails_is_tried_again_and_its_run_fails_in_the_end(
-    three_hosts: Cluster, tmp_path: Path
-) -> None:
+def test_failed_completion_is_retried_until_the_run_fails(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
     late = int(time.time()) + 6
     deploy(agent, tmp_path, f"[ $(date +%s) -ge {late} ]", {"backoff": "1s", "retries": 5})
@@ -114,7 +112,7 @@ def test_a_run_is_stopped_at_its_deadline(three_hosts: Cluster, tmp_path: Path) 
     eventually("its tasks are stopped", lambda: containers(three_hosts) == [])
 
 
-def test_a_cancelled_run_is_over_and_nothing_of_it_is_left(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_cancelled_run_stops_all_its_containers(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, other, _ = three_hosts.agents
     deploy(agent, tmp_path, "sleep 600", {"completions": 2}, detach=True)
     eventually("both run", lambda: len(containers(three_hosts)) == 2)
@@ -128,7 +126,7 @@ def test_a_cancelled_run_is_over_and_nothing_of_it_is_left(three_hosts: Cluster,
     assert (finished["state"], finished["reason"]) == ("cancelled", "cancelled on request")
 
 
-def test_a_schedule_runs_each_moment_once_through_a_change_of_the_leader(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_each_scheduled_time_runs_once_across_a_leader_change(three_hosts: Cluster, tmp_path: Path) -> None:
     leader = three_hosts.leader()
     other = next(agent for agent in three_hosts.agents if agent is not leader)
     done = deploy(leader, tmp_path, "echo tick", {"schedule": "*/5 * * * * *"})
@@ -151,7 +149,7 @@ def test_a_schedule_runs_each_moment_once_through_a_change_of_the_leader(three_h
 @pytest.mark.parametrize(
     ("policy", "states"), [("replace", {"cancelled", "running"}), ("allow", {"running"}), ("forbid", {"running"})]
 )
-def test_a_moment_that_comes_while_a_run_is_not_over(
+def test_concurrency_policy_applies_to_overlapping_runs(
     three_hosts: Cluster, tmp_path: Path, policy: str, states: set[str]
 ) -> None:
     agent = three_hosts.agents[1]

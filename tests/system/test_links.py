@@ -1,6 +1,6 @@
-"""Tasks on two hosts talk through their kernels alone, where both nodes allow it and the way is open.
+"""Direct kernel routing between tasks on two hosts, when both nodes allow it and the path is open.
 
-The first two nodes trust their network; the third does not. The tests follow each other.
+The first two nodes trust their network; the third does not. Test order matters.
 """
 
 import json
@@ -39,7 +39,7 @@ def linked() -> Iterator[Cluster]:
         made.deploy("shop", json.dumps({"services": services}))
         made.wait_converged("shop", 60)
         on(made, "shop.db", "sh", "-c", f"busybox head -c {LARGE_BYTES} /dev/zero > /www/large")
-        # Packets that the kernel has not cut into segments yet would pass any MTU.
+        # Packets that the kernel has not yet segmented (GSO) would pass any MTU.
         engine, container = container_of(made, "shop.db")
         process = run(*engine, "inspect", "--format", "{{.State.Pid}}", container).strip()
         run("nsenter", "--net", "--target", process, "ip", "link", "set", "eth0", "gso_max_segs", "1")
@@ -74,7 +74,7 @@ def answers(linked: Cluster, service: str) -> bool:
 
 def assert_the_kernels_carry_10_mb(linked: Cluster) -> None:
     fetch = "busybox timeout 20 wget -q -O - http://db/large | busybox wc -c"
-    with firewall(linked.agents[0], "input", "tcp dport 8423 reject with tcp reset"):  # the traffic process
+    with firewall(linked.agents[0], "input", "tcp dport 8423 reject with tcp reset"):  # the data plane
         eventually("all arrives", lambda: on(linked, "shop.web", "sh", "-c", fetch).strip() == str(LARGE_BYTES), 30)
 
 
@@ -94,7 +94,7 @@ def test_neighbours_that_trust_each_other_get_a_route(linked: Cluster) -> None:
     assert is_overheard(one, SECRET, lambda: answers(linked, "db"))
 
 
-def test_nothing_is_in_clear_where_one_node_alone_trusts(linked: Cluster) -> None:
+def test_traffic_is_encrypted_unless_both_nodes_trust_the_network(linked: Cluster) -> None:
     one, _, three = linked.agents
 
     wait_for_way(one, three, "tls", "wireguard")
@@ -103,7 +103,7 @@ def test_nothing_is_in_clear_where_one_node_alone_trusts(linked: Cluster) -> Non
     assert "encrypted at" in traced(linked, "far")
 
 
-def test_a_narrow_path_without_icmp_carries_10_mb_encrypted(linked: Cluster) -> None:
+def test_low_mtu_path_without_icmp_carries_10_mb_encrypted(linked: Cluster) -> None:
     three, fetch = linked.agents[2], "busybox timeout 20 wget -q -O - http://far/large | busybox wc -c"
     on(linked, "shop.far", "sh", "-c", f"busybox head -c {LARGE_BYTES} /dev/zero > /www/large")
 
@@ -111,7 +111,7 @@ def test_a_narrow_path_without_icmp_carries_10_mb_encrypted(linked: Cluster) -> 
         eventually("all arrives", lambda: on(linked, "shop.web", "sh", "-c", fetch).strip() == str(LARGE_BYTES), 40)
 
 
-def test_a_connection_outlives_the_agent_and_the_traffic_process(linked: Cluster) -> None:
+def test_direct_connection_survives_agent_and_data_plane_restarts(linked: Cluster) -> None:
     one, two, _ = linked.agents
     wait_for_way(one, two, "route")
     engine, container = container_of(linked, "shop.db")
@@ -139,7 +139,7 @@ def test_a_connection_outlives_the_agent_and_the_traffic_process(linked: Cluster
     assert "choose another range" not in str(two.get("/v1/status")["problems"])
 
 
-def test_a_firewall_on_the_far_host_sends_connections_back_to_the_relays(linked: Cluster) -> None:
+def test_connections_fall_back_to_relays_if_the_remote_firewall_blocks_them(linked: Cluster) -> None:
     one, two, _ = linked.agents
 
     with firewall(two, "forward", "ct state new drop"):
@@ -148,9 +148,9 @@ def test_a_firewall_on_the_far_host_sends_connections_back_to_the_relays(linked:
         assert "no probe passes by route or vxlan" in str(one.get("/v1/status")["links"])
 
 
-def test_a_narrow_path_without_icmp_carries_10_mb_by_route_and_by_vxlan(linked: Cluster) -> None:
+def test_low_mtu_path_without_icmp_carries_10_mb_by_route_and_by_vxlan(linked: Cluster) -> None:
     one, two, _ = linked.agents
-    narrow = "oifname eth0 ip length > 1400 th sport != 8421 th dport != 8421 drop"  # the agents are not on trial
+    narrow = "oifname eth0 ip length > 1400 th sport != 8421 th dport != 8421 drop"  # agent traffic is not under test
 
     with firewall(one, "postrouting", narrow), firewall(two, "postrouting", narrow):
         wait_for_way(one, two, "route", mtu=1400)
@@ -161,7 +161,7 @@ def test_a_narrow_path_without_icmp_carries_10_mb_by_route_and_by_vxlan(linked: 
             assert_the_kernels_carry_10_mb(linked)
 
 
-def test_a_node_that_turns_it_off_is_reached_by_tls_again(linked: Cluster) -> None:
+def test_node_that_disables_direct_routing_is_reached_over_tls_again(linked: Cluster) -> None:
     one, two, _ = linked.agents
 
     two.stop()

@@ -1,4 +1,4 @@
-"""What befalls a whole host, as a follower and as the leader: a wrong clock, a full disk, a clone of it."""
+"""Whole-host faults on a follower and on the leader: a wrong clock, a full disk and a cloned host."""
 
 import shutil
 from collections.abc import Iterator
@@ -41,21 +41,21 @@ def hosts() -> Iterator[Cluster]:
 
 @pytest.fixture
 def running(hosts: Cluster, tmp_path: Path) -> Iterator[set[str]]:
-    """The tasks of a service, one a host."""
+    """The IDs of a service's tasks, one per host."""
     deploy(hosts.agents[0], tmp_path, command=["web"], ports=[f"{PORT}:8080"], deploy={"replicas": 3})
     yield {task["id"] for task in hosts.tasks(APP)}
     restore(hosts)
 
 
 def in_role(hosts: Cluster, role: str) -> tuple[Agent, Agent]:
-    """One that has it, and another one."""
+    """Return an agent with this Raft role, and another agent."""
     leader = hosts.leader()
     follower = next(agent for agent in hosts.agents if agent is not leader)
     return (leader, follower) if role == "leader" else (follower, leader)
 
 
 def scale_and_check(hosts: Cluster, asked: Agent, running: set[str]) -> None:
-    """By one more task; those that ran are not touched, and every host answers."""
+    """Scale up by one task, and check that running tasks are untouched and every host responds."""
     more = len(hosts.tasks(APP, asked)) + 1
     eventually("a change is taken", lambda: asked.request("PATCH", f"/v1/services/{APP}", {"replicas": more}), 30)
     eventually("all serve", lambda: [task["ready"] for task in hosts.tasks(APP, asked)] == [True] * more, 60)
@@ -64,9 +64,7 @@ def scale_and_check(hosts: Cluster, asked: Agent, running: set[str]) -> None:
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
-def test_a_clock_that_steps_by_an_hour_and_by_two_years_costs_no_task(
-    hosts: Cluster, running: set[str], role: str
-) -> None:
+def test_clock_jumps_of_an_hour_and_two_years_do_not_affect_tasks(hosts: Cluster, running: set[str], role: str) -> None:
     wrong, other = in_role(hosts, role)
     try:
         for ahead_s in CLOCK_STEPS_S:
@@ -79,7 +77,7 @@ def test_a_clock_that_steps_by_an_hour_and_by_two_years_costs_no_task(
 
 
 @pytest.mark.usefixtures("running")
-def test_most_clocks_leap_ahead_during_a_rollout_and_it_goes_on(hosts: Cluster, tmp_path: Path) -> None:
+def test_rollout_continues_when_most_clocks_jump_ahead(hosts: Cluster, tmp_path: Path) -> None:
     leader, follower = in_role(hosts, "leader")
     file = tmp_path / "slow.yaml"
     file.write_text(CHECKED.format(command="[web]"))
@@ -98,7 +96,7 @@ def test_most_clocks_leap_ahead_during_a_rollout_and_it_goes_on(hosts: Cluster, 
         leader.cli("stack", "rm", "slow")
 
 
-def test_a_disk_is_full_on_a_follower_then_on_the_leader_and_freed(hosts: Cluster, running: set[str]) -> None:
+def test_cluster_survives_a_full_disk_on_a_follower_and_on_the_leader(hosts: Cluster, running: set[str]) -> None:
     for role in ("follower", "leader"):
         full, other = in_role(hosts, role)
 
@@ -106,7 +104,7 @@ def test_a_disk_is_full_on_a_follower_then_on_the_leader_and_freed(hosts: Cluste
             return "the disk is full" in str(other.get(f"/v1/nodes/{full.name}")["problems"])
 
         def is_noticed(other: Agent = other) -> bool:
-            """The log has some room of its own left."""
+            """Write to the log first, because it has some preallocated space left."""
             other.request("PUT", "/v1/kv/ballast", {"value": "x" * 200_000})
             return is_told()
 
@@ -122,7 +120,7 @@ def test_a_disk_is_full_on_a_follower_then_on_the_leader_and_freed(hosts: Cluste
         scale_and_check(hosts, full, running)
 
 
-def test_a_clone_of_a_running_node_ends_and_says_why(hosts: Cluster, running: set[str], tmp_path: Path) -> None:
+def test_clone_of_a_running_node_exits_with_the_reason(hosts: Cluster, running: set[str], tmp_path: Path) -> None:
     original, other = hosts.agents[:2]
     copy = tmp_path / "data"
     shutil.copytree(original.data_directory, copy, ignore=shutil.ignore_patterns("*.sock", "tun"))

@@ -1,4 +1,4 @@
-"""The demo as tests: three hosts, real Podman, and everything that may break does."""
+"""The demo as tests: three hosts with real Podman under the main failure scenarios."""
 
 import json
 import os
@@ -30,7 +30,7 @@ def ready(cluster: Cluster, asked: Agent) -> list[dict]:
 
 
 def restore(cluster: Cluster) -> None:
-    """Bring back whatever a test took away."""
+    """Restart any agents that a test stopped."""
     for agent in cluster.agents:
         if agent not in cluster.alive():
             agent.start(cluster.addresses)
@@ -39,7 +39,7 @@ def restore(cluster: Cluster) -> None:
 
 @pytest.fixture(autouse=True)
 def restored(hello: Cluster) -> Iterator[None]:
-    """Each test finds three living agents and the stack as declared, whatever became of the one before."""
+    """Ensure that each test starts with three running agents and a converged stack, whatever the previous test did."""
     restore(hello)
     if "hello" in {stack["name"] for stack in hello.agents[0].get("/v1/stacks")["items"]}:
         hello.wait_converged("hello")
@@ -51,7 +51,7 @@ def answering(address: str, requests: int = 60) -> set[str]:
 
 
 @pytest.mark.cluster
-def test_every_hosts_port_answers_from_all_tasks(hello: Cluster) -> None:
+def test_published_port_on_every_host_reaches_all_tasks(hello: Cluster) -> None:
     wanted = {task["id"] for task in ready(hello, hello.agents[0])}
     assert len(wanted) == REPLICAS
 
@@ -105,7 +105,7 @@ def test_an_agent_that_crashes_adopts_its_containers_again(hello: Cluster) -> No
     assert set(run(*agent.host.podman(), "ps", "-q").split()) == before
 
 
-def test_the_agent_stops_and_its_containers_run_on(hello: Cluster) -> None:
+def test_containers_keep_running_when_the_agent_stops(hello: Cluster) -> None:
     agent = hello.agents[2]
     assert isinstance(agent.host, NamespaceHost)
     before = run(*agent.host.podman(), "ps", "-q").split()
@@ -180,13 +180,14 @@ def test_a_lost_hosts_tasks_run_elsewhere_and_it_is_used_again(hello: Cluster) -
     hello.wait_converged("hello")
 
 
-def test_a_host_that_is_dead_for_the_leader_alone_keeps_its_tasks_until_a_majority_agrees(hello: Cluster) -> None:
+def test_tasks_move_only_when_a_majority_considers_their_node_dead(hello: Cluster) -> None:
     leader = hello.leader()
     other, accused = (agent for agent in hello.agents if agent is not leader)
     assert isinstance(leader.host, NamespaceHost) and isinstance(accused.host, NamespaceHost)
     before = {task["id"] for task in hello.tasks(asked=leader)}
 
-    # The leader loses the accused, and the datagrams of the other one: nobody can tell it that the accused lives.
+    # Cut the leader off from the accused node and from the third node's gossip, so it cannot learn that the node is
+    # alive.
     leader.host.drop(f"ip PEER {accused.host.address}", f"ip PEER {other.host.address} meta l4proto udp")
     eventually(
         "the leader alone holds it for dead, and says so",
@@ -197,7 +198,7 @@ def test_a_host_that_is_dead_for_the_leader_alone_keeps_its_tasks_until_a_majori
     eventually("it has looked at everything again", lambda: leader_rounds(leader) > rounds + 1, 15)
     assert {task["id"] for task in hello.tasks(asked=leader)} == before, "nothing is moved"
     assert leader.get(f"/v1/nodes/{accused.name}")["status"] == "up"
-    # It may hear of the leader's suspicion, and shares it until the accused has answered.
+    # The third node may receive the leader's suspicion and share it until the accused node refutes it.
     eventually("it is alive for the other one", lambda: other.get(f"/v1/nodes/{accused.name}")["liveness"] == "alive")
 
     accused.host.cut()
@@ -231,7 +232,7 @@ def test_a_write_is_accepted_after_the_leader_is_killed(hello: Cluster) -> None:
     survivor.cli("service", "scale", WEB, str(REPLICAS))
 
 
-def test_the_leaders_whole_host_is_lost(hello: Cluster) -> None:
+def test_tasks_are_rescheduled_when_the_leaders_host_is_lost(hello: Cluster) -> None:
     leader = hello.leader()
     rest = [agent for agent in hello.agents if agent is not leader]
 
@@ -247,7 +248,8 @@ def test_the_leaders_whole_host_is_lost(hello: Cluster) -> None:
 
 def test_without_a_quorum_writes_are_refused_in_time_and_traffic_goes_on(hello: Cluster) -> None:
     busy = {task["node"] for task in ready(hello, hello.agents[0])}
-    alone = next(agent for agent in hello.agents if agent.name in busy)  # a node that was lost has none for a while
+    # a node that has just failed has no tasks for a while
+    alone = next(agent for agent in hello.agents if agent.name in busy)
     for agent in hello.agents:
         if agent is not alone:
             agent.kill()
@@ -265,7 +267,7 @@ def test_without_a_quorum_writes_are_refused_in_time_and_traffic_goes_on(hello: 
     eventually("it says that it is alone", lambda: "alone: 1 of 3 voters" in str(alone.get("/v1/status")["problems"]))
     assert {node["status"] for node in alone.get("/v1/nodes")["items"]} == {"up"}, "it declares nobody dead"
     restore(hello)
-    # What became of the refused write is unknown, as it should be: a majority may have taken it after all.
+    # The outcome of the rejected write is unknown by design: a majority may still have committed it.
     alone.cli("deploy", "hello", "-f", str(EXAMPLE))
 
 
@@ -287,7 +289,7 @@ def test_logs_are_read_through_any_peer(hello: Cluster) -> None:
         eventually("lines arrive", lambda: "count 1 on" in agent.cli("logs", counter["id"]).stdout)  # noqa: B023
 
 
-def test_an_image_that_cant_be_had_stops_the_deploy_with_its_reason(hello: Cluster, tmp_path: Path) -> None:
+def test_unavailable_image_fails_the_deploy_with_the_reason(hello: Cluster, tmp_path: Path) -> None:
     compose = tmp_path / "compose.yaml"
     compose.write_text("services:\n  ghost:\n    image: localhost/no-such-image:1\n")
 

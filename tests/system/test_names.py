@@ -1,4 +1,4 @@
-"""Services call each other by name, on whatever host they are."""
+"""Service discovery: services reach each other by name on any host."""
 
 import json
 import os
@@ -38,7 +38,7 @@ def a_server(node: str, port: int, **keys: Any) -> dict[str, Any]:
 
 
 def container_of(cluster: Cluster, service: str) -> tuple[list[str], str]:
-    """Of its only task: how its engine is called, and the container's id. Its node may not have told of it (yet)."""
+    """Return the engine command and container ID of the service's only task, even if its node has not reported it."""
     (task,) = (task for task in cluster.tasks(service) if task["desired"] == "run")
     agent: Agent = next(each for each in cluster.agents if each.name == task["node"])
     assert isinstance(agent.host, NamespaceHost)
@@ -48,14 +48,14 @@ def container_of(cluster: Cluster, service: str) -> tuple[list[str], str]:
 
 
 def on(cluster: Cluster, service: str, *words: str) -> str:
-    """What a command in its only task says; empty where it fails."""
+    """Run a command in the service's only task and return its output, which is empty on failure."""
     engine, container = container_of(cluster, service)
     inside = [*engine, "exec", container, *words]
     return subprocess.run(inside, check=False, capture_output=True, text=True, timeout=30).stdout
 
 
 def asked(cluster: Cluster, service: str, url: str) -> str:
-    """Who answers a task there: the id of the answering one."""
+    """Fetch a URL from the service's task and return the ID of the task that responded."""
     return on(cluster, service, "busybox", "timeout", "20", "wget", "-q", "-O", "-", url).partition(" ")[0]
 
 
@@ -82,9 +82,9 @@ def test_a_service_is_reached_by_its_name_on_another_host(three_hosts: Cluster) 
     assert asked(three_hosts, "shop.web", "http://hidden/") == ""
 
 
-def test_programs_find_their_name_server_where_dockers_is(three_hosts: Cluster) -> None:
+def test_dns_server_is_available_at_dockers_address(three_hosts: Cluster) -> None:
     def answers() -> bool:
-        """With an address of a service."""
+        """Return whether the lookup yields a service IP."""
         return "10.211." in on(three_hosts, "shop.web", "busybox", "nslookup", "db.shop", "127.0.0.11")
 
     eventually("it answers", answers)
@@ -99,7 +99,7 @@ def test_programs_find_their_name_server_where_dockers_is(three_hosts: Cluster) 
 
 
 def is_overheard(agent: Agent, secret: str, say: Callable[[], object]) -> bool:
-    """Whether anybody on the network between the hosts could read what a task says."""
+    """Return whether `secret` appears in plaintext on the network between the hosts while `say` runs."""
     assert isinstance(agent.host, NamespaceHost)
     with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL)) as listening:
         listening.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 64 << 20)
@@ -114,13 +114,13 @@ def is_overheard(agent: Agent, secret: str, say: Callable[[], object]) -> bool:
 
 
 @pytest.mark.cluster
-def test_nobody_between_the_hosts_hears_what_tasks_say(three_hosts: Cluster) -> None:
+def test_traffic_between_hosts_is_encrypted(three_hosts: Cluster) -> None:
     asking = partial(asked, three_hosts, "shop.web", "http://db:5432/my-password")
     assert not is_overheard(three_hosts.agents[0], "my-password", asking)
 
 
-def test_names_outlive_whoever_serves_them(three_hosts: Cluster) -> None:
-    """The process that answers, the rules that lead there, and the agent that tells it."""
+def test_dns_survives_a_data_plane_crash_a_firewall_flush_and_an_agent_crash(three_hosts: Cluster) -> None:
+    """DNS depends on the data plane, the firewall rules that redirect to it, and the agent that configures it."""
     (db,) = three_hosts.tasks("shop.db")
     agent = three_hosts.agents[0]
 
@@ -129,7 +129,7 @@ def test_names_outlive_whoever_serves_them(three_hosts: Cluster) -> None:
 
     for process in traffic_processes(agent.data_directory):
         os.kill(process, signal.SIGKILL)
-    # A single attempt that loses its question may take 20 s.
+    # A single attempt may take 20 s if its DNS query is lost.
     eventually("another process answers", answers, 30)
 
     run(*agent.host.enter(), "nft", "flush", "ruleset")
@@ -142,8 +142,8 @@ def test_names_outlive_whoever_serves_them(three_hosts: Cluster) -> None:
     assert answers()
 
 
-def test_a_port_at_which_nobody_listens_is_refused_soon(three_hosts: Cluster) -> None:
-    """Once the service is no longer taken for one that is still starting."""
+def test_connection_to_a_closed_port_is_refused_promptly(three_hosts: Cluster) -> None:
+    """This applies once the service is no longer considered to be starting."""
 
     def is_refused_soon() -> bool:
         began = time.monotonic()
@@ -173,7 +173,7 @@ print(at.recv(100).decode())
 
 
 @pytest.mark.cluster
-def test_a_service_is_reached_by_datagrams_at_its_name(three_hosts: Cluster) -> None:
+def test_service_is_reachable_by_name_over_udp(three_hosts: Cluster) -> None:
     one, two, _ = (agent.name for agent in three_hosts.agents)
     services = {
         "asks": a_service(one, "sleep", "86400", **WITH_PYTHON),
@@ -196,7 +196,7 @@ def test_a_service_is_reached_by_datagrams_at_its_name(three_hosts: Cluster) -> 
 REQUEST = r"GET / HTTP/1.0\r\n\r\n"
 
 
-def test_tasks_on_one_host_meet_by_address_only_where_they_share_a_network(three_hosts: Cluster) -> None:
+def test_tasks_on_one_host_reach_each_other_only_in_a_shared_network(three_hosts: Cluster) -> None:
     one = three_hosts.agents[0].name
     services = {
         "asks": a_service(one, "sleep", "86400"),
@@ -225,7 +225,7 @@ def test_tasks_on_one_host_meet_by_address_only_where_they_share_a_network(three
 
 
 @pytest.mark.cluster
-def test_a_service_that_names_its_callers_is_reached_by_them_alone(three_hosts: Cluster) -> None:
+def test_service_with_allow_from_is_reachable_only_by_the_listed_callers(three_hosts: Cluster) -> None:
     one, two, _ = (agent.name for agent in three_hosts.agents)
     office = three_hosts.addresses[1]
     services = {
@@ -307,7 +307,7 @@ def test_a_service_that_sleeps_wakes_for_its_first_client(three_hosts: Cluster) 
     assert not is_asleep()
 
 
-def test_tasks_of_hosts_that_do_not_reach_each_other_meet_by_a_third(three_hosts: Cluster) -> None:
+def test_traffic_between_partitioned_hosts_is_relayed_by_a_third(three_hosts: Cluster) -> None:
     (db,) = three_hosts.tasks("shop.db")
     pair = [agent.host for agent in three_hosts.agents[:2]]
     for host, other in (pair, reversed(pair)):
@@ -321,7 +321,7 @@ def test_tasks_of_hosts_that_do_not_reach_each_other_meet_by_a_third(three_hosts
             host.undrop()
 
 
-def test_the_kernel_alone_takes_tasks_of_one_node_to_each_other(three_hosts: Cluster) -> None:
+def test_direct_mode_routes_same_node_traffic_without_the_data_plane(three_hosts: Cluster) -> None:
     agent = three_hosts.agents[0]
     agent.stop()
     agent.start(three_hosts.addresses, "--set", "proxy.direct=true")

@@ -1,4 +1,4 @@
-"""Names, virtual IPs and open connections need neither a leader nor a quorum."""
+"""DNS, service IPs and open connections need neither a leader nor a quorum."""
 
 from contextlib import ExitStack, suppress
 from socket import SOCK_DGRAM, SOCK_STREAM, socket
@@ -17,7 +17,7 @@ PATIENCE_S = 30.0
 
 
 def reaches(client: Container, name: str) -> bool:
-    """At each of its addresses, by both protocols."""
+    """Return whether the client reaches every address of `name` over both TCP and UDP."""
     found = client.resolve(name)
     return bool(found) and all(client.ask((host, PORT), b"?", kind) == b"?" for host in found for kind in KINDS)
 

@@ -1,4 +1,4 @@
-"""Nodes on three hosts with Podman: cordoned, drained under traffic, labelled, tainted, forgotten; exclusive tasks."""
+"""Cordoning, draining under load, labels, taints, node removal and exclusive tasks, on three hosts with Podman."""
 
 import re
 import threading
@@ -44,7 +44,7 @@ def on(cluster: Cluster, node: Agent, service: str = WEB) -> list[dict]:
 
 @contextmanager
 def steady_requests(address: str) -> Iterator[list[str]]:
-    """One request after the other while the block runs; what went wrong is in the list."""
+    """Send requests continuously during the block, and yield the list that collects the failures."""
     failures: list[str] = []
     over = threading.Event()
 
@@ -115,7 +115,7 @@ services:
 """
 
 
-def test_a_deploy_of_another_constraint_ends_when_the_tasks_have_moved(hello: Cluster, tmp_path: Path) -> None:
+def test_deploy_with_a_new_constraint_waits_until_the_tasks_have_moved(hello: Cluster, tmp_path: Path) -> None:
     asked, source, target = hello.agents
     compose = tmp_path / "compose.yaml"
 
@@ -139,7 +139,7 @@ def test_a_deploy_of_another_constraint_ends_when_the_tasks_have_moved(hello: Cl
     asked.cli("stack", "rm", "moved")
 
 
-def test_a_drain_ends_behind_a_rollout_that_failed_and_is_paused(hello: Cluster, tmp_path: Path) -> None:
+def test_drain_completes_despite_a_failed_and_paused_rollout(hello: Cluster, tmp_path: Path) -> None:
     asked = hello.agents[0]
     compose = tmp_path / "compose.yaml"
     for command in ("[counter]", "[sh, -c, exit 1]"):
@@ -158,7 +158,7 @@ def test_a_drain_ends_behind_a_rollout_that_failed_and_is_paused(hello: Cluster,
     asked.cli("stack", "rm", "paused")
 
 
-def test_what_cant_leave_is_stopped_at_the_drains_deadline(hello: Cluster, tmp_path: Path) -> None:
+def test_unmovable_task_is_stopped_at_the_drain_deadline(hello: Cluster, tmp_path: Path) -> None:
     asked, drained = hello.agents[0], hello.agents[2]
     compose = tmp_path / "compose.yaml"
     compose.write_text(PINNED.format(node=drained.name))
@@ -203,7 +203,7 @@ def test_a_drain_keeps_within_the_disruption_budget(hello: Cluster, tmp_path: Pa
 
 
 @pytest.mark.cluster
-def test_a_cordoned_node_gets_nothing_new_and_keeps_what_it_has(hello: Cluster) -> None:
+def test_cordoned_node_gets_no_new_tasks_and_keeps_existing_ones(hello: Cluster) -> None:
     asked, cordoned = hello.agents[0], hello.agents[2]
     before = {task["id"] for task in on(hello, cordoned)}
 
@@ -231,7 +231,7 @@ def test_a_label_decides_where_tasks_go(hello: Cluster, tmp_path: Path) -> None:
     asked.cli("node", "label", chosen.name, "disk-")
 
 
-def test_a_no_execute_taint_sends_tasks_away_and_they_may_come_back(hello: Cluster) -> None:
+def test_no_execute_taint_evicts_tasks_until_it_is_removed(hello: Cluster) -> None:
     asked, tainted = hello.agents[0], hello.agents[2]
 
     asked.cli("node", "taint", tainted.name, "broken:no-execute")
@@ -244,7 +244,7 @@ def test_a_no_execute_taint_sends_tasks_away_and_they_may_come_back(hello: Clust
     asked.cli("service", "scale", WEB, "6")
 
 
-def test_a_lost_node_is_forgotten_and_may_join_anew(hello: Cluster) -> None:
+def test_lost_node_can_be_removed_and_rejoin_as_a_new_node(hello: Cluster) -> None:
     asked, lost = hello.agents[0], hello.agents[2]
     refused = asked.cli("node", "forget", lost.name, check=False)
     assert refused.returncode == 1 and "is up" in refused.stderr
@@ -278,7 +278,7 @@ def test_a_lost_node_is_forgotten_and_may_join_anew(hello: Cluster) -> None:
 
 
 def deploy_single(cluster: Cluster, folder: Path) -> dict:
-    """A task that writes the time into a file of its own ten times a second; all hosts share the machine's clock."""
+    """Deploy a task that appends the time to its own file ten times a second. All hosts share one clock."""
     folder.mkdir(exist_ok=True)
     folder.chmod(0o777)
     beat = 'trap "" TERM; while :; do read up rest </proc/uptime; echo $$up >>/beats/$$SWARMLET_TASK; sleep 0.1; done'
@@ -318,7 +318,7 @@ def replacement(cluster: Cluster, folder: Path, asked: Agent, before: dict) -> d
 
 
 @pytest.mark.cluster
-def test_an_exclusive_task_that_is_cut_off_ends_before_another_one_starts(hello: Cluster, tmp_path: Path) -> None:
+def test_partitioned_exclusive_task_stops_before_its_replacement_starts(hello: Cluster, tmp_path: Path) -> None:
     folder = tmp_path / "beats"
     before = deploy_single(hello, folder)
     isolated = host_of(hello, before)
@@ -341,7 +341,7 @@ def test_an_exclusive_task_that_is_cut_off_ends_before_another_one_starts(hello:
     asked.cli("stack", "rm", "single")
 
 
-def test_an_exclusive_task_whose_agent_was_killed_ends_too(hello: Cluster, tmp_path: Path) -> None:
+def test_exclusive_task_stops_when_its_agent_is_killed(hello: Cluster, tmp_path: Path) -> None:
     folder = tmp_path / "beats"
     before = deploy_single(hello, folder)
     killed = host_of(hello, before)
@@ -359,7 +359,7 @@ def test_an_exclusive_task_whose_agent_was_killed_ends_too(hello: Cluster, tmp_p
     asked.cli("stack", "rm", "single")
 
 
-def test_an_exclusive_service_is_updated_and_drained_one_after_the_other(hello: Cluster, tmp_path: Path) -> None:
+def test_exclusive_tasks_do_not_overlap_during_a_drain_or_an_update(hello: Cluster, tmp_path: Path) -> None:
     folder = tmp_path / "beats"
     first = deploy_single(hello, folder)
     asked = hello.agents[0]

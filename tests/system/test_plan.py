@@ -1,4 +1,4 @@
-"""On three real hosts: what is planned is what a deploy then does."""
+"""On three real hosts, a deploy does what the plan predicted."""
 
 import json
 from collections import Counter
@@ -53,14 +53,14 @@ def planned(plan: dict, action: str) -> Counter[tuple[str, str]]:
 
 
 def spread(tasks: Counter[tuple[str, str]]) -> list[tuple[str, int]]:
-    """How many a service has on each of its nodes. Of two that are equally good either may be chosen."""
+    """Return each service's task counts without node names, since the choice between equally good nodes is free."""
     return sorted((service, count) for (service, _), count in tasks.items())
 
 
 def test_a_deploy_does_what_was_planned(three_hosts: Cluster, compose: Path) -> None:
     first, second, third = three_hosts.agents
 
-    # New: every task, and how they are spread.
+    # A new stack: the tasks and their distribution.
     plan = json.loads(first.cli("plan", "shop", "-f", str(compose), "--output", "json").stdout)
     assert three_hosts.tasks() == [], "nothing is done"
     second.cli("deploy", "shop", "-f", str(compose))
@@ -71,7 +71,7 @@ def test_a_deploy_does_what_was_planned(three_hosts: Cluster, compose: Path) -> 
     nothing = third.cli("plan", "shop", "-f", str(compose), "--detailed-exitcode")
     assert nothing.stdout.endswith("shop: nothing to do\n")
 
-    # An update: who is replaced, who stops, who stays, and no word of the secret.
+    # An update: which tasks are replaced, stopped or kept, without revealing the secret.
     before = {task["id"]: task for task in three_hosts.tasks()}
     (compose.parent / "key").write_text("hunter3")
     compose.write_text(
@@ -91,7 +91,7 @@ def test_a_deploy_does_what_was_planned(three_hosts: Cluster, compose: Path) -> 
     assert spread(planned(plan, "create") + planned(plan, "replace")) == spread(new)
     assert {task["replaces"] for task in plan["tasks"] if task["replaces"]} == before.keys() - after.keys()
 
-    # What is deployed can leave, without its secret.
+    # The deployed stack can be exported, without its secret.
     manifests = second.cli("stack", "export", "shop").stdout
     documents = {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(manifests)}
     assert {("Deployment", "web"), ("Deployment", "db"), ("DaemonSet", "each"), ("Secret", "web-secrets")} <= set(
@@ -100,7 +100,7 @@ def test_a_deploy_does_what_was_planned(three_hosts: Cluster, compose: Path) -> 
     assert documents["Deployment", "web"]["spec"]["replicas"] == 4
     assert "hunter" not in manifests and "aHVudGVy" not in manifests
 
-    # What has no place, with every node's reason.
+    # Unplaceable tasks, with each node's reason.
     compose.write_text(STACK.replace("replicas: 4", "replicas: 4, resources: {reservations: {memory: 900g}}"))
     hopeless = first.cli("plan", "shop", "-f", str(compose), check=False)
     assert hopeless.returncode == 1

@@ -1,4 +1,4 @@
-"""Pods on three hosts with real containers: what runs before, what shares a network, and a lost host."""
+"""Pods on three hosts with real containers: init services, shared networks and host failure."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -56,7 +56,7 @@ def ready_at(cluster: Cluster, service: str, asked: Agent) -> dict[str, Any] | N
 
 
 @pytest.mark.cluster
-def test_what_runs_before_ends_before_the_other_starts(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_init_service_completes_before_its_dependent_starts(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
 
     deploy(agent, tmp_path, INIT.replace("SCRIPT", "sleep 3"))
@@ -69,7 +69,7 @@ def test_what_runs_before_ends_before_the_other_starts(three_hosts: Cluster, tmp
 def test_a_service_waits_for_another_to_be_healthy(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[1]
     late = "healthcheck: {test: [CMD-SHELL, '[ -e /there ]'], interval: 200ms, retries: 50}"
-    # The command tells what it waits for only after three seconds.
+    # The command prints what it is waiting for only after three seconds.
     text = (
         f"services:\n  db:\n{COMMON}    command: [sh, -c, 'sleep 5; : > /there; exec sleep 600']\n    {late}\n"
         f"  web:\n{COMMON}    command: [sleep, '600']\n    depends_on: {{db: {{condition: service_healthy}}}}\n"
@@ -82,7 +82,7 @@ def test_a_service_waits_for_another_to_be_healthy(three_hosts: Cluster, tmp_pat
     assert db["health"] == "healthy" and web["created_at"] >= db["created_at"] + 5
 
 
-def test_a_deploy_fails_with_what_runs_before(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_deploy_fails_if_an_init_service_fails(three_hosts: Cluster, tmp_path: Path) -> None:
     failing = deploy(three_hosts.agents[0], tmp_path, INIT.replace("SCRIPT", "exit 3"), check=False)
 
     assert failing.returncode != 0
@@ -96,11 +96,11 @@ def test_a_pod_shares_localhost_and_is_started_elsewhere_as_a_whole(three_hosts:
     deploy(leader, tmp_path, FRONT)
 
     def together(asked: Agent) -> str:
-        """The node of the pod, whose sidecar has the answer of its own web server; else nothing."""
+        """Return the pod's node once the sidecar has reached its own web server, or else an empty string."""
         web, side = (ready_at(three_hosts, f"shop.{name}", asked) for name in ("web", "side"))
         if web is None or side is None or web["node"] != side["node"]:
             return ""
-        # Not checked: for a moment its host may be one that has just gone.
+        # Failure is tolerated: the task may briefly be listed on the host that has just failed.
         said = asked.cli("logs", side["id"], check=False).stdout
         return str(web["node"]) if f"got {web['id']} {web['node']}" in said else ""
 

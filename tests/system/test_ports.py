@@ -1,4 +1,4 @@
-"""Ports on three hosts: a free one answers everywhere, and those of agents, hosts and others are left alone."""
+"""Ports on three hosts: an auto-assigned port works on every node, and ports already in use are left alone."""
 
 import json
 import socket
@@ -57,7 +57,7 @@ def cleared(three_hosts: Cluster) -> Iterator[None]:
 
 @contextmanager
 def listening(agents: list[Agent], port: int) -> Iterator[None]:
-    """A program of the hosts' own has the port."""
+    """Occupy the port on each host with a non-swarmlet program."""
     command = ["busybox", "httpd", "-f", "-p", str(port), "-h", "/tmp"]
     programs = [subprocess.Popen([*agent.host.enter(), *command], start_new_session=True) for agent in agents]
     try:
@@ -84,7 +84,7 @@ def service(cluster: Cluster, stack: str, name: str = "web") -> dict[str, Any]:
 
 
 @pytest.mark.cluster
-def test_a_port_without_a_number_gets_one_that_answers_on_every_host(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_auto_assigned_port_works_on_every_host(three_hosts: Cluster, tmp_path: Path) -> None:
     done = asked(three_hosts, tmp_path, "one", 'ports: ["8080"]')
 
     assert done.returncode == 0, done.stderr
@@ -94,7 +94,7 @@ def test_a_port_without_a_number_gets_one_that_answers_on_every_host(three_hosts
         assert eventually("it answers", partial(ask, agent.host.address, port["published"])).strip() == "here"
 
 
-def test_free_ports_are_those_of_the_configured_range() -> None:
+def test_auto_assigned_ports_come_from_the_configured_range() -> None:
     with cluster(1, "process") as made:
         made.start("--set", "proxy.free_ports=[18500, 18501]")
         web = {"image": "swarmlet-demo:latest", "command": ["web"], "ports": ["8080"]}
@@ -106,9 +106,7 @@ def test_free_ports_are_those_of_the_configured_range() -> None:
         eventually("it answers", lambda: ask(made.addresses[0], port["published"]))
 
 
-def test_ports_that_agents_and_hosts_use_themselves_are_told_with_the_nodes(
-    three_hosts: Cluster, tmp_path: Path
-) -> None:
+def test_ports_in_use_by_agents_or_hosts_are_reported_with_the_nodes(three_hosts: Cluster, tmp_path: Path) -> None:
     of_agents = asked(three_hosts, tmp_path, "one", 'ports: ["8421:8080"]')
     assert of_agents.returncode == 1
     assert "swarmlet's own agent listens there on node1, node2, node3" in of_agents.stderr
@@ -116,7 +114,7 @@ def test_ports_that_agents_and_hosts_use_themselves_are_told_with_the_nodes(
     with listening(three_hosts.agents, 2222):
 
         def refused() -> bool:
-            """As soon as the hosts have told."""
+            """Return whether the plan is rejected, which happens once the hosts have reported their ports."""
             plan = asked(three_hosts, tmp_path, "one", 'ports: ["2222:8080"]', command="plan")
             return "on every node (node1, node2, node3)" in plan.stderr
 
@@ -131,7 +129,7 @@ def test_ports_that_agents_and_hosts_use_themselves_are_told_with_the_nodes(
     eventually("it listens there, too, once it can", lambda: not service(three_hosts, "other")["problem"], 20)
 
 
-def test_a_program_on_its_hosts_own_network_has_its_port_for_itself(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_host_network_service_binds_its_port_exclusively(three_hosts: Cluster, tmp_path: Path) -> None:
     done = asked(three_hosts, tmp_path, "one", 'network_mode: host\n    ports: ["9191:9191"]', 9191)
 
     assert done.returncode == 0, done.stderr
@@ -145,7 +143,7 @@ def test_a_program_on_its_hosts_own_network_has_its_port_for_itself(three_hosts:
 
 
 @pytest.mark.cluster
-def test_a_udp_port_answers_on_every_host_and_for_a_task_that_was_killed(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_udp_port_works_on_every_host_and_recovers_from_a_killed_task(three_hosts: Cluster, tmp_path: Path) -> None:
     file = tmp_path / "one.yaml"
     file.write_text(ECHO)
     three_hosts.agents[0].cli("deploy", "one", "-f", str(file))

@@ -1,8 +1,7 @@
-"""Who reaches whom: tasks of several stacks and networks on three hosts, and the hosts themselves, call all there is.
+"""A reachability matrix: tasks of several stacks and networks on three hosts, and the hosts, call every endpoint.
 
-`may_answer` follows docs/guides/service-discovery.md and docs/guides/ports.md.
-Tasks stay the same from round to round,
-their networks and who may call them don't. In the last one the first host's kernel takes connections itself
+`may_answer` follows docs/guides/service-discovery.md and docs/guides/ports.md. The tasks stay the same between rounds,
+while their networks and allowed callers change. In the last round, the first host routes connections in the kernel
 (`proxy.direct`).
 """
 
@@ -30,7 +29,7 @@ pytestmark = pytest.mark.full
 ROUNDS = 3
 STACKS, PORTS, PROTOCOLS = ("one", "two"), (80, 443), ("tcp", "udp")
 PLACES = {"a": "", "b": "", "c": "node1", "d": "node2", "e": "node3"}
-"""Of each stack's services; those without a place are on all hosts."""
+"""The node of each service in a stack. Services without one run on all hosts."""
 PUBLISHED, OWN_PROGRAM, AGENTS_PORTS = {"a": 9100, "d": 9101}, 7000, (8421, 8422, 8423, 8424)
 ANSWERED_BY_TLS, AN_AGENT = (8421, 8422), "an agent"
 NETWORKS: dict[str, dict[str, Any]] = {
@@ -88,7 +87,7 @@ print(json.dumps(said))
 
 
 class Caller(NamedTuple):
-    """Of `allow_from`."""
+    """An `allow_from` entry."""
 
     kind: str
     who: str
@@ -98,19 +97,19 @@ class Caller(NamedTuple):
 class Service(NamedTuple):
     id: str
     networks: frozenset[str]
-    """By their full names."""
+    """The full network names."""
     is_internal: bool
     callers: tuple[Caller, ...] | None
 
 
 class Client(NamedTuple):
-    """A task, or a host, whose service is empty."""
+    """A task, or a host if `service` is empty."""
 
     service: str
     host: str
     address: str
     enter: tuple[str, ...]
-    """The words before a command that runs there."""
+    """The command prefix that runs a program there."""
 
 
 class Call(NamedTuple):
@@ -122,15 +121,15 @@ class Call(NamedTuple):
 class Places(NamedTuple):
     services: Mapping[str, Service]
     named: Mapping[str, str]
-    """Services, by their virtual addresses."""
+    """Service IDs by service IP."""
     tasks: Mapping[str, Client]
-    """By their own addresses."""
+    """Tasks by IP address."""
     hosts: Mapping[str, Client]
     outside: str
 
 
 def may_answer(client: Client, call: Call, places: Places) -> str:
-    """Empty: nobody."""
+    """Return the expected responder to a call, or an empty string if the call must be blocked."""
     _, host, port = call
     asks = places.services.get(client.service)
     if (task := places.tasks.get(host)) is not None or host in places.named:
@@ -170,7 +169,7 @@ def lets_in(service: Service, port: int, address: str, asks: Service | None) -> 
 
 
 def written(rng: random.Random, stack: str, hosts: Collection[str]) -> tuple[str, list[Service]]:
-    """A Compose file, and what it says."""
+    """Generate a Compose file and the services that it declares."""
     services, found = {}, []
     for name, place in PLACES.items():
         joined = rng.sample([*NETWORKS], rng.randrange(1, 4))
@@ -223,7 +222,7 @@ def tasks_on(agent: Agent) -> Iterator[Client]:
 
 
 def question() -> str:
-    """The first words of TLS: agents' ports answer them, and all others anything."""
+    """Return a TLS ClientHello: agent ports respond only to TLS, and the other servers respond to anything."""
     context, said = ssl.create_default_context(), ssl.MemoryBIO()
     with suppress(ssl.SSLWantReadError):
         context.wrap_bio(ssl.MemoryBIO(), said, server_hostname="matrix").do_handshake()
@@ -237,20 +236,20 @@ def answered(client: Client, calls: Collection[Call]) -> list[str]:
 
 
 def disagreeing(client: Client, calls: Collection[Call], places: Places) -> dict[Call, tuple[str, str]]:
-    """What was said, and what should have been."""
+    """Return the actual and the expected responder for each call where they differ."""
     found = zip(calls, answered(client, calls), strict=True)
     both = {call: (said, may_answer(client, call, places)) for call, said in found}
     return {call: (said, meant) for call, (said, meant) in both.items() if said != meant}
 
 
 def outside(cluster: Cluster) -> str:
-    """The address of whatever is on the hosts' network and no host."""
+    """Return an address on the hosts' network that is not a cluster host."""
     return f"{cluster.addresses[0].rpartition('.')[0]}.254"
 
 
 @contextmanager
 def answering(cluster: Cluster) -> Iterator[dict[str, str]]:
-    """Programs that are no tasks: on each host, and outside. By their addresses: whom they have heard, in the end."""
+    """Run non-task servers on each host and outside. On exit, the yielded dict has each one's clients by address."""
     heard, programs = dict[str, str](), dict[str, subprocess.Popen[str]]()
     for address, enter in {outside(cluster): [], **{host.address: host.enter() for host in cluster.hosts}}.items():
         words = [*enter, sys.executable, "-c", SERVE, str(OWN_PROGRAM)]
@@ -264,7 +263,7 @@ def answering(cluster: Cluster) -> Iterator[dict[str, str]]:
             heard[address] = program.communicate()[0]
 
 
-def test_the_same_calls_pass_on_one_host_and_between_hosts_as_the_documentation_says(three_hosts: Cluster) -> None:
+def test_reachability_matches_the_documentation_within_and_between_hosts(three_hosts: Cluster) -> None:
     hosts = {each.address: Client("", each.address, each.address, (*each.enter(),)) for each in three_hosts.hosts}
     deploy(three_hosts, 0)
     tasks = {task.address: task for agent in three_hosts.agents for task in tasks_on(agent)}
@@ -296,8 +295,10 @@ def deploy(cluster: Cluster, number: int) -> dict[str, Service]:
 
 @contextmanager
 def routes_to_tasks(hosts: Mapping[str, Client], tasks: Collection[Client]) -> Iterator[None]:
-    """Anybody on the hosts' network could have them. The first host has none: its agent, which is started anew, would
-    take them for the host's own use of these addresses."""
+    """Add routes to task subnets, as any machine on the hosts' network could.
+
+    The first host gets none: its restarted agent would mistake them for the host's own use of these addresses.
+    """
     ways = [
         (host.enter, f"{subnet}.0/24", via)
         for host in [*hosts.values()][1:]
@@ -313,7 +314,7 @@ def routes_to_tasks(hosts: Mapping[str, Client], tasks: Collection[Client]) -> I
 
 
 def assert_agreement(places: Places) -> int:
-    """How many calls were made."""
+    """Check that every call gets the expected responder, and return the number of calls."""
     everywhere = [
         *((host, port) for host in (*places.named, *places.tasks) for port in PORTS),
         *((host, port) for host in places.hosts for port in AGENTS_PORTS),
@@ -334,8 +335,8 @@ def assert_agreement(places: Places) -> int:
     return len(clients) * len(calls)
 
 
-def test_no_first_packet_passes_of_a_task_that_may_not_call(three_hosts: Cluster) -> None:
-    """200 tasks call as soon as their processes begin, when their nodes can't know yet whose addresses these are."""
+def test_network_policy_blocks_even_the_first_packet_of_a_new_task(three_hosts: Cluster) -> None:
+    """200 tasks call as soon as they start, before their nodes can know which tasks own those addresses."""
     server = {
         "image": "swarmlet-demo:latest",
         "command": ["/usr/bin/python3", "-c", SERVE, "80"],
@@ -352,7 +353,7 @@ def test_no_first_packet_passes_of_a_task_that_may_not_call(three_hosts: Cluster
     met = [task for task in found if task.service == "hears.met"]
 
     def start(stack: str, **services: tuple[dict[str, Any], str, list[tuple[str, int]]]) -> None:
-        """Each with how many tasks it has, its network, and whom they call."""
+        """Deploy services, each given as (deploy settings, network, addresses to call)."""
         written = {
             name: {
                 "image": server["image"],

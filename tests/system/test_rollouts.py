@@ -1,4 +1,4 @@
-"""Rollouts on three hosts: under load without a failed request, rolled back, by canary, blue-green and stop-first."""
+"""Rollouts on three hosts: zero downtime under load, rollback, canary, blue-green and stop-first."""
 
 import os
 import subprocess
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.full, pytest.mark.shared_cluster]
 
 WEB = "roll.web"
 RATE = int(os.environ.get("SWARMLET_TEST_RATE", "200"))
-"""Requests a second. Three hosts, their load and who sends it share one machine's processors: 500 where it has them."""
+"""Requests per second. The hosts and the load generator share one machine's CPUs; use 500 if it has enough."""
 PARALLELISM = int(os.environ.get("SWARMLET_TEST_PARALLELISM", "3"))
 SERVICE = """
 services:
@@ -68,7 +68,7 @@ class Roll:
         return {ask(addresses[number % 3]).split()[1] for number in range(requests)}
 
     def wait_only(self, version: str) -> None:
-        """A command ends when the peer that it asks knows; the proxies of the others follow a moment later."""
+        """Wait until only this version responds. Other nodes' proxies briefly lag behind the CLI's agent."""
         eventually(f"version {version} alone answers", lambda: self.versions() == {version}, 5)
 
 
@@ -110,9 +110,7 @@ def test_a_version_that_fails_is_rolled_back_and_its_deploy_says_so(three_hosts:
 
 
 @pytest.mark.cluster
-def test_a_canary_holds_at_its_step_until_it_is_resumed_and_is_gone_back_from(
-    three_hosts: Cluster, tmp_path: Path
-) -> None:
+def test_canary_holds_at_its_step_until_resumed_and_can_be_rolled_back(three_hosts: Cluster, tmp_path: Path) -> None:
     roll = Roll(three_hosts, tmp_path, replicas=6, extension="rollout: {canary: {steps: [30%]}}")
     agent = three_hosts.agents[1]
     roll.deploy("1")
@@ -132,7 +130,7 @@ def test_a_canary_holds_at_its_step_until_it_is_resumed_and_is_gone_back_from(
     assert "healthy" in agent.cli("service", "history", "roll").stdout
 
 
-def test_a_rollout_is_paused_goes_on_and_is_taken_back(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_rollout_can_be_paused_resumed_and_aborted(three_hosts: Cluster, tmp_path: Path) -> None:
     pace = "update_config: {order: start-first, parallelism: 1, delay: 2s, failure_action: rollback}"
     roll = Roll(three_hosts, tmp_path, replicas=6, deploy=pace)
     agent, other, _ = three_hosts.agents
@@ -163,7 +161,7 @@ def test_a_rollout_is_paused_goes_on_and_is_taken_back(three_hosts: Cluster, tmp
 def test_blue_green_switches_all_traffic_at_once(three_hosts: Cluster, tmp_path: Path) -> None:
     roll = Roll(three_hosts, tmp_path, replicas=6, extension="rollout: {strategy: blue-green}")
     roll.deploy("1")
-    rate = RATE // 2  # six containers start at once on the same processors, and busybox queues nine clients
+    rate = RATE // 2  # six containers start at once on the same CPUs, and busybox's listen backlog is nine
 
     with three_hosts.under_load(rate) as load:
         eventually("the load has begun", lambda: roll.versions() == {"1"})
@@ -171,7 +169,7 @@ def test_blue_green_switches_all_traffic_at_once(three_hosts: Cluster, tmp_path:
 
     assert load["failed"] == 0, load["failures"]
     overlap = load["words"]["1"]["last"] - load["words"]["2"]["first"]
-    # Requests are numbered as they are due: one that was held up meets the tasks of a later moment.
+    # Requests are numbered by their scheduled time, so a delayed one reaches the tasks of a later time.
     held_up_s = (load["late_ms_max"] + load["max_ms"]) / 1000
     assert overlap < rate * (0.5 + held_up_s), "hosts switch within half a second of each other"
     roll.wait_only("2")
@@ -199,9 +197,7 @@ def test_stop_first_starts_no_new_task_before_its_old_one_is_gone(three_hosts: C
     roll.wait_only("2")
 
 
-def test_what_is_hopeless_is_parked_with_its_reason_and_what_serves_goes_on(
-    three_hosts: Cluster, tmp_path: Path
-) -> None:
+def test_unstartable_task_is_parked_while_the_old_tasks_keep_serving(three_hosts: Cluster, tmp_path: Path) -> None:
     roll = Roll(three_hosts, tmp_path, replicas=3, extension="rollout: {patience: 1m}")
     roll.deploy("1")
     serving = {task["id"] for task in three_hosts.tasks(WEB)}

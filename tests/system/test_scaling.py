@@ -1,4 +1,4 @@
-"""Autoscaling on three hosts: services burn processors, keep memory, or say by a metric how much there is to do."""
+"""Autoscaling on three hosts by CPU, by memory and by a custom metric."""
 
 import json
 from pathlib import Path
@@ -53,7 +53,7 @@ SERVICES = ("load.burner", "load.keeper", "load.worker")
 
 
 class Load:
-    """What the tasks of all hosts see of how much there is to do: the hosts share this machine's files."""
+    """The simulated load, which tasks on all hosts read from this machine's shared file system."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -73,7 +73,7 @@ def running(cluster: Cluster) -> list[int]:
     return [sum(task["service"] == service for task in tasks) for service in SERVICES]
 
 
-def test_services_grow_with_their_load_keep_their_size_through_a_lost_leader_and_shrink_again(
+def test_services_scale_up_keep_their_size_across_a_leader_change_and_scale_down(
     three_hosts: Cluster, tmp_path: Path
 ) -> None:
     load = Load(tmp_path)

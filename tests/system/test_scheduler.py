@@ -1,4 +1,4 @@
-"""The scheduler on three hosts: who goes where by each rule, explain, priorities, rebalancing."""
+"""The scheduler on three hosts: placement rules, explanations, priorities and rebalancing."""
 
 import json
 import time
@@ -51,13 +51,13 @@ def cleared(three_hosts: Cluster) -> Iterator[None]:
 
 
 def verdicts(cluster: Cluster, service: str) -> dict[str, dict[str, dict[str, Any]]]:
-    """By node and rule, what the scheduler says of one more task."""
+    """Return the scheduler's verdicts for one more task, by node and rule."""
     placement = json.loads(cluster.agents[0].cli("service", "explain", service, "-o", "json").stdout)["placement"]
     return {node["node"]: {rule["rule"]: rule for rule in node["rules"]} for node in placement["nodes"]}
 
 
 @pytest.mark.cluster
-def test_labels_taints_and_neighbours_decide_where_tasks_run(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_labels_taints_and_affinities_decide_where_tasks_run(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
     agent.cli("node", "label", "node2", "disk=ssd")
     agent.cli("node", "taint", "node3", "dedicated=batch:no-schedule")
@@ -84,9 +84,7 @@ def test_labels_taints_and_neighbours_decide_where_tasks_run(three_hosts: Cluste
     agent.cli("stack", "rm", "placed")
 
 
-def test_every_rule_explains_itself_for_a_task_and_for_one_that_has_no_place(
-    three_hosts: Cluster, tmp_path: Path
-) -> None:
+def test_explain_covers_a_placed_task_and_an_unplaceable_one(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[1]
     file = a_file(tmp_path, a_service("web"), a_service("lost", 1, "{constraints: [node.labels.disk==tape]}"))
     agent.cli("deploy", "--detach", "why", "-f", file)
@@ -107,7 +105,7 @@ def test_every_rule_explains_itself_for_a_task_and_for_one_that_has_no_place(
 
 
 @pytest.mark.cluster
-def test_an_important_task_displaces_no_more_than_it_needs(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_high_priority_task_preempts_no_more_than_it_needs(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
     cpus = {node["name"]: node["cpus"] for node in agent.get("/v1/nodes")["items"]}
     share = round(min(cpus.values()) * 0.4, 2)
@@ -128,7 +126,7 @@ def test_an_important_task_displaces_no_more_than_it_needs(three_hosts: Cluster,
     agent.cli("stack", "rm", "many")
 
 
-def test_a_lopsided_cluster_gets_even_again(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_rebalance_evens_out_an_unbalanced_cluster(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
     agent.cli("node", "cordon", "node3")
     agent.cli("deploy", "even", "-f", a_file(tmp_path, a_service("web", 6)))
@@ -145,7 +143,7 @@ def test_a_lopsided_cluster_gets_even_again(three_hosts: Cluster, tmp_path: Path
     agent.cli("stack", "rm", "even")
 
 
-def test_each_limit_of_a_node_refuses_what_is_too_much(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_each_node_limit_rejects_excess_tasks(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
     nodes = agent.get("/v1/nodes")["items"]
     half = min(node["memory_bytes"] for node in nodes) * 6 // 10
@@ -178,7 +176,7 @@ def test_each_limit_of_a_node_refuses_what_is_too_much(three_hosts: Cluster, tmp
         assert all(rules[rule]["refused"] for rules in said.values()), said
 
 
-def test_tasks_are_even_over_a_labels_domains_or_packed(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_tasks_are_spread_over_a_label_or_binpacked(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
     for node, rack in {"node1": "a", "node2": "b", "node3": "b"}.items():
         agent.cli("node", "label", node, f"rack={rack}")
@@ -196,7 +194,7 @@ def test_tasks_are_even_over_a_labels_domains_or_packed(three_hosts: Cluster, tm
         agent.cli("node", "label", node, "rack-")
 
 
-def test_a_task_goes_where_its_volume_is_and_where_its_image_is(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_task_prefers_the_node_that_has_its_volume_or_image(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, chosen = three_hosts.agents[0], three_hosts.agents[1]
     assert isinstance(chosen.host, NamespaceHost)
     run(*chosen.host.podman(), "tag", "swarmlet-demo:latest", "swarmlet-demo:there")
@@ -225,7 +223,7 @@ def test_a_task_goes_where_its_volume_is_and_where_its_image_is(three_hosts: Clu
         agent.cli("service", "scale", f"again.{name}", "0")
 
 
-def test_a_job_gives_way_and_is_done_later(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_preempted_job_completes_later(three_hosts: Cluster, tmp_path: Path) -> None:
     agent = three_hosts.agents[2]
     share = round(min(node["cpus"] for node in agent.get("/v1/nodes")["items"]) * 0.6, 2)
     reserved = f"{{cpus: '{share}'}}"
@@ -247,13 +245,13 @@ def test_a_job_gives_way_and_is_done_later(three_hosts: Cluster, tmp_path: Path)
         assert isinstance(each.host, NamespaceHost)
         podman = each.host.podman()
         for container in run(*podman, "ps", "-q", "--filter", "label=io.swarmlet.service=batch.work").split():
-            # Not checked: the container may end before the engine has told how the command did.
+            # Failure is tolerated: the container may exit before the engine reports the command's status.
             run(*podman, "exec", container, "sh", "-c", ": > /go/on", check=False)
     eventually("the others are done, and it is tried again", lambda: its_run()["state"] == "succeeded", 60)
     assert (its_run()["succeeded"], its_run()["failed"]) == (3, 0)
 
 
-def test_a_cluster_that_is_told_to_gets_even_by_itself(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_cluster_rebalances_automatically_when_configured(three_hosts: Cluster, tmp_path: Path) -> None:
     for each in three_hosts.agents:
         each.stop()
         each.start(three_hosts.addresses, "--set", "scheduling.rebalance=gentle")
@@ -271,7 +269,7 @@ def test_a_cluster_that_is_told_to_gets_even_by_itself(three_hosts: Cluster, tmp
     assert moved["created_at"] >= deployed_at + 50, "only after a minute at rest"
 
 
-def test_a_node_that_comes_and_goes_is_avoided(three_hosts: Cluster, tmp_path: Path) -> None:
+def test_flapping_node_is_avoided(three_hosts: Cluster, tmp_path: Path) -> None:
     agent, flapping = three_hosts.agents[0], three_hosts.agents[2]
     for _ in range(3):
         flapping.kill()

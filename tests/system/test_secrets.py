@@ -1,4 +1,4 @@
-"""A voter and two workers with Podman. One worker runs the task that has twenty secrets; nobody else ever sees one."""
+"""A voter and two workers with Podman. Only the worker that runs a task ever sees the task's twenty secrets."""
 
 import json
 import os
@@ -48,10 +48,10 @@ class Shop(NamedTuple):
     begun: int
     """The store revision before the first secret."""
     said: list[str]
-    """All that commands have printed."""
+    """The output of all commands so far."""
 
     def cli(self, *words: str) -> str:
-        """Through the worker that runs nothing, which passes changes on to the voter."""
+        """Run a command through the idle worker, which forwards changes to the voter."""
         variables = {f"S{at}": each for at, each in enumerate(self.planted.values)}
         peer = {"SWARMLET_ADDR": f"unix://{self.hosts.agents[1].socket}", "SWARMLET_TOKEN": self.hosts.token}
         environment = {**os.environ, **variables, **peer}
@@ -80,7 +80,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         "command": ["/start"],
         "secrets": list(declared),
         "configs": [{"source": "start", "mode": "0555"}],
-        "healthcheck": {"test": ["CMD", "cat", "/run/secrets/s3"]},  # records quote what it prints
+        "healthcheck": {"test": ["CMD", "cat", "/run/secrets/s3"]},  # records include this check's output
         "stop_grace_period": "0s",
         "deploy": {"placement": {"constraints": ["node.hostname == node3"]}},
         "x-swarmlet": {"ingress": {"host": HOST, "port": 8080}},
@@ -129,7 +129,7 @@ def events_of(agent: Agent, since: int) -> bytes:
     return found
 
 
-def test_t6_3_twenty_planted_secrets_are_found_nowhere_but_where_their_task_runs(shop: Shop) -> None:
+def test_t6_3_secrets_are_found_only_on_the_node_that_runs_their_task(shop: Shop) -> None:
     voter, idle, runner = shop.hosts.agents
     found_in, task = shop.planted.found_in, shop.container()
     shop.cli("cluster", "backup", "save", str(shop.folder / "backup"))
@@ -157,7 +157,7 @@ def test_t6_3_twenty_planted_secrets_are_found_nowhere_but_where_their_task_runs
         assert found_in(on_tmpfs(agent)) == set()
         assert found_in(each for pid in processes_of(agent) for each in in_memory(pid)) == set()
 
-    # The same search does find what is there.
+    # Positive control: the same search finds the secrets where they should be.
     places = {path for path, _ in found_in(on_tmpfs(runner)) if task.task in path}
     assert len(places) == COUNT and all(is_on_tmpfs(Path(each)) for each in places)
     kinds = {place.partition(" of ")[0] for place, _ in found_in(in_memory(task.pid))}
@@ -169,7 +169,7 @@ def test_t6_3_twenty_planted_secrets_are_found_nowhere_but_where_their_task_runs
     assert control.found_in(in_memory(voter.process.pid)) and control.found_in(on_disk(voter))
 
 
-def test_t6_6_only_a_worker_that_the_voter_names_gets_certificates_for_https(shop: Shop) -> None:
+def test_t6_6_only_workers_listed_as_ingress_nodes_get_https_certificates(shop: Shop) -> None:
     voter, unnamed, named = shop.hosts.agents
     trusting = ssl.create_default_context(cadata=voter.get("/v1/certificate-authority")["certificate"])
 
@@ -196,7 +196,7 @@ async def test_t6_5_a_thief_with_the_keys_of_another_worker_is_refused_and_audit
     assert "not assigned to this node" in str(voter.get("/v1/audit"))
 
 
-def test_secrets_outlast_the_voters_and_the_agent_and_come_again_after_a_reboot(shop: Shop) -> None:
+def test_secrets_survive_voter_and_agent_crashes_and_return_after_a_reboot(shop: Shop) -> None:
     voter, _, runner = shop.hosts.agents
     assert isinstance(runner.host, NamespaceHost)
     first = shop.container()

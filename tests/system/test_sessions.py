@@ -1,6 +1,7 @@
 """exec, attach, debug, cp and port-forward with real Podman and real terminals.
 
-One voter and two workers. The tasks run on the last; a client at the other worker takes the longest way.
+The cluster has one voter and two workers. Tasks run on the last worker, so a client at the other takes the longest
+path.
 """
 
 import asyncio
@@ -70,11 +71,11 @@ class SessionLab:
         )
 
     def shell(self, script: str, target: str = APP) -> str:
-        """It waits for a line, so that it can't end before the engine reads its output."""
+        """Run a script in the task. It waits for a line first, so it cannot exit before the engine reads its output."""
         return self.sessions.run(target, ["sh", "-c", f"read _; {script}"], b"\n").stdout.decode()
 
     def wait_for_sleepers(self, count: int) -> None:
-        """In the task's pid namespace, which its debug containers share."""
+        """Wait for `count` sleeping processes in the task's PID namespace, which its debug containers share."""
         task = self.sessions.resolve_task(APP)
 
         def are_so_many() -> bool:
@@ -150,7 +151,7 @@ def test_a_terminal_is_raw_follows_its_window_and_is_restored(lab: SessionLab) -
 
 
 @pytest.mark.cluster
-def test_output_goes_on_after_the_end_of_the_input_and_is_exact(lab: SessionLab) -> None:
+def test_output_continues_after_input_eof_and_is_byte_exact(lab: SessionLab) -> None:
     data, script = os.urandom(8 << 20), 'cat; echo "$WORD $PWD" >&2; exit 255'
 
     done = lab.cli("exec", "-i", "-e", "WORD=a b", "-w", "/www", APP, "--", "sh", "-c", script, stdin=data)
@@ -170,7 +171,7 @@ def test_exit_codes_are_those_of_a_shell(lab: SessionLab, command: list[str], co
     assert lab.sessions.run(APP, command).exit_code == code
 
 
-def test_a_short_command_that_ignores_its_input_loses_no_output_unsaid(lab: SessionLab) -> None:
+def test_short_command_that_ignores_its_input_never_loses_output_silently(lab: SessionLab) -> None:
     done = lab.sessions.run(APP, ["echo", "a"], b"unread")
 
     assert done.stdout == b"a\n" or b"may have dropped" in done.stderr
@@ -215,7 +216,7 @@ def test_a_session_ends_when_its_credential_is_revoked_and_is_in_the_audit_log(l
 
 
 @pytest.mark.cluster
-def test_sessions_need_their_own_right_in_the_tasks_stack(lab: SessionLab) -> None:
+def test_sessions_need_the_exec_permission_for_the_tasks_stack(lab: SessionLab) -> None:
     operator = ApiClient(lab.address, lab.issue("operator", role="operator")).sessions
     guest = ApiClient(lab.address, lab.issue("guest", role="viewer", stacks=["shop"], rights=["exec"])).sessions
     root_of_worker = ApiClient(f"unix://{lab.node.socket}").sessions
@@ -270,7 +271,7 @@ def test_a_debug_container_has_the_network_and_the_processes_of_the_task(lab: Se
     assert lab.shell("busybox grep Cap /proc/1/status", target) in output
 
 
-def test_debug_gives_a_shell_at_a_terminal_that_ends_with_its_background(lab: SessionLab) -> None:
+def test_debug_gives_an_interactive_shell_and_cleans_up_background_processes(lab: SessionLab) -> None:
     with at_a_terminal([SWARMLET, "task", "debug", APP, "--image", image.NAME], lab.env) as terminal:
         terminal.expect("# ")
         terminal.type("busybox setsid sleep 900 & busybox stty size\r")
@@ -319,7 +320,7 @@ def test_a_tree_is_copied_into_a_task_and_back(lab: SessionLab, tmp_path: Path) 
     assert (tmp_path / "copy/same").stat().st_mode & 0o777 == 0o700
 
 
-def test_paths_mean_what_they_mean_inside_the_task(lab: SessionLab, tmp_path: Path) -> None:
+def test_copy_paths_are_resolved_inside_the_container(lab: SessionLab, tmp_path: Path) -> None:
     (tmp_path / "a").write_text("text")
     lab.shell("cd /tmp; busybox ln -s ../../../../../../../../etc/passwd up; busybox ln -s /www w")
 
@@ -366,7 +367,7 @@ def test_a_name_does_not_make_the_engine_decompress_the_archive(lab: SessionLab,
     assert lab.shell("cat /tmp/BZh91AY") == "plain"
 
 
-async def test_a_container_that_ends_on_cue_gets_no_file_through_a_read_only_mount(
+async def test_stopping_a_container_mid_upload_does_not_bypass_a_read_only_mount(
     lab: SessionLab, tmp_path: Path
 ) -> None:
     host = host_of(lab.node)
@@ -444,7 +445,7 @@ def test_port_forward_outlasts_a_rollout_and_other_sessions_end_with_their_task(
     lab.wait_until_clean()
 
 
-async def test_the_asynchronous_client_converses_and_a_cancellation_ends_the_command(lab: SessionLab) -> None:
+async def test_async_client_exchanges_data_and_cancellation_ends_the_command(lab: SessionLab) -> None:
     sessions = AsyncApiClient(f"unix://{lab.voter.socket}").sessions
     async with await sessions.execute(APP, ExecRequest(command=("cat",), stdin=True)) as session:
         await session.write(b"hello")
@@ -459,7 +460,7 @@ async def test_the_asynchronous_client_converses_and_a_cancellation_ends_the_com
     await asyncio.to_thread(lab.wait_until_clean)
 
 
-def test_the_next_agent_ends_what_the_sessions_of_a_killed_one_have_left(lab: SessionLab) -> None:
+def test_restarted_agent_cleans_up_sessions_left_by_a_crash(lab: SessionLab) -> None:
     wanted = ExecRequest(command=("sh", "-c", STUBBORN))
     with lab.sessions.execute(APP, wanted) as session, lab.sessions.debug(APP, tools("exec sleep 904")):
         lab.wait_for_sleepers(4)

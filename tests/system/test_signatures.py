@@ -1,4 +1,4 @@
-"""A real Podman verifies signatures again, by the policy that the agent writes, and runs what was verified."""
+"""Real Podman re-verifies signatures using the policy that the agent writes, and runs the verified image."""
 
 import json
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ from tests.system.one_service import host_of
 
 pytestmark = pytest.mark.full
 REFUSED = "Source image rejected: (?!.*sigstore disabled)|refused by this node's agent: .*signature"
-"""Debian 12's Podman leaves it to the agent."""
+"""The expected error. With Debian 12's Podman, the agent does the verification."""
 OWN_POLICY = '{"default": [{"type": "insecureAcceptAnything"}]}'
 
 
@@ -41,7 +41,7 @@ class SigningLab(NamedTuple):
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SigningLab]:
-    """The engine has a home of its own, so this machine's /etc/containers is not touched."""
+    """A cluster whose engine has its own home directory, so this machine's /etc/containers is not touched."""
     home = tmp_path_factory.mktemp("home")
     folder = home / ".config/containers"
     folder.mkdir(parents=True)
@@ -107,7 +107,7 @@ async def test_t8_6_an_engine_that_reads_another_policy_is_noticed(lab: SigningL
 
 
 @pytest.mark.cluster
-def test_t8_3_what_was_verified_runs_although_the_tag_has_moved(lab: SigningLab, tmp_path: Path) -> None:
+def test_t8_3_verified_image_runs_even_after_its_tag_has_moved(lab: SigningLab, tmp_path: Path) -> None:
     agent, root = lab.cluster.agents[0], tmp_path / "root.tar"
     lab.podman("export", "--output", str(root), lab.podman("create", image.NAME, "true").strip())
     moved, stripped = Repository(lab.address, root.read_bytes()), Repository(lab.address)
@@ -130,7 +130,7 @@ def test_t8_3_what_was_verified_runs_although_the_tag_has_moved(lab: SigningLab,
     )
     refusal = agent.cli(*debug, f"{tools.name}:1", check=False).stderr
     assert "needs a signature" in refusal
-    assert "--new-bundle-format=false" in refusal  # what cosign 3 signs without it counts as unsigned
+    assert "--new-bundle-format=false" in refusal  # cosign 3 signatures made without this flag count as unsigned
     tools.sign()
     assert agent.cli(*debug, f"{tools.name}:1").stdout == "hello\n"
     (task,) = lab.cluster.tasks("shop.moved")

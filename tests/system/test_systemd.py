@@ -1,4 +1,4 @@
-"""The shipped units under a real systemd: the agent works, with root and without, and what it may not do is tried."""
+"""The shipped units under real systemd: the agent works with and without root, and its sandbox holds."""
 
 import re
 import stat
@@ -76,7 +76,7 @@ def host() -> Iterator[SystemdHost]:
 
 
 def deploy_and_restart(host: SystemdHost, user: str, port: int, settings: str = "") -> None:
-    """The port answers all along, from one container. The agent is stopped in the end."""
+    """Check that one container keeps serving while the agent is restarted and finally stopped."""
     systemctl = "systemctl" if user == "root" else "systemctl --user"
     host.path("/stack.yaml").write_text(STACK.replace("PORT", str(port)))
     host.type(f"{systemctl} start podman.socket; podman --remote import /image.tar swarmlet-demo:latest", user)
@@ -123,7 +123,7 @@ def test_t9_8_an_agent_that_crashes_dumps_no_core_even_where_its_limit_allows_on
 
 
 @pytest.mark.cluster
-def test_t9_9_the_sandbox_refuses_what_root_may_do_outside(host: SystemdHost) -> None:
+def test_t9_9_sandbox_blocks_actions_that_root_can_otherwise_perform(host: SystemdHost) -> None:
     host.path("/intruder.py").write_text(INTRUDER)
     program = f"{sys.executable} /intruder.py"
     instead = f"[Service]\nType=oneshot\nRestart=no\nExecStart=\nExecStart={program}\n"

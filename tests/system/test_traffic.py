@@ -1,4 +1,4 @@
-"""Clients that notice nothing: of new versions, of restarts, and of agents that come and go."""
+"""Clients are unaffected by rollouts, service restarts and agent restarts."""
 
 import json
 import socket
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.full, pytest.mark.shared_cluster, pytest.mark.alone]
 
 RATE, REPLICAS, FLOWS = 30, 6, 500
 TALKS = 4
-"""Datagrams, after which it is no mere question any more (`traffic.datagrams.flows`)."""
+"""The number of datagrams after which a flow no longer counts as a one-off query (`traffic.datagrams.flows`)."""
 WHO = ECHO.replace("SWARMLET_NODE_NAME", "SWARMLET_TASK")
 
 
@@ -80,7 +80,7 @@ def test_clients_of_a_udp_port_stay_with_their_tasks_while_agents_are_restarted(
 
 
 def _answers(clients: Iterable[socket.socket]) -> list[bytes] | None:
-    """None where one has none."""
+    """Return each client's reply, or None if any client gets none."""
     answers = []
     for client in clients:
         client.settimeout(2)

@@ -44,7 +44,7 @@ services:
 
 
 class Writer:
-    """Writes one key after the other through whichever agent takes it, and remembers what was acknowledged."""
+    """A client that writes keys sequentially through any available agent and records the acknowledged writes."""
 
     def __init__(self, agents: list[Agent]) -> None:
         self._agents = agents
@@ -62,7 +62,7 @@ class Writer:
                     break
 
     def lost(self) -> list[int]:
-        """Of what was acknowledged."""
+        """Return the acknowledged writes that are missing from the store."""
         kept: set[int] = set()
         after = ""
         while True:
@@ -85,7 +85,7 @@ class Writer:
 
 
 def containers(three: Cluster) -> dict[str, str]:
-    """Of the stack `web`, on all hosts: since when each runs, by id."""
+    """Return the start time of each container of the stack `web` on all hosts, by ID."""
     found = {}
     for host in map(host_of, three.agents):
         for line in run(*host.podman(), "ps", "--no-trunc", *WEB, "--format", "{{.ID}} {{.StartedAt}}").splitlines():
@@ -95,9 +95,9 @@ def containers(three: Cluster) -> dict[str, str]:
 
 
 def listen_overflows(three: Cluster) -> int:
-    """How often the tasks' own servers had no room for a connection (busybox queues nine).
+    """Count the listen queue overflows of the tasks' own servers (busybox's backlog is nine).
 
-    Requests that fail without any were lost on their way to the task.
+    If requests fail without any overflow, they were lost on the way to the task.
     """
     count = 0
     for host in map(host_of, three.agents):
@@ -118,7 +118,7 @@ def run_release(three: Cluster, agent: Agent, release: Release) -> None:
 
 @contextmanager
 def nothing_lost(three: Cluster, writer: Writer) -> Iterator[None]:
-    """Requests and writes for as long as the block takes, of which none may fail or be lost."""
+    """Send requests and writes during the block, and check that none fails or is lost."""
     written = len(writer.acknowledged)
     with three.under_load(RATE) as load, writer.writing():
         yield
@@ -158,7 +158,7 @@ def test_a_rolling_upgrade_stops_no_container_and_loses_neither_request_nor_writ
             assert refused.returncode == 1, refused.stdout
             assert f"a greeting can't be used before all nodes are upgraded ({last.name})" in refused.stderr
 
-            run_release(three, first, PRESENT)  # a node may go back until the level has risen
+            run_release(three, first, PRESENT)  # a node may be downgraded until the feature level has risen
             run_release(three, first, upgraded)
             run_release(three, last, upgraded)
             eventually("the level rises", lambda: feature_levels(three) == {SUPPORTED_LEVEL + 1})

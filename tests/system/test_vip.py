@@ -1,4 +1,4 @@
-"""A floating address among real hosts: two of three take requests from outside, and one of those holds it."""
+"""A floating IP on real hosts: two of three nodes serve ingress traffic, and one of those holds the IP."""
 
 import signal
 from collections.abc import Iterator
@@ -49,7 +49,7 @@ def wait_served_by(hosts: Cluster, agent: Agent) -> None:
 
 
 @pytest.mark.cluster
-def test_only_the_named_nodes_answer_and_are_listed(hosts: Cluster) -> None:
+def test_only_ingress_nodes_serve_requests_and_are_listed(hosts: Cluster) -> None:
     eventually("the address answers", lambda: ask(vip(hosts), 80), WITHIN_S)
     listed = f"DNS round robin: {' '.join(hosts.addresses[:2])}\nFloating address {vip(hosts)}: held by node"
 
@@ -58,7 +58,7 @@ def test_only_the_named_nodes_answer_and_are_listed(hosts: Cluster) -> None:
         ask(hosts.addresses[2], 80)
 
 
-def test_the_address_leaves_a_frozen_agents_host(hosts: Cluster) -> None:
+def test_floating_ip_fails_over_from_a_frozen_agent(hosts: Cluster) -> None:
     holder, standby = holder_and_standby(hosts)
 
     holder.signal(signal.SIGSTOP)
@@ -68,7 +68,7 @@ def test_the_address_leaves_a_frozen_agents_host(hosts: Cluster) -> None:
         holder.signal(signal.SIGCONT)
 
 
-def test_the_address_and_dns_leave_a_drained_node(hosts: Cluster) -> None:
+def test_floating_ip_and_dns_entry_leave_a_drained_node(hosts: Cluster) -> None:
     holder, standby = holder_and_standby(hosts)
 
     holder.cli("node", "drain", holder.name)
@@ -79,7 +79,7 @@ def test_the_address_and_dns_leave_a_drained_node(hosts: Cluster) -> None:
 
 
 @pytest.mark.cluster
-def test_the_address_leaves_a_lost_host(hosts: Cluster) -> None:
+def test_floating_ip_fails_over_from_a_lost_host(hosts: Cluster) -> None:
     hosts.wait_formed()
     holder, standby = holder_and_standby(hosts)
 
