@@ -105,7 +105,7 @@ async def pass_ms(state: ClusterState, spec: StackSpec) -> tuple[float, float]:
     """Of a leader's pass that gives each deployed service another replica, as autoscalers would."""
 
     class Scaling(IncrementalReconciler):
-        def part(self, situation: ReconcileInput) -> ReconcileResult:
+        def try_incremental_pass(self, situation: ReconcileInput) -> ReconcileResult:
             for id_ in situation.state.services:
                 stacks.build_scale(situation.state, id_, 2, 0)
             return self.run_full_pass(situation)

@@ -60,7 +60,7 @@ async def main():
     kept, taken = blocks[19::20], pages() - before
     del blocks
     assert pages() - before > taken / 2
-    giving = asyncio.create_task(interpreter.give_memory_back())
+    giving = asyncio.create_task(interpreter.trim_heap_periodically())
     while pages() - before > taken / 4:
         await asyncio.sleep(0.01)
 asyncio.run(main())

@@ -19,10 +19,13 @@ def clients_come():
 def say_whether_there_are_tables():
     print(bool(Nftables().run("list tables")))
 """
-WAYS = ["Nftables()", "quickest_nftables()"]
+WAYS = ["Nftables()", "open_nftables()"]
 USES = {
-    "names": ('HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)', 'hold(DesiredRules(True, 8424, "", {}, {}))'),
-    "floating address": ('KernelBinding("192.0.2.7")', "start_timer(2.0)"),
+    "names": (
+        'NftablesReconciler("10.211.0.0/16", "10.210.0.0/16", 8423)',
+        'hold(DesiredRules(True, 8424, "", {}, {}))',
+    ),
+    "floating address": ('KernelFloatingIpBinding("192.0.2.7")', "start_timer(2.0)"),
 }
 
 
@@ -40,7 +43,7 @@ def test_rules_are_removed_by_a_process_with_many_connections() -> None:
     program = """
 Nftables().run("add table ip swarmlet_8423")
 clients_come()
-remove_rules(8423)
+remove_nftables_rules(8423)
 say_whether_there_are_tables()
 """
     assert said_in_own_network(BEGINNING + program) == "False\n"
@@ -51,7 +54,7 @@ def test_commands_that_are_refused_change_nothing_and_say_why(way: str) -> None:
     program = f"""
 try:
     {way}.run("add table ip first\\ndelete table ip absent")
-except CannotProgram as error:
+except NftablesError as error:
     print("No such file or directory" in str(error))
 say_whether_there_are_tables()
 """
@@ -65,7 +68,8 @@ def test_the_ruleset_is_read_with_its_ports_and_without_block_lists(way: str) ->
         + """
 nftables.run("add table ip t; add set ip t blocked { type ipv4_addr; elements = { 192.0.2.7 }; }")
 nftables.run("add chain ip t c; add rule ip t c tcp dport { 22, 8423 } accept")
-print("8423" in nftables.ruleset(), "192.0.2.7" in nftables.ruleset(), "192.0.2.7" in nftables.run("list table ip t"))
+print("8423" in nftables.list_ruleset(), "192.0.2.7" in nftables.list_ruleset(),
+      "192.0.2.7" in nftables.run("list table ip t"))
 """
     )
     assert said_in_own_network(BEGINNING + program).split() == ["True", "False", "True"]
@@ -75,7 +79,7 @@ def test_an_unreadable_firewall_is_reported_as_unknown() -> None:
     program = """
 import swarmlet._util.nftables
 os.environ["PATH"] = swarmlet._util.nftables.SYSTEM_PROGRAMS = "/nowhere"
-rules = HostRules("10.211.0.0/16", "10.210.0.0/16", 8423)
+rules = NftablesReconciler("10.211.0.0/16", "10.210.0.0/16", 8423)
 rules.check_firewall()
 print(rules.firewall_problem)
 """
@@ -92,6 +96,6 @@ def list_often(nftables):
 
 Nftables().run("table ip shared { chain rules { " + "iif lo accept; " * 50 + "}; }")
 with ThreadPoolExecutor(4) as threads:
-    print(all(threads.map(list_often, [quickest_nftables() for _ in range(4)])))
+    print(all(threads.map(list_often, [open_nftables() for _ in range(4)])))
 """
     assert said_in_own_network(BEGINNING + program) == "True\n"

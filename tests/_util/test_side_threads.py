@@ -16,6 +16,7 @@ async def test_diagnostic_work_does_not_block_the_default_executor() -> None:
 
 
 def test_all_diagnostic_threads_are_started_up_front() -> None:
-    program = "from swarmlet._util.diagnostic_threads import *; start_side_threads(); print(threading.active_count())"
+    program = "from swarmlet._util.diagnostic_threads import *\n"
+    program += "start_diagnostic_threads(); print(threading.active_count())"
 
     assert int(subprocess.check_output([sys.executable, "-c", program], timeout=60)) == 1 + THREADS

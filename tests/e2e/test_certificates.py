@@ -109,11 +109,12 @@ def test_certificates_survive_a_data_key_rotation(
     agent, root = five.agents[0], authority.root()
 
     def data_keys() -> set[str]:
-        return {each["value"]["private_key"]["by"] for each in agent.get("/v1/objects/certificates")["items"]}
+        return {item["key"] for item in agent.get("/v1/objects/data_keys")["items"]}
 
     old = data_keys()
+    assert old
     agent.cli("node", "demote", five.agents[4].name)
-    eventually("the keys are encrypted again", lambda: data_keys().isdisjoint(old), ISSUED_WITHIN_S)
+    eventually("the old data keys are retired", lambda: data_keys().isdisjoint(old), ISSUED_WITHIN_S)
 
     agent.stop()
     end_traffic(agent.host.directory)

@@ -66,11 +66,11 @@ def _field_faults(name: str, before: Any, after: Any, row: VersionedFeature | No
         return [f"{name} is registered as new, but is as it was"] if row else []
     if before is None:
         faults = [f"{name} needs a default: older nodes write objects without it"] if "required" in after else []
-        return faults if row else [*faults, f"{name} is new: register it in ADDED"]
+        return faults if row else [*faults, f"{name} is new: register it in VERSIONED_FEATURES"]
     if before.get("default") != after.get("default"):
         return [f"{name} has another default: it is never written, so older nodes would read theirs"]
     if row is None or row.is_new is None:
-        return [f"{name} takes other values than before: say in ADDED which are new (`is_new`)"]
+        return [f"{name} takes other values than before: say in VERSIONED_FEATURES which are new (`is_new`)"]
     return []
 
 

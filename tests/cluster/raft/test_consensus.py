@@ -33,7 +33,7 @@ async def test_waiting_for_local_apply_uses_only_the_remaining_timeout(
     granted_s: list[float] = []
 
     class NeverReached(Watermark):
-        async def reach(self, _value: int, timeout_s: float) -> bool:
+        async def wait_until_reached(self, _value: int, timeout_s: float) -> bool:
             granted_s.append(timeout_s)
             return False
 

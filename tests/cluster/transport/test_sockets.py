@@ -29,11 +29,11 @@ try:
         slow.send(bytes(1 << 16))
 except BlockingIOError:
     time.sleep(2)
-assert not sockets.is_lost(slow, 0.5), "its reader takes nothing, but its kernel answers"
+assert not sockets.is_connection_lost(slow, 0.5), "its reader takes nothing, but its kernel answers"
 subprocess.run(["ip", "link", "set", "lo", "down"], check=True)
 lost.send(b"x")
 deadline = time.monotonic() + 10
-while not sockets.is_lost(lost, 0.5):
+while not sockets.is_connection_lost(lost, 0.5):
     assert time.monotonic() < deadline
     time.sleep(0.05)
 """
@@ -82,7 +82,7 @@ subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 subprocess.run(["nft", "table ip outage { chain in { type filter hook input priority 0; policy drop; }; }"], check=True)
 assert select.select([calls], [], [], 10)[0], "a connection for calls is given up soon"
 assert not select.select([relay], [], [], 1)[0], "a user's is not"
-assert sockets.is_lost(relay, 1.0), "unless its peer is taken for dead"
+assert sockets.is_connection_lost(relay, 1.0), "unless its peer is taken for dead"
 subprocess.run(["nft", "delete table ip outage"], check=True)
 far.send(b"x")
 assert relay.recv(1) == b"x"

@@ -66,7 +66,7 @@ FLAWED = {
     "warning: no time service": check_clock(False),
     "failure: without NAT, services have no names (no such": check_kernel(KernelFacts({"NAT": "no such file"})),
     "warning: the connection tracking table is 95%": check_kernel(KernelFacts({}, conntrack_used=0.95)),
-    "note: swarmlet was not tested with Podman 6.0.0": podman("6.0.0", is_tried=False),
+    "note: swarmlet was not tested with Podman 6.0.0": podman("6.0.0", is_tested_version=False),
     "warning: Podman 4.5.1 may hang": podman("4.5.1"),
     "note: Podman 4.3.1 copies": podman("4.3.1", copies_hosts_file=True),
     "failure: crun starts no": podman(oci_runtime="crun", has_hybrid_cgroups=True),

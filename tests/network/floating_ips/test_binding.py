@@ -89,7 +89,7 @@ def test_address_is_announced_repaired_never_a_source_and_fully_removed(subnet: 
         assert "nodad" in shown or ":" not in VIP
         assert f"src {OWN} " in run("ip", "route", "get", NEIGHBOUR)
 
-        KernelBinding(VIP).unbind()
+        KernelFloatingIpBinding(VIP).unbind()
         assert VIP not in run("ip", "address") and not run("nft", "list", "ruleset")
     """
     on_a_host(subnet, program)
@@ -100,9 +100,9 @@ def test_bind_problems_are_reported_and_foreign_addresses_are_kept(subnet: str) 
         run("ip", "address", "add", VIP, "dev", "sw-tasks")
         binding.unbind()
         assert "something else has given" in problem(binding)
-        assert "no interface" in problem(KernelBinding("198.51.100.1"))
+        assert "no interface" in problem(KernelFloatingIpBinding("198.51.100.1"))
 
         run(*inside(2), "ip", "link", "set", "eth0", "down")
-        eventually("the carrier is missed", lambda: "is down" in problem(KernelBinding(SUBNET + "4")))
+        eventually("the carrier is missed", lambda: "is down" in problem(KernelFloatingIpBinding(SUBNET + "4")))
     """
     on_a_host(subnet, program)

@@ -27,7 +27,7 @@ from tests.network.ingress.ingress_builders import (
     both_engines,
     trusting,
 )
-from tests.network.traffic_builders import DEADLINE_S
+from tests.network.traffic_builders import DEADLINE_S, until
 
 pytestmark = both_engines
 BIG = bytes(range(256)) * (12 << 10)
@@ -141,8 +141,8 @@ async def test_websocket_survives_changes_to_rules_tasks_and_certificates(allow_
 
 PAGE = b"""<body><script>
 const asked = [...Array(30).keys()].map(n => fetch('/' + n, {method: 'POST', body: 'x'.repeat(n * 30000)}));
-Promise.all(asked).then(all => document.body.textContent =
-  all.filter(each => each.ok).length + ' by ' + performance.getEntriesByType('navigation')[0].nextHopProtocol);
+Promise.all(asked).then(all => fetch('/result/' +
+  all.filter(each => each.ok).length + '/' + performance.getEntriesByType('navigation')[0].nextHopProtocol));
 </script>"""
 
 
@@ -158,9 +158,16 @@ async def test_a_browser_loads_a_page_by_http_2(tmp_path: Path) -> None:
             *(["--no-sandbox"] if os.geteuid() == 0 else []),
             f"--host-resolver-rules=MAP {HOST} 127.0.0.1, MAP * ~NOTFOUND",
             f"--ignore-certificate-errors-spki-list={b64encode(sha256(key).digest()).decode()}",
-            *("--virtual-time-budget=10000", "--dump-dom", f"https://{HOST}:{served.https_port}/"),
-            stdout=asyncio.subprocess.PIPE,
+            *("--remote-debugging-port=0", f"https://{HOST}:{served.https_port}/"),  # keeps the browser open
         )
-        shown, _ = await browser.communicate()
 
-    assert b"30 by h2" in shown
+        def results() -> list[bytes]:
+            return [request.split()[1] for request in web.asked if request.startswith(b"GET /result/")]
+
+        try:
+            await until(lambda: bool(results()), 120)
+        finally:
+            browser.terminate()
+            await browser.wait()
+
+    assert results() == [b"/result/30/h2"]

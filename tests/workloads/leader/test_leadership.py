@@ -149,7 +149,7 @@ async def test_large_full_pass_runs_in_a_thread_and_an_incremental_one_does_not(
     threads: list[threading.Thread] = []
 
     class Watched(IncrementalReconciler):
-        def whole(self, situation: ReconcileInput) -> ReconcileResult:
+        def run_full_pass(self, situation: ReconcileInput) -> ReconcileResult:
             threads.append(threading.current_thread())
             return super().run_full_pass(situation)
 
@@ -174,7 +174,7 @@ async def test_passes_run_in_a_thread_when_there_are_many_policy_rules(
     on_loop: list[bool] = []
 
     class Watched(IncrementalReconciler):
-        def part(self, situation: ReconcileInput) -> ReconcileResult | None:
+        def try_incremental_pass(self, situation: ReconcileInput) -> ReconcileResult | None:
             on_loop.append(threading.current_thread() is threading.main_thread())
             return super().try_incremental_pass(situation)
 

@@ -88,14 +88,14 @@ def test_a_cordoned_node_gets_nothing_but_global_services_tasks() -> None:
     node = a_node("n1", cordoned=True)
 
     assert why(a_request(), node) == "is cordoned"
-    assert why(a_request(on_every_node=True), node) == ""
+    assert why(a_request(is_global=True), node) == ""
 
 
 def test_full_disk_accepts_only_global_tasks_and_tasks_with_data_there() -> None:
     node = a_node("n1", disk_failed=True, volumes=frozenset({"web_data"}))
 
     assert why(a_request(), node).startswith("takes no writes to its disk")
-    assert why(a_request(on_every_node=True), node) == ""
+    assert why(a_request(is_global=True), node) == ""
     assert why(a_request(data_nodes=frozenset({node.id})), node) == ""
     assert why(a_request(volumes=("web_data", "other")), node) == ""
 

@@ -14,7 +14,7 @@ from swarmlet.machines.doctor.host.facts import RequiredPort
 from swarmlet.node.config import Config, is_agent_running
 
 LIST_TIMEOUT_S = 5.0
-OWN_PROCESS = re.compile(rb"swarmlet[./]traffic|/envoy/")
+OWN_PROCESS = re.compile(rb"swarmlet\.network\.dataplane|/envoy/")
 """Matches the command line of the data plane, which outlives its agent."""
 
 
