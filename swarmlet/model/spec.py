@@ -476,15 +476,13 @@ class ServiceSpec(Frozen):
 
     @property
     def data_mounts(self) -> tuple[Mount, ...]:
-        """The mounts whose location is recorded. Global tasks never move, and a job's anonymous volumes start empty."""
-        if self.mode is ServiceMode.GLOBAL:
-            return ()
+        """The mounts whose location is recorded. A job's anonymous volumes always start empty."""
         return tuple(mount for mount in self.template.mounts if mount.keeps_data and (mount.source or not self.job))
 
     @property
     def is_pinned_by_data(self) -> bool:
-        """Whether each replica may run only on the node that has its data."""
-        return self.pin_to_data and bool(self.data_mounts)
+        """Whether each replica may run only on the node that has its data. Global tasks never move."""
+        return self.pin_to_data and self.mode is not ServiceMode.GLOBAL and bool(self.data_mounts)
 
     @property
     def has_overlapping_writes(self) -> bool:

@@ -117,6 +117,7 @@ def _as_job(service: Service, run: OneOffRun) -> ServiceSpec:
             "job": run.policy,
             "mode": ServiceMode.REPLICATED,
             "replicas": 1,
+            "pin_to_data": spec.pin_to_data and spec.mode is not ServiceMode.GLOBAL,  # every node has its own copy
             "placement": placement,
             "autoscale": None,
             "ingress": (),

@@ -7,20 +7,21 @@ Invariants:
   mounts it uses the same copy. Host paths and anonymous volumes belong to one service.
 - An unpinned service takes its locations along, except for a volume that a pinned service also mounts. It then gets a
   private location, so that pinning it again reports the two copies instead of silently choosing one.
+- A global service records one copy per node. If it becomes replicated and has a single copy, replica 1 inherits it.
 - A location is ignored only when its node reports that the only task ever placed on it never got a container. This
   lets a first deployment leave a node that lacks the image or has a full disk. Once the task has started, that
   is recorded too, because a node that loses its containers would report the same of a task that has written data.
 """
 
 import hashlib
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import DATA_LOCATIONS, DataLocation, Service, Task
 from swarmlet.model.observed import Phase, TaskStatus
-from swarmlet.model.spec import MountKind
+from swarmlet.model.spec import MountKind, ServiceMode
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.workloads.controllers.nodes.records import NodeRecord
@@ -38,9 +39,14 @@ class DataLocations(Struct, frozen=True):
         """Return the locations that bind the replica's next task; empty if it may run anywhere."""
         if not service.spec.is_pinned_by_data:
             return []
-        ids = (each for id_, name in _data_of(service, slot) for each in (id_, _private_copy(service, slot, name)[0]))
-        stored = (self.state.data_locations.get(id_) for id_ in ids)
-        return [each.value for each in stored if each is not None and not self._is_unused(each.value)]
+        locations: list[DataLocation] = []
+        for id_, name in _data_of(service, slot):
+            copies = self._in_use((id_, _private_copy(service, slot, name)[0]))
+            if not copies and slot == 1:
+                inherited = self._in_use(_global_copy_id(service, node, name) for node in self.nodes)
+                copies = inherited if len(inherited) == 1 else []
+            locations += copies
+        return locations
 
     def nodes_of(self, service: Service, slot: int) -> frozenset[NodeId]:
         """Return the nodes that hold the replica's data."""
@@ -55,6 +61,8 @@ class DataLocations(Struct, frozen=True):
 
     def keys(self, service: Service, slot: int) -> set[str]:
         """Return the store keys of the replica's locations, whether or not they exist yet."""
+        if service.spec.mode is ServiceMode.GLOBAL:
+            return set()  # its locations are not shared with any replica
         return {DATA_LOCATIONS + id_ for id_, _ in _data_of(service, slot)}
 
     def record_placement(self, service: Service, task: Task) -> Transaction:
@@ -78,9 +86,16 @@ class DataLocations(Struct, frozen=True):
             if status is not None and not status.never_started and stored.key not in written:
                 yield stored.build_update(only_task=NO_TASK)
 
+    def _in_use(self, ids: Iterable[str]) -> list[DataLocation]:
+        stored = (self.state.data_locations.get(id_) for id_ in ids)
+        return [each.value for each in stored if each is not None and not self._is_unused(each.value)]
+
     def _copies_used_by(self, service: Service, task: Task) -> Iterator[tuple[str, str]]:
         """Yield the id and name of each location that must point to the new task's node."""
         for id_, name in _data_of(service, task.slot):
+            if service.spec.mode is ServiceMode.GLOBAL:
+                yield _global_copy_id(service, task.node, name), name
+                continue
             private_id, private_name = _private_copy(service, task.slot, name)
             is_separate = not service.spec.pin_to_data and self._is_pinned_elsewhere(id_, task)
             if not is_separate:
@@ -108,6 +123,28 @@ class DataLocations(Struct, frozen=True):
         return record.observed.tasks.get(location.only_task) if record and record.observed else None
 
 
+def services_by_data(state: ClusterState) -> dict[str, list[Service]]:
+    """Return the pinned services that mount each volume or host path, by the name of its location."""
+    users: dict[str, list[Service]] = {}
+    for _, stored in sorted(state.services.items()):
+        for _, name in _data_of(stored.value, 1) if stored.value.spec.is_pinned_by_data else ():
+            users.setdefault(name, []).append(stored.value)
+    return users
+
+
+def connected_services(users: Mapping[str, Sequence[Service]], services: Iterable[Service], slot: int) -> list[Service]:
+    """Return the other services whose replica `slot` must share a node with `services`, through a chain of volumes."""
+    found = [service for service in services if service.spec.is_pinned_by_data]
+    seen, given = {service.id for service in found}, len(found)
+    for service in found:  # grows by each service at most once
+        for _, name in _data_of(service, slot):
+            for other in users.get(name, ()):
+                if other.id not in seen and slot <= max(other.spec.replicas, 1):
+                    seen.add(other.id)
+                    found.append(other)
+    return found[given:]
+
+
 def _data_of(service: Service, slot: int) -> Iterator[tuple[str, str]]:
     """Yield the id and name of each copy of data that the replica mounts."""
     names = set()
@@ -126,6 +163,10 @@ def _private_copy(service: Service, slot: int, name: str) -> tuple[str, str]:
     """Return the id and name of the copy that an unpinned service uses when it runs away from the shared one."""
     private_name = f"{name} of {service.id}"
     return _location_id(slot, private_name), private_name
+
+
+def _global_copy_id(service: Service, node: NodeId, name: str) -> str:
+    return _location_id(0, f"{name} of {service.id} on {node}")
 
 
 def _location_id(slot: int, name: str) -> str:

@@ -2,7 +2,8 @@
 
 Empty slots are filled before any rollout, by priority. Tasks that do not fit may reserve capacity (see `reservations`).
 Each creation is guarded by its service, its node and the absence of its key. A replica whose data is on a node goes
-there or waits (see `data_locations`), and so does its pod.
+there or waits (see `data_locations`), and so does its pod. A replica without data follows the services that it is
+connected to by shared volumes.
 
 All members of a pod instance run on one node:
 
@@ -17,6 +18,7 @@ new ids.
 
 import hashlib
 from collections.abc import Container, Sequence
+from functools import cached_property
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -25,6 +27,7 @@ from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, TaskId
 from swarmlet.model.objects import DataLocation, Service, Task
 from swarmlet.model.observed import UnplaceableTasks
 from swarmlet.model.transaction import Compare, build_write
+from swarmlet.workloads.controllers.nodes.data_locations import connected_services, services_by_data
 from swarmlet.workloads.controllers.nodes.records import NodeRecord, build_placement_request, merge_pod_request
 from swarmlet.workloads.controllers.placement.reservations import ReservationLedger
 from swarmlet.workloads.controllers.services import data_waits, eviction, revision_history
@@ -90,20 +93,35 @@ class TaskPlacer:
         request = build_placement_request(service.id, service.spec.template, service.spec)
         free = []
         for vacancy in alike:
-            if self._data_written and not self._data_written.isdisjoint(self.view.data.keys(service, vacancy.key[0])):
-                continue  # another service has just claimed a volume that they share: follow it in the next pass
-            if locations := self._data_of(vacancy):
+            slot, members = vacancy.key[0], self._pod_members(vacancy)
+            locations = self._data_of(members, slot)
+            may_follow = not locations and not vacancy.node and any(each.spec.is_pinned_by_data for each in members)
+            connected = connected_services(self._services_by_data, members, slot) if may_follow else []
+            keys = (key for each in (service, *connected) for key in self.view.data.keys(each, slot))
+            if self._data_written and not self._data_written.isdisjoint(keys):
+                continue  # another service has just claimed a volume that connects them: follow it in the next pass
+            followed = self._data_of(connected, slot)
+            if len({location.node for location in followed}) == 1:
+                locations = list({location.id: location for location in followed}.values())
+            if locations:
                 self._place_with_data(plan, vacancy, request, locations)
             else:
                 free.append(vacancy)
         if free:
             self._place_anywhere(plan, free, request, of)
 
-    def _data_of(self, vacancy: Vacancy) -> list[DataLocation]:
+    @cached_property
+    def _services_by_data(self) -> dict[str, list[Service]]:
+        return services_by_data(self.view.state)
+
+    def _pod_members(self, vacancy: Vacancy) -> list[Service]:
+        """Return the vacancy's service, followed by the other members of its pod."""
         pod = vacancy.pod
         members = self.view.pods.members.get((pod.stack, pod.pod), []) if pod else []
-        services = [vacancy.service, *(member for member in members if member.id != vacancy.service.id)]
-        return [location for service in services for location in self.view.data.for_replica(service, vacancy.key[0])]
+        return [vacancy.service, *(member for member in members if member.id != vacancy.service.id)]
+
+    def _data_of(self, services: Sequence[Service], slot: int) -> list[DataLocation]:
+        return [location for service in services for location in self.view.data.for_replica(service, slot)]
 
     def _place_with_data(
         self, plan: Plan, vacancy: Vacancy, request: PlacementRequest, locations: Sequence[DataLocation]

@@ -11,6 +11,7 @@ from swarmlet.model.service.placement import HOSTNAME, Constraint, Placement, Ta
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import Mount, MountKind, ServiceMode, ServiceSpec
 from swarmlet.workloads.controllers.incremental import IncrementalReconciler
+from swarmlet.workloads.controllers.jobs.one_off import start_one_off_run
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.placement.allocations import explain_task_placement
@@ -324,6 +325,18 @@ def test_services_deployed_together_share_one_copy_of_a_named_volume() -> None:
     assert where(cluster) == where(cluster, OTHER) == ["n1"]
 
 
+@pytest.mark.parametrize("volumes", [("a", "b", "ab"), ("a", "d", "ab", "cd", "bc")], ids=["direct", "chain"])
+def test_services_connected_by_shared_volumes_are_placed_together(volumes: tuple[str, ...]) -> None:
+    cluster, services = FakeCluster.of("n1", "n2", "n3"), []
+    for index, names in enumerate(volumes):
+        mounts = tuple(Mount(kind=MountKind.VOLUME, source=f"web_{name}", target=f"/{name}") for name in names)
+        services.append(stateful(name=f"s{index}", template=a_template().model_copy(update={"mounts": mounts})))
+
+    deploy(cluster, *services)
+
+    assert [where(cluster, ServiceId(f"web.{service.name}")) for service in services] == [["n1"]] * len(services)
+
+
 def test_a_job_runs_where_its_volume_is() -> None:
     cluster = deployed(stateful())
     cordon(cluster)
@@ -356,7 +369,35 @@ def test_a_global_service_has_its_own_data_on_every_node_and_is_drained_as_usual
     assert cluster.commit(nodes.build_node_drain(cluster.state, "n2", cluster.now, None))
 
     assert (problem(cluster), sorted(where(cluster))) == ("", ["n1", "n3"])
-    assert not cluster.state.data_locations
+
+
+@every_kind_of_data
+def test_a_global_service_that_becomes_replicated_waits_for_the_node_with_its_data(mount: Mount) -> None:
+    cluster = deployed(stateful(mount, mode=ServiceMode.GLOBAL, placement=on("n2")))
+    cordon(cluster)
+
+    assert "is on n2 (is cordoned)" in deploy(cluster, stateful(mount))
+
+    cordon(cluster, False)
+    assert (problem(cluster), where(cluster)) == ("", ["n2"])
+
+
+def test_a_global_service_with_several_copies_keeps_the_copy_that_a_constraint_selects() -> None:
+    cluster = deployed(stateful(mode=ServiceMode.GLOBAL))
+
+    assert (deploy(cluster, stateful(placement=on("n3"))), where(cluster)) == ("", ["n3"])
+
+
+def test_a_one_off_command_of_a_global_service_is_not_pinned_to_the_node_of_an_earlier_command() -> None:
+    cluster = deployed(stateful(mode=ServiceMode.GLOBAL))
+    used: set[str] = set()
+    for name in ("first", "second"):
+        assert cluster.commit(start_one_off_run(cluster.state, APP, name, ("true",), 600, cluster.now))
+        cluster.settle()
+        used |= {task.node for task in cluster.tasks() if task.is_one_off}
+        lose(cluster, min(used))
+
+    assert len(used) == 2
 
 
 @pytest.mark.parametrize(
