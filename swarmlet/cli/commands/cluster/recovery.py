@@ -15,7 +15,7 @@ app = typer.Typer()
 
 
 @app.command()
-def restore_backup(
+def restore(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")],
     config: ConfigOption,
     settings: SettingsOption = None,
