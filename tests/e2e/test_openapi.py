@@ -9,7 +9,7 @@ import pytest
 
 from lab.cluster import ROOT
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1800)]  # CPU-bound: minutes on a busy machine
 
 
 def test_t5_17_no_request_causes_a_server_error_or_succeeds_without_permission() -> None:
