@@ -52,7 +52,7 @@ def main() -> int:
     if options.beside and not _reads_compose(options.beside):
         print(f"compose-corpus: '{options.beside}' takes no file at all: is it installed?", file=sys.stderr)
         return 2
-    paths = [path for folder in options.find_directories for path in found_below(folder, options.all)]
+    paths = [path for folder in options.folders for path in found_below(folder, options.all)]
     verdicts = [check(path) for path in paths]
     incomplete = sum(verdict.is_incomplete for verdict in verdicts)
     judged = [verdict for verdict in verdicts if not verdict.is_incomplete]

@@ -55,10 +55,10 @@ def at_next_level(directory: Path) -> Release:
         assert text.count(old) == 1, f"{copy} has changed: adapt this patch"
         copy.write_text(text.replace(old, new))
 
-    level, table = versions.SUPPORTED_LEVEL + 1, "ADDED: Mapping[str, Added] = {"
-    patch(versions, f"\nLEVEL: Final = {versions.SUPPORTED_LEVEL}\n", f"\nLEVEL: Final = {level}\n")
-    patch(versions, table, f'{table}"ServiceSpec.greeting": Added({level}, "a greeting"),')
+    level, table = versions.SUPPORTED_LEVEL + 1, "VERSIONED_FEATURES: Mapping[str, VersionedFeature] = {"
+    patch(versions, f"\nSUPPORTED_LEVEL: Final = {versions.SUPPORTED_LEVEL}\n", f"\nSUPPORTED_LEVEL: Final = {level}\n")
+    patch(versions, table, f'{table}"ServiceSpec.greeting": VersionedFeature({level}, "a greeting"),')
     patch(ServiceSpec, "class ServiceSpec(Frozen):\n", 'class ServiceSpec(Frozen):\n    greeting: str = ""\n')
-    built = ".built(\n            ServiceSpec,"
+    built = ".build_model(\n            ServiceSpec,"
     patch(compose_service, built, f'{built} greeting="hello" if name == "greeter" else "",')
     return release

@@ -270,7 +270,7 @@ def test_all_real_stacks_are_here() -> None:
 
 
 @pytest.mark.parametrize(
-    ("resource", "name"), [(requests, "plan_change"), (nodes, "rebalance")], ids=["plan", "rebalance"]
+    ("resource", "name"), [(requests, "plan_change"), (nodes, "plan_rebalance")], ids=["plan", "rebalance"]
 )
 async def test_plan_and_rebalance_run_off_the_event_loop(
     api: TestClient[Any, Any], monkeypatch: pytest.MonkeyPatch, resource: object, name: str

@@ -103,7 +103,7 @@ async def test_response_timeout_returns_504() -> None:
     async def hangs(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(-1)
 
-    async with a_server(hangs) as web, an_ingress(a_rule(answer_within_s=0.5), to=[web]) as served:
+    async with a_server(hangs) as web, an_ingress(a_rule(response_timeout_s=0.5), to=[web]) as served:
         answer = await served.ask(a_request("/", "GET", HOST, CLOSE))
 
         assert answer.startswith(b"HTTP/1.1 504 ")
@@ -134,7 +134,7 @@ async def test_incomplete_request_headers_time_out(monkeypatch: pytest.MonkeyPat
 
 async def test_incomplete_request_body_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "STALL_TIMEOUT_S", 0.2)
-    async with a_service() as web, an_ingress(a_rule(answer_within_s=0.2), to=[web.address]) as served:
+    async with a_service() as web, an_ingress(a_rule(response_timeout_s=0.2), to=[web.address]) as served:
         answer = await served.ask(a_request("/", "POST", HOST, "Content-Length: 4") + b"bo")
 
         assert answer.startswith(b"HTTP/1.1 408 ")
