@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from swarmlet.model import objects
+from swarmlet.model import images, objects
 from swarmlet.model.access import CREDENTIALS, Credential
 from swarmlet.model.alerts import INCIDENTS, RECEIVERS, SILENCES, AlertReceiver, AlertSilence, Incident
 from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, ROOTS, CertificateInUse, JoinToken, RootCa
@@ -141,6 +141,13 @@ KINDS: Mapping[str, ObjectKind] = {
         ObjectKind(VOLUME_OPERATIONS, VolumeOperation, is_node_bound=True),
         ObjectKind(BACKUP_REPOSITORIES, BackupRepository, sealed="access"),
         ObjectKind(VOLUME_BACKUPS, VolumeBackups),
+        ObjectKind(images.IMAGE_BLOBS, images.ImageBlob),
+        ObjectKind(
+            images.IMAGE_MANIFESTS, images.ImageManifest, (FieldIndex("repository", by="digest"), FieldIndex("subject"))
+        ),
+        ObjectKind(images.IMAGE_TAGS, images.ImageTag, (FieldIndex("repository", by="tag"),)),
+        ObjectKind(images.IMAGE_ROOTS, images.ImageRoots),
+        ObjectKind(images.REGISTRY_LOGINS, images.RegistryLogin, sealed="password"),
         ObjectKind(objects.VOTERS, objects.VoterList, is_node_bound=True),
         ObjectKind(objects.PORTS, objects.PortClaimLock),
         ObjectKind(objects.ADDRESSES, objects.ServiceIp, owners=(OWNED_BY_SERVICE,), writer=AllowedWriter.LEADER),

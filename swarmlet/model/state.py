@@ -14,6 +14,7 @@ from msgspec import Struct
 from swarmlet.model import objects
 from swarmlet.model.identity import IDENTITIES, NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
+from swarmlet.model.images import IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS, ImageBlob, ImageManifest, ImageTag
 from swarmlet.model.kinds import KINDS, ObjectKind
 from swarmlet.model.releases.features import FEATURES, FeatureLevel
 from swarmlet.model.releases.tolerant_decoding import decode_tolerantly, extract_string_field
@@ -67,6 +68,12 @@ class ClusterState:
         self.nodes: Mapping[NodeId, Versioned[objects.Node]] = self.tables[objects.NODES].objects
         self.volumes: Mapping[str, Versioned[Volume]] = self.tables[VOLUMES].objects
         self.volume_operations: Mapping[str, Versioned[VolumeOperation]] = self.tables[VOLUME_OPERATIONS].objects
+        self.image_blobs: Mapping[str, Versioned[ImageBlob]] = self.tables[IMAGE_BLOBS].objects
+        manifests, tags = self.tables[IMAGE_MANIFESTS], self.tables[IMAGE_TAGS]
+        self.image_manifests: Mapping[str, Mapping[str, Versioned[ImageManifest]]] = manifests.by["repository"]
+        """Keyed by repository, then by digest."""
+        self.image_tags: Mapping[str, Mapping[str, Versioned[ImageTag]]] = tags.by["repository"]
+        """Keyed by repository, then by tag."""
         self.rollouts: Mapping[ServiceId, Versioned[Rollout]] = self.tables[ROLLOUTS].objects
         self.history: Mapping[ServiceId, Mapping[int, Versioned[Revision]]] = self.tables[HISTORY].by["service"]
         """Keyed by service, then by revision number. Services without history have no entry."""

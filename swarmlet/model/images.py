@@ -1,0 +1,117 @@
+"""The records of the cluster's image registry: blobs, manifests, tags and upstream logins.
+
+The records describe content; the content itself, manifests included, is stored in files on the nodes.
+
+Repositories have fully qualified names. `swarmlet.internal/STACK/NAME` holds pushed images and belongs to the stack.
+Any other name, such as `docker.io/library/nginx`, caches an upstream repository.
+
+Invariants:
+- A manifest in a pushed repository is recorded only after all its blobs and child manifests are.
+- Knowing a digest grants nothing: content is readable only through a repository that links to it.
+- A transaction that makes content reachable includes `roots_changed()`, and garbage collection requires `ImageRoots`
+  to be unchanged. So a collection never deletes content that became reachable after it was planned.
+
+Source: the OCI image and distribution specifications, version 1.1.
+"""
+
+from typing import Annotated
+
+from pydantic import Field
+
+from swarmlet.model.frozen import FrozenModel, StoredModel
+from swarmlet.model.ids import NodeId, StackName
+from swarmlet.model.image_reference import DIGEST_PATTERN
+from swarmlet.model.secrets import Ciphertext
+from swarmlet.model.transaction import Transaction, put
+
+IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS = "image-blobs/", "image-manifests/", "image-tags/"
+IMAGE_ROOTS, REGISTRY_LOGINS = "image-roots/", "registry-logins/"
+
+CLUSTER_REGISTRY = "swarmlet.internal"
+"""The registry name of pushed images in Compose files. It is never resolved in DNS."""
+SYSTEM_NAMESPACE = f"{CLUSTER_REGISTRY}/swarmlet.system"
+"""Holds the cluster's own artifacts. No stack name contains a dot."""
+MANIFEST_BYTES_MAX = 4 * 1024 * 1024
+
+Digest = Annotated[str, Field(pattern=rf"^{DIGEST_PATTERN}$")]
+
+
+class ImageBlob(StoredModel, key=IMAGE_BLOBS + "{digest}"):
+    """A stored file: a layer, a configuration or the content of a manifest."""
+
+    digest: Digest
+    size_bytes: int = Field(ge=0)
+    holders: tuple[NodeId, ...] = ()
+    """The nodes that have verified and synced a copy, and must keep it. Other nodes may cache one."""
+    uploads: dict[str, float] = Field(default_factory=dict)
+    """When it was uploaded or mounted, by repository. This links it until a manifest of the repository does."""
+
+
+class ImageDescriptor(FrozenModel):
+    """A reference from a manifest to a blob or a child manifest."""
+
+    digest: Digest
+    size_bytes: int = Field(ge=0)
+    platform: str = ""
+    """`OS/ARCHITECTURE[/VARIANT]`, for a child of an index."""
+
+
+class ImageManifest(StoredModel, key=IMAGE_MANIFESTS + "{repository}@{digest}"):
+    """An image manifest, an index or an artifact in one repository."""
+
+    repository: str
+    digest: Digest
+    media_type: str
+    size_bytes: int = Field(ge=0)
+    created_at: float
+    """When it was pushed or fetched, in seconds since the Unix epoch."""
+    blobs: tuple[ImageDescriptor, ...] = ()
+    """The configuration, followed by the layers. Empty for an index."""
+    children: tuple[ImageDescriptor, ...] = ()
+    """The manifests of an index."""
+    platform: str = ""
+    """`OS/ARCHITECTURE[/VARIANT]` from the image's configuration. Empty for an index or an artifact."""
+    subject: str = ""
+    """The digest of the manifest that this one refers to, as a signature or an SBOM does."""
+    artifact_type: str = ""
+    annotations: dict[str, str] = Field(default_factory=dict)
+    """Recorded only if it has a subject, because the referrers API lists them."""
+
+
+class ImageTag(StoredModel, key=IMAGE_TAGS + "{repository}:{tag}"):
+    """The binding of a tag to a manifest of the same repository."""
+
+    repository: str
+    tag: str
+    digest: Digest
+    updated_at: float
+
+
+class ImageRoots(StoredModel, key=IMAGE_ROOTS + "lock"):
+    """An empty object whose revision changes whenever content becomes reachable."""
+
+
+class RegistryLogin(StoredModel, key=REGISTRY_LOGINS + "{registry}"):
+    """The cluster's credentials for an upstream registry."""
+
+    registry: str
+    username: str
+    password: Ciphertext
+
+
+def roots_changed() -> Transaction:
+    """Return the write that invalidates garbage collections planned before it. It conflicts with nothing else."""
+    roots = ImageRoots()
+    return Transaction((), (put(roots.key, roots),))
+
+
+def is_pushed(repository: str) -> bool:
+    """Return whether a repository is in the cluster's own registry, rather than a cache of an upstream one."""
+    return repository.startswith(f"{CLUSTER_REGISTRY}/")
+
+
+def owning_stack(repository: str) -> StackName | None:
+    """Return the stack that owns a repository, or None if it belongs to the cluster (upstream and system)."""
+    if not is_pushed(repository) or f"{repository}/".startswith(f"{SYSTEM_NAMESPACE}/"):
+        return None
+    return StackName(repository.split("/")[1])
