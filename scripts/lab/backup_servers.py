@@ -1,27 +1,24 @@
 """Real servers for backup repositories: `rclone serve s3`, and OpenSSH for SFTP.
 
-Debian's rclone is too old to serve S3, so it is installed from conda-forge with micromamba on first use. To install it
-ahead of time, run `PYTHONPATH=scripts python -m lab.backup_servers`.
+Debian's rclone is too old to serve S3, so it comes from conda-forge.
 """
 
-import fcntl
 import getpass
 import os
-import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from lab import conda_tools
 from lab.cluster import eventually
 from lab.ports import a_free_port, is_port_listening
 from lab.workspace import run
 
-RCLONE_PREFIX = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "swarmlet-lab" / "rclone"
 SSHD = Path("/usr/sbin/sshd")
 BUCKET, ACCESS_KEY, SECRET_KEY = "backups", "lab-access-key", "lab-secret-key-4f1c"
-START_DEADLINE_S, INSTALL_TIMEOUT_S = 60.0, 900.0
+START_DEADLINE_S = 60.0
 
 
 class SftpServer(NamedTuple):
@@ -31,24 +28,11 @@ class SftpServer(NamedTuple):
 
 
 def why_no_s3() -> str | None:
-    is_available = (RCLONE_PREFIX / "bin/rclone").exists() or shutil.which("micromamba")
-    return None if is_available else "needs micromamba, to install rclone from conda-forge"
+    return conda_tools.why_unavailable("rclone")
 
 
 def why_no_sftp() -> str | None:
     return None if SSHD.exists() else "needs sshd: apt-get install openssh-server"
-
-
-def install_rclone() -> Path:
-    """Return the path of an rclone that can serve S3, installing it if needed."""
-    program = RCLONE_PREFIX / "bin/rclone"
-    RCLONE_PREFIX.parent.mkdir(parents=True, exist_ok=True)
-    with RCLONE_PREFIX.with_suffix(".lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not program.exists():
-            create = ("micromamba", "create", "-y", "-p", str(RCLONE_PREFIX), "-c", "conda-forge", "rclone>=1.65")
-            run(*create, timeout_s=INSTALL_TIMEOUT_S)
-    return program
 
 
 @contextmanager
@@ -57,7 +41,8 @@ def s3_server(directory: Path, host: str = "127.0.0.1") -> Iterator[str]:
     (directory / "s3" / BUCKET).mkdir(parents=True, exist_ok=True)
     port = a_free_port()
     options = ("--addr", f"{host}:{port}", "--auth-key", f"{ACCESS_KEY},{SECRET_KEY}", "--config", "/dev/null")
-    with _serve((str(install_rclone()), "serve", "s3", *options, str(directory / "s3")), directory, host, port):
+    rclone = conda_tools.install("rclone")
+    with _serve((str(rclone), "serve", "s3", *options, str(directory / "s3")), directory, host, port):
         yield f"s3:http://{host}:{port}/{BUCKET}"
 
 
@@ -93,7 +78,3 @@ def _serve(argv: Sequence[str], directory: Path, host: str, port: int) -> Iterat
             yield
         finally:
             process.kill()
-
-
-if __name__ == "__main__":
-    print(install_rclone())
