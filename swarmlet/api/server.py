@@ -45,6 +45,7 @@ from swarmlet.api.resources import (
     events,
     explain,
     identity,
+    images,
     ingress,
     jobs,
     kv,
@@ -72,6 +73,7 @@ from swarmlet.node.config import ApiSettings
 RESOURCES = (
     doctor,
     identity,
+    images,
     alerts, audit, diagnose, oidc, openapi,
     certificates, events, explain, ingress, jobs, kv, networks, nodes, services, stacks, status, tasks, voters,
     crashes,

@@ -36,6 +36,7 @@ WITHOUT_DRY_RUN = {
         "task port-forward",
     },
     "what it deploys is known only once the backup is read": {"stack restore"},
+    "what it sends is known only once the layers are compressed": {"image push"},
     "it is a trial itself": {"alert receiver test"},
     "it sets up this host": {"init", "join", "cluster ca recover"},
     "without --yes it only tells": {"cluster recover"},

@@ -29,14 +29,14 @@ class ApiClient(BaseApiClient, ApiResources["ApiClient"]):
 
     def send(self, wanted: ApiCall[T]) -> T:
         """Send a request and return its parsed response."""
-        with self._open(wanted.request) as (address, response):
-            return wanted.read(b"".join(_read_chunks(wanted.request, address, response)), address)
+        with self.open(wanted.request) as (address, response):
+            return wanted.read(b"".join(read_chunks(wanted.request, address, response)), address)
 
     def stream(self, wanted: StreamingApiCall[T]) -> Generator[T, None, None]:
         """Send a request and yield the items of its streamed response."""
-        with self._open(wanted.request) as (address, response):
+        with self.open(wanted.request) as (address, response):
             decoder = StreamDecoder(wanted, address, response.headers.get_content_type())
-            for part in _read_chunks(wanted.request, address, response):
+            for part in read_chunks(wanted.request, address, response):
                 yield from decoder.feed(part)
             yield from decoder.end()
 
@@ -50,13 +50,13 @@ class ApiClient(BaseApiClient, ApiResources["ApiClient"]):
     @contextmanager
     def upgrade(self, request: ApiRequest) -> Iterator[tuple[str, socket.socket]]:
         """Perform an HTTP upgrade; yield the node's address and the upgraded socket."""
-        with self._open(request) as (address, response):
+        with self.open(request) as (address, response):
             if response.status != HTTPStatus.SWITCHING_PROTOCOLS or not isinstance(response, _UpgradeResponse):
                 raise NotAPeer("it did not open a session", address)
             yield address, response.connected
 
     @contextmanager
-    def _open(self, request: ApiRequest) -> Iterator[tuple[str, http.client.HTTPResponse]]:
+    def open(self, request: ApiRequest) -> Iterator[tuple[str, http.client.HTTPResponse]]:
         """Try each address in order; yield the one that responds and its response.
 
         Raises `ApiError`, `NoPeer` or `OutcomeUnknown`.
@@ -82,7 +82,7 @@ class ApiClient(BaseApiClient, ApiResources["ApiClient"]):
                 if response.status < HTTPStatus.MULTIPLE_CHOICES:
                     yield address.text, response
                     return
-                body = b"".join(_read_chunks(request, address.text, response))
+                body = b"".join(read_chunks(request, address.text, response))
                 attempts.record_error_response(address.text, response.status, response.reason, body)
         raise attempts.final_error()
 
@@ -116,7 +116,7 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock.connect(self._path)
 
 
-def _read_chunks(request: ApiRequest, address: str, response: http.client.HTTPResponse) -> Iterator[bytes]:
+def read_chunks(request: ApiRequest, address: str, response: http.client.HTTPResponse) -> Iterator[bytes]:
     """Yield a response body in chunks, and raise if it is truncated."""
     try:
         while part := response.read1(CHUNK_BYTES):

@@ -7,6 +7,7 @@ requests are retried. The others raise `OutcomeUnknown` with the command that sh
 """
 
 import copy
+import json
 import os
 import re
 import socket
@@ -112,6 +113,12 @@ class BaseApiClient:
         client._is_linearizable = True
         return client
 
+    def at(self, address: str) -> Self:
+        """Return a copy of the client that uses only one node, for requests that depend on that node's files."""
+        client = copy.copy(self)
+        client.addresses = (ApiAddress.parse(address),)
+        return client
+
     def _prepare_request(self, request: ApiRequest) -> ApiRequest:
         """Add the credential and read consistency to a request. Blocks while a login is refreshed."""
         headers = {"Accept": "application/json", **request.headers}
@@ -211,6 +218,9 @@ def _problem(address: str, status: int, reason: str, text: str) -> Problem:
     try:
         return Problem.model_validate_json(text)
     except ValidationError:
+        with suppress(ValueError, LookupError, TypeError):  # the registry's routes use the OCI error format
+            error = json.loads(text)["errors"][0]
+            return Problem(title=error["code"], status=status, detail=error["message"])
         excerpt = " ".join(text.split())[:ERROR_EXCERPT_CHARS_MAX] or reason
         origin = f"status {status} from {address}, not a swarmlet response"
         detail = f"{excerpt} ({origin}: if that is not an agent, set {ADDRESS_VARIABLE} to an agent's address)"

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from swarmlet.api.client.resources.crashes import CrashesApi
     from swarmlet.api.client.resources.diagnose import DiagnosisApi
     from swarmlet.api.client.resources.identity import CaApi, JoinTokensApi
+    from swarmlet.api.client.resources.images import ImagesApi
     from swarmlet.api.client.resources.ingress import CertificatesApi, IngressApi
     from swarmlet.api.client.resources.policies import PoliciesApi
     from swarmlet.api.client.resources.secrets import BackupsApi, ConfigsApi, SecretsApi
@@ -95,6 +96,13 @@ class ApiResources(Generic[ModeT]):
         from swarmlet.api.client.resources.crashes import CrashesApi
 
         return CrashesApi(self)
+
+    @property
+    def images(self) -> "ImagesApi[ModeT]":
+        """Client methods for the images in the cluster's registry."""
+        from swarmlet.api.client.resources.images import ImagesApi
+
+        return ImagesApi(self)
 
     @property
     def ingress(self) -> "IngressApi[ModeT]":

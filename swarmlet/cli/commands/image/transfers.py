@@ -1,0 +1,62 @@
+"""`swarmlet image push`, `save` and `load`: move images between this machine and the cluster."""
+
+import shutil
+import subprocess  # nosec B404 # runs the user's own container engine
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from swarmlet.cli.connection import connect
+from swarmlet.cli.output import print_result
+from swarmlet.errors import ActionFailed
+from swarmlet.model.quantities import format_size
+
+ENGINES = ("docker", "podman")
+SourceArgument = Annotated[
+    str, typer.Argument(help="docker:IMAGE, podman:IMAGE, an archive, - for an archive on stdin, or an OCI layout.")
+]
+
+
+def push(
+    source: SourceArgument,
+    target: Annotated[str, typer.Argument(metavar="IMAGE", help="The name in the cluster: STACK/NAME:TAG.")],
+) -> None:
+    """Push an image from this machine to the cluster, sending only the layers that it lacks."""
+    from swarmlet.api.client.registry.protocol import parse_pushed_name
+    from swarmlet.api.client.registry.push import push_archive
+    from swarmlet.cli.image_progress import show_layer_progress
+
+    parse_pushed_name(target)
+    client = connect()
+    with _fetch_source(source) as path, show_layer_progress() as progress:
+        result = push_archive(client, path, target, progress)
+    print_result(result, f"{result.image}: pushed, {format_size(result.sent_bytes)} sent")
+
+
+@contextmanager
+def _fetch_source(source: str) -> Iterator[Path]:
+    """Yield the path of a source's archive, which is temporary if it comes from an engine or a pipe."""
+    engine, _, image = source.partition(":")
+    is_engine, path = engine in ENGINES and image != "", Path(source)
+    if not is_engine and source != "-":
+        if not path.exists():
+            hint = f"for an image of a local engine, use docker:{source} or podman:{source}"
+            raise ActionFailed("NoSource", f"{source}: no such file or directory; {hint}")
+        if path.is_file() or path.is_dir():
+            yield path
+            return
+    with tempfile.NamedTemporaryFile(prefix="swarmlet-image-") as file:
+        if not is_engine:
+            with sys.stdin.buffer if source == "-" else path.open("rb") as pipe:
+                shutil.copyfileobj(pipe, file)
+            file.flush()
+        elif shutil.which(engine) is None:
+            raise ActionFailed("SourceFailed", f"{engine} is not installed on this machine")
+        elif status := subprocess.run([engine, "save", "--", image], stdout=file, check=False).returncode:  # nosec B603
+            raise ActionFailed("SourceFailed", f"'{engine} save {image}' failed with status {status}")
+        yield Path(file.name)
