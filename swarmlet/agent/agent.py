@@ -17,6 +17,7 @@ from swarmlet.agent.components.backups import BackupsComponent
 from swarmlet.agent.components.certificates import CertificatesComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.identity import IdentityComponent
+from swarmlet.agent.components.images import ImagesComponent
 from swarmlet.agent.components.leader import LeaderComponent
 from swarmlet.agent.components.network import NetworkComponent
 from swarmlet.agent.components.secrets import SecretsComponent
@@ -51,6 +52,7 @@ class Agent:
         identity = register(IdentityComponent(config, cluster, audit.log))
         secrets = register(SecretsComponent(cluster, audit.log))
         volumes = register(VolumesComponent(config, cluster))
+        images = register(ImagesComponent(config, cluster))
         tasks = register(TasksComponent(config, cluster, secrets, volumes, runtime))
         register(BackupsComponent(cluster, volumes, tasks, audit.log))
         register(LeaderComponent(config, cluster, tasks))
@@ -71,6 +73,7 @@ class Agent:
             certificate_imports=certificates.imports,
             vault=cluster.vault,
             volumes=volumes.calls,
+            images=images.services,
             problems=self._problems,
             audit=audit.log,
             audit_calls=audit.calls,

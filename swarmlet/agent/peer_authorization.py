@@ -20,6 +20,7 @@ from swarmlet.cluster.identity.trust_store import TrustStore
 from swarmlet.cluster.pki.peer_gate import PeerAuthorizer as PeerGate
 from swarmlet.cluster.raft import consensus, log_positions, state_transfer, voter_clocks
 from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.images.distribution import calls as blob_calls
 from swarmlet.machines.doctor.cluster.survey import TRY_LINKS
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
@@ -72,6 +73,9 @@ RPC_PERMISSIONS = {
     backup_calls.GRANT_RPC: PeerTrustLevel.MEMBER,  # for a volume that it is told to back up or restore
     backup_calls.REPOSITORY_RPC: PeerTrustLevel.MEMBER,  # likewise
     backup_calls.RESULT_RPC: PeerTrustLevel.MEMBER,  # of its own run
+    blob_calls.READ: PeerTrustLevel.MEMBER,  # if it holds the blob or its tasks use it
+    blob_calls.RELEASE: PeerTrustLevel.MEMBER,  # its own copy
+    blob_calls.COPY: PeerTrustLevel.VOTER,
     volume_calls.UPLOAD: PeerTrustLevel.VOTER,
     volume_calls.EXPORT: PeerTrustLevel.VOTER,
     volume_calls.DELETE_SNAPSHOT: PeerTrustLevel.VOTER,

@@ -14,6 +14,7 @@ from swarmlet.cluster.identity.ca_controller import CaController
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.log_positions import ReplicationProgressRpc
+from swarmlet.images.services import ImageServices
 from swarmlet.machines.doctor.cluster.survey import ClusterProber
 from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
 from swarmlet.model.ids import NodeId, ServiceId
@@ -132,6 +133,7 @@ class AgentContext(Struct, frozen=True):
     vault: Vault
     volumes: VolumeCalls
     """Uploads archives to volumes, and exports and deletes snapshots, on any node."""
+    images: ImageServices
     certificate_imports: CertificateImporter
     """Imports user-supplied certificates."""
     problems: Callable[[], list[str]]

@@ -32,6 +32,7 @@ CLUSTER_REGISTRY = "swarmlet.internal"
 SYSTEM_NAMESPACE = f"{CLUSTER_REGISTRY}/swarmlet.system"
 """Holds the cluster's own artifacts. No stack name contains a dot."""
 MANIFEST_BYTES_MAX = 4 * 1024 * 1024
+PUSHED_COPIES = 2
 
 Digest = Annotated[str, Field(pattern=rf"^{DIGEST_PATTERN}$")]
 
@@ -45,6 +46,10 @@ class ImageBlob(StoredModel, key=IMAGE_BLOBS + "{digest}"):
     """The nodes that have verified and synced a copy, and must keep it. Other nodes may cache one."""
     uploads: dict[str, float] = Field(default_factory=dict)
     """When it was uploaded or mounted, by repository. This links it until a manifest of the repository does."""
+    copies: int = PUSHED_COPIES
+    """How many holders it should have: one if it was never pushed, since the upstream registry has it too."""
+    is_upstream: bool = False
+    """Whether an upstream registry has delivered it. Until then it is private, whatever upstream manifests name it."""
 
 
 class ImageDescriptor(FrozenModel):

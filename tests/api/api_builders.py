@@ -33,6 +33,7 @@ from swarmlet.cluster.raft.storage import RaftStorage
 from swarmlet.cluster.raft.storage.identity import IDENTITY_FILE, read_identity, write_json_object
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.images.services import ImageServices
 from swarmlet.machines.doctor.cluster.survey import ClusterProber
 from swarmlet.model.evidence import EvidenceQuery, NodeEvidence
 from swarmlet.model.ids import NodeId
@@ -91,8 +92,9 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
         async with network:
             audit = AuditLog(directory, "node1")
             running = asyncio.gather(consensus.run(), audit.run(), return_exceptions=True)
+            membership = Memberlist(gossip, datagrams, network)
+            images = ImageServices(directory / "image-store", consensus, membership, network)
             try:
-                membership = Memberlist(gossip, datagrams, network)
                 yield AgentContext(
                     cluster="test",
                     name="node1",
@@ -107,12 +109,14 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                     traffic=_no_traffic,
                     vault=vault,
                     volumes=VolumeCalls(consensus, network),
+                    images=images,
                     certificate_imports=CertificateImporter(RaftCertificateStore(consensus), vault),
                     problems=list,
                     audit=audit,
                     audit_calls=AuditAggregator(audit, network),
                 )
             finally:
+                await images.close()
                 running.cancel()
                 await asyncio.gather(running, return_exceptions=True)
 

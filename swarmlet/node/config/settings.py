@@ -305,6 +305,18 @@ class StoreSettings(ConfigSection):
     """
 
 
+class ImageSettings(ConfigSection):
+    """Storage for this node's part of the cluster's image registry."""
+
+    dir: values.FilePath = Field(default=DERIVED, examples=["/var/lib/swarmlet-images"])
+    """Directory for image layers and manifests.
+
+    Default: `data_dir` with the suffix `-images`, so that resetting the agent deletes no pushed image.
+    """
+    min_free: values.SizeBytes = Field(default=256 * MIB, examples=["256MiB"])
+    """Free space that images leave on that disk, so that they cannot stop the Raft log or the tasks."""
+
+
 class VolumeSettings(ConfigSection):
     """Storage for volumes on this node."""
 
@@ -440,6 +452,7 @@ class Config(ConfigSection):
     scheduling: SchedulingSettings = Field(default_factory=SchedulingSettings)
     store: StoreSettings = Field(default_factory=StoreSettings)
     volumes: VolumeSettings = Field(default_factory=VolumeSettings)
+    images: ImageSettings = Field(default_factory=ImageSettings)
     resources: AllocatableResources = Field(default_factory=AllocatableResources)
     alerts: AlertSettings = Field(default_factory=AlertSettings)
     audit: AuditSettings = Field(default_factory=AuditSettings)
@@ -493,6 +506,8 @@ class Config(ConfigSection):
             vars(self)["runtime"] = self.runtime.model_copy(update={"images_dir": self.data_dir / "images"})
         if self.volumes.dir == DERIVED:
             vars(self)["volumes"] = self.volumes.model_copy(update={"dir": Path(f"{self.data_dir}-volumes")})
+        if self.images.dir == DERIVED:
+            vars(self)["images"] = self.images.model_copy(update={"dir": Path(f"{self.data_dir}-images")})
         return self
 
 

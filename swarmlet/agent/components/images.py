@@ -1,0 +1,35 @@
+"""This node's part of the cluster's image registry."""
+
+from contextlib import AsyncExitStack
+
+from typing_extensions import override
+
+from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.images.services import ImageServices
+from swarmlet.node.config import Config
+
+
+class ImagesComponent(AgentComponent):
+    """Owns the blob store and the image subsystems, and runs their loops."""
+
+    def __init__(self, config: Config, cluster: ClusterComponent) -> None:
+        self.services = ImageServices(
+            config.images.dir, cluster.consensus, cluster.membership, cluster.network, config.images.min_free
+        )
+
+    @override
+    async def start(self, resources: AsyncExitStack) -> None:
+        resources.push_async_callback(self.services.close)
+
+    @override
+    def loops(self) -> list[Loop]:
+        return []
+
+    @override
+    def problems(self) -> list[str]:
+        return []
+
+    @override
+    def counters(self) -> CounterGroups:
+        return {"image_blobs": self.services.store.counters | self.services.distributor.counters}

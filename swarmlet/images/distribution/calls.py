@@ -1,0 +1,81 @@
+"""The peer RPCs on blobs. Data travels on bulk streams, which yield to Raft and gossip on the same connection."""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
+from pydantic import Field
+
+from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.images.blob_errors import TransferFailed
+from swarmlet.model.frozen import FrozenModel, encode
+from swarmlet.model.ids import NodeId
+from swarmlet.model.images import Digest
+from swarmlet.model.observed import Liveness
+from swarmlet.model.state import ClusterState
+
+READ = "image.read"
+"""Streams a blob. An empty message means that the node is waiting for the upstream registry."""
+COPY = "image.copy"
+"""Makes the node fetch and sync a blob. It streams empty messages until it has."""
+RELEASE = "image.release"
+"""Tells a voter that the caller has lost its copy of a blob."""
+STALL_S = 10.0
+HEARTBEAT_S = 1.0
+
+
+class BlobRequest(FrozenModel):
+    """The request of every blob RPC."""
+
+    digest: Digest
+    revision: int
+    """The caller's store revision. The handler tries to catch up to it."""
+    repository: str = ""
+    """The repository through which the caller reads. Empty for a copy between holders."""
+    offset: int = Field(default=0, ge=0, lt=1 << 60)
+    may_fetch: bool = False
+    """Whether the node should fetch the blob from the upstream registry if it has no copy."""
+
+
+class BlobCalls:
+    """This node's view of its peers, and the client side of the RPCs."""
+
+    def __init__(self, consensus: Consensus, membership: Memberlist, network: PeerNetwork) -> None:
+        self.consensus, self.membership, self.network = consensus, membership, network
+        self.node_id = consensus.node_id
+        self.stall_s = STALL_S
+
+    @property
+    def state(self) -> ClusterState:
+        """This node's replica of the desired state."""
+        return self.consensus.replica.state
+
+    def name_of(self, node: NodeId) -> str:
+        """Return a node's name for a message."""
+        identity = self.state.identities.get(node)
+        return identity.value.name if identity else node
+
+    def reachable_nodes(self) -> set[NodeId]:
+        """Return this node and the members that are not known to be dead or stopped."""
+        observed, absent = self.membership.observed(), (Liveness.DEAD, Liveness.LEFT)
+        members = (node for node in self.state.identities if self.state.role_of(node))
+        return {self.node_id, *(node for node in members if observed.liveness(node) not in absent)}
+
+    def encode_request(self, digest: str, **fields: object) -> bytes:
+        """Encode a `BlobRequest`."""
+        return encode(BlobRequest.model_validate({"digest": digest, "revision": self.state.revision, **fields}))
+
+    async def stream(self, node: NodeId, method: str, body: bytes) -> AsyncGenerator[bytes, None]:
+        """Yield a peer's messages. Raises `TransferFailed` if it stalls, or the transport's errors."""
+        async with aclosing(self.network.stream(node, method, body)) as messages:
+            while True:
+                try:
+                    async with asyncio.timeout(self.stall_s):
+                        message = await anext(messages, None)
+                except TimeoutError:
+                    raise TransferFailed(f"it sent nothing for {self.stall_s:g} s") from None
+                if message is None:
+                    return
+                yield message

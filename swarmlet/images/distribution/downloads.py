@@ -1,0 +1,218 @@
+"""Brings blobs to this node: one download per blob, which resumes from the next source when one fails.
+
+A blob of an upstream repository is fetched by one voter, on which all nodes agree. The others follow its download.
+
+Any registry can serve a manifest that names the digest of a private layer. So an upstream repository may use a stored
+blob only if some upstream registry has delivered those bytes.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from enum import Enum, auto
+from random import SystemRandom
+
+import structlog
+from msgspec import Struct, field
+
+from swarmlet._util.task_scope import TaskScope
+from swarmlet._util.waiting import ChangeSignal
+from swarmlet.errors import SwarmletError
+from swarmlet.images.blob_errors import BlobUnavailable, DigestMismatch, StorageFailed
+from swarmlet.images.distribution.calls import READ, BlobCalls
+from swarmlet.images.distribution.placement import rank_fetchers, rank_nodes
+from swarmlet.images.store import BlobStore, Upload
+from swarmlet.model.ids import NodeId
+from swarmlet.model.images import is_pushed
+
+UpstreamSource = Callable[[str, str, int], AsyncGenerator[bytes, None]]
+"""Takes a repository, a digest and an offset, and yields the upstream registry's bytes from that offset on.
+
+The digest may be that of a manifest. It raises `SwarmletError`. The caller verifies the bytes, detects stalls and
+resumes. It runs on voters, and on a worker only if no voter delivers the blob.
+"""
+
+TRANSFERS_MAX = 4
+"""Concurrent transfers from each kind of source. With a shared limit, nodes that follow each other could deadlock."""
+RESUMES_MAX = 16
+OTHER_NODES_MAX = 16
+"""How many nodes besides the holders are asked for a cached copy."""
+UPSTREAM_STALL_S = 30.0
+UNRECORDED_MAX = 4096
+REASONS_SHOWN_MAX = 4
+
+log = structlog.get_logger()
+
+
+class SourceKind(Enum):
+    """How a source gets the bytes."""
+
+    COPY = auto()
+    FETCHER = auto()
+    UPSTREAM = auto()
+
+
+class Source(Struct, frozen=True):
+    """A peer, or the upstream registry as reached by this node."""
+
+    kind: SourceKind
+    node: NodeId
+
+
+class Download(Struct):
+    """The progress of a download, for the peers that follow it."""
+
+    repository: str
+    digest: str
+    upload: Upload
+    changed: ChangeSignal = field(default_factory=ChangeSignal)
+    kind: SourceKind = SourceKind.COPY
+    """The kind of its current source."""
+    upstream_error: str = ""
+    """Why this node has given up on the upstream registry. Followers then move on, which prevents deadlocks."""
+
+
+def is_upstream(repository: str) -> bool:
+    """Return whether a request names an upstream repository, rather than a pushed one or none."""
+    return repository != "" and not is_pushed(repository)
+
+
+class Downloads:
+    """This node's running downloads. They continue when their callers are cancelled."""
+
+    def __init__(self, store: BlobStore, calls: BlobCalls, scope: TaskScope, counters: dict[str, int]) -> None:
+        self._store, self._calls, self._scope, self._counters = store, calls, scope, counters
+        self.open_upstream: UpstreamSource | None = None
+        self._running: dict[tuple[str, bool], tuple[Download, asyncio.Task[int | SwarmletError]]] = {}
+        self._slots = {kind: asyncio.Semaphore(TRANSFERS_MAX) for kind in SourceKind}
+        self._from_upstream: deque[str] = deque(maxlen=UNRECORDED_MAX)
+        """Recent downloads for upstream repositories, whose records may be late, or impossible without a quorum."""
+
+    def may_use_stored(self, repository: str, digest: str) -> bool:
+        """Return whether a repository may be served from copies that are already in the cluster."""
+        stored = self._calls.state.image_blobs.get(digest)
+        return not is_upstream(repository) or bool(stored and stored.value.is_upstream) or digest in self._from_upstream
+
+    def mark_from_upstream(self, digest: str) -> None:
+        """Note that an upstream registry has delivered a blob."""
+        self._from_upstream.append(digest)
+
+    async def find_local(self, repository: str, digest: str) -> int | None:
+        """Return the size of this node's copy, or None if it has none that the repository may use."""
+        return await self._store.size_of(digest) if self.may_use_stored(repository, digest) else None
+
+    async def ensure(self, repository: str, digest: str, first: NodeId | None = None) -> int:
+        """Download a blob unless it is here, trying `first` before the holders, and return its size."""
+        while (size_bytes := await self.find_local(repository, digest)) is None:
+            download, task = self.start(repository, digest, first)
+            result = await asyncio.shield(task)
+            if isinstance(result, int):
+                return result
+            if download.repository == repository:  # another repository's failure says nothing about this one
+                raise result
+        return size_bytes
+
+    def start(
+        self, repository: str, digest: str, first: NodeId | None = None, *, is_fetcher: bool = False
+    ) -> tuple[Download, asyncio.Task[int | SwarmletError]]:
+        """Return a blob's running download, or start one. Its task returns the size or the error."""
+        key = digest, is_upstream(repository)
+        if key not in self._running or self._running[key][1].done():
+            download = Download(repository, digest, self._store.start_upload())
+            sources = self._list_sources(repository, digest, first, is_fetcher=is_fetcher)
+            self._running[key] = download, self._scope.spawn(self._run(download, sources))
+        return self._running[key]
+
+    def _list_sources(self, repository: str, digest: str, first: NodeId | None, *, is_fetcher: bool) -> deque[Source]:
+        state, this_node, reachable = self._calls.state, self._calls.node_id, self._calls.reachable_nodes()
+        stored, sources = state.image_blobs.get(digest), []
+        if self.may_use_stored(repository, digest):
+            holders = [node for node in (stored.value.holders if stored else ()) if node in reachable]
+            SystemRandom().shuffle(holders)
+            sources += [Source(SourceKind.COPY, node) for node in (first, *holders) if node and node != this_node]
+        if is_upstream(repository):
+            for node in (*(() if is_fetcher else rank_fetchers(state, digest, reachable)), this_node):
+                sources.append(Source(SourceKind.UPSTREAM if node == this_node else SourceKind.FETCHER, node))
+        if stored and self.may_use_stored(repository, digest):
+            others = rank_nodes(digest, reachable - {this_node})[:OTHER_NODES_MAX]
+            sources += [Source(SourceKind.COPY, node) for node in others]
+        return deque(dict.fromkeys(sources))
+
+    async def _run(self, download: Download, sources: deque[Source]) -> int | SwarmletError:
+        try:
+            # Another download may have finished while the caller was looking for the file.
+            size_bytes = await self.find_local(download.repository, download.digest)
+            return await self._try_sources(download, sources) if size_bytes is None else size_bytes
+        except SwarmletError as error:
+            self._counters["downloads_failed"] += 1
+            return error
+        finally:
+            await download.upload.discard()
+            del self._running[download.digest, is_upstream(download.repository)]
+            download.changed.notify()
+
+    async def _try_sources(self, download: Download, sources: deque[Source]) -> int:
+        reasons: dict[str, str] = {}
+        resumes_left = RESUMES_MAX
+        while sources:
+            source = sources.popleft()
+            download.kind = source.kind
+            if not download.upload.is_open:
+                download.upload = self._store.start_upload()
+            download.upload.changed = download.changed
+            offset = download.upload.size_bytes
+            try:
+                return await self._transfer(download, source)
+            except StorageFailed:
+                raise
+            except SwarmletError as error:
+                name = self._calls.name_of(source.node)
+                log.info("blob_source_failed", digest=download.digest, source=name, error=str(error))
+                self._counters["digest_mismatches" if isinstance(error, DigestMismatch) else "sources_failed"] += 1
+                reasons.setdefault(f"upstream, from {name}" if source.kind is SourceKind.UPSTREAM else name, str(error))
+                # After a mismatch, an earlier source may be the one to blame.
+                may_retry = offset > 0 if isinstance(error, DigestMismatch) else download.upload.size_bytes > offset
+                if may_retry and (resumes_left := resumes_left - 1) >= 0:
+                    is_next = source.kind is SourceKind.UPSTREAM or isinstance(error, DigestMismatch)
+                    sources.insert(0 if is_next else len(sources), source)
+                elif source.kind is SourceKind.UPSTREAM:
+                    download.upstream_error = str(error)
+                    download.changed.notify()
+        shown = "; ".join(f"{name}: {reason}" for name, reason in list(reasons.items())[:REASONS_SHOWN_MAX])
+        advice = "" if is_upstream(download.repository) else ": start the nodes that hold it, or push the image again"
+        raise BlobUnavailable(f"cannot get blob {download.digest[:19]} ({shown or 'no other node has it'}){advice}")
+
+    async def _transfer(self, download: Download, source: Source) -> int:
+        repository, digest, upload = download.repository, download.digest, download.upload
+        if source.kind is not SourceKind.UPSTREAM:
+            may_fetch = source.kind is SourceKind.FETCHER
+            body = self._calls.encode_request(
+                digest, repository=repository, offset=upload.size_bytes, may_fetch=may_fetch
+            )
+            chunks = self._calls.stream(source.node, READ, body)
+        elif self.open_upstream is None:
+            raise BlobUnavailable("this node has no client for upstream registries")
+        else:
+            chunks = self.open_upstream(repository, digest, upload.size_bytes)
+        size_bytes, offset = self._find_size(repository, digest), upload.size_bytes
+        try:
+            async with self._slots[source.kind], aclosing(chunks):
+                if offset != size_bytes or not offset:
+                    await upload.append(chunks, size_bytes, UPSTREAM_STALL_S)
+        finally:
+            counter = "bytes_from_upstream" if source.kind is SourceKind.UPSTREAM else "bytes_from_peers"
+            self._counters[counter] += upload.size_bytes - offset
+        await upload.finish(digest)
+        if is_upstream(repository):
+            self.mark_from_upstream(digest)
+        return upload.size_bytes
+
+    def _find_size(self, repository: str, digest: str) -> int | None:
+        """Return the size that a blob should have, so that an endless source cannot fill the disk."""
+        state = self._calls.state
+        if stored := state.image_blobs.get(digest):
+            return stored.value.size_bytes
+        manifests = (manifest.value for manifest in state.image_manifests.get(repository, {}).values())
+        parts = (part for manifest in manifests for part in (*manifest.blobs, *manifest.children))
+        return max((part.size_bytes for part in parts if part.digest == digest), default=None)

@@ -1,0 +1,78 @@
+"""Decides which nodes hold a blob and which one fetches it from upstream. Pure.
+
+Nodes are ranked per blob by rendezvous hashing (Thaler and Ravishankar, 1998), so all nodes agree on the order without
+talking to each other, and the load spreads evenly.
+"""
+
+import hashlib
+from collections.abc import Collection, Iterable
+
+from swarmlet.model.identity import NodeRole
+from swarmlet.model.ids import NodeId
+from swarmlet.model.images import ImageBlob
+from swarmlet.model.objects import NodeStatus
+from swarmlet.model.state import ClusterState
+
+RESTART_GRACE_S = 120.0
+"""How long the copies of a stopped agent still count, so that a restart or an upgrade moves no data."""
+
+
+def rank_nodes(digest: str, nodes: Iterable[NodeId]) -> list[NodeId]:
+    """Sort nodes in a blob's own order."""
+    return sorted(nodes, key=lambda node: hashlib.sha256(f"{digest}{node}".encode()).digest())
+
+
+def rank_fetchers(state: ClusterState, digest: str, reachable: Collection[NodeId]) -> list[NodeId]:
+    """Return the voters in the order in which they are asked to fetch a blob from upstream."""
+    return rank_nodes(digest, (node for node in reachable if state.role_of(node) is NodeRole.VOTER))
+
+
+def rank_holders(
+    state: ClusterState, digest: str, reachable: Collection[NodeId], preferred: Collection[NodeId]
+) -> list[NodeId]:
+    """Return the nodes in the order in which they should hold a blob: current holders, then voters, draining last."""
+    holders = state.image_blobs[digest].value.holders if digest in state.image_blobs else ()
+    return sorted(
+        rank_nodes(digest, reachable),
+        key=lambda node: (
+            is_draining(state, node),
+            node not in holders,
+            state.role_of(node) is not NodeRole.VOTER,
+            node not in preferred,
+        ),
+    )
+
+
+def is_draining(state: ClusterState, node: NodeId) -> bool:
+    """Return whether a node is being emptied."""
+    return node in state.nodes and state.nodes[node].value.drain is not None
+
+
+def find_stable_nodes(state: ClusterState, now: float) -> set[NodeId]:
+    """Return the nodes whose copies count: members that are neither down, stopped for long, nor draining."""
+    stable = {node for node in state.identities if state.role_of(node)}
+    for stored in state.nodes.values():
+        node = stored.value
+        is_restarting = node.status is NodeStatus.LEFT and now - node.status_since < RESTART_GRACE_S
+        if node.drain or not (node.status is NodeStatus.UP or is_restarting):
+            stable.discard(node.id)
+    return stable
+
+
+def count_required_copies(state: ClusterState, copies: int) -> int:
+    """Return how many nodes must have a blob before a push is acknowledged."""
+    return max(1, min(copies, sum(1 for node in state.identities if state.role_of(node))))
+
+
+def needs_repair(blob: ImageBlob, stable: set[NodeId]) -> bool:
+    """Return whether a blob has too few copies, although another node could take one."""
+    return len(stable.intersection(blob.holders)) < min(blob.copies, len(stable))
+
+
+def merge_holders(
+    state: ClusterState, blob: ImageBlob, confirmed: Iterable[NodeId], stable: set[NodeId]
+) -> tuple[NodeId, ...]:
+    """Add the nodes that have just confirmed a copy. Other holders are released only if enough stable ones remain."""
+    holders = [node for node in dict.fromkeys((*confirmed, *blob.holders)) if state.role_of(node)]
+    kept = [node for node in holders if node in stable][: blob.copies]
+    return tuple(sorted(kept if len(kept) == blob.copies else holders))

@@ -1,0 +1,112 @@
+"""The handlers of the peer RPCs on blobs.
+
+Voters may read any blob. A worker may read only what it holds, what its tasks use, and what this node is sending to it.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from contextlib import aclosing, contextmanager, suppress
+
+from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
+from swarmlet.errors import SwarmletError
+from swarmlet.images.blob_errors import BlobMissing, BlobUnavailable, TransferFailed
+from swarmlet.images.distribution import calls as rpc
+from swarmlet.images.distribution.access import may_read_blob
+from swarmlet.images.distribution.calls import HEARTBEAT_S, BlobCalls, BlobRequest
+from swarmlet.images.distribution.downloads import Downloads, SourceKind, is_upstream
+from swarmlet.images.store import BlobStore
+from swarmlet.model.frozen import decode
+from swarmlet.model.identity import NodeRole
+from swarmlet.model.ids import NodeId
+
+MESSAGE_BYTES = 256 << 10
+CATCH_UP_S = 2.0
+
+
+class BlobServer:
+    """Serves this node's blobs to its peers, and takes copies for them."""
+
+    def __init__(
+        self,
+        store: BlobStore,
+        calls: BlobCalls,
+        downloads: Downloads,
+        adopt: Callable[[str, str, int], None],
+        release: Callable[[NodeId, str], Awaitable[None]],
+    ) -> None:
+        self._store, self._calls, self._downloads = store, calls, downloads
+        self._adopt, self._release = adopt, release
+        self._grants: Counter[tuple[NodeId, str]] = Counter()
+        calls.network.on_stream(rpc.READ, self._on_read)
+        calls.network.on_stream(rpc.COPY, self._on_copy)
+        calls.network.on_call(rpc.RELEASE, self._on_release)
+
+    @contextmanager
+    def grant(self, node: NodeId, digest: str) -> Iterator[None]:
+        """Let a node read a blob from this one during the block."""
+        self._grants += Counter([(node, digest)])
+        try:
+            yield
+        finally:
+            self._grants -= Counter([(node, digest)])
+
+    async def _decode(self, body: bytes) -> BlobRequest:
+        try:
+            request = decode(BlobRequest, body)
+        except (ValueError, TypeError):
+            raise TransferFailed("the request is invalid") from None
+        if self._calls.state.revision < request.revision:
+            with suppress(SwarmletError, TimeoutError):  # reads must work without a quorum
+                await self._calls.consensus.read_barrier(CATCH_UP_S)
+        return request
+
+    async def _on_read(self, caller: NodeId, body: bytes) -> AsyncGenerator[bytes, None]:
+        request = await self._decode(body)
+        is_granted = not request.repository and (caller, request.digest) in self._grants
+        if not (is_granted or may_read_blob(self._calls.state, caller, request.repository, request.digest)):
+            raise TransferFailed(f"no task of node {self._calls.name_of(caller)} uses that blob")
+        async with aclosing(self._read(request)) as chunks:
+            async for chunk in chunks:
+                for start in range(0, len(chunk) or 1, MESSAGE_BYTES):
+                    yield chunk[start : start + MESSAGE_BYTES]
+
+    async def _read(self, request: BlobRequest) -> AsyncGenerator[bytes, None]:
+        repository, digest, offset = request.repository, request.digest, request.offset
+        if (size_bytes := await self._downloads.find_local(repository, digest)) is None:
+            is_voter = self._calls.state.role_of(self._calls.node_id) is NodeRole.VOTER
+            if not (request.may_fetch and is_voter and is_upstream(repository)):
+                raise BlobMissing(digest)
+            download, task = self._downloads.start(repository, digest, is_fetcher=True)
+            with subscribe_to_signals(download.changed) as changed:
+                while not task.done():
+                    changed.clear()
+                    if download.upstream_error:
+                        raise BlobUnavailable(download.upstream_error)
+                    if chunk := await download.upload.read_unverified(offset):
+                        offset += len(chunk)
+                        yield chunk
+                    elif not await wait_for_event(changed, HEARTBEAT_S) and download.kind is SourceKind.UPSTREAM:
+                        yield b""
+            if isinstance(result := task.result(), SwarmletError):
+                raise BlobUnavailable(download.upstream_error or str(result))
+            size_bytes = result
+        if request.may_fetch:
+            self._adopt(repository, digest, size_bytes)
+        async with aclosing(self._store.read(digest, offset)) as chunks:
+            async for chunk in chunks:
+                yield chunk
+
+    async def _on_copy(self, caller: NodeId, body: bytes) -> AsyncGenerator[bytes, None]:
+        request = await self._decode(body)
+        copying = asyncio.ensure_future(self._downloads.ensure("", request.digest, caller))
+        try:
+            while not (await asyncio.wait([copying], timeout=HEARTBEAT_S))[0]:
+                yield b""
+            copying.result()
+        finally:
+            copying.cancel()
+
+    async def _on_release(self, caller: NodeId, body: bytes) -> bytes:
+        await self._release(caller, (await self._decode(body)).digest)
+        return b""
