@@ -44,7 +44,7 @@ def plan(stack: str, given: ComposeInputs) -> PlanVerdict:
     try:
         parsed = parse_stack(stack, _with_empty_files(given, missing))
     except ComposeError as error:
-        cause = frozenset({"build without image" if "not built here" in error.message else error.message[:60]})
+        cause = frozenset({error.message[:60]})
         return PlanVerdict(cause, cause)
     state = _new_cluster()
     first, refusals = _plan(state, parsed)

@@ -26,7 +26,6 @@ from swarmlet.workloads.compose import (
     CachingLookup,
     ComposeInputs,
     ComposeSource,
-    UnbuiltImagePolicy,
     check_stack,
     declared_name,
     parse_env_file,
@@ -76,9 +75,6 @@ FilesOption = Annotated[
 ProfilesOption = Annotated[
     list[str] | None, typer.Option("--profile", metavar="NAME", help="Enable a Compose profile. Repeatable.")
 ]
-UnbuiltOption = Annotated[
-    UnbuiltImagePolicy, typer.Option("--unbuilt", help="How to treat services with 'build' but no 'image'.")
-]
 
 
 class ComposeProject(NamedTuple):
@@ -103,7 +99,7 @@ def find_default_compose_files(environment: Mapping[str, str] = os.environ) -> l
     Raises:
         BadParameter: If there is no Compose file.
     """
-    if listed := _load_variables(Path(), environment).get(FILES_VARIABLE):
+    if listed := load_variables(Path(), environment).get(FILES_VARIABLE):
         return [Path(name) for name in listed.split(os.pathsep)]
     base, override = (
         [Path(name) for name in names if Path(name).exists()] for names in (DEFAULT_FILES, OVERRIDE_FILES)
@@ -116,7 +112,6 @@ def find_default_compose_files(environment: Mapping[str, str] = os.environ) -> l
 def read_compose_files(
     paths: Sequence[Path],
     profiles: Sequence[str] = (),
-    unbuilt: UnbuiltImagePolicy = UnbuiltImagePolicy.REFUSE,
     environment: Mapping[str, str] = os.environ,
     stack: str | None = None,
 ) -> ComposeProject:
@@ -134,7 +129,7 @@ def read_compose_files(
         ComposeSource(first.name, _read_text(first)),
         *(ComposeSource(os.path.relpath(path, folder), _read_text(path)) for path in others),
     )
-    variables = _load_variables(folder, environment)
+    variables = load_variables(folder, environment)
     named = {name.strip() for name in variables.get(PROFILES_VARIABLE, "").split(",")} - {""}
 
     def at(name: str) -> Path:
@@ -154,14 +149,13 @@ def read_compose_files(
         bundles=CachingLookup(project.pack),
         profiles=frozenset({*profiles, *named}),
         folder=str(folder.absolute()),
-        unbuilt=unbuilt,
     )
     stack = stack or variables.get(STACK_VARIABLE) or _project_name(given)
     check_stack(stack, given)
     return ComposeProject(stack, given)
 
 
-def _load_variables(folder: Path, environment: Mapping[str, str]) -> dict[str, str]:
+def load_variables(folder: Path, environment: Mapping[str, str]) -> dict[str, str]:
     """Return the variables of the folder's `.env`, overridden by the environment."""
     dot_env = folder / ".env"
     with _wrap_read_errors(dot_env):

@@ -142,9 +142,7 @@ def _format_other_stack_changes(view: PlanView) -> Iterator[str]:
 def _format_required_images(view: PlanView) -> Iterator[str]:
     for image in view.images:
         hint = ""
-        if image.unbuilt:
-            hint = ": it must be built first"
-        elif image.pull_policy == "never":
+        if image.pull_policy == "never":
             hint = ": it is never pulled, so it must already be present"
         yield f"  image {image.image} for {', '.join(image.nodes)}{hint}"
 

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from swarmlet.cli.compose_files import UnreadableFile, build_deploy_request, read_compose_files
 from swarmlet.cli.main import app
-from swarmlet.workloads.compose import CONTENT_BYTES_MAX, UnbuiltImagePolicy
+from swarmlet.workloads.compose import CONTENT_BYTES_MAX
 
 RUN = CliRunner()
 
@@ -39,7 +39,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_a_request_holds_all_that_the_files_need(shop: Path) -> None:
     paths = [shop / "compose.yaml", shop / "production.yaml"]
-    request = build_deploy_request(read_compose_files(paths, ["more"], UnbuiltImagePolicy.EXPECT).given)
+    request = build_deploy_request(read_compose_files(paths, ["more"]).given)
 
     assert request.filename == "compose.yaml"
     assert [(each.filename, each.compose) for each in request.overrides] == [
@@ -48,7 +48,7 @@ def test_a_request_holds_all_that_the_files_need(shop: Path) -> None:
     assert set(request.files) == {"db/db.yaml", "db/.env", "web.env"}
     assert request.contents == {"db/key.bin": base64.b64encode(b"\0\xff").decode()}
     assert request.variables == {"TAG": "1", "FROM_SHELL": "yes"}
-    assert (request.profiles, request.folder, request.unbuilt) == (["live", "more"], str(shop), "expect")
+    assert (request.profiles, request.folder) == (["live", "more"], str(shop))
 
 
 def test_env_file_dev_null_disables_an_included_files_dotenv(shop: Path) -> None:
@@ -144,7 +144,7 @@ def test_all_errors_are_reported(tmp_path: Path) -> None:
 
 def test_findings_are_available_as_json(tmp_path: Path) -> None:
     file = tmp_path / "compose.yaml"
-    file.write_text("services:\n  web: {build: ., runtime: x, colour: blue}\n")
+    file.write_text("services:\n  web: {image: x, runtime: x, colour: blue}\n")
 
     done = RUN.invoke(app, ["stack", "check", "-f", str(file), "--output", "json"])
 
@@ -153,7 +153,6 @@ def test_findings_are_available_as_json(tmp_path: Path) -> None:
     assert (view["files"], view["accepted"]) == ([str(file)], False)
     assert [(each["severity"], each["line"], each["column"], each["key"]) for each in view["findings"]] == [
         ("error", 2, 31, "services.web.colour"),
-        ("warning", 2, 9, "services.web.build"),
         ("warning", 2, 19, "services.web.runtime"),
     ]
 

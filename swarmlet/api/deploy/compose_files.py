@@ -23,7 +23,7 @@ def parse_request(
 ) -> "ParsedStack":
     """Parse the request's Compose files. A large file is slow, so call this in a thread. Raises `Refused`."""
     # Imported here to save memory on agents that never receive a deploy.
-    from swarmlet.workloads.compose import ComposeError, ComposeInputs, ComposeSource, UnbuiltImagePolicy, parse_stack
+    from swarmlet.workloads.compose import ComposeError, ComposeInputs, ComposeSource, parse_stack
 
     given = ComposeInputs(
         sources=(
@@ -37,7 +37,7 @@ def parse_request(
         bundles=request.bundles,
         profiles=frozenset(request.profiles),
         folder=request.folder,
-        unbuilt=UnbuiltImagePolicy(request.unbuilt),
+        built=request.built,
         proxy=proxy,
         sealed={id_: envelope.size_bytes for id_, envelope in secrets.items()},
     )

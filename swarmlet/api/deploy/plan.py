@@ -66,11 +66,7 @@ def plan_change(
         tasks=_tasks(snapshot, simulation, own),
         other_stacks=_changes_in_other_stacks(snapshot, simulation, baseline, own),
         volumes=describe_volume_changes(snapshot, simulation.after, transaction, own),
-        images=_images(
-            snapshot,
-            [task for task in simulation.surviving_tasks.values() if task.service in own],
-            parsed.unbuilt.values() if parsed else (),
-        ),
+        images=_images(snapshot, [task for task in simulation.surviving_tasks.values() if task.service in own]),
         relative_mounts=[_relative_mount(state, stack, mount) for mount in parsed.relative_mounts] if parsed else [],
         warnings=[*volume_warnings(state, stack, transaction), *map(str, parsed.warnings if parsed else ())],
     )
@@ -180,7 +176,7 @@ def _changes_in_other_stacks(
     return [_stopping(snapshot, task) for task in stopping] + [_starting(snapshot, task, None) for task in starting]
 
 
-def _images(snapshot: ClusterSnapshot, tasks: Iterable[Task], unbuilt: Collection[str]) -> list[ImagePlanView]:
+def _images(snapshot: ClusterSnapshot, tasks: Iterable[Task]) -> list[ImagePlanView]:
     present = _known_images(snapshot)
     wanted: dict[tuple[str, PullPolicy], set[NodeId]] = defaultdict(set)
     for task in tasks:
@@ -192,7 +188,6 @@ def _images(snapshot: ClusterSnapshot, tasks: Iterable[Task], unbuilt: Collectio
             image=image,
             nodes=sorted(snapshot.node_name(node) for node in nodes),
             pull_policy=policy,
-            unbuilt=image in unbuilt,
         )
         for (image, policy), nodes in sorted(wanted.items())
     ]

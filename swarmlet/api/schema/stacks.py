@@ -1,6 +1,6 @@
 """Models for deploying, planning and exporting stacks."""
 
-from typing import Any, Literal
+from typing import Any
 
 from pydantic import Field
 
@@ -9,6 +9,7 @@ from swarmlet.api.schema.secrets import EncryptedSecretValue
 from swarmlet.api.schema.services import PortView, ServiceState, ServiceView
 from swarmlet.api.schema.volumes import VolumePlanView
 from swarmlet.model.bundles import Bundle, PathKind
+from swarmlet.model.images import Digest
 
 
 class StackView(ApiModel):
@@ -51,8 +52,8 @@ class DeployRequest(RequestModel):
     """The active profiles. `*` activates all."""
     folder: str = ""
     """The Compose file's absolute directory on the client, against which relative host paths are resolved."""
-    unbuilt: Literal["refuse", "expect", "skip"] = "refuse"
-    """How to treat services with `build` but no `image`: `refuse` them, `expect` their images, or `skip` them."""
+    built: dict[str, Digest] = Field(default_factory=dict)
+    """The digests of the images that the client has built and pushed, by service. Default: the newest builds."""
     encrypted: dict[str, EncryptedSecretValue] = Field(default_factory=dict, max_length=1_000, repr=False)
     """Encrypted values that replace `contents` and `variables`, by `secret/STACK:NAME` or `config/STACK:NAME`."""
 
@@ -64,8 +65,6 @@ class DeployReply(ApiModel):
     changed: list[str]
     """Ids of the services that were added, changed or removed; empty when nothing differs."""
     warnings: list[str] = Field(default_factory=list)
-    unbuilt: dict[str, str] = Field(default_factory=dict)
-    """Images that still have to be built, by service."""
     revisions: dict[str, str] = Field(default_factory=dict)
     """The target revision of each service, by service id."""
     imported: list[str] = Field(default_factory=list)
@@ -156,8 +155,6 @@ class ImagePlanView(ApiModel):
     nodes: list[str]
     """The nodes that would run new tasks with this image and are not known to have it."""
     pull_policy: str
-    unbuilt: bool = False
-    """True if the image has to be built, because no registry is known to have it."""
 
 
 class RelativeMountView(ApiModel):

@@ -9,7 +9,6 @@ from swarmlet.cli.compose_files import (
     FilesOption,
     ProfilesOption,
     ProjectArgument,
-    UnbuiltOption,
     build_encrypted_deploy_request,
     find_default_compose_files,
     read_compose_files,
@@ -19,7 +18,6 @@ from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import ProgressPrinter, is_machine_readable, print_result
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, diagnose_on_failure, wait_converged
-from swarmlet.workloads.compose import UnbuiltImagePolicy
 
 app = typer.Typer()
 
@@ -29,7 +27,6 @@ def deploy(
     stack: ProjectArgument = None,
     files: FilesOption = None,
     profile: ProfilesOption = None,
-    unbuilt: UnbuiltOption = UnbuiltImagePolicy.REFUSE,
     detach: DetachOption = False,
     timeout: TimeoutOption = TIMEOUT_S,
     _dry_run: DryRunOption = False,
@@ -39,7 +36,7 @@ def deploy(
     Changes only the services that differ, and waits until they are healthy. Without arguments it deploys ./compose.yaml
     under Compose's project name.
     """
-    stack, given = read_compose_files(files or find_default_compose_files(), profile or [], unbuilt, stack=stack)
+    stack, given = read_compose_files(files or find_default_compose_files(), profile or [], stack=stack)
     client = connect()
     request = build_encrypted_deploy_request(client, stack, given)
     progress = ProgressPrinter()

@@ -8,14 +8,12 @@ from swarmlet.cli.compose_files import (
     FilesOption,
     ProfilesOption,
     ProjectArgument,
-    UnbuiltOption,
     build_encrypted_deploy_request,
     find_default_compose_files,
     read_compose_files,
 )
 from swarmlet.cli.connection import connect
 from swarmlet.cli.plan_output import print_plan
-from swarmlet.workloads.compose import UnbuiltImagePolicy
 
 CHANGES_STATUS = 2
 
@@ -27,7 +25,6 @@ def plan(
     stack: ProjectArgument = None,
     files: FilesOption = None,
     profile: ProfilesOption = None,
-    unbuilt: UnbuiltOption = UnbuiltImagePolicy.REFUSE,
     detailed_exitcode: Annotated[
         bool, typer.Option("--detailed-exitcode", help="Exit with 2 if there are changes.")
     ] = False,
@@ -37,7 +34,7 @@ def plan(
     Shows the affected services, tasks, nodes and images. Exits with 1 if the deployment would be rejected or would not
     converge.
     """
-    stack, given = read_compose_files(files or find_default_compose_files(), profile or [], unbuilt, stack=stack)
+    stack, given = read_compose_files(files or find_default_compose_files(), profile or [], stack=stack)
     client = connect()
     request = build_encrypted_deploy_request(client, stack, given)
     view = print_plan(client.stacks.plan(stack, request))

@@ -45,7 +45,6 @@ from swarmlet.workloads.compose import (
     ComposeSource,
     ComposeWarning,
     ParsedStack,
-    UnbuiltImagePolicy,
     check_stack,
     parse_stack,
 )
@@ -81,7 +80,6 @@ class ComposeCheckView(ApiModel):
     accepted: bool
     findings: list[FindingView]
     """Errors, then warnings, each in file order."""
-    unbuilt: dict[str, str]
     """Images that must be built before the stack can run, by service."""
 
 
@@ -182,16 +180,14 @@ def _check_files(
     try:
         stack, given = read_compose_files(paths, profiles, stack=stack)
     except ComposeError as error:
-        return ComposeCheckView(
-            files=names, accepted=False, findings=[_make_finding(Severity.ERROR, error)], unbuilt={}
-        )
+        return ComposeCheckView(files=names, accepted=False, findings=[_make_finding(Severity.ERROR, error)])
     first, *others = given.sources
     named = replace(given, sources=(ComposeSource(names[0], first.text), *others))
     checked = check_stack(stack, named)
     errors = checked.errors or _check_admission(checked, applies_policy)
     findings = [_make_finding(Severity.ERROR, error) for error in errors]
     findings += [_make_finding(Severity.WARNING, warning) for warning in checked.warnings]
-    return ComposeCheckView(files=names, accepted=not errors, findings=findings, unbuilt=checked.unbuilt)
+    return ComposeCheckView(files=names, accepted=not errors, findings=findings)
 
 
 def _check_admission(checked: ParsedStack, applies_policy: bool) -> list[ComposeError]:
@@ -212,8 +208,6 @@ def _print_findings(view: ComposeCheckView) -> None:
         place = f"{finding.file}:{finding.line}:{finding.column}"
         key = f"{finding.key}: " if finding.key else ""
         print(f"{place}: {finding.severity}: {key}{finding.message}")
-    for service, image in view.unbuilt.items():
-        print(f"{view.files[0]}: {service} needs the image {image}, which is not built here")
     warnings = sum(finding.severity is Severity.WARNING for finding in view.findings)
     errors = len(view.findings) - warnings
     verdict = "accepted" if view.accepted else f"refused, {format_count(errors, 'error')}"
@@ -238,10 +232,6 @@ def export(
     ] = None,
     files: FilesOption = None,
     profile: ProfilesOption = None,
-    unbuilt: Annotated[
-        UnbuiltImagePolicy,
-        typer.Option("--unbuilt", help="For Compose files: how to treat services with 'build' but no 'image'."),
-    ] = UnbuiltImagePolicy.EXPECT,
 ) -> None:
     """Export a stack as Kubernetes manifests.
 
@@ -251,7 +241,7 @@ def export(
     if stack is not None and not files:
         view = connect().stacks.export_kubernetes(stack)
     else:
-        view = _export_compose_files(stack, files or find_default_compose_files(), profile or [], unbuilt)
+        view = _export_compose_files(stack, files or find_default_compose_files(), profile or [])
     if print_if_machine_readable(view):
         return
     for note in view.notes:
@@ -260,13 +250,11 @@ def export(
     print(view.text, end="")
 
 
-def _export_compose_files(
-    stack: str | None, paths: list[Path], profiles: list[str], unbuilt: UnbuiltImagePolicy
-) -> ExportView:
+def _export_compose_files(stack: str | None, paths: list[Path], profiles: list[str]) -> ExportView:
     from swarmlet.model.revision_links import link_service_revisions
     from swarmlet.workloads.kubernetes import export_to_kubernetes, render_export_yaml
 
-    stack, given = read_compose_files(paths, profiles, unbuilt, stack=stack)
+    stack, given = read_compose_files(paths, profiles, stack=stack)
     parsed = parse_stack(stack, given)
     for warning in parsed.warnings:
         print(f"warning: {warning}", file=sys.stderr)

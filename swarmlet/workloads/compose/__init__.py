@@ -10,8 +10,8 @@ from swarmlet.workloads.compose.parse_context import (
     ComposeInputs,
     ComposeSource,
     ComposeWarning,
-    UnbuiltImagePolicy,
 )
+from swarmlet.workloads.compose.service.build import BUILT_TAG, BuildSpec
 from swarmlet.workloads.compose.stack import STACK_VARIABLE, ParsedStack, check_stack, declared_name, parse_stack
 from swarmlet.workloads.compose.top_level import FILE_BYTES_MAX as CONTENT_BYTES_MAX
 from swarmlet.workloads.compose.tree.env_file import parse_env_file

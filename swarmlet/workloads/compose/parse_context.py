@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
-from enum import StrEnum
 from ipaddress import IPv4Network
 from typing import TypeVar
 
@@ -173,16 +172,6 @@ class ComposeSource:
     text: str
 
 
-class UnbuiltImagePolicy(StrEnum):
-    """How to handle services that have `build` but no `image`, given that swarmlet does not build images."""
-
-    REFUSE = "refuse"
-    EXPECT = "expect"
-    """Assume that their images are, or will be, on every node."""
-    SKIP = "skip"
-    """Leave these services out of the deploy."""
-
-
 class CachingLookup(Mapping[str, T]):
     """A lazy mapping that remembers each value it finds.
 
@@ -231,7 +220,8 @@ class ComposeInputs:
     """The active Compose profiles."""
     folder: str = ""
     """The absolute directory of the first Compose file. If empty (unknown), relative host paths are rejected."""
-    unbuilt: UnbuiltImagePolicy = UnbuiltImagePolicy.REFUSE
+    built: Mapping[str, str] = field(default_factory=dict)
+    """The digests of the images of services with `build`, by service. Without one, a service gets its newest build."""
     proxy: str = ""
     """The service that holds the cluster's HTTP ports instead of the nodes, if any. It handles proxy labels."""
     sealed: Mapping[str, int] = field(default_factory=dict)
@@ -245,6 +235,14 @@ class DeclaredFile:
     source: str
     """The name under which the cluster stores it."""
     content_base64: str = field(default="", repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class SecretSource:
+    """The file or the variable that holds a secret on the client."""
+
+    file: str = ""
+    variable: str = ""
 
 
 DEFAULT_NETWORK = "default"
@@ -310,8 +308,10 @@ class ParseContext:
     """Placeholder content, set while parsing a config or secret that is sent encrypted."""
     ports: ParseBudget = field(default_factory=lambda: ParseBudget(PORTS_MAX, _MANY_PORTS))
     env_text_budget: ParseBudget = field(default_factory=lambda: ParseBudget(ENV_TEXT_LENGTH_MAX, _LONG_ENV_FILES))
-    unbuilt: dict[str, str] = field(default_factory=dict)
-    """The images that the user must build, by service. Filled during parsing."""
+    build_only_secrets: frozenset[str] = frozenset()
+    """The secrets whose contents are not read, because no service mounts them."""
+    secret_sources: dict[str, SecretSource] = field(default_factory=dict)
+    """Where the client finds each secret that is not external. Filled during parsing."""
     relative_mounts: list[RelativeMount] = field(default_factory=list)
     seeds: dict[str, Seed] = field(default_factory=dict)
     """By `Mount.seed`. Filled during parsing, like `relative_mounts`."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 
 from swarmlet.errors import quote_for_message
 from swarmlet.model.ids import NAME_PATTERN, SERVICE_NAME_PATTERN
+from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import DependencyCondition, ServiceSpec, StackSpec, default_network_name
 from swarmlet.workloads.compose.files.assembly import StackAssembler
 from swarmlet.workloads.compose.ingress import add_ingress_routes
@@ -27,10 +28,10 @@ from swarmlet.workloads.compose.parse_context import (
     ParseDiagnostics,
     RelativeMount,
     Seed,
-    UnbuiltImagePolicy,
     compose_error_at,
 )
 from swarmlet.workloads.compose.scalars import expect_mapping
+from swarmlet.workloads.compose.service.build import BUILT_TAG, BuildSpec, find_build_only_secrets
 from swarmlet.workloads.compose.service.ingress import RouteCertificate
 from swarmlet.workloads.compose.service.network import check_port_conflicts
 from swarmlet.workloads.compose.service.relative_paths import RelativePaths
@@ -52,8 +53,6 @@ _NAME_REMEDY = "write up to 63 lower-case letters, digits, - and _ (a letter or 
 STACK_VARIABLE = "COMPOSE_PROJECT_NAME"
 """The variable that holds the stack's name. As in Compose, it overrides the client's value."""
 ALL_PROFILES = "*"
-_IMAGES_SHOWN_MAX = 20
-"""Maximum number of images listed in one error message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,14 +63,14 @@ class ParsedStack:
     services: Mapping[str, ServiceSpec]
     errors: tuple[ComposeError, ...]
     warnings: tuple[ComposeWarning, ...]
-    unbuilt: Mapping[str, str] = field(default_factory=dict)
-    """The images that the user must build, by service."""
     written: Services = field(default_factory=dict, repr=False)
     encryptable_contents: Mapping[str, str] = field(default_factory=dict, repr=False)
     """Contents that the client may encrypt because peers need not read them, in base64 by secret id."""
     relative_mounts: Sequence[RelativeMount] = ()
     seeds: Mapping[str, Seed] = field(default_factory=dict)
     """The initial contents of the volumes for relative data directories, by `Mount.seed`."""
+    builds: Mapping[str, BuildSpec] = field(default_factory=dict)
+    """The images to build, by service."""
 
     @property
     def spec(self) -> StackSpec:
@@ -145,27 +144,29 @@ def _parse(name: str, given: ComposeInputs, deploying: bool) -> ParsedStack:
     reading = ParseContext(findings, given, name, deploying)
     written: Services = {}
     specs: dict[str, ServiceSpec] = {}
+    builds: dict[str, BuildSpec] = {}
     with suppress(ComposeError), findings.collect_errors():
-        written, specs = _parse_stack_services(reading)
+        written, specs, builds = _parse_stack_services(reading)
     return ParsedStack(
         name,
         specs,
         findings.errors(),
         findings.warnings(),
-        reading.unbuilt,
         written,
         reading.encryptable_contents,
         reading.relative_mounts,
         reading.seeds,
+        builds,
     )
 
 
-def _parse_stack_services(reading: ParseContext) -> tuple[Services, dict[str, ServiceSpec]]:
+def _parse_stack_services(reading: ParseContext) -> tuple[Services, dict[str, ServiceSpec], dict[str, BuildSpec]]:
     if not re.fullmatch(NAME_PATTERN, reading.stack):
         place = SourceLocation(reading.given.sources[0].filename, 1, 1)
         raise ComposeError(place, "", f"{quote_for_message(reading.stack)} is not a valid stack name, {_NAME_REMEDY}")
     assembly = StackAssembler(reading)
     root = assembly.assemble()
+    reading = replace(reading, build_only_secrets=find_build_only_secrets(root))
     file = TopLevelFields(root, reading)
     if file.name and file.name != reading.stack:
         mismatch = f"deployed as {quote_for_message(reading.stack)}, not as {quote_for_message(file.name)}"
@@ -185,11 +186,11 @@ def _parse_stack_services(reading: ParseContext) -> tuple[Services, dict[str, Se
     if not names:
         raise compose_error_at(file.services, "declares no service, write at least one")
     left_out = {name: service for name, service in parsed.items() if not _is_active(service.keys, reading)}
-    active = _apply_unbuilt_policy({name: service for name, service in parsed.items() if name not in left_out}, reading)
+    active, builds = _use_built_images({name: parsed[name] for name in parsed if name not in left_out}, reading)
     # Keep the names of services that failed to parse, because other services may refer to them.
     names = [name for name in names if name in active or name not in parsed]
     if reading.deploying and not names:
-        raise compose_error_at(file.services, _empty_stack_message(left_out, reading.stack))
+        raise compose_error_at(file.services, _empty_stack_message(left_out))
     active = resolve_shared_networks(active, names, reading)
     published = {name: service.ports for name, service in active.items() if service.spec.template.published_ports}
     check_port_conflicts(published, reading)
@@ -203,7 +204,7 @@ def _parse_stack_services(reading: ParseContext) -> tuple[Services, dict[str, Se
         for name, service in active.items()
     }
     check_pods(active, specs.values(), reading)
-    return parsed, specs
+    return parsed, specs, builds
 
 
 def _parse_services(node: Node, reading: ParseContext, broken: Collection[str]) -> dict[str, ParsedService]:
@@ -221,9 +222,8 @@ def _parse_services(node: Node, reading: ParseContext, broken: Collection[str]) 
     paths = RelativePaths((mount for keys in declared.values() for mount in keys.mounts_by_target().values()), reading)
     parsed: dict[str, ParsedService] = {}
     for name, keys in declared.items():
-        is_skipped = reading.given.unbuilt is UnbuiltImagePolicy.SKIP and not keys.has_key("image")
         with reading.collect_errors():
-            result = keys.to_parsed_service(name, paths if _is_active(keys, reading) and not is_skipped else None)
+            result = keys.to_parsed_service(name, paths if _is_active(keys, reading) else None)
             check_conflicting_keys(result)
             parsed[name] = result
     return parsed
@@ -234,30 +234,31 @@ def _is_active(keys: ServiceFields, reading: ParseContext) -> bool:
     return not profiles or ALL_PROFILES in active or bool(profiles & active)
 
 
-def _empty_stack_message(left_out: Services, stack: str) -> str:
+def _empty_stack_message(left_out: Services) -> str:
     """Explain why no service is left to deploy. An empty stack is rejected because it would stop everything."""
     profiles = sorted({profile for service in left_out.values() for profile in service.keys.profiles})
-    if not profiles:
-        return f"every service is skipped, since none has an image: 'swarmlet stack rm {stack}' removes a stack"
     wanted = f"'--profile {profiles[0]}'"
     others = f" ({', '.join(profiles)} or '*' for all)" if len(profiles) > 1 else ""
     return f"every service is skipped, since none of their profiles is active: deploy with {wanted}{others}"
 
 
-def _apply_unbuilt_policy(services: Services, reading: ParseContext) -> Services:
-    """Apply the policy for unbuilt images: keep those services, skip them, or record one error for all."""
-    build_only = {name: service for name, service in services.items() if service.build_node_without_image}
-    reading.unbuilt.update((name, service.spec.template.image) for name, service in build_only.items())
-    if not build_only or not reading.deploying or reading.given.unbuilt is UnbuiltImagePolicy.EXPECT:
-        return services
-    if reading.given.unbuilt is UnbuiltImagePolicy.SKIP:
-        return {name: service for name, service in services.items() if name not in build_only}
-    images = ", ".join(f"{name} as {image}" for name, image in list(reading.unbuilt.items())[:_IMAGES_SHOWN_MAX])
-    first = next(service.build_node_without_image for service in build_only.values())
-    assert first is not None
-    message = (
-        f"images are not built here, and these must exist on every node: {images}; build them and deploy with "
-        "'--unbuilt expect', write 'image' for those in a registry, or skip these services with '--unbuilt skip'"
-    )
-    reading.report_error(first, message)
-    return services
+def _use_built_images(services: Services, reading: ParseContext) -> tuple[Services, dict[str, BuildSpec]]:
+    """Give the services with `build`, and those that name their images, the images in the cluster's registry."""
+    builds = {
+        name: service.keys.build.to_build_spec(name, service.keys.platform)
+        for name, service in services.items()
+        if service.keys.build
+    }
+
+    def written_image(name: str) -> str:
+        return services[name].spec.template.image.removesuffix(":latest")
+
+    builders = {written_image(name): name for name in reversed(builds)}
+    result = dict(services)
+    for name, service in services.items():
+        if builder := name if name in builds else builders.get(written_image(name)):
+            digest = reading.given.built.get(builder)
+            image = f"{builds[builder].repository}:{BUILT_TAG}" + (f"@{digest}" if digest else "")
+            # Compose files say `never` or `build` to avoid a registry, but a node has no other source for this image.
+            result[name] = service.with_template(image=image, pull_policy=PullPolicy.MISSING)
+    return result, builds

@@ -37,13 +37,14 @@ from swarmlet.workloads.compose.keys import (
     unparsed_key,
     unsupported_key,
 )
-from swarmlet.workloads.compose.normalization import resolve_relative_path
+from swarmlet.workloads.compose.normalization import resolve_relative_path, scalar_text
 from swarmlet.workloads.compose.parse_context import (
     DEFAULT_NETWORK,
     VOLUME_NAME_PATTERN,
     DeclaredFile,
     DeclaredVolume,
     ParseContext,
+    SecretSource,
     compose_error_at,
 )
 from swarmlet.workloads.compose.scalars import (
@@ -381,7 +382,15 @@ def config_or_secret_reader(
             own = reading.stack + OWNER_SEPARATOR + entry.key
             size = reading.given.sealed.get(secret_id(kind.kind, own))
             stand_in = None if size is None else _base64("\0" * size)
-            return kind(entry.value, replace(reading, placeholder_content=stand_in)).to_declared_file(entry.key, own)
+            is_build_only = kind is SecretFields and entry.key in reading.build_only_secrets
+            fields = kind(entry.value, replace(reading, placeholder_content="" if is_build_only else stand_in))
+            declared = fields.to_declared_file(entry.key, own)
+            if kind is SecretFields and fields.external is None:
+                source = (scalar_text(fields.node_for_key(name)) for name in ("file", "environment"))
+                reading.secret_sources[entry.key] = SecretSource(*source)
+            if is_build_only:
+                reading.encryptable_contents.pop(secret_id(kind.kind, own), None)
+            return declared
 
         files = read_named_entries(node, content, reading)
         return {entry.key: files.get(entry.key) for entry in expect_mapping(node).entries}

@@ -21,7 +21,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import FACTS_KEY, NodeFacts
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.transaction import Transaction, put
-from swarmlet.workloads.compose import ComposeInputs, ComposeSource, UnbuiltImagePolicy, parse_stack
+from swarmlet.workloads.compose import ComposeInputs, ComposeSource, parse_stack
 from swarmlet.workloads.controllers.stacks import dry_run
 from tests.api.api_builders import NODE, a_single_node_agent, an_api, cli_environment
 from tests.workloads.compose.compose_builders import a_project_without_content
@@ -60,7 +60,7 @@ async def test_plan_of_a_new_stack_lists_its_tasks_and_images(api: TestClient[An
         ("create", "shop.web", 1, "node1"),
         ("create", "shop.web", 2, "node1"),
     ]
-    assert plan["images"] == [{"image": "web:1", "nodes": ["node1"], "pull_policy": "missing", "unbuilt": False}]
+    assert plan["images"] == [{"image": "web:1", "nodes": ["node1"], "pull_policy": "missing"}]
 
 
 async def test_a_change_that_takes_too_many_steps_is_no_failure(
@@ -214,7 +214,7 @@ async def test_plan_of_a_real_stack_is_correct(api: TestClient[Any, Any], tmp_pa
     await api.patch("/v1/policies/_cluster", json={"level": "privileged"})
     declared = declared_in(path, tmp_path)
     placed = {name: each for name, each in declared.items() if not each.placement.platform.startswith("wasi")}
-    words = ("plan", "real", "-f", str(tmp_path / "compose.yaml"), "--unbuilt", "expect")
+    words = ("plan", "real", "-f", str(tmp_path / "compose.yaml"))
 
     table = await command(api, *words)
     plan = json.loads((await command(api, *words, "--output", "json")).stdout)
@@ -247,7 +247,6 @@ def declared_in(path: Path, folder: Path) -> Mapping[str, ServiceSpec]:
         sources=(ComposeSource("compose.yaml", path.read_text()),),
         variables=variables,
         folder=str(folder),
-        unbuilt=UnbuiltImagePolicy.EXPECT,
         contents={"db/password.txt": "aHVzaC1odXNo"},
         **a_project_without_content(),
     )

@@ -200,7 +200,7 @@ BROKEN_FILES = [
     ("services:\n  web: {image: »'nginx:'}\n", "has an empty tag (a variable that is not set?)"),
     ("services:\n  web: {image: »'https://registry.example/app'}\n", "write 'registry.example/app'"),
     ("services:\n  web: {image: »'app@sha256:12'}\n", "'sha256:12' is not a valid digest"),
-    ("services:\n  web: {build: ».}\n", "these must exist on every node: web as shop-web; build them and deploy with"),
+    ("services:\n  web: {build: »'https://example.org/a.git'}\n", "is not a local directory, clone the repository"),
     ("services:\n  web:\n»\timage: x\n", "write spaces for tabs"),
     ("services:\n  web: {image: $»{NAME:-x}}\n", "write quotes around values with {"),
     ("services:\n  web:\n    image: 'x\n»", "not valid YAML"),

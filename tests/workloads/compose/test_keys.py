@@ -51,6 +51,7 @@ BESIDE: Mapping[str, Mapping[str, Any]] = {
     "secrets.*": {"environment": "SET"},
     "services.*.configs[]": {"source": "conf"},
     "services.*.secrets[]": {"source": "key"},
+    "services.*.build.secrets[]": {"source": "key"},
     "services.*.devices[]": {"source": "/dev/null"},
     "services.*.ulimits.*": {"soft": 1, "hard": 1},
     "services.*.healthcheck": {"test": "x"},
@@ -92,7 +93,6 @@ RIGHT: Mapping[str, Any] = {
     "endpoint_mode": "vip",
     "delay": "1s",
     "window": "1s",
-    "build": ".",
 }
 """Valid values for ignored keys that are still validated. All other ignored keys accept any string."""
 

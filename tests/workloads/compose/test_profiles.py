@@ -1,8 +1,7 @@
-"""Services excluded by profiles or unbuilt images, and mount paths relative to the deploying machine."""
+"""Services excluded by profiles, and mount paths relative to the deploying machine."""
 
 import pytest
 
-from swarmlet.workloads.compose import UnbuiltImagePolicy
 from tests.workloads.compose.compose_builders import (
     a_file,
     a_project_without_content,
@@ -35,10 +34,8 @@ def test_service_with_profiles_requires_an_active_profile(profiles: tuple[str, .
 
 def test_file_with_all_services_excluded_is_rejected() -> None:
     optional = STACK.replace("  web: {image: x}\n", "")
-    unbuilt = "services:\n  web: {build: .}\n"
 
     assert "deploy with '--profile debug' (debug, test or '*' for all)" in parse_error(optional).message
-    assert "'swarmlet stack rm shop' removes a stack" in parse_error(unbuilt, unbuilt=UnbuiltImagePolicy.SKIP).message
     assert parse(optional, profiles=frozenset({"test"})).spec.services.keys() == {"probe"}
 
 
@@ -63,31 +60,6 @@ def test_dependency_on_an_excluded_service_must_be_optional() -> None:
     assert "shell is skipped, since none of its profiles is active: deploy with '--profile debug'" in error.message
     assert parse(without).spec.services["web"].depends_on == {}
     assert "shell" in parse(text, profiles=frozenset({"debug"})).spec.services["web"].depends_on
-
-
-BUILT = "services:\n  web: {build: ./web}\n  db: {image: x}\n  job: {build: {context: .}, image: mine:1}\n"
-
-
-def test_unbuilt_images_are_listed_and_the_deploy_is_rejected() -> None:
-    error = parse_error(BUILT)
-
-    assert (error.place.line, error.key_path) == (2, "services.web.build")
-    assert "these must exist on every node: web as shop-web; build them" in error.message
-
-
-def test_expect_policy_accepts_unbuilt_images() -> None:
-    parsed = parse(BUILT, unbuilt=UnbuiltImagePolicy.EXPECT)
-
-    assert {name: service.template.image for name, service in parsed.spec.services.items()} == {
-        "web": "shop-web",
-        "db": "x",
-        "job": "mine:1",
-    }
-    assert parsed.unbuilt == {"web": "shop-web"}
-
-
-def test_services_without_image_may_be_skipped() -> None:
-    assert list(parse(BUILT, unbuilt=UnbuiltImagePolicy.SKIP).spec.services) == ["db", "job"]
 
 
 @pytest.mark.parametrize(

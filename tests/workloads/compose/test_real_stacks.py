@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from swarmlet.workloads.compose import check_stack, parse_stack
-from swarmlet.workloads.compose.parse_context import UnbuiltImagePolicy
 from tests.workloads.compose.compose_builders import a_project_without_content, compose_inputs
 
 STACKS = sorted((Path(__file__).parent / "data" / "real").glob("*.yaml"))
@@ -40,7 +39,6 @@ def test_real_stack_parses_once_its_images_and_files_are_provided(path: Path) ->
         path.read_text(),
         VARIABLES,
         folder=FOLDER,
-        unbuilt=UnbuiltImagePolicy.EXPECT,
         contents=sent,
         **a_project_without_content(),
     )

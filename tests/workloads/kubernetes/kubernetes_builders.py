@@ -9,7 +9,7 @@ import kubernetes_validate
 import yaml
 
 from swarmlet.model.spec import StackSpec
-from swarmlet.workloads.compose import ComposeInputs, ComposeSource, UnbuiltImagePolicy, parse_stack
+from swarmlet.workloads.compose import ComposeInputs, ComposeSource, parse_stack
 from swarmlet.workloads.kubernetes import KubernetesExport, export_to_kubernetes, render_export_yaml
 from swarmlet.workloads.kubernetes.names import LENGTH_MAX
 from tests.workloads.compose.compose_builders import a_project_without_content
@@ -31,7 +31,6 @@ def a_stack(text: str, contents: Mapping[str, str] | None = None) -> StackSpec:
         sources=(ComposeSource("compose.yaml", dedent(text)),),
         variables={"HOME": "/home/me", "PLEX_MEDIA_PATH": "/srv/media"},
         folder="/srv/shop",
-        unbuilt=UnbuiltImagePolicy.EXPECT,
         contents=contents or {},
         profiles=frozenset("*"),
         **a_project_without_content(),

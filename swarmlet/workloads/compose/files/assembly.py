@@ -23,7 +23,16 @@ from swarmlet.workloads.compose.top_level import IncludeFields
 from swarmlet.workloads.compose.tree.env_file import parse_env_file
 from swarmlet.workloads.compose.tree.interpolation import chain_variables, interpolate
 from swarmlet.workloads.compose.tree.yaml_parser import YamlAliasExpander, parse_yaml_tree
-from swarmlet.workloads.compose.yaml_nodes import Mapping, Node, get_mapping_value, is_null, trees_equal
+from swarmlet.workloads.compose.yaml_nodes import (
+    Mapping,
+    MappingEntry,
+    Node,
+    Scalar,
+    get_mapping_value,
+    is_null,
+    map_children,
+    trees_equal,
+)
 
 FILES_MAX = 1_000
 """Maximum number of files per stack, counting each inclusion. Some projects include a hundred."""
@@ -124,7 +133,8 @@ class StackAssembler:
         variables = self._include_variables(env_files, base, item, project)
         sources = tuple(self._load_source(path, item) for path in paths)
         # The chain holds paths. An included source's filename is its path.
-        return expect_mapping(self._load_project(sources, _Project(variables, base, (*project.chain, *paths))))
+        root = self._load_project(sources, _Project(variables, base, (*project.chain, *paths)))
+        return expect_mapping(_with_build_contexts(root, base or "."))
 
     def _include_variables(
         self, env_files: tuple[str, ...] | None, base: str, node: Node, project: _Project
@@ -169,6 +179,18 @@ class StackAssembler:
                 )
                 self._reading.report_error(before, message)
         return replace(existing, entries=tuple(declared.values()))
+
+
+def _with_build_contexts(node: Node, base: str, path: tuple[str, ...] = ("services", "*", "build")) -> Node:
+    """Give the builds of an included project their default context, which is that project's directory."""
+    if path:
+        return map_children(
+            node, lambda value, key: _with_build_contexts(value, base, path[1:]) if path[0] in (key, "*") else value
+        )
+    if not isinstance(node, Mapping) or get_mapping_value(node, "context") is not None:
+        return node
+    context = MappingEntry("context", node.place, Scalar(node.place, f"{node.path}.context", base, plain=False))
+    return replace(node, entries=(*node.entries, context))
 
 
 def _path_of(source: ComposeSource) -> str:

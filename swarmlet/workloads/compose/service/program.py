@@ -42,6 +42,7 @@ from swarmlet.workloads.compose.scalars import (
     string,
     string_list,
 )
+from swarmlet.workloads.compose.service.build import BuildFields, expand_build, read_build, rebase_context
 from swarmlet.workloads.compose.tree.env_file import parse_env_file, parse_raw_env_file
 from swarmlet.workloads.compose.tree.interpolation import chain_variables
 from swarmlet.workloads.compose.yaml_nodes import Mapping, Node, Sequence
@@ -99,8 +100,6 @@ def _check_name(node: Node, name: str) -> None:
 
 def _pull_policy(node: Node, reading: ParseContext) -> PullPolicy:
     policy = string(node)
-    if policy == "build":
-        reading.warn(node, "images are not built here, treated as 'missing'")
     if policy in ("missing", "if_not_present", "build"):
         return PullPolicy.MISSING
     if policy in ("always", "never"):
@@ -215,16 +214,11 @@ class ImageAndCommandFields(ComposeMapping):
 
     image = key(_image, "")
     """The image to run. Required unless `build` is set. Nodes pull it if they do not have it."""
-    build = ignored_key(
-        (
-            "has no effect, images are not built here: each node uses or pulls the one named by `image`, or "
-            "STACK-SERVICE"
-        ),
-        ".context .dockerfile .dockerfile_inline .entitlements .args .ssh .labels .cache_from .cache_to .no_cache "
-        ".additional_contexts .network .provenance .sbom .pull .target .shm_size .extra_hosts .isolation .privileged "
-        ".secrets .tags .ulimits .platforms .secrets[].source .secrets[].target .secrets[].uid .secrets[].gid "
-        ".secrets[].mode .ulimits.*.hard .ulimits.*.soft",
-    )
+    build = key(read_build, None, below=BuildFields, form=expand_build, moved=rebase_context)
+    """[Build the image](../guides/building.md) at each deploy: the context directory, or a mapping.
+
+    The image is named `swarmlet.internal/STACK/SERVICE`. Other services with this service's `image` run it too.
+    """
     pull_policy = key(_pull_policy, PullPolicy.MISSING)
     """`missing` (the default) or `if_not_present`, `always` (pull before creating each container), or `never`.
 

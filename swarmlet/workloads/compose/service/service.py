@@ -198,7 +198,7 @@ class ServiceFields(
         limits, reservations = self.limits_and_reservations(self.deploy.resources)
         return self.build_model(
             TaskTemplate,
-            # A built image has the name that Compose would give it.
+            # Compose's name for a built image, by which other services may refer to it. `stack` replaces it.
             image=self.image or f"{self.reading.stack}-{name}".lower(),
             environment=self.resolve_environment(),
             ports=tuple(port.port for port in ports),
@@ -238,11 +238,6 @@ class ParsedService(Struct, frozen=True):
     """The declared number of replicas, or None if the file does not set it."""
     ports: tuple[ParsedPort, ...]
     pod_node: Node | None
-
-    @property
-    def build_node_without_image(self) -> Node | None:
-        """The YAML node of `build` if the service has no `image`, meaning that the user must build it."""
-        return None if self.keys.has_key("image") else self.keys.node_for_key("build")
 
     @property
     def restart_policy_node(self) -> Node | None:

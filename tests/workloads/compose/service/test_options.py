@@ -111,7 +111,6 @@ def test_a_pull_policy_is_read(keys: str, policy: PullPolicy) -> None:
 @pytest.mark.parametrize(
     ("keys", "part"),
     [
-        ("pull_policy: build", "services.web.pull_policy: images are not built here, treated as 'missing'"),
         ("pull_policy: every_12h", "services.web.pull_policy: 'every_12h' is treated as 'always'"),
         ("logging: {driver: syslog}", "services.web.logging.driver: 'syslog' is not used: output is kept on its node"),
         ("logging: {options: {max-file: 3}}", "services.web.logging.options.max-file: has no effect, only max-size"),
