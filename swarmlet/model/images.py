@@ -31,6 +31,8 @@ CLUSTER_REGISTRY = "swarmlet.internal"
 """The registry name of pushed images in Compose files. It is never resolved in DNS."""
 SYSTEM_NAMESPACE = f"{CLUSTER_REGISTRY}/swarmlet.system"
 """Holds the cluster's own artifacts. No stack name contains a dot."""
+UNBUILT_DIGEST = "sha256:" + "0" * 64
+"""In a plan, stands for the digest of an image that the deploy would build."""
 MANIFEST_BYTES_MAX = 4 * 1024 * 1024
 PUSHED_COPIES = 2
 

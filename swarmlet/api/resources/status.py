@@ -13,6 +13,7 @@ from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.service_views import service_views
 from swarmlet.api.volume_views import volume_problems
 from swarmlet.model.observed import Liveness
+from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.network.links.roster import describe_peer_transport
 from swarmlet.workloads.admission.policies.notices import expiring_exception_warnings
 
@@ -48,6 +49,7 @@ def status(snapshot: ClusterSnapshot, request: web.Request) -> StatusView:
     for stack in filter(principal.can_read, sorted(snapshot.state.stacks)):
         service_problems += expiring_exception_warnings(snapshot.state, stack, snapshot.now)
     service_problems += volume_problems(snapshot, principal)
+    machines = (node.facts.architecture for node in nodes if node.facts)
     return StatusView.from_sources(
         peer,
         node=peer.name,
@@ -63,6 +65,7 @@ def status(snapshot: ClusterSnapshot, request: web.Request) -> StatusView:
         tasks_wanted=sum(service.wanted for service in services),
         tasks_ready=sum(service.ready for service in services),
         feature_level=snapshot.state.active_feature_level,
+        platforms=sorted({f"linux/{normalize_architecture(machine)}" for machine in machines if machine}),
         links=[
             NodeLinkView(
                 node=node.name,

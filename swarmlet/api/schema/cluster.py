@@ -50,6 +50,8 @@ class StatusView(ApiModel):
     tasks_ready: int
     feature_level: int = 1
     """The feature level that all members support. It rises when the last member is upgraded."""
+    platforms: list[str] = Field(default_factory=list)
+    """The platforms of the nodes, such as `linux/amd64`."""
     links: list[NodeLinkView] = Field(default_factory=list)
     problems: list[str]
     """The current problems of this node and the cluster, one line each."""

@@ -7,14 +7,17 @@ import typer
 
 from swarmlet.cli.compose_files import (
     FilesOption,
+    NoBuildOption,
     ProfilesOption,
     ProjectArgument,
+    RemoteOption,
     build_encrypted_deploy_request,
     find_default_compose_files,
     read_compose_files,
+    with_built_images,
 )
 from swarmlet.cli.connection import connect
-from swarmlet.cli.options import DryRunOption
+from swarmlet.cli.options import DRY_RUN, DryRunOption
 from swarmlet.cli.output import ProgressPrinter, is_machine_readable, print_result
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, diagnose_on_failure, wait_converged
@@ -27,17 +30,21 @@ def deploy(
     stack: ProjectArgument = None,
     files: FilesOption = None,
     profile: ProfilesOption = None,
+    remote: RemoteOption = False,
+    no_build: NoBuildOption = False,
     detach: DetachOption = False,
     timeout: TimeoutOption = TIMEOUT_S,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Create or update a stack from Compose files.
 
-    Changes only the services that differ, and waits until they are healthy. Without arguments it deploys ./compose.yaml
-    under Compose's project name.
+    Builds the images whose sources have changed, changes only the services that differ, and waits until they are
+    healthy. Without arguments it deploys ./compose.yaml under Compose's project name.
     """
     stack, given = read_compose_files(files or find_default_compose_files(), profile or [], stack=stack)
     client = connect()
+    if not no_build:
+        given = with_built_images(client, stack, given, is_dry_run=DRY_RUN.get(), is_remote=remote)
     request = build_encrypted_deploy_request(client, stack, given)
     progress = ProgressPrinter()
     reply = client.stacks.deploy(stack, request)

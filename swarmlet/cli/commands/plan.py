@@ -6,11 +6,13 @@ import typer
 
 from swarmlet.cli.compose_files import (
     FilesOption,
+    NoBuildOption,
     ProfilesOption,
     ProjectArgument,
     build_encrypted_deploy_request,
     find_default_compose_files,
     read_compose_files,
+    with_built_images,
 )
 from swarmlet.cli.connection import connect
 from swarmlet.cli.plan_output import print_plan
@@ -25,6 +27,7 @@ def plan(
     stack: ProjectArgument = None,
     files: FilesOption = None,
     profile: ProfilesOption = None,
+    no_build: NoBuildOption = False,
     detailed_exitcode: Annotated[
         bool, typer.Option("--detailed-exitcode", help="Exit with 2 if there are changes.")
     ] = False,
@@ -36,6 +39,8 @@ def plan(
     """
     stack, given = read_compose_files(files or find_default_compose_files(), profile or [], stack=stack)
     client = connect()
+    if not no_build:
+        given = with_built_images(client, stack, given, is_dry_run=True)
     request = build_encrypted_deploy_request(client, stack, given)
     view = print_plan(client.stacks.plan(stack, request))
     if detailed_exitcode and view.changes:

@@ -109,6 +109,10 @@ class Repository:
         path, headers = f"{self._path}/manifests/{tag or manifest.digest}", {"Content-Type": manifest.media_type}
         retry(lambda: _send(self.client, ApiRequest("PUT", path, {}, content, headers)))
 
+    def delete_tag(self, tag: str) -> None:
+        """Remove a tag. Its manifest stays until garbage collection finds it unused."""
+        retry(lambda: _send(self.client, ApiRequest("DELETE", f"{self._path}/manifests/{tag}")))
+
     def read_manifest(self, digest: str) -> bytes:
         """Return a manifest's content."""
         accepted = {"Accept": ", ".join((OCI_INDEX, OCI_MANIFEST, DOCKER_INDEX, DOCKER_MANIFEST))}

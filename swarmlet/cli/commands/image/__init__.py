@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from swarmlet.cli.commands.image import transfers
+from swarmlet.cli.commands.image import build, transfers
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
@@ -23,4 +23,5 @@ def list_images(stack: StackFilter = None) -> None:
     show_table(connect().images.list(stack), "name digest")
 
 
+app.command()(build.build)
 app.command()(transfers.push)

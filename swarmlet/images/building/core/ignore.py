@@ -1,0 +1,49 @@
+"""Match paths against `.dockerignore`. Source: https://docs.docker.com/build/concepts/context/#dockerignore-files."""
+
+import posixpath
+import re
+from typing import NamedTuple
+
+from swarmlet.errors import ActionFailed, quote_for_message
+
+_TOKEN = re.compile(r"\*\*/?|\\.|\[[^\]]+\]|.", re.DOTALL)
+_WILDCARDS = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
+
+
+class _Rule(NamedTuple):
+    pattern: re.Pattern[str]
+    is_exception: bool
+    prefix: str
+    """The text before the first wildcard."""
+
+
+class IgnoreRules:
+    """The patterns of an ignore file. The last one that matches a path or one of its parents decides."""
+
+    def __init__(self, text: str) -> None:
+        lines = (line.strip() for line in text.splitlines() if not line.startswith("#"))
+        self._rules = [_parse_rule(line) for line in lines if line]
+
+    def excludes(self, path: str) -> bool:
+        """Return whether a path, relative to the context, is left out."""
+        return next((not rule.is_exception for rule in reversed(self._rules) if rule.pattern.fullmatch(path)), False)
+
+    def may_include_below(self, directory: str) -> bool:
+        """Return whether an exception could match something inside an excluded directory."""
+        inside = f"{directory}/"
+        prefixes = (rule.prefix for rule in self._rules if rule.is_exception)
+        return any(prefix.startswith(inside) or inside.startswith(prefix) for prefix in prefixes)
+
+
+def _parse_rule(line: str) -> _Rule:
+    text = posixpath.normpath(line.removeprefix("!").strip()).lstrip("/")
+    expression = "".join(
+        _WILDCARDS.get(token) or (token if token[0] == "[" and token[-1] == "]" else re.escape(token[-1]))
+        for token in _TOKEN.findall(text)
+    )
+    try:
+        pattern = re.compile(f"{expression}(?:/.*)?", re.DOTALL)
+    except re.error as error:
+        message = f"the ignore pattern {quote_for_message(line)} is invalid ({error.msg}): correct it"
+        raise ActionFailed("BuildFailed", message) from None
+    return _Rule(pattern, line.startswith("!"), re.split(r"[*?[\\]", text)[0])
