@@ -242,6 +242,25 @@ class PodmanEngine:
             "inspect an image", lambda client: validate_response(ImageDetails, client.images.get(image).attrs)
         )
 
+    async def tag_image(self, image_id: str, name: str) -> None:
+        """Give an image a `REPOSITORY:TAG` name, taking it from any other image."""
+        await self._rename_image("tag", image_id, name)
+
+    async def untag_image(self, image_id: str, name: str) -> None:
+        """Remove a `REPOSITORY:TAG` name from an image, and keep the image."""
+        await self._rename_image("untag", image_id, name)
+
+    async def remove_image(self, image: str) -> None:
+        """Remove a name, and the image with its last name. Podman refuses to remove an image that a container uses."""
+        path = f"/images/{quote(image, safe='')}"
+        await self._write("remove an image", lambda client: client.api.delete(path).raise_for_status())
+
+    async def _rename_image(self, verb: str, image_id: str, name: str) -> None:
+        # podman-py has no untag.
+        repository, _, tag = name.rpartition(":")
+        path, params = f"/images/{image_id}/{verb}", {"repo": repository, "tag": tag}
+        await self._write(f"{verb} an image", lambda client: client.api.post(path, params=params).raise_for_status())
+
     # Networks
 
     async def has_network(self, network: str) -> bool:

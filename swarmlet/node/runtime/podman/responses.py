@@ -189,7 +189,10 @@ class ExecInspection(PodmanResponse):
 class Image(PodmanResponse):
     """One entry in Podman's image list."""
 
+    id: str = ""
     names: Sequence[str] = ()
+    containers: int = 0
+    """The number of containers that use it, running or not."""
 
 
 class ImageDetails(PodmanResponse):
@@ -199,6 +202,7 @@ class ImageDetails(PodmanResponse):
     entrypoint: Sequence[str] = Field((), validation_alias=AliasPath("Config", "Entrypoint"))
     volumes: Mapping[str, object] = Field({}, validation_alias=AliasPath("Config", "Volumes"))
     """Keyed by mount target."""
+    repo_tags: Sequence[str] = ()
     repo_digests: Sequence[str] = ()
     health_check: Mapping[str, object] = Field({}, validation_alias=AliasChoices("Healthcheck", "HealthCheck"))
 
@@ -207,6 +211,8 @@ class PullProgressLine(PodmanResponse):
     """One line of an image pull's progress stream."""
 
     error: str = Field("", alias="error")
+    id: str = Field("", alias="id")
+    """The image's id, on the last line."""
 
 
 class EngineVolume(PodmanResponse):

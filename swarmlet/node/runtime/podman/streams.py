@@ -5,6 +5,7 @@ cancelled reader disconnects at once, and a slow reader holds up Podman instead 
 """
 
 import asyncio
+import base64
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -49,9 +50,17 @@ class EngineStreams:
             params["tail"] = str(tail)
         return self._open("GET", f"/containers/{container}/logs", params, container=container)
 
-    def pull(self, image: str) -> ResponseBody:
-        """Pull an image, even if it is present. Read the progress with `read_json_lines`."""
-        return self._open("POST", "/images/pull", {"reference": image, "policy": "always"})
+    def pull(self, image: str, agent_password: str = "") -> ResponseBody:
+        """Pull an image, even if it is present. Read the progress with `read_json_lines`.
+
+        `agent_password` is for the agent's loopback endpoint, which has no TLS.
+        """
+        params = {"reference": image, "policy": "always"}
+        if not agent_password:
+            return self._open("POST", "/images/pull", params)
+        login = base64.urlsafe_b64encode(json.dumps({"username": "podman", "password": agent_password}).encode())
+        headers = {"X-Registry-Auth": login.decode()}
+        return self._open("POST", "/images/pull", {**params, "tlsVerify": "false"}, headers=headers)
 
     def start_exec(self, exec_id: str) -> ResponseBody:
         """Start a command that takes no input. Read its output with `read_output_frames`."""
@@ -77,7 +86,13 @@ class EngineStreams:
 
     @asynccontextmanager
     async def _open(
-        self, method: str, path: str, params: Mapping[str, str], body: object = None, container: str = ""
+        self,
+        method: str,
+        path: str,
+        params: Mapping[str, str],
+        body: object = None,
+        container: str = "",
+        headers: Mapping[str, str] | None = None,
     ) -> AsyncIterator[aiohttp.StreamReader]:
         if self._is_closed:
             raise RuntimeUnavailable(RUNTIME_NAME, "this agent is stopping")
@@ -89,7 +104,7 @@ class EngineStreams:
             )
         url = f"http://podman{API_PATH}{path}"
         try:
-            async with self._session.request(method, url, params=params, json=body) as response:
+            async with self._session.request(method, url, params=params, json=body, headers=headers) as response:
                 if response.status >= 400:
                     raise error_from_response(response.status, await response.read(), container)
                 self._responses.add(response)
