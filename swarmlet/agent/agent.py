@@ -25,6 +25,7 @@ from swarmlet.agent.components.tasks import TasksComponent
 from swarmlet.agent.components.volumes import VolumesComponent
 from swarmlet.agent.components.watchdog import WatchdogComponent
 from swarmlet.agent.from_config import (
+    connect_runtime_to_images,
     open_runtime,
 )
 from swarmlet.api.agent_context import AgentContext
@@ -53,6 +54,7 @@ class Agent:
         secrets = register(SecretsComponent(cluster, audit.log))
         volumes = register(VolumesComponent(config, cluster))
         images = register(ImagesComponent(config, cluster))
+        connect_runtime_to_images(runtime, images.services, lambda: cluster.state)
         tasks = register(TasksComponent(config, cluster, secrets, volumes, runtime))
         register(BackupsComponent(cluster, volumes, tasks, audit.log))
         register(LeaderComponent(config, cluster, tasks))

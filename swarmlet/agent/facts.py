@@ -45,12 +45,18 @@ class NodeFactsPublisher:
         self._config, self._offered = config, allocatable_resources(config)
         self._membership = membership
         self._cache: CacheKeys = ()
+        self._prepulls: dict[str, str] | None = {} if config.runtime.kind == "podman" else None
         self._is_new = True
         self._vips: dict[str, FloatingIpStatus] = {}
 
     def update_cache(self, cache: CacheKeys) -> None:
         """Publish the node's cached images."""
         self._cache = cache
+        self.publish()
+
+    def update_prepulls(self, results: dict[str, str]) -> None:
+        """Publish the results of pulling upcoming images."""
+        self._prepulls = results
         self.publish()
 
     def update_floating_ip(self, address: str, status: FloatingIpStatus) -> None:
@@ -80,6 +86,7 @@ class NodeFactsPublisher:
                 devices=config.resources.device_counts,
                 device_ids={kind: tuple(has) for kind, has in config.resources.named_devices.items()},
                 images=self._cache,
+                prepulls=self._prepulls,
                 is_new=self._is_new,
                 serves_ingress=config.serves_ingress,
                 vips=self._vips,

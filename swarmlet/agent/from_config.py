@@ -12,8 +12,10 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from swarmlet.cluster.gossip.core.settings import GossipSettings
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.core.settings import RaftSettings
+from swarmlet.images.services import ImageServices
 from swarmlet.model.ids import NodeId
 from swarmlet.model.spec import Resources
+from swarmlet.model.state import ClusterState
 from swarmlet.network.certificates.acme import AcmeClient
 from swarmlet.network.certificates.core.planning import AcmeOptions
 from swarmlet.network.certificates.dns import DnsChallengeRecords
@@ -85,14 +87,22 @@ def open_runtime(config: Config, state_dir: Path, node_id: NodeId) -> Runtime:
     if settings.kind == "podman":
         from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 
-        return PodmanRuntime(
-            settings.podman_socket, config.cluster, node_id, state_dir, settings.workers, settings.containers_dir
-        )
+        return PodmanRuntime(settings.podman_socket, config.cluster, node_id, state_dir, settings.workers)
     from swarmlet.node.runtime.process.runtime import ProcessRuntime
 
     if os.geteuid() == 0:
         log.warning("processes_may_run_as_root", reason="services that specify no user run as root on this host")
     return ProcessRuntime(state_dir, settings.images_dir, config.cluster, node_id)
+
+
+def connect_runtime_to_images(runtime: Runtime, images: ImageServices, state: Callable[[], ClusterState]) -> None:
+    """Make Podman pull through this agent. The process runtime pulls nothing."""
+    if runtime.name == "podman":
+        from swarmlet.images.pulling.source import ImageSource
+        from swarmlet.node.runtime.podman.runtime import PodmanRuntime
+
+        assert isinstance(runtime, PodmanRuntime)
+        runtime.puller.source = ImageSource(images, state)
 
 
 def allocatable_resources(config: Config) -> Resources:

@@ -1,6 +1,6 @@
-"""Short hash keys for the images on a node, so that hundreds fit in its gossip record.
+"""The names of images on a node, and short hash keys for them, so that hundreds fit in its gossip record.
 
-A hash collision only affects placement preference.
+A hash collision only affects placement preference, or when an image is pulled or removed.
 """
 
 import base64
@@ -12,13 +12,23 @@ KEYS_MAX = 200
 KEY_BYTES = 6
 _PREFIXES = ("docker.io/library/", "docker.io/", "localhost/")
 """Prefixes that container engines add to names without a registry."""
+LOOPBACK_REPOSITORY = "swarmlet-pull"
+"""The repository under which Podman pulls from its agent. The image is then renamed."""
+_DIGEST_TAG = ":swarmlet-sha256-"
+
+
+def digest_tag_name(repository: str, digest: str) -> str:
+    """Return the name by which Podman finds `REPOSITORY@DIGEST`. Only a tag can add an image to a repository."""
+    return repository + _DIGEST_TAG + digest.removeprefix("sha256:")
 
 
 def image_name_hash(name: str) -> str:
     """Return a short hash that is the same for all spellings of an image name."""
     for prefix in _PREFIXES:
         name = name.removeprefix(prefix)
-    return _key(_with_tag(name))
+    name, at, digest = name.replace(_DIGEST_TAG, "@sha256:").partition("@")
+    tagged = _with_tag(name)
+    return _key(f"{tagged.rpartition(':')[0]}@{digest}" if at else tagged)
 
 
 def pin_image_digest(name: str, digest: str) -> str:

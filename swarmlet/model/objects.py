@@ -108,6 +108,13 @@ class Task(StoredModel, key=TASKS + "{id}"):
     image_digest: str = ""
     """Registry digest of the image that the revision's first task pulled. Empty if none has."""
 
+    def needs_prepull(self, successor: TaskTemplate) -> bool:
+        """Return whether the task's node should pull its successor's image before the task stops.
+
+        A name without a digest usually exists only on the nodes, so there is nothing to pull.
+        """
+        return self.may_start and not self.run and "@" in successor.image and successor.image != self.template.image
+
     @property
     def may_start(self) -> bool:
         """Whether the task should run and has not finished permanently."""

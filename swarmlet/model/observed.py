@@ -224,6 +224,11 @@ class NodeFacts(FrozenModel):
     """Device IDs, for the kinds whose devices are listed individually."""
     images: tuple[str, ...] = ()
     """Keys of the images present on the node (see `model.image_cache`)."""
+    prepulls: dict[str, str] | None = None
+    """The results of pulling the images of upcoming revisions, by image key: an error, or empty if it is present.
+
+    An image is missing while it is being pulled. None if the node pulls no images.
+    """
     is_new: bool = False
     """The agent has just started, so tasks that it has not reported yet may still be running."""
     serves_ingress: bool = True

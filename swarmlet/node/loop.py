@@ -112,12 +112,13 @@ class NodeReconciler:
         self.tasks_released = ChangeSignal()
         """Signalled after the first listing, and when `local_tasks` loses an entry."""
         inventory = SharedContainerLister(runtime, clock, settings.query_timeout_s)
+        self.images = SharedImagePuller(runtime, clock, settings.image_timeout_s)
         self._context = RunnerContext(
             node_id=node_id,
             node_name=node_name,
             runtime=runtime,
             inventory=inventory,
-            images=SharedImagePuller(runtime, clock, settings.image_timeout_s),
+            images=self.images,
             devices=DeviceAllocator(
                 devices, runtime, inventory, self.statuses, lambda: tuple((self._desired or {}).values())
             ),

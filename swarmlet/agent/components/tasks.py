@@ -30,6 +30,7 @@ from swarmlet.node.config import Config
 from swarmlet.node.exclusive_leases import ExclusiveLeases
 from swarmlet.node.exec.authorized import SESSION_RPC
 from swarmlet.node.host_reports import HostPortsLoop, ImageCacheLoop, allocated_tcp_ports
+from swarmlet.node.image_upkeep import ImagePrepuller, remove_unused_images
 from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.mounts.mounter import VolumeMounter
 from swarmlet.node.mounts.provisioning import ProvisioningRpc
@@ -111,6 +112,10 @@ class TasksComponent(AgentComponent):
         network.on_duplex(SESSION_RPC, self.sessions.serve)
         self.facts = NodeFactsPublisher(config, membership)
         self._image_cache = ImageCacheLoop(runtime, lambda: self.loop.changes, self.facts.update_cache)
+        self._prepuller = (
+            ImagePrepuller(self.loop.images, NodeSettings(), self.facts.update_prepulls) if has_containers else None
+        )
+        self._is_current = asyncio.Event()
         self._usage = UsageLoop(
             runtime,
             self.loop.statuses,
@@ -144,6 +149,7 @@ class TasksComponent(AgentComponent):
             self.sessions.clean_up_previous_sessions(),
             self._usage.run(),
             self._image_cache.run(),
+            self._maintain_images(),
             self._follow_assignments(),
             self._host_ports.run(),
             self._mounter.follow_copies(self._copies_changed),
@@ -175,6 +181,16 @@ class TasksComponent(AgentComponent):
         if has_failed and (status := self.loop.statuses().get(evidence.task)) is not None:
             self._publish(evidence.task, status)
 
+    async def _maintain_images(self) -> None:
+        """Pull upcoming images and remove unused ones, but only after catching up."""
+        if self._prepuller is None:
+            return
+        await self._is_current.wait()
+        cluster = self._cluster
+        async with asyncio.TaskGroup() as group:
+            group.create_task(remove_unused_images(self.runtime, cluster.node_id, lambda: cluster.state))
+            await self._prepuller.run(cluster.node_id, lambda: cluster.state, cluster.consensus.replica.changed)
+
     async def _follow_assignments(self) -> None:
         """Pass assignments to the node loop, but only after catching up: stale state must not stop tasks."""
         while True:
@@ -186,6 +202,7 @@ class TasksComponent(AgentComponent):
                 await asyncio.sleep(LEADER_RETRY_S)
         for prerequisite in self.prerequisites:
             await prerequisite()
+        self._is_current.set()
         is_first = True
         with subscribe_to_signals(self._cluster.consensus.replica.changed) as changed:
             while True:

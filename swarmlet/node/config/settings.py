@@ -85,11 +85,6 @@ class RuntimeSettings(ConfigSection):
     """
     podman_socket: values.PodmanSocket = "unix:///run/podman/podman.sock"
     """Podman's API socket. For rootless Podman it is usually unix:///run/user/UID/podman/podman.sock."""
-    containers_dir: values.FilePath | None = Field(default=None, examples=["/etc/containers"])
-    """Directory of Podman's `policy.json`, which the agent extends while it verifies a signed image.
-
-    Default: /etc/containers for root, otherwise ~/.config/containers.
-    """
     images_dir: values.FilePath = Field(default=DERIVED, examples=["/var/lib/swarmlet/images"])
     """Image directory of the process runtime.
 

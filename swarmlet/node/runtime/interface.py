@@ -10,7 +10,7 @@ Every implementation follows these rules, which the contract tests check:
 - Every error is a `ContainerRuntimeError`. Every call except an image pull finishes in bounded time.
 """
 
-from collections.abc import AsyncGenerator, Collection, Iterator, Mapping
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from enum import StrEnum
 from typing import Literal, NewType, Protocol
@@ -311,12 +311,15 @@ class Runtime(Protocol):
         """Pull an image if the policy requires it, and return its registry digest ("" if not pulled).
 
         Raises:
-            ImageUnknown: If the registry has no such image, so retrying is pointless.
+            ImageNotInRegistry: If the registry has no such image, so retrying is pointless.
             ImageUnavailable: For any other failure.
         """
 
     async def ensure_signed_image(self, image: str, key_pem: str) -> None:
         """Ensure that the image is present and its signature verified on this host. Raises `ImageUnavailable`."""
+
+    async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:
+        """Remove images that this runtime pulled, by age and disk pressure, except those that `needed` names."""
 
     async def describe_image(self, image: str) -> ImageDescription:
         """Return the HEALTHCHECK and the volumes of a local image."""

@@ -206,6 +206,9 @@ def _services_due(kept: _PassCache, situation: ReconcileInput, dirty: StateChang
     if any(_cache_changed(view, node) for node in heard_of.values()):
         changed |= view.lacking_images
         may_fit_now = True
+    for node in heard_of.values():
+        if _prepulls_changed(view, node):
+            changed |= {task.service for task in state.tasks_on(node.id)}
     may_fit_now |= bool(kept.awaiting_capacity) and any(
         _misses_other_images(view, node, now) for node in heard_of.values()
     )
@@ -236,6 +239,12 @@ def _cache_changed(view: ClusterView, node: ObservedNode) -> bool:
     """Return whether the node's cached images have changed."""
     known = view.nodes.get(node.id)
     return known is not None and known.observed is not None and known.observed.facts is not node.facts
+
+
+def _prepulls_changed(view: ClusterView, node: ObservedNode) -> bool:
+    known = view.nodes.get(node.id)
+    before = known.observed.facts if known and known.observed else None
+    return (before and before.prepulls) != (node.facts and node.facts.prepulls)
 
 
 def _misses_other_images(view: ClusterView, node: ObservedNode, now: float) -> bool:

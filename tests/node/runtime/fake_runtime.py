@@ -181,6 +181,9 @@ class FakeRuntime:
         self.images.add(image)
         return FETCHED
 
+    async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:
+        pass
+
     async def describe_image(self, image: str) -> ImageDescription:
         self._called("describe_image", image)
         return ImageDescription(self.image_checks.get(image), self.image_volumes.get(image, ()))

@@ -1,23 +1,16 @@
-"""Look up, pull and inspect Podman images. The caller deduplicates concurrent pulls.
+"""Interpret Podman's descriptions of images and its pull errors.
 
 Only Docker-format images have a HEALTHCHECK.
 """
 
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any
 
 import structlog
 
-from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import CommandProbe, HealthCheck, parse_healthcheck_test
-from swarmlet.node.runtime.interface import ImageNotInRegistry, ImageUnavailable
-from swarmlet.node.runtime.podman import short_names
-from swarmlet.node.runtime.podman.engine import PodmanEngine
-from swarmlet.node.runtime.podman.errors import EngineRefused
-from swarmlet.node.runtime.podman.responses import ImageDetails, PullProgressLine, parse_response
-from swarmlet.node.runtime.podman.streams import read_json_lines
+from swarmlet.node.runtime.podman.responses import ImageDetails
 
 _UNKNOWN = re.compile(
     r"(manifest|name) unknown|repository name not known|unknown: .*not found|StatusCode: 404", re.IGNORECASE
@@ -31,64 +24,7 @@ _TIMINGS = {
 }
 """HEALTHCHECK timing fields. Values are in nanoseconds, and 0 means unset."""
 
-NO_REGISTRY = "no unqualified-search registries"
-"""The engine's error for a short name when the host has no search registries."""
-DOCKER_HUB, OFFICIAL = "docker.io/", "docker.io/library/"
-"""Compose files mean these. The engine finds such an image by its short name, too."""
-
 log = structlog.get_logger()
-
-
-async def ensure_image_present(engine: PodmanEngine, image: str, policy: PullPolicy) -> str:
-    """Pull an image if the policy requires it, and return its digest ("" if not pulled). Raises `ImageUnavailable`."""
-    try:
-        local_name = await short_names.find_local_image(engine, image)
-        if local_name and policy is not PullPolicy.ALWAYS:
-            return ""
-        if policy is PullPolicy.NEVER:
-            raise ImageUnavailable(image, "it is not on this node, and its pull policy is never")
-        try:
-            # Pulling by short name would refresh a cached image of the same name from another registry.
-            has_look_alike = not local_name and await engine.has_image(image)
-            await (_pull_by_full_name if has_look_alike else _pull)(engine, image)
-        except ImageUnavailable as refused:
-            if NO_REGISTRY not in str(refused):
-                raise
-            await _pull(engine, image, f"{DOCKER_HUB if '/' in image else OFFICIAL}{image}")
-        if (local_name := await short_names.find_local_image(engine, image)) is None:
-            raise ImageUnavailable(
-                image, "Podman pulled it from a registry that is not in registries.conf: use its fully qualified name"
-            )
-        return repo_digest(await inspect_local_image(engine, local_name))
-    except EngineRefused as refused:
-        raise ImageUnavailable(image, str(refused)) from None
-
-
-async def inspect_local_image(engine: PodmanEngine, image: str) -> ImageDetails:
-    """Inspect a local image, resolving short names. Raises `EngineRefused`."""
-    return await engine.inspect_image(await short_names.resolve_image_name(engine, image))
-
-
-async def _pull_by_full_name(engine: PodmanEngine, image: str) -> None:
-    """Try each full name in order, moving on only if a registry reports that it has no such image."""
-    *first, last = (
-        candidate for candidate in await short_names.candidate_names(image) if candidate != short_names.LOCAL + image
-    )
-    for name in first:
-        with suppress(ImageNotInRegistry):
-            return await _pull(engine, image, name)
-    return await _pull(engine, image, last)
-
-
-async def _pull(engine: PodmanEngine, image: str, whole_name: str = "") -> None:
-    """Pull an image. The engine responds 200 immediately and reports failure in the body."""
-    error = ""
-    async with engine.streams.pull(whole_name or image) as reader:
-        async for line in read_json_lines(reader):
-            error = parse_response(PullProgressLine, line).error or error
-    if error:
-        kind = ImageNotInRegistry if is_image_not_found_error(error) else ImageUnavailable
-        raise kind(image, " ".join(error.split()))
 
 
 def is_image_not_found_error(error: str) -> bool:

@@ -259,9 +259,10 @@ class PodmanEvent(PodmanResponse):
 
 
 class EngineInfo(PodmanResponse):
-    """The cgroup and rootless settings reported by `podman info`."""
+    """The cgroup, rootless and storage settings reported by `podman info`."""
 
     cgroups: str = Field(default="", validation_alias=AliasPath("host", "cgroupVersion"))
     manager: str = Field(default="", validation_alias=AliasPath("host", "cgroupManager"))
     controllers: tuple[str, ...] = Field(default=(), validation_alias=AliasPath("host", "cgroupControllers"))
     is_rootless: bool = Field(default=True, validation_alias=AliasPath("host", "security", "rootless"))
+    storage_dir: str = Field(default="", validation_alias=AliasPath("store", "graphRoot"))

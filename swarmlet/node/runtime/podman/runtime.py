@@ -9,7 +9,7 @@ import asyncio
 import os
 import secrets
 import signal
-from collections.abc import AsyncGenerator, Collection, Mapping
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -71,9 +71,8 @@ from swarmlet.node.runtime.podman.network_rules import FirewallRuleRepairer
 from swarmlet.node.runtime.podman.networks import BridgeNetworks
 from swarmlet.node.runtime.podman.observer import ContainerObserver
 from swarmlet.node.runtime.podman.pods import PodManager
+from swarmlet.node.runtime.podman.pulls import ImagePuller
 from swarmlet.node.runtime.podman.responses import ContainerSummary
-from swarmlet.node.runtime.podman.signature_policy import SignaturePolicyFiles, default_containers_config_dir
-from swarmlet.node.runtime.podman.signed_images import SignedImagePuller
 from swarmlet.node.runtime.podman.state_cache import ContainerObservation, parse_container_state
 from swarmlet.node.runtime.podman.volumes import DirectorySetup, EngineVolumes
 from swarmlet.node.runtime.processes import is_container_process
@@ -105,16 +104,13 @@ class PodmanRuntime:
         node_id: NodeId,
         state_dir: Path,
         workers: int = 4,
-        containers_dir: Path | None = None,
     ) -> None:
         """`state_dir` holds leases, guards and mounted files, and belongs to this node alone."""
         self._cluster = cluster
         self._node_id = node_id
         self._engine = PodmanEngine(socket_url, workers)
-        self._signed = SignedImagePuller(
-            self._engine, SignaturePolicyFiles(containers_dir or default_containers_config_dir()), state_dir / "signed"
-        )
         self._full_names = short_names.ImageNameCache(self._engine)
+        self.puller = ImagePuller(self._engine, state_dir)
         self._execs = ExecRunner(self._engine)
         self._sessions: PodmanSessions | None = None
         self._leases = LeaseFiles(state_dir / LEASES_DIR)
@@ -141,18 +137,23 @@ class PodmanRuntime:
 
     async def ensure_image(self, image: str, policy: PullPolicy = PullPolicy.MISSING) -> str:
         """Pull an image if the policy requires it, and return its digest ("" if not pulled)."""
-        digest = await images.ensure_image_present(self._engine, image, policy)
-        await self._full_names.refresh(image)
+        local_name, digest = await self.puller.ensure_present(image, policy)
+        self._full_names.remember(image, local_name)
         return digest
 
     async def ensure_signed_image(self, image: str, key_pem: str) -> None:
         """Ensure that the image is present and its signature verified on this host."""
-        await self._signed.ensure_verified(image, key_pem)
+        await self.puller.verify_signature(image, key_pem)
+        await self.ensure_image(image)
+
+    async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:
+        """Remove images that this runtime pulled, by age and disk pressure, except those that `needed` names."""
+        await self.puller.pulled.remove_unused(needed)
 
     async def describe_image(self, image: str) -> ImageDescription:
         """Return the HEALTHCHECK and the volumes of a local image."""
         try:
-            details = await images.inspect_local_image(self._engine, await self._full_names.resolve(image))
+            details = await self._engine.inspect_image(await self._full_names.resolve(image))
         except EngineRefused as refused:
             raise ImageUnavailable(image, str(refused)) from None
         return ImageDescription(images.parse_image_health_check(details), tuple(details.volumes))
@@ -205,7 +206,7 @@ class PodmanRuntime:
                 await self._directories.populate(directory, target, template, host.limits)
             if spec.template.command == () and spec.template.entrypoint is None:
                 # The engine honours an empty command only if the entrypoint is given explicitly.
-                described = await images.inspect_local_image(self._engine, spec.template.image)
+                described = await self._engine.inspect_image(payload["image"])
                 payload["entrypoint"] = list(described.entrypoint)
             try:
                 container_id = await self._create_with_mount_sources(payload, spec, network)

@@ -4,7 +4,8 @@ Podman matches any cached image with the same suffix, so `postgres:17` could res
 run one stack's code as another's database. The engine is therefore given only full names.
 
 - Candidates, in Podman's order: the host's alias, `localhost/`, the host's search registries, Docker Hub.
-- Digests and image ids identify the content itself and are left unchanged.
+- Podman also finds an image by its id, and version 4 by its digest under any name. So a name with a digest matches only
+  an image of the same repository, and an id never matches an image that only a stack's own repository has supplied.
 
 Source: containers-registries.conf(5).
 """
@@ -15,9 +16,12 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from swarmlet.model.image_cache import LOOPBACK_REPOSITORY
 from swarmlet.model.image_reference import DOCKER_HUB, ImageReference
+from swarmlet.model.images import is_pushed
 from swarmlet.node.runtime.interface import ImageUnavailable
 from swarmlet.node.runtime.podman.engine import PodmanEngine
+from swarmlet.node.runtime.podman.responses import ImageDetails
 
 LOCAL = "localhost/"
 CACHE_TTL_S = 5.0
@@ -25,14 +29,14 @@ _IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{12,64}")
 
 
 def is_short_name(image: str) -> bool:
-    """Return whether an image name has no registry and no digest, and is not an image id."""
+    """Return whether an image name has no registry and is not an image id."""
     parsed = ImageReference.parse(image)
-    return parsed is not None and not parsed.registry and not parsed.digest and not _IMAGE_ID.fullmatch(image)
+    return parsed is not None and not parsed.registry and not _IMAGE_ID.fullmatch(image)
 
 
 def expand_short_name(image: str, settings: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return a short name's candidate full names, given the host's registries.conf and drop-ins."""
-    path, colon, tag = image.partition(":")
+    path = re.split("[:@]", image)[0]
     alias, searched = "", list[str]()
     for conf in settings:
         alias = conf.get("aliases", {}).get(path, alias)
@@ -40,7 +44,7 @@ def expand_short_name(image: str, settings: Iterable[Mapping[str, Any]]) -> list
         searched = conf.get("unqualified-search-registries", of_version_1)
     on_hub = f"{DOCKER_HUB}/{image}" if "/" in path else f"{DOCKER_HUB}/library/{image}"
     elsewhere = (on_hub if registry == DOCKER_HUB else f"{registry}/{image}" for registry in searched)
-    return [*dict.fromkeys((*([alias + colon + tag] if alias else []), LOCAL + image, *elsewhere, on_hub))]
+    return [*dict.fromkeys((*([alias + image.removeprefix(path)] if alias else []), LOCAL + image, *elsewhere, on_hub))]
 
 
 async def candidate_names(image: str) -> list[str]:
@@ -58,14 +62,32 @@ async def candidate_names(image: str) -> list[str]:
 async def find_local_image(engine: PodmanEngine, image: str) -> str | None:
     """Return the full name of the local image, or None. Raises `ImageUnavailable` and `EngineRefused`."""
     for name in await candidate_names(image):
-        if await engine.has_image(name):
+        if await engine.has_image(name) and (_is_exact(name) or _may_match(name, await engine.inspect_image(name))):
             return name
     return None
 
 
+def _is_exact(name: str) -> bool:
+    """Return whether Podman matches a name only with an image that has this very name."""
+    parsed = ImageReference.parse(name)
+    return parsed is not None and bool(parsed.registry) and not parsed.digest and parsed.path != LOOPBACK_REPOSITORY
+
+
+def _may_match(name: str, image: ImageDetails) -> bool:
+    names = filter(None, map(ImageReference.parse, (*image.repo_tags, *image.repo_digests)))
+    repositories = {known.repository for known in names if known.path != LOOPBACK_REPOSITORY}
+    wanted = ImageReference.parse(name)
+    if wanted is not None and wanted.registry:
+        return wanted.repository in repositories
+    return not all(map(is_pushed, repositories))
+
+
 async def resolve_image_name(engine: PodmanEngine, image: str) -> str:
     """Return a name that matches the intended image or nothing. Raises the same errors as `find_local_image`."""
-    return (await find_local_image(engine, image) or LOCAL + image) if is_short_name(image) else image
+    name = image if _is_exact(image) else await find_local_image(engine, image)
+    if name is None and not (is_short_name(image) and _is_exact(LOCAL + image)):
+        raise ImageUnavailable(image, "it is not on this node")
+    return name or LOCAL + image
 
 
 class ImageNameCache:
@@ -76,9 +98,9 @@ class ImageNameCache:
         self._entries: dict[str, tuple[str, float]] = {}
         """Full name and expiry time by short name."""
 
-    async def refresh(self, image: str) -> None:
-        """Resolve an image name and cache the result. Raises the same errors as `find_local_image`."""
-        name, now = await resolve_image_name(self._engine, image), time.monotonic()
+    def remember(self, image: str, name: str) -> None:
+        """Cache the full name that an image has just been found under."""
+        now = time.monotonic()
         self._entries = {short: found for short, found in self._entries.items() if now < found[1]}
         self._entries[image] = name, now + CACHE_TTL_S
 

@@ -10,7 +10,7 @@ import secrets
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncGenerator, Collection, Set
+from collections.abc import AsyncGenerator, Callable, Collection, Set
 from contextlib import suppress
 from pathlib import Path
 
@@ -107,6 +107,9 @@ class ProcessRuntime:
     async def ensure_signed_image(self, image: str, key_pem: str) -> None:
         """Raise `ImageUnavailable`, since this runtime cannot verify signatures."""
         raise ImageUnavailable(image, "the process runtime can't verify a signature: use a node with Podman")
+
+    async def remove_unused_images(self, needed: Callable[[], Collection[str]]) -> None:
+        """Do nothing, since nothing is pulled."""
 
     async def describe_image(self, image: str) -> ImageDescription:
         """Return an empty description, since image directories have no HEALTHCHECK or VOLUME."""

@@ -22,6 +22,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from swarmlet.model.ids import NO_NODE, NodeId, TaskId
+from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.objects import NodeStatus, Service, Task
 from swarmlet.model.service.job import RunId
 from swarmlet.model.spec import ServiceMode
@@ -323,6 +324,8 @@ def _stop_outdated_first(view: ClusterView, plan: ServicePlan, context: RolloutC
     for slot in rollout.next_slots_to_update(view, slots, context, among):
         if has_volumes and _keeps_old_task(view, plan, slot):
             continue
+        if _awaits_image(view, plan, slot.best_task):
+            continue
         if not budget.try_consume(slot.best_task):
             break
         chosen += slot.outdated
@@ -331,6 +334,28 @@ def _stop_outdated_first(view: ClusterView, plan: ServicePlan, context: RolloutC
     if not chosen and not plan.blocked_reason and context.new_max is None and any(slot.outdated for slot in among):
         plan.blocked_reason = str(budget)
     plan.remove_stopping_tasks()
+
+
+def _awaits_image(view: ClusterView, plan: ServicePlan, old: TaskRecord) -> bool:
+    """Return whether a serving task must keep running because its node lacks the new image, and report why."""
+    spec, progress = plan.service.spec, plan.progress
+    facts = old.node.observed.facts if old.node and old.node.observed else None
+    if facts is None or facts.prepulls is None or not old.task.needs_prepull(spec.template):
+        return False
+    if old.readiness is not TaskReadiness.READY or old.eviction_reason:
+        return False
+    error = facts.prepulls.get(image_name_hash(spec.template.image))
+    if error == "" or view.eligibility.misplacement_reason(plan.service.id, spec, old.task.node):
+        return False
+    node = view.node_name(old.task.node)
+    plan.blocked_reason = f"{node} can't pull the new image: {error}" if error else f"{node} pulls the new image"
+    plan.report.add_message(f"the old task keeps running while {plan.blocked_reason}")
+    if error and progress.rollback_transaction is None:
+        since = max(progress.rollout.started_at, progress.rollout.failures_count_from)
+        view.schedule_reconcile(since + spec.rollout.failure_grace_period_s)
+        if view.now >= since + spec.rollout.failure_grace_period_s:
+            progress.fail_permanently(plan.blocked_reason)
+    return True
 
 
 def _group(view: ClusterView, plan: ServicePlan) -> list[Service]:

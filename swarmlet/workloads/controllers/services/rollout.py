@@ -2,7 +2,8 @@
 
 - Start-first: a new task starts beside the old one, which stops when the new one is available (or has exited, if the
   old one is not serving either). No ready slot is lost. At most `surge` slots hold more than one task.
-- Stop-first: the old task stops within the disruption budget, then the empty slot gets a new one.
+- Stop-first: the old task stops within the disruption budget, once its node has pulled the new image. Then the empty
+  slot gets a new one.
 - Blue-green: every slot gets a new task, and all old ones stop when all new ones are available.
 - Replacements for evicted tasks (see `eviction`) do not count against the surge, so a stuck rollout never blocks a
   drain.

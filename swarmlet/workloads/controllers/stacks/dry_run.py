@@ -194,6 +194,8 @@ def _converged_node(
     statuses: Mapping[TaskId, TaskStatus] = {
         task.id: _status(task, node.tasks.get(task.id), task.service in completing, now) for task in tasks
     }
+    if node.facts is not None and node.facts.prepulls is not None:  # pulls take no time here
+        node = replace(node, facts=node.facts.model_copy(update={"prepulls": None}))
     return node if statuses == node.tasks else replace(node, tasks=statuses)
 
 

@@ -1,0 +1,102 @@
+"""Pull a service's new image while its old tasks still run on this node, and remove images that nothing needs.
+
+A stop-first rollout waits for the result before it stops a task here. Other rollouts only become faster.
+"""
+
+import asyncio
+from collections.abc import Callable
+
+import structlog
+
+from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
+from swarmlet.model.ids import NodeId
+from swarmlet.model.image_cache import image_name_hash, pin_image_digest
+from swarmlet.model.spec import TaskTemplate
+from swarmlet.model.state import ClusterState
+from swarmlet.node.coalesced_calls import SharedImagePuller
+from swarmlet.node.runtime.interface import ContainerRuntimeError, Runtime, log_and_suppress_errors
+from swarmlet.node.settings import NodeSettings
+
+CONCURRENT_PULLS_MAX = 3
+ERROR_CHARS_MAX = 300
+COLLECT_INTERVAL_S = 300.0
+
+log = structlog.get_logger()
+
+
+class ImagePrepuller:
+    """Background loop that pulls the images of upcoming revisions and publishes the results."""
+
+    def __init__(
+        self, images: SharedImagePuller, settings: NodeSettings, publish: Callable[[dict[str, str]], None]
+    ) -> None:
+        """`publish` receives the value of `NodeFacts.prepulls` whenever it changes."""
+        self._images, self._settings, self._publish = images, settings, publish
+        self._results: dict[str, str] = {}
+        self._slots = asyncio.Semaphore(CONCURRENT_PULLS_MAX)
+
+    async def run(self, node: NodeId, state: Callable[[], ClusterState], state_changed: ChangeSignal) -> None:
+        """Follow the cluster state until cancelled."""
+        pulls: dict[str, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as group:
+            with subscribe_to_signals(state_changed) as changed:
+                while True:
+                    changed.clear()
+                    wanted = upcoming_images(state(), node)
+                    for key in pulls.keys() - wanted.keys():
+                        pulls.pop(key).cancel()
+                        if self._results.pop(key, None) is not None:
+                            self._publish(dict(self._results))
+                    for key in wanted.keys() - pulls.keys():
+                        pulls[key] = group.create_task(self._pull(key, wanted[key]))
+                    await changed.wait()
+
+    async def _pull(self, key: str, template: TaskTemplate) -> None:
+        failures = 0
+        while error := await self._try_pull(template):
+            failures += 1
+            if failures >= self._settings.image_lacking_after:
+                self._report(key, error[:ERROR_CHARS_MAX])
+            await asyncio.sleep(self._settings.image.delay_s(failures))
+        self._report(key, "")
+
+    async def _try_pull(self, template: TaskTemplate) -> str:
+        try:
+            async with self._slots:
+                await self._images.ensure_present(template.image, template.pull_policy, signed_by=template.signed_by)
+        except (ContainerRuntimeError, TimeoutError) as error:
+            return getattr(error, "message", str(error)) or "the pull timed out"
+        except Exception as unforeseen:  # a bug in the runtime must not stop the agent
+            log.exception("prepull_failed", image=template.image)
+            return f"{type(unforeseen).__name__}: {unforeseen}"
+        return ""
+
+    def _report(self, key: str, error: str) -> None:
+        if self._results.get(key) != error:
+            self._results[key] = error
+            self._publish(dict(self._results))
+
+
+def upcoming_images(state: ClusterState, node: NodeId) -> dict[str, TaskTemplate]:
+    """Return the templates whose images will replace those of a node's tasks, by the hash of the image's name."""
+    tasks = (task for task in state.tasks_on(node) if task.service in state.services)
+    pairs = ((task, state.services[task.service].value.spec.template) for task in tasks)
+    return {image_name_hash(template.image): template for task, template in pairs if task.needs_prepull(template)}
+
+
+def needed_images(state: ClusterState, node: NodeId) -> set[str]:
+    """Return the image names of the node's tasks, of all services and of all retained revisions."""
+    names = {service.value.spec.template.image for service in state.services.values()}
+    names.update(pin_image_digest(task.template.image, task.image_digest) for task in state.tasks_on(node))
+    for revision in (entry.value for history in state.history.values() for entry in history.values()):
+        digests = ("", *revision.image_digests.values())
+        names.update(pin_image_digest(revision.spec.template.image, digest) for digest in digests)
+    return names
+
+
+async def remove_unused_images(runtime: Runtime, node: NodeId, state: Callable[[], ClusterState]) -> None:
+    """Periodically remove the pulled images that nothing needs, until cancelled."""
+    while True:
+        await asyncio.sleep(COLLECT_INTERVAL_S)
+        with log_and_suppress_errors("image_collection_failed"):
+            await runtime.remove_unused_images(lambda: needed_images(state(), node))

@@ -1,0 +1,197 @@
+"""Real Podman pulls from the loopback endpoint: naming, isolation of cached images, and garbage collection."""
+
+import io
+import json
+import secrets
+import tarfile
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from swarmlet.images.blob_errors import BlobUnavailable
+from swarmlet.images.catalog.manifests import compute_digest, parse_manifest
+from swarmlet.images.pulling.endpoint import PullEndpoint
+from swarmlet.model.ids import NodeId
+from swarmlet.model.image_cache import image_name_hash
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.images import ImageManifest
+from swarmlet.model.service.container import PullPolicy
+from swarmlet.node.runtime.interface import ContainerFailed, ImageUnavailable
+from swarmlet.node.runtime.podman import pulled_images
+from swarmlet.node.runtime.podman.runtime import PodmanRuntime
+from tests.node.runtime import podman_service
+from tests.node.runtime.podman_service import PodmanService
+from tests.node.runtime.test_podman_registry import a_container_of, image_id
+
+OCI = "application/vnd.oci.image"
+WEB = "swarmlet.internal/shop/web"
+
+
+class MemoryImages:
+    """A source of images for the runtime, in place of a cluster."""
+
+    def __init__(self) -> None:
+        self.files: dict[str, bytes] = {}
+        self.newest = self.layer = ""
+        self.pull_count = 0
+
+    def add(self, *, is_index: bool = False) -> str:
+        """Add an image with random content and return its digest."""
+        archive = io.BytesIO()
+        with tarfile.open(fileobj=archive, mode="w") as tar:
+            tar.addfile(tarfile.TarInfo(secrets.token_hex(8)))
+        layer = self._store("layer.v1.tar", archive.getvalue())
+        self.layer = str(layer["digest"])
+        config = {"architecture": "amd64", "os": "linux", "rootfs": {"type": "layers", "diff_ids": [self.layer]}}
+        top = self._store_manifest(
+            "manifest", config=self._store("config.v1+json", json.dumps(config).encode()), layers=[layer]
+        )
+        if is_index:
+            platforms = [{**top, "platform": {"os": "linux", "architecture": name}} for name in ("amd64", "arm64")]
+            top = self._store_manifest("index", manifests=platforms)
+        self.newest = str(top["digest"])
+        return self.newest
+
+    async def may_serve(self, _image: ImageReference) -> bool:
+        return True
+
+    def serve(self, image: ImageReference) -> AbstractAsyncContextManager[PullEndpoint]:
+        self.pull_count += 1
+        return PullEndpoint(self._parse(image.digest or self.newest), self._find, self._read).listen()
+
+    def _store_manifest(self, kind: str, **fields: object) -> dict[str, object]:
+        content = json.dumps({"schemaVersion": 2, "mediaType": f"{OCI}.{kind}.v1+json", **fields})
+        return self._store(f"{kind}.v1+json", content.encode())
+
+    def _store(self, kind: str, content: bytes) -> dict[str, object]:
+        self.files[compute_digest(content)] = content
+        return {"mediaType": f"{OCI}.{kind}", "digest": compute_digest(content), "size": len(content)}
+
+    def _parse(self, digest: str) -> ImageManifest:
+        if digest not in self.files:
+            raise BlobUnavailable("no such image")
+        return parse_manifest(WEB, self.files[digest], "", 0.0)
+
+    async def _find(self, digest: str) -> ImageManifest:
+        return self._parse(digest)
+
+    async def _read(self, digest: str) -> AsyncGenerator[bytes, None]:
+        if digest not in self.files:
+            raise BlobUnavailable("its holders are down")
+        yield self.files[digest]
+
+
+@pytest.fixture(scope="module")
+def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PodmanService]:
+    if reason := podman_service.missing():
+        pytest.skip(reason)
+    with podman_service.podman_service(tmp_path_factory.mktemp("pulls")) as service:
+        yield service
+
+
+@pytest.fixture
+def source() -> MemoryImages:
+    return MemoryImages()
+
+
+@pytest.fixture
+async def runtime(engine: PodmanService, source: MemoryImages, tmp_path: Path) -> AsyncIterator[PodmanRuntime]:
+    made = PodmanRuntime(engine.url, "test", NodeId("00000000000000aa"), tmp_path)
+    made.puller.source = source
+    yield made
+    await made.close()
+
+
+async def has(runtime: PodmanRuntime, name: str) -> bool:
+    return image_name_hash(name) in map(image_name_hash, (await runtime.image_cache()).images)
+
+
+async def test_endpoint_needs_the_password_and_serves_only_its_image(source: MemoryImages) -> None:
+    other, other_layer, digest = source.add(), source.layer, source.add()
+    async with source.serve(ImageReference("", "", "", digest)) as endpoint, aiohttp.ClientSession() as session:
+
+        async def status(path: str, password: str = endpoint.password, method: str = "GET") -> int:
+            url = f"http://{endpoint.name.partition('/')[0]}/v2/swarmlet-pull/{path}"
+            headers = {"Authorization": aiohttp.encode_basic_auth("podman", password)}
+            async with session.request(method, url, headers=headers) as response:
+                return response.status
+
+        assert await status("manifests/latest", "guess") == 401
+        assert await status("manifests/latest", method="PUT") == 405
+        assert [await status("manifests/latest"), await status(f"blobs/{source.layer}")] == [200, 200]
+        assert [await status(f"manifests/{other}"), await status(f"blobs/{other_layer}")] == [404, 404]
+
+
+@pytest.mark.engine
+@pytest.mark.parametrize("is_index", [False, True])
+async def test_pulled_image_runs_under_its_own_name_and_is_pulled_once(
+    runtime: PodmanRuntime, source: MemoryImages, is_index: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    digest = source.add(is_index=is_index)
+    name = f"{WEB}:1@{digest}"
+
+    assert await runtime.ensure_image(name) == digest
+    await runtime.ensure_image(name, PullPolicy.ALWAYS)
+    await runtime.create(a_container_of(name))
+
+    assert source.pull_count == 1
+    assert await has(runtime, name)
+    assert not [name for name in (await runtime.image_cache()).images if name.startswith("127.")]
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]
+
+
+@pytest.mark.engine
+async def test_failed_pull_reports_the_agents_reason(runtime: PodmanRuntime, source: MemoryImages) -> None:
+    digest = source.add()
+    del source.files[source.layer]
+
+    with pytest.raises(ImageUnavailable, match=r"can't be pulled: its holders are down$"):
+        await runtime.ensure_image(f"{WEB}@{digest}")
+
+
+@pytest.mark.engine
+async def test_pushed_image_in_the_cache_is_not_reachable_by_another_name(
+    engine: PodmanService, runtime: PodmanRuntime, source: MemoryImages
+) -> None:
+    digest = source.add()
+    await runtime.ensure_image(f"{WEB}@{digest}")
+    found = image_id(engine, f"{WEB}@{digest}")
+    leftover = "127.0.0.1:1234/swarmlet-pull"
+    with engine.client() as client:  # as after a crash during the pull
+        client.api.post(f"/images/{found}/tag", params={"repo": leftover, "tag": "latest"}).raise_for_status()
+    by_digest = (f"{name}@{digest}" for name in ("web", "localhost/x", "swarmlet.internal/thief/web", leftover))
+
+    for name in (found, found[:12], found[:5], f"sha256:{found}", f"containers-storage:{found}", leftover, *by_digest):
+        with pytest.raises(ImageUnavailable, match="not on this node"):
+            await runtime.ensure_image(name, PullPolicy.NEVER)
+        with pytest.raises((ImageUnavailable, ContainerFailed), match=r"not on this node|not known"):
+            await runtime.create(a_container_of(name))
+
+
+@pytest.mark.engine
+async def test_only_old_unused_images_that_swarmlet_pulled_are_removed(
+    engine: PodmanService, runtime: PodmanRuntime, source: MemoryImages, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    needed, used, tagged, unused = names = [f"{WEB}:1@{source.add()}" for _ in range(4)]
+    for name in names:
+        await runtime.ensure_image(name)
+    source.add()
+    await runtime.ensure_image(by_tag := "scanner.example/syft:1")
+    await runtime.create(a_container_of(used))
+    with engine.client() as client:
+        params = {"repo": "localhost/operator", "tag": "1"}
+        client.api.post(f"/images/{image_id(engine, tagged)}/tag", params=params).raise_for_status()
+    monkeypatch.setattr(pulled_images, "DISK_USED_MAX", 0.0)
+    await runtime.remove_unused_images(list)
+    assert await has(runtime, unused), "it is new"
+
+    monkeypatch.setattr(pulled_images, "UNUSED_S_MIN", 0.0)
+    restarted = PodmanRuntime(engine.url, "test", NodeId("00000000000000aa"), tmp_path)
+    await restarted.remove_unused_images(lambda: [needed.replace(":1@", ":2@")])
+    await restarted.close()
+
+    kept = [name for name in (*names, by_tag, "localhost/operator:1") if await has(runtime, name)]
+    assert kept == [needed, used, "localhost/operator:1"]
