@@ -19,7 +19,7 @@ import uvloop
 
 from benchmarks.report import finish, row
 from swarmlet._util import interpreter
-from swarmlet.api.deploy.admission import DeployAdmission
+from swarmlet.api.deploy.admission import admit_deploy
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.frozen import encode
@@ -98,7 +98,7 @@ def under(expressions: Sequence[str]) -> ClusterState:
 
 
 async def deploy_ms(state: ClusterState, spec: StackSpec) -> tuple[float, float]:
-    return await beside_a_timer(DeployAdmission().build_transaction(state, spec, EMPTY_ADMISSION_CONTEXT, "salt"))
+    return await beside_a_timer(admit_deploy(state, spec, EMPTY_ADMISSION_CONTEXT, "salt"))
 
 
 async def pass_ms(state: ClusterState, spec: StackSpec) -> tuple[float, float]:

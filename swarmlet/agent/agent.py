@@ -54,6 +54,7 @@ class Agent:
         secrets = register(SecretsComponent(cluster, audit.log))
         volumes = register(VolumesComponent(config, cluster))
         images = register(ImagesComponent(config, cluster))
+        images.services.preloaded.inspect_local = runtime.describe_image
         connect_runtime_to_images(runtime, images.services, lambda: cluster.state)
         tasks = register(TasksComponent(config, cluster, secrets, volumes, runtime))
         register(BackupsComponent(cluster, volumes, tasks, audit.log))

@@ -21,6 +21,8 @@ from swarmlet.cluster.pki.peer_gate import PeerAuthorizer as PeerGate
 from swarmlet.cluster.raft import consensus, log_positions, state_transfer, voter_clocks
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.images.distribution import calls as blob_calls
+from swarmlet.images.upstream.preloaded import HAS_IMAGE
+from swarmlet.images.upstream.resolver import RESOLVE
 from swarmlet.machines.doctor.cluster.survey import TRY_LINKS
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
@@ -76,6 +78,8 @@ RPC_PERMISSIONS = {
     blob_calls.READ: PeerTrustLevel.MEMBER,  # if it holds the blob or its tasks use it
     blob_calls.RELEASE: PeerTrustLevel.MEMBER,  # its own copy
     blob_calls.COPY: PeerTrustLevel.VOTER,
+    RESOLVE: PeerTrustLevel.MEMBER,  # for a repository that a service or one of its own tasks uses
+    HAS_IMAGE: PeerTrustLevel.VOTER,
     volume_calls.UPLOAD: PeerTrustLevel.VOTER,
     volume_calls.EXPORT: PeerTrustLevel.VOTER,
     volume_calls.DELETE_SNAPSHOT: PeerTrustLevel.VOTER,

@@ -236,7 +236,7 @@ def note_for_audit(request: web.Request, transaction: Transaction) -> None:
 
 
 async def respond_with_plan(
-    request: web.Request, transaction: Transaction, parsed: "ParsedStack | None" = None
+    request: web.Request, transaction: Transaction, parsed: "ParsedStack | None" = None, warnings: Iterable[str] = ()
 ) -> NoReturn:
     """Respond with the simulated effects of a transaction. `parsed` is the stack, if the change is a deploy.
 
@@ -247,6 +247,7 @@ async def respond_with_plan(
     _, plan = await run_view_in_thread(
         request, lambda snapshot: plan_change(snapshot, request.app[PEER].vault, transaction, parsed)
     )
+    plan.warnings += warnings
     plan.other_stacks = [task for task in plan.other_stacks if principal_of(request).can_read(task.service)]
     raise web.HTTPOk(text=plan.model_dump_json(), content_type=JSON)
 

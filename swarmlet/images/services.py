@@ -3,10 +3,13 @@
 from pathlib import Path
 
 from swarmlet.cluster.gossip.memberlist import Memberlist
+from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.images.distribution.distributor import Distributor
 from swarmlet.images.store import BlobStore
+from swarmlet.images.upstream.preloaded import PreloadedImages
+from swarmlet.images.upstream.resolver import ImageResolver
 
 
 class ImageServices:
@@ -18,10 +21,13 @@ class ImageServices:
         consensus: Consensus,
         membership: Memberlist,
         network: PeerNetwork,
+        vault: Vault,
         min_free_bytes: int = 0,
     ) -> None:
         self.store = BlobStore(directory, min_free_bytes)
         self.distributor = Distributor(self.store, consensus, membership, network)
+        self.resolver = ImageResolver(self.distributor, vault)
+        self.preloaded = PreloadedImages(self.distributor.calls)
 
     async def close(self) -> None:
         """Cancel all transfers."""

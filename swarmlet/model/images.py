@@ -63,6 +63,13 @@ class ImageDescriptor(FrozenModel):
     """`OS/ARCHITECTURE[/VARIANT]`, for a child of an index."""
 
 
+class ImageSignature(FrozenModel):
+    """A cosign signature with the content that it signs, both in Base64. It can be verified without a registry."""
+
+    payload: str
+    signature: str
+
+
 class ImageManifest(StoredModel, key=IMAGE_MANIFESTS + "{repository}@{digest}"):
     """An image manifest, an index or an artifact in one repository."""
 
@@ -83,6 +90,8 @@ class ImageManifest(StoredModel, key=IMAGE_MANIFESTS + "{repository}@{digest}"):
     artifact_type: str = ""
     annotations: dict[str, str] = Field(default_factory=dict)
     """Recorded only if it has a subject, because the referrers API lists them."""
+    signatures: tuple[ImageSignature, ...] = ()
+    """The signatures that admission has accepted. Each node verifies them again."""
 
 
 class ImageTag(StoredModel, key=IMAGE_TAGS + "{repository}:{tag}"):

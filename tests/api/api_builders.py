@@ -93,7 +93,7 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
             audit = AuditLog(directory, "node1")
             running = asyncio.gather(consensus.run(), audit.run(), return_exceptions=True)
             membership = Memberlist(gossip, datagrams, network)
-            images = ImageServices(directory / "image-store", consensus, membership, network)
+            images = ImageServices(directory / "image-store", consensus, membership, network, vault)
             try:
                 yield AgentContext(
                     cluster="test",

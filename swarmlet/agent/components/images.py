@@ -15,7 +15,12 @@ class ImagesComponent(AgentComponent):
 
     def __init__(self, config: Config, cluster: ClusterComponent) -> None:
         self.services = ImageServices(
-            config.images.dir, cluster.consensus, cluster.membership, cluster.network, config.images.min_free
+            config.images.dir,
+            cluster.consensus,
+            cluster.membership,
+            cluster.network,
+            cluster.vault,
+            config.images.min_free,
         )
 
     @override

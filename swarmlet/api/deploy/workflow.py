@@ -1,7 +1,7 @@
 """The steps of a deploy. A plan runs the same steps and stops before the commit.
 
 1. `Deployment.load` parses the Compose files and validates the stack's certificates.
-2. `_build_transaction` encrypts secrets, pins signed images, and runs admission and the tenancy checks. It runs again
+2. `_build_transaction` pins images, encrypts secrets, and runs admission and the tenancy checks. It runs again
    whenever the state has changed in the meantime, so it must be safe to repeat.
 3. `apply` commits the transaction.
 4. `_import_certificates` and `_retry_parked_tasks` act on the cluster. They follow the commit, so a plan or a refused
@@ -19,13 +19,14 @@ import structlog
 from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
-from swarmlet.api.deploy.admission import DeployAdmission
+from swarmlet.api.deploy.admission import admit_deploy
 from swarmlet.api.deploy.compose_files import (
     add_source_locations,
     check_stack_certificates,
     parse_request,
     select_seeds,
 )
+from swarmlet.api.deploy.image_pins import ImagePinner
 from swarmlet.api.deploy.volume_changes import describe_volume_changes
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest
 from swarmlet.api.schema.volumes import VolumePlanView
@@ -73,7 +74,7 @@ class Deployment:
         self._peer, self._principal = peer, principal
         self._secrets, self._certificates = secrets, certificates
         self._stack, self._salt = StackName(parsed.spec.name), new_salt()
-        self._admission = DeployAdmission()
+        self.images = ImagePinner(peer, principal, self._stack)
         self._revisions: dict[ServiceId, RevisionHash] = {}
         """Each service's revision according to the transaction that was built last."""
         self._volume_warnings: list[str] = []
@@ -123,8 +124,13 @@ class Deployment:
         )
 
     async def _build_transaction(self, state: ClusterState, *, is_dry_run: bool) -> Transaction:
-        spec, secret_writes = await self._encrypt_secrets(state, is_dry_run=is_dry_run)
-        transaction = await self._admit(state, spec)
+        try:
+            spec = await self.images.pin_stack(self.parsed.spec, is_dry_run=is_dry_run, built=self.parsed.builds)
+            state = self._peer.consensus.replica.state  # with the images that have just been recorded
+            spec, secret_writes = await self._encrypt_secrets(state, spec, is_dry_run=is_dry_run)
+            transaction = self.images.protect(state, spec, await self._admit(state, spec))
+        except Refused as refused:
+            raise add_source_locations(refused, self.parsed) from refused
         self._revisions = stacks.revisions_after_deploy(state, self._stack, transaction)
         self._volume_warnings = volume_warnings(state, self._stack, transaction)
         if state.volumes or any(service.template.mounts for service in spec.services.values()):
@@ -137,9 +143,11 @@ class Deployment:
             self._volume_warnings.append("the stack's restore has failed: some volumes start with UNRESTORED data")
         return release
 
-    async def _encrypt_secrets(self, state: ClusterState, *, is_dry_run: bool) -> tuple[StackSpec, SecretWrites]:
+    async def _encrypt_secrets(
+        self, state: ClusterState, spec: StackSpec, *, is_dry_run: bool
+    ) -> tuple[StackSpec, SecretWrites]:
         """Return the spec with its private values encrypted, and the writes that store its secrets."""
-        peer, spec = self._peer, self.parsed.spec
+        peer = self._peer
         has_private_fields = any(get_plaintext_fields(service.template) for service in spec.services.values())
         # Getting the key may commit a new one, which a dry run must not do.
         key = await ensure_state_key(peer.consensus, peer.vault) if has_private_fields and not is_dry_run else None
@@ -154,14 +162,10 @@ class Deployment:
     async def _admit(self, state: ClusterState, spec: StackSpec) -> Transaction:
         """Check the spec against the cluster's policies and the caller's permissions."""
         hosts = [name for certificate in self._certificates for name in certificate.chain.names]
-        try:
-            transaction = await self._admission.build_transaction(
-                state, spec, self._peer.admission_context(), self._salt
-            )
-            check_tenant_isolation(state, self._principal, transaction)
-            check_certificate_hosts(state, self._principal, self.parsed.spec, hosts)
-        except Refused as refused:
-            raise add_source_locations(refused, self.parsed) from refused
+        context = replace(self._peer.admission_context(), unverified=self.images.unverified)
+        transaction = await admit_deploy(state, spec, context, self._salt)
+        check_tenant_isolation(state, self._principal, transaction)
+        check_certificate_hosts(state, self._principal, self.parsed.spec, hosts)
         return transaction
 
     async def _import_certificates(self) -> list[str]:
@@ -191,7 +195,7 @@ class Deployment:
 
     def _collect_warnings(self) -> list[str]:
         snapshot, stack = self._peer.take_snapshot(), self._stack
-        warnings = [*self._volume_warnings, *map(str, self.parsed.warnings)]
+        warnings = [*self._volume_warnings, *self.images.warnings, *map(str, self.parsed.warnings)]
         for id_, stored in stacks.services_of_stack(snapshot.state, stack).items():
             service = stored.value
             problems = (

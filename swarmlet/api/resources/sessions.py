@@ -131,7 +131,7 @@ async def debug(request: web.Request) -> web.Response:
     task, wanted = await _task(request), await parse_body(request, DebugRequest)
     check_permission(principal_of(request), Permission.DEPLOY, task.service.partition(".")[0])
     await catch_up_with_leader(request.app[PEER])
-    template = await admit_debug_container(request.app[PEER].consensus.replica.state, task, wanted)
+    template = await admit_debug_container(request.app[PEER], principal_of(request), task, wanted)
     terminal = AttachRequest(stdin=wanted.stdin, tty=wanted.tty, rows=wanted.rows, columns=wanted.columns)
     order = AuthorizedSessionRequest(task=task.id, debug=AuthorizedDebugRequest(terminal=terminal, template=template))
     return await _run_task_session(request, task, order, " ".join((template.image, *wanted.cap_add, _program(wanted))))

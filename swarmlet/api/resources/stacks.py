@@ -60,7 +60,8 @@ async def deploy_stack(request: web.Request) -> web.Response:
     """Deploy a stack from Compose files. The `plan` path returns the changes without applying them."""
     deployment = await _load_deployment(request)
     if is_dry_run(request):
-        await respond_with_plan(request, await deployment.preview(), deployment.parsed)
+        transaction = await deployment.preview()
+        await respond_with_plan(request, transaction, deployment.parsed, deployment.images.warnings)
     reply = await deployment.apply(partial(note_for_audit, request))
     return json_response(reply, reply.revision)
 

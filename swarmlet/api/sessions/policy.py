@@ -8,8 +8,12 @@ import asyncio
 import time
 from collections.abc import Mapping
 
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.deploy.image_pins import ImagePinner
 from swarmlet.errors import quote_for_message
+from swarmlet.model.access import Principal
 from swarmlet.model.encrypted_fields import SensitiveField, build_decrypted_update
+from swarmlet.model.ids import StackName
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.objects import Task
 from swarmlet.model.policy import POLICIES
@@ -18,9 +22,10 @@ from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.node.exec.frames import SessionFailed
 from swarmlet.node.exec.requests import DebugRequest
-from swarmlet.workloads.admission import AdmissionContext, Refused
-from swarmlet.workloads.admission.policies.enforcement import PolicyChecker, PolicyFinding, effective_policy
+from swarmlet.workloads.admission import AdmissionContext, AdmissionRefusal, RefusalKind, Refused
+from swarmlet.workloads.admission.policies.enforcement import PolicyChecker, PolicyFinding
 from swarmlet.workloads.admission.refusals import require_service
+from swarmlet.workloads.admission.tenancy import may_pull_image
 
 KEPT_FIELDS = ("image", "signed_by", "entrypoint", "command", "user", "read_only", "cap_add", "cap_drop", "limits")
 
@@ -34,11 +39,16 @@ async def admit_exec_user(state: ClusterState, task: Task, user: str) -> None:
     )
 
 
-async def admit_debug_container(state: ClusterState, task: Task, wanted: DebugRequest) -> TaskTemplate:
+async def admit_debug_container(
+    peer: AgentContext, principal: Principal, task: Task, wanted: DebugRequest
+) -> TaskTemplate:
     """Check a debug container against the policy and return its task template. Raises `Refused`."""
     if ImageReference.parse(wanted.image) is None:
         raise SessionFailed(f"{quote_for_message(wanted.image)} is not a registry image; expected REGISTRY/NAME:TAG")
-    own, policy = task.template, effective_policy(state, task.service.partition(".")[0])
+    own, stack = task.template, StackName(task.service.partition(".")[0])
+    if not may_pull_image(principal, stack, wanted.image):
+        message = f"{principal.name} may not use {wanted.image}: ask for the permission 'inspect' on its stack"
+        raise Refused(AdmissionRefusal("other-stack", task.key, message, RefusalKind.FORBIDDEN))
     added = [capability.removeprefix("CAP_") for capability in wanted.cap_add]  # the form that policy rules use
     changes = {
         "image": wanted.image,
@@ -50,14 +60,9 @@ async def admit_debug_container(state: ClusterState, task: Task, wanted: DebugRe
         "cap_add": tuple(dict.fromkeys((*own.cap_add, *added))),
         "cap_drop": tuple(capability for capability in own.cap_drop if capability not in added),
     }
-    unverified: Mapping[str, str] = {}
-    if policy.signers:
-        from swarmlet.images.signing.verifier import verify_images
-
-        pins, unverified = await verify_images({wanted.image}, policy)
-        changes.update(pins.get(wanted.image, {}))
-    judged = own.model_copy(update=changes)
-    _refuse(await _findings(state, task, judged, unverified))
+    pinner = ImagePinner(peer, principal, stack)
+    judged = await pinner.pin_template(own.model_copy(update=changes))
+    _refuse(await _findings(peer.consensus.replica.state, task, judged, pinner.unverified))
     options = ContainerOptions(
         security=own.options.security,
         group_add=own.options.group_add,

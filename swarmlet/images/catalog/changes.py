@@ -58,6 +58,8 @@ def build_manifest_record(state: ClusterState, manifest: ImageManifest, tags: It
     compares = check_manifest_parts(state, manifest) if is_pushed(manifest.repository) else []
     if is_pushed(manifest.repository):
         compares.append(_require_blob(state, manifest.repository, manifest.digest, manifest.size_bytes))
+    if before := state.image_manifests.get(manifest.repository, {}).get(manifest.digest):
+        manifest = manifest.model_copy(update={"signatures": manifest.signatures or before.value.signatures})
     bindings = [_bind(manifest, tag, manifest.created_at) for tag in tags]
     writes = tuple(put(record.key, record) for record in (manifest, *bindings))
     name = f"{manifest.repository}{''.join(f':{binding.tag}' for binding in bindings[:1])}@{manifest.digest}"

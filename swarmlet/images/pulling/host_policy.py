@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from swarmlet.images.signing.host_settings import load_registries_conf
+from swarmlet.images.upstream.host_settings import load_registries_conf
 from swarmlet.model.image_reference import ImageReference
 
 ACCEPT = "insecureAcceptAnything"

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 
-from swarmlet.images.catalog.queries import require_manifest
 from swarmlet.images.pulling.endpoint import PullEndpoint
 from swarmlet.images.pulling.host_policy import is_restricted
 from swarmlet.images.services import ImageServices
@@ -35,9 +34,8 @@ class ImageSource:
 
     async def verify_signature(self, image: ImageReference, key_pem: str) -> None:
         """Verify that a digest is signed by a key. The caller sets the deadline."""
-        from swarmlet.images.signing.verifier import verify_image
-
-        await verify_image(image, [key_pem])
+        await self._services.resolver.verify_signature(image.pinned_to(image.digest), key_pem)
 
     async def _find_manifest(self, repository: str, tag_or_digest: str) -> ImageManifest:
-        return require_manifest(self._state(), repository, tag_or_digest)
+        name = f"{repository}{'@' if ':' in tag_or_digest else ':'}{tag_or_digest}"
+        return (await self._services.resolver.resolve(name)).manifest

@@ -1,13 +1,17 @@
-"""Cosign simple signing: an ECDSA signature over a JSON payload that names an image and its digest. No I/O.
+"""Verification of cosign's ECDSA signatures, in both of its formats. No I/O.
 
-The signature is checked before the payload is parsed. The payload must name this digest and repository, so a signature
-cannot be copied to another image, nor a signed image to another repository. If the signer named a tag, as Podman does,
-the tag must match too.
+- Simple signing (cosign 2, Podman) signs JSON that names a repository and a digest. Both must match, and so must the
+  tag if the signer named one. A pushed image is signed under some node's address, so only its path is compared.
+- A Sigstore bundle (cosign 3) signs an in-toto statement in a DSSE envelope, which names only the digest.
 
-Sources: cosign's SIGNATURE_SPEC.md, containers-signature(5).
+The signature is checked before the payload is parsed.
+
+Sources: cosign's SIGNATURE_SPEC.md and BUNDLE_SPEC.md, containers-signature(5), the DSSE protocol.
 """
 
 import base64
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Literal
 
 import msgspec
@@ -18,8 +22,10 @@ from msgspec import Struct
 
 from swarmlet.errors import SwarmletError, quote_for_message
 from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.images import ImageSignature, is_pushed
 
-CURVES = (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)
+CURVE_HASHES = {"secp256r1": hashes.SHA256(), "secp384r1": hashes.SHA384(), "secp521r1": hashes.SHA512()}
+_DSSE_PREFIX = b"DSSEv1 28 application/vnd.in-toto+json "
 
 
 class ImageUnverified(SwarmletError):
@@ -44,23 +50,61 @@ class _SignedPayload(Struct):
     critical: _CriticalClaims
 
 
+class _StatementSubject(Struct):
+    digest: dict[str, str]
+
+
+class _Statement(Struct, rename="camel"):
+    predicate_type: Literal["https://sigstore.dev/cosign/sign/v1"]
+    """Attestations, such as an SBOM, have other types and do not approve an image."""
+    subject: list[_StatementSubject]
+
+
 def normalize_public_key(pem: str) -> str:
     """Normalize a PEM public key, so that equal keys have equal text. Raises `ImageUnverified`."""
     return _key(pem).public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo).decode()
 
 
+def encode_statement(statement: bytes) -> bytes:
+    """Return the bytes that the signature of a DSSE envelope covers."""
+    return b"%b%d %b" % (_DSSE_PREFIX, len(statement), statement)
+
+
+def select_signature(
+    signatures: Sequence[ImageSignature], image: ImageReference, digest: str, keys: Sequence[str]
+) -> tuple[str, ImageSignature]:
+    """Return the first key that has signed an image, and its signature. Raises `ImageUnverified`.
+
+    The order of the keys decides, so that an added signature replaces no task.
+    """
+    reason = "no signature matches the key" if signatures else "the registry has no signature"
+    for key in keys:
+        for signature in signatures:
+            payload = base64.b64decode(signature.payload)
+            if not is_signed_by(key, payload, signature.signature):
+                continue
+            if not (reason := describe_payload_mismatch(payload, image, digest)):
+                return key, signature
+    raise ImageUnverified(reason)
+
+
 def is_signed_by(key_pem: str, payload: bytes, signature_base64: str) -> bool:
     """Return whether the signature over the payload is valid for this public key."""
-    try:
-        _key(key_pem).verify(base64.b64decode(signature_base64, validate=True), payload, ec.ECDSA(hashes.SHA256()))
-    except (InvalidSignature, ValueError):
-        return False
-    return True
+    key = _key(key_pem)
+    for algorithm in (hashes.SHA256(), CURVE_HASHES[key.curve.name]):  # before version 3, cosign always used SHA-256
+        with suppress(InvalidSignature, ValueError):
+            key.verify(base64.b64decode(signature_base64, validate=True), payload, ec.ECDSA(algorithm))
+            return True
+    return False
 
 
 def describe_payload_mismatch(payload: bytes, image: ImageReference, digest: str) -> str:
     """Return why a signed payload does not match this image, or "" if it does."""
     try:
+        if payload.startswith(_DSSE_PREFIX):
+            statement = msgspec.json.decode(payload.removeprefix(_DSSE_PREFIX).partition(b" ")[2], type=_Statement)
+            signed_digests = (f"sha256:{subject.digest.get('sha256')}" for subject in statement.subject)
+            return "" if digest in signed_digests else "the signature is for another digest"
         claims = msgspec.json.decode(payload, type=_SignedPayload).critical
     except (msgspec.DecodeError, ValueError, RecursionError):
         return "the signed payload is not an image signature"
@@ -68,7 +112,8 @@ def describe_payload_mismatch(payload: bytes, image: ImageReference, digest: str
     signed = ImageReference.parse(name)
     if claims.image.docker_manifest_digest != digest:
         return "the signature is for another digest"
-    if signed is None or signed.repository != image.repository:
+    is_own_registry = signed is not None and (signed.registry == image.registry or is_pushed(image.repository))
+    if signed is None or signed.path != image.path or not is_own_registry:
         return f"the signature is for another repository, {quote_for_message(name)}"
     if signed.tag and image.effective_tag and signed.tag != image.effective_tag:
         return f"the signature is for another tag, {quote_for_message(signed.tag)}"
@@ -80,6 +125,6 @@ def _key(pem: str) -> ec.EllipticCurvePublicKey:
         key = serialization.load_pem_public_key(pem.encode())
     except (ValueError, UnsupportedAlgorithm):
         key = None
-    if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, CURVES):
+    if not isinstance(key, ec.EllipticCurvePublicKey) or key.curve.name not in CURVE_HASHES:
         raise ImageUnverified("not an ECDSA public key in PEM: use the cosign.pub from 'cosign generate-key-pair'")
     return key

@@ -5,6 +5,7 @@
 - An ingress host belongs to the stacks that serve it, by name or by wildcard.
 - Network file systems are not allowed: their server trusts the node, which mounts them as root.
 - A required anti-affinity is symmetric, so it may name only the deployer's own stacks.
+- A pushed image belongs to the stack in its name. A user who may pull it may deploy it.
 - A stack keeps what it already uses, so a cluster-wide deployer can grant access by deploying it once.
 
 Access to the hosts (privileges, host paths, host networks) is covered by the security policies.
@@ -14,6 +15,8 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from swarmlet.model.access import Permission, Principal
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.images import is_pushed, owning_stack
 from swarmlet.model.objects import SERVICES, STACKS, Service
 from swarmlet.model.releases.tolerant_decoding import decode_tolerantly
 from swarmlet.model.spec import MountKind, StackSpec
@@ -24,7 +27,7 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind,
 from swarmlet.workloads.admission.volumes import find_volumes_named
 
 NETWORK, VOLUME, HOST, PRIORITY = "network", "volume", "ingress host", "priority"
-SHARE, ANTI_AFFINITY = "network file system", "anti-affinity to"
+SHARE, ANTI_AFFINITY, IMAGE = "network file system", "anti-affinity to", "image"
 COMPOSE_KEYS = {
     NETWORK: "networks",
     VOLUME: "volumes",
@@ -32,6 +35,7 @@ COMPOSE_KEYS = {
     HOST: "x-swarmlet.ingress",
     PRIORITY: "x-swarmlet.priority",
     ANTI_AFFINITY: "x-swarmlet",
+    IMAGE: "image",
 }
 
 
@@ -93,6 +97,15 @@ def may_create_volume(state: ClusterState, principal: Principal, stack: str, nam
     return not _Tenancy(state, principal).denial_reason(stack, SharedResource(VOLUME, name.partition("~")[0]))
 
 
+def may_pull_image(principal: Principal, stack: str, name: str) -> bool:
+    """Return whether a deployer of `stack` may run an image. It does not depend on whether the image exists."""
+    image = ImageReference.parse(name)
+    if image is None or not is_pushed(image.repository) or principal.has_permission(Permission.DEPLOY):
+        return True
+    owner = owning_stack(image.repository)
+    return owner == stack or principal.has_permission(Permission.INSPECT, owner)
+
+
 class _Tenancy:
     def __init__(self, state: ClusterState, principal: Principal) -> None:
         self._state, self._principal = state, principal
@@ -105,6 +118,9 @@ class _Tenancy:
     def denial_reason(self, stack: str, used: SharedResource) -> str:
         if (stack, used) in self._used:
             return ""
+        if used.kind == IMAGE:
+            is_allowed = may_pull_image(self._principal, stack, used.name)
+            return "" if is_allowed else "it is another stack's; ask for the permission 'inspect' on that stack"
         if used.kind == PRIORITY:
             return "it would preempt tasks of other stacks; write 0 or less"
         if used.kind == SHARE:
@@ -148,6 +164,7 @@ def _includes(pattern: str, host: str) -> bool:
 
 def _used_by(service: Service) -> Iterator[SharedResource]:
     spec = service.spec
+    yield SharedResource(IMAGE, spec.template.image)
     yield from (SharedResource(NETWORK, name) for name in (*service.networks, *spec.fixed_addresses))
     volumes = (each.source for each in spec.template.mounts if each.kind is MountKind.VOLUME)
     yield from (SharedResource(VOLUME, name) for name in volumes if name)

@@ -11,6 +11,7 @@ import pytest
 
 import lab.registry
 from lab.signing import Repository
+from swarmlet.images.upstream.short_names import expand_short_name
 from swarmlet.model.ids import NodeId
 from swarmlet.model.image_cache import pin_image_digest
 from swarmlet.model.service.container import PullPolicy
@@ -18,7 +19,6 @@ from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerSpec, ImageNotInRegistry, ImageUnavailable
 from swarmlet.node.runtime.podman.images import is_image_not_found_error
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
-from swarmlet.node.runtime.podman.short_names import expand_short_name
 from tests.node.runtime import podman_service
 from tests.node.runtime.podman_service import PodmanService
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from swarmlet.errors import SwarmletError
+from swarmlet.images.upstream.short_names import LOCAL, is_short_name
 from swarmlet.model.image_cache import digest_tag_name
 from swarmlet.model.image_reference import DOCKER_HUB, ImageReference
 from swarmlet.model.images import is_pushed
@@ -60,7 +61,7 @@ class ImagePuller:
                 raise ImageUnavailable(image, "it is not on this node, and its pull policy is never")
             digest = await self._pull(image, is_present=local_name is not None)
             if (local_name := await short_names.find_local_image(self._engine, image)) is None:
-                advice = "use its fully qualified name" if short_names.is_short_name(image) else "retry"
+                advice = "use its fully qualified name" if is_short_name(image) else "retry"
                 raise ImageUnavailable(image, f"Podman stored it under a name that does not match: {advice}")
             return local_name, digest
         except EngineRefused as refused:
@@ -127,7 +128,7 @@ class ImagePuller:
 
     async def _pull_by_full_name(self, image: str) -> str:
         """Try each full name in order, moving on only if a registry reports that it has no such image."""
-        *first, last = (name for name in await short_names.candidate_names(image) if name != short_names.LOCAL + image)
+        *first, last = (name for name in await short_names.candidate_names(image) if name != LOCAL + image)
         for name in first:
             with suppress(ImageNotInRegistry):
                 return await self._run_pull(image, name)

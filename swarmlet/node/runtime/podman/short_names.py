@@ -11,47 +11,24 @@ Source: containers-registries.conf(5).
 """
 
 import asyncio
-import re
 import time
-from collections.abc import Iterable, Mapping
-from typing import Any
 
+from swarmlet.images.upstream.short_names import LOCAL, expand_short_name, is_short_name
 from swarmlet.model.image_cache import LOOPBACK_REPOSITORY
-from swarmlet.model.image_reference import DOCKER_HUB, ImageReference
+from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import is_pushed
 from swarmlet.node.runtime.interface import ImageUnavailable
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.responses import ImageDetails
 
-LOCAL = "localhost/"
 CACHE_TTL_S = 5.0
-_IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{12,64}")
-
-
-def is_short_name(image: str) -> bool:
-    """Return whether an image name has no registry and is not an image id."""
-    parsed = ImageReference.parse(image)
-    return parsed is not None and not parsed.registry and not _IMAGE_ID.fullmatch(image)
-
-
-def expand_short_name(image: str, settings: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return a short name's candidate full names, given the host's registries.conf and drop-ins."""
-    path = re.split("[:@]", image)[0]
-    alias, searched = "", list[str]()
-    for conf in settings:
-        alias = conf.get("aliases", {}).get(path, alias)
-        of_version_1 = conf.get("registries", {}).get("search", {}).get("registries", searched)
-        searched = conf.get("unqualified-search-registries", of_version_1)
-    on_hub = f"{DOCKER_HUB}/{image}" if "/" in path else f"{DOCKER_HUB}/library/{image}"
-    elsewhere = (on_hub if registry == DOCKER_HUB else f"{registry}/{image}" for registry in searched)
-    return [*dict.fromkeys((*([alias + image.removeprefix(path)] if alias else []), LOCAL + image, *elsewhere, on_hub))]
 
 
 async def candidate_names(image: str) -> list[str]:
     """Return the full names that an image name can resolve to on this host. Raises `ImageUnavailable`."""
     if not is_short_name(image):
         return [image]
-    from swarmlet.images.signing.host_settings import load_registries_conf
+    from swarmlet.images.upstream.host_settings import load_registries_conf
 
     try:
         return expand_short_name(image, await asyncio.to_thread(load_registries_conf))

@@ -1,7 +1,7 @@
 """Optional policy rules: allowed registries, image signatures and required service settings.
 
 Signatures are not verified here. A deploy does that before admission and records the key in the template
-(`security.images.verifier`), so a rollback needs no registry and is rejected once the key is withdrawn.
+(`api.deploy.image_pins`), so a rollback needs no registry and is rejected once the key is withdrawn.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -44,10 +44,7 @@ def check_image_signature(
         if not image.digest or template.signed_by not in (each.public_key for each in wanted):
             why = unverified.get(template.image, "none was verified when it was deployed")
             names = format_name_list([each.name for each in wanted])
-            instead = (
-                "sign it with 'cosign sign --key' (with cosign 3 add '--new-bundle-format=false "
-                "--use-signing-config=false': its own format is not read) and deploy again"
-            )
+            instead = "sign it with 'cosign sign --key' and deploy again"
             yield RuleViolation("image", f"{template.image} needs a signature of {names}, but {why}; {instead}")
         elif template.pull_policy is PullPolicy.NEVER:
             yield RuleViolation("pull_policy", "hosts verify a signature when they pull; remove 'pull_policy'")

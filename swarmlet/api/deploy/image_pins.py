@@ -1,0 +1,200 @@
+"""Before admission, pin the images of a deploy or a debug container to digests, and verify their signatures.
+
+An upstream image that cannot be resolved stays as it is, with a warning: nodes may still have it, or be able to pull
+it. If it needs a signature, admission then rejects it. Images that exist only on the nodes cause no registry request.
+"""
+
+import asyncio
+from collections.abc import Collection, Iterator
+from functools import reduce
+
+from msgspec import Struct
+
+from swarmlet.api.agent_context import AgentContext
+from swarmlet.images.catalog.changes import build_use
+from swarmlet.images.catalog.queries import find_image, platforms_of
+from swarmlet.images.signing.signatures import ImageUnverified
+from swarmlet.images.upstream.errors import ImageNotFound, UpstreamError
+from swarmlet.images.upstream.platforms import can_run
+from swarmlet.images.upstream.resolver import ResolvedImage
+from swarmlet.images.upstream.short_names import LOCAL, parse_remote_name
+from swarmlet.model.access import Principal
+from swarmlet.model.ids import StackName, service_id
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.images import is_pushed
+from swarmlet.model.objects import SERVICES
+from swarmlet.model.service.container import PullPolicy
+from swarmlet.model.service.placement import normalize_architecture
+from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
+from swarmlet.workloads.admission import AdmissionRefusal, Refused
+from swarmlet.workloads.admission.policies.enforcement import effective_policy
+from swarmlet.workloads.admission.policies.requirements import signers_for_image
+from swarmlet.workloads.admission.refusals import format_name_list
+from swarmlet.workloads.admission.tenancy import may_pull_image
+from swarmlet.workloads.controllers.stacks.commands import services_of_stack
+
+REGISTRY_TIMEOUT_S = 7.0
+"""The images of a deploy are resolved concurrently. The CLI waits 15 s for the response."""
+
+
+class _Lookup(Struct, frozen=True):
+    name: str
+    keys: tuple[str, ...]
+    pull_policy: PullPolicy
+
+
+class _Outcome(Struct, frozen=True):
+    """Neither field is set for an image that exists only on the nodes."""
+
+    image: ResolvedImage | None = None
+    error: UpstreamError | ImageUnverified | None = None
+
+
+class ImagePinner:
+    """Pins the images of one request. It asks each upstream registry once, even if the transaction is retried."""
+
+    def __init__(self, peer: AgentContext, principal: Principal, stack: StackName) -> None:
+        self._peer, self._principal, self._stack = peer, principal, stack
+        self._outcomes: dict[_Lookup, _Outcome] = {}
+        self.unverified: dict[str, str] = {}
+        """By image: why its signature could not be verified."""
+        self.warnings: list[str] = []
+
+    @property
+    def _state(self) -> ClusterState:
+        return self._peer.consensus.replica.state
+
+    async def pin_stack(self, spec: StackSpec, *, is_dry_run: bool, built: Collection[str]) -> StackSpec:
+        """Return the spec with pinned images. Raises `Refused` for a missing pushed image or a wrong architecture.
+
+        Args:
+            built: The services whose images the client builds before it deploys. A plan does not require those.
+        """
+        lookups = {name: self._plan_lookup(service.template) for name, service in spec.services.items()}
+        await self._run_lookups({lookup for lookup in lookups.values() if lookup}, is_dry_run)
+        expected = {spec.services[name].template.image for name in built if is_dry_run and name in spec.services}
+        self.warnings, services, refusals = [], {}, list[AdmissionRefusal]()
+        for name, service in spec.services.items():
+            outcome = self._outcomes[lookup] if (lookup := lookups[name]) else _Outcome()
+            services[name] = service.model_copy(update={"template": self._apply(service.template, outcome)})
+            key = SERVICES + service_id(self._stack, service.name)
+            if service.template.image not in expected:
+                problems = self._find_problems(service, outcome)
+                refusals += [AdmissionRefusal(rule, key, message, key="image") for rule, message in problems]
+        if refusals:
+            raise Refused(*refusals)
+        return spec.model_copy(update={"services": services})
+
+    async def pin_template(self, template: TaskTemplate) -> TaskTemplate:
+        """Return a template with its image pinned, or unchanged if that is impossible."""
+        if (lookup := self._plan_lookup(template)) is None:
+            return template
+        await self._run_lookups({lookup}, is_dry_run=False)
+        return self._apply(template, self._outcomes[lookup])
+
+    def protect(self, state: ClusterState, spec: StackSpec, deploy: Transaction) -> Transaction:
+        """Make a deploy's transaction require its recorded images, and invalidate garbage collections in progress."""
+        names = {service.template.image for service in spec.services.values() if deploy.operations}
+        uses = [build_use(state, manifest) for name in sorted(names) if (manifest := find_image(state, name))]
+        if not uses:
+            return deploy
+        return reduce(lambda merged, use: merged.with_preconditions(*use.compares), uses[1:], deploy.merge(uses[0]))
+
+    def _plan_lookup(self, template: TaskTemplate) -> _Lookup | None:
+        name, policy = template.image, effective_policy(self._state, self._stack)
+        image = ImageReference.parse(name)
+        if image is None or not may_pull_image(self._principal, self._stack, name):
+            return None
+        keys = tuple(signer.public_key for signer in signers_for_image(image, policy.signers))
+        if policy.registries and not any(map(image.is_within, policy.registries)) and not is_pushed(image.repository):
+            self.unverified[name] = "only allowed registries are queried"
+            return None
+        if parse_remote_name(name) is None or (policy.signers and not image.registry):
+            return None
+        is_local = template.pull_policy is PullPolicy.NEVER and not keys and not is_pushed(image.repository)
+        return None if is_local else _Lookup(name, keys, template.pull_policy)
+
+    async def _run_lookups(self, lookups: set[_Lookup], is_dry_run: bool) -> None:
+        async def run(lookup: _Lookup) -> None:
+            try:
+                if not lookup.keys and await self._is_only_on_nodes(lookup):
+                    self._outcomes[lookup] = _Outcome()
+                    return
+                resolve = self._peer.images.resolver.resolve
+                image = await resolve(lookup.name, lookup.keys, is_dry_run=is_dry_run, timeout_s=REGISTRY_TIMEOUT_S)
+                self._outcomes[lookup] = _Outcome(image)
+            except (UpstreamError, ImageUnverified) as error:
+                self._outcomes[lookup] = _Outcome(error=error)
+
+        async with asyncio.TaskGroup() as group:
+            for lookup in lookups:
+                if lookup not in self._outcomes or _is_pushed_name(lookup.name):
+                    group.create_task(run(lookup))
+
+    async def _is_only_on_nodes(self, lookup: _Lookup) -> bool:
+        image, images = ImageReference.parse(lookup.name), self._peer.images
+        assert image is not None
+        if is_pushed(image.repository) or image.repository in self._state.image_manifests:
+            return False
+        nodes = self._peer.membership.observed().nodes.values()
+        if not any(node.facts and node.facts.runtime == "podman" for node in nodes):
+            return True
+        if image.registry or lookup.pull_policy is PullPolicy.ALWAYS:
+            return False
+        # Once the cluster has pulled a name, the nodes have it too. Then only a `localhost/` image takes precedence.
+        if any(find_image(self._state, candidate) for candidate in await images.resolver.expand(image)):
+            return await images.preloaded.is_on_any_node(LOCAL + lookup.name)
+        return images.preloaded.is_advertised(lookup.name) or await images.preloaded.is_on_any_node(lookup.name)
+
+    def _apply(self, template: TaskTemplate, outcome: _Outcome) -> TaskTemplate:
+        name, resolved, warning = template.image, outcome.image, ""
+        if resolved is not None:
+            if resolved.stale_reason:
+                warning = f"{name}: using the cluster's cached image, because {resolved.stale_reason}"
+            template = template.model_copy(update={"image": resolved.name, "signed_by": resolved.signed_by})
+        elif not may_pull_image(self._principal, self._stack, name):
+            template = self._keep_deployed_pin(template)
+        elif outcome.error is not None:
+            self.unverified[name] = str(outcome.error)
+            if not _is_pushed_name(name) and not self._peer.images.preloaded.is_advertised(name):
+                warning = f"{name} was not resolved, so each node will try to pull it: {outcome.error}"
+        if warning and warning not in self.warnings:
+            self.warnings.append(warning)
+        return template
+
+    def _keep_deployed_pin(self, template: TaskTemplate) -> TaskTemplate:
+        """Keep the digest of another stack's image that a more privileged user has deployed in this stack."""
+        wanted = ImageReference.parse(template.image)
+        for service in services_of_stack(self._state, self._stack).values():
+            deployed = service.value.spec.template
+            if wanted and not wanted.digest and deployed.image.startswith(wanted.pinned_to("")):
+                return template.model_copy(update={"image": deployed.image, "signed_by": deployed.signed_by})
+        return template
+
+    def _find_problems(self, service: ServiceSpec, outcome: _Outcome) -> Iterator[tuple[str, str]]:
+        name = service.template.image
+        if isinstance(outcome.error, ImageNotFound) and _is_pushed_name(name):
+            yield "unknown-image", f"{name} is not in the cluster's registry: push it, or see 'swarmlet image ls'"
+        if outcome.image is None:
+            return
+        snapshot, manifest = self._peer.take_snapshot(), outcome.image.manifest
+        machines = {
+            node.name: seen.facts.architecture
+            for node in snapshot.nodes_up()
+            if (seen := snapshot.observed.nodes.get(node.id)) and seen.facts and seen.facts.architecture
+            if snapshot.eligibility.allows_service(node, service)
+        }
+        if unfit := sorted(node for node, machine in machines.items() if not can_run(manifest, machine)):
+            needed = ",".join(sorted({f"linux/{normalize_architecture(machines[node])}" for node in unfit}))
+            fitting = next((machine for node, machine in machines.items() if node not in unfit), "")
+            instead = f", or write 'platform: linux/{normalize_architecture(fitting)}'" if fitting else ""
+            offered = format_name_list(platforms_of(manifest)) or "no platform"
+            problem = f"{name} is built for {offered}, and cannot run on {format_name_list(unfit)}"
+            yield "wrong-architecture", f"{problem}: use an image for {needed}{instead}"
+
+
+def _is_pushed_name(name: str) -> bool:
+    image = ImageReference.parse(name)
+    return image is not None and is_pushed(image.repository)

@@ -1,0 +1,1 @@
+"""Upstream registries: the client, logins, and the resolution of image names to digests."""

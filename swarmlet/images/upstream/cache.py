@@ -1,0 +1,106 @@
+"""Reads upstream registries from this node, and caches their tags, manifests and configurations in the catalog.
+
+Layers are not fetched here: the distributor streams them through `stream_blob` when a node first needs them. Of an
+index, only the platforms that the cluster's nodes run are recorded.
+"""
+
+import time
+from collections.abc import AsyncGenerator, Collection
+from contextlib import AbstractAsyncContextManager, aclosing
+from functools import reduce
+
+from msgspec import Struct, field
+
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.images.catalog.changes import build_manifest_record
+from swarmlet.images.catalog.errors import CatalogError
+from swarmlet.images.catalog.manifests import config_of, parse_manifest, with_platform
+from swarmlet.images.catalog.queries import find_manifest
+from swarmlet.images.distribution.distributor import Distributor
+from swarmlet.images.upstream.client import UpstreamClient, open_upstream
+from swarmlet.images.upstream.errors import ImageNotFound, UpstreamError
+from swarmlet.images.upstream.logins import find_login
+from swarmlet.images.upstream.platforms import select_children
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.images import ImageManifest
+from swarmlet.model.transaction import Transaction
+
+REFRESH_AFTER_S = 600.0
+"""An unchanged tag is written again only after this time. The write tells garbage collection that it is in use."""
+
+
+class FetchedImage(Struct):
+    """An image as its registry has it now."""
+
+    manifest: ImageManifest
+    children: list[ImageManifest] = field(default_factory=list)
+    """The children that are needed and not recorded yet."""
+    files: list[bytes] = field(default_factory=list)
+    """The downloaded manifests and configurations."""
+
+
+class UpstreamCache:
+    """The connection between upstream registries and the cluster's registry."""
+
+    def __init__(self, distributor: Distributor, vault: Vault) -> None:
+        self._distributor, self._calls, self._vault = distributor, distributor.calls, vault
+        distributor.set_upstream(self.stream_blob)
+
+    def open(self, image: ImageReference) -> AbstractAsyncContextManager[UpstreamClient]:
+        """Open a client for an image's repository, with the cluster's login if this node is a voter."""
+        return open_upstream(image, lambda registry: find_login(self._calls.state, self._vault, registry))
+
+    async def stream_blob(self, repository: str, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
+        """Yield a blob or a manifest of an upstream repository from `offset` on. Raises `UpstreamError`."""
+        if (image := ImageReference.parse(f"{repository}@{digest}")) is None or not image.registry:
+            raise ImageNotFound("that is not an upstream repository")
+        recorded = self._calls.state.image_manifests.get(repository, {})
+        children = (child.digest for stored in recorded.values() for child in stored.value.children)
+        is_manifest = digest in recorded or digest in children
+        async with self.open(image) as client:
+            if is_manifest:
+                yield (await client.fetch("manifests", digest))[offset:]
+                return
+            async with aclosing(client.stream_blob(digest, offset)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+
+    async def fetch(self, client: UpstreamClient, image: ImageReference, machines: Collection[str]) -> FetchedImage:
+        """Look up an image, downloading only what is not recorded. Raises `UpstreamError`."""
+        repository, files = image.repository, list[bytes]()
+        digest, state = image.digest, self._calls.state
+        if not digest and find_manifest(state, repository, image.effective_tag):
+            digest = await client.peek_digest(image.effective_tag)
+        known = state.image_manifests.get(repository, {}).get(digest)
+        manifest = (
+            known.value if known else await _download(client, repository, image.digest or image.effective_tag, files)
+        )
+        wanted = (child.digest for child in select_children(manifest, machines))
+        missing = [child for child in wanted if find_manifest(state, repository, child) is None]
+        return FetchedImage(manifest, [await _download(client, repository, child, files) for child in missing], files)
+
+    async def record(self, image: ImageReference, fetched: FetchedImage) -> None:
+        """Store a fetched image's files, and record its manifests and tag. Raises `SwarmletError`."""
+        for content in fetched.files:
+            await self._distributor.add(image.repository, content)
+        state, now, manifest = self._calls.state, time.time(), fetched.manifest
+        tags = [] if image.digest else [image.effective_tag]
+        bound = state.image_tags.get(image.repository, {}).get(image.effective_tag)
+        is_bound = bound and bound.value.digest == manifest.digest and now - bound.value.updated_at < REFRESH_AFTER_S
+        if fetched.files or (tags and not is_bound):
+            steps = [build_manifest_record(state, child) for child in fetched.children]
+            steps.append(build_manifest_record(state, manifest.model_copy(update={"created_at": now}), tags))
+            await self._calls.consensus.submit(reduce(Transaction.merge, reversed(steps)))
+
+
+async def _download(client: UpstreamClient, repository: str, name: str, files: list[bytes]) -> ImageManifest:
+    content = await client.fetch("manifests", name)
+    try:
+        manifest = parse_manifest(repository, content, "", time.time())
+    except CatalogError as error:  # its message may quote the response
+        raise UpstreamError("the registry returned a manifest that is malformed, ambiguous or obsolete") from error
+    files.append(content)
+    if (config := config_of(manifest)) is None:
+        return manifest
+    files.append(await client.fetch("blobs", config.digest))
+    return with_platform(manifest, files[-1])
