@@ -55,7 +55,7 @@ class Agent:
         volumes = register(VolumesComponent(config, cluster))
         images = register(ImagesComponent(config, cluster))
         images.services.preloaded.inspect_local = runtime.describe_image
-        connect_runtime_to_images(runtime, images.services, lambda: cluster.state)
+        connect_runtime_to_images(runtime, images.services)
         tasks = register(TasksComponent(config, cluster, secrets, volumes, runtime))
         register(BackupsComponent(cluster, volumes, tasks, audit.log))
         register(LeaderComponent(config, cluster, tasks))

@@ -15,7 +15,6 @@ from swarmlet.cluster.raft.core.settings import RaftSettings
 from swarmlet.images.services import ImageServices
 from swarmlet.model.ids import NodeId
 from swarmlet.model.spec import Resources
-from swarmlet.model.state import ClusterState
 from swarmlet.network.certificates.acme import AcmeClient
 from swarmlet.network.certificates.core.planning import AcmeOptions
 from swarmlet.network.certificates.dns import DnsChallengeRecords
@@ -95,14 +94,14 @@ def open_runtime(config: Config, state_dir: Path, node_id: NodeId) -> Runtime:
     return ProcessRuntime(state_dir, settings.images_dir, config.cluster, node_id)
 
 
-def connect_runtime_to_images(runtime: Runtime, images: ImageServices, state: Callable[[], ClusterState]) -> None:
+def connect_runtime_to_images(runtime: Runtime, images: ImageServices) -> None:
     """Make Podman pull through this agent. The process runtime pulls nothing."""
     if runtime.name == "podman":
         from swarmlet.images.pulling.source import ImageSource
         from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 
         assert isinstance(runtime, PodmanRuntime)
-        runtime.puller.source = ImageSource(images, state)
+        runtime.puller.source = ImageSource(images)
 
 
 def allocatable_resources(config: Config) -> Resources:

@@ -46,6 +46,7 @@ SESSIONS = """
 ATTEMPTS = {
     "write a program": "open('/usr/bin/planted', 'w')",
     "add an account": "open('/etc/passwd', 'a')",
+    "change Podman's policy": "open('/etc/containers/policy.json', 'a')",
     "add a unit": "open('/run/systemd/system/planted.service', 'w')",
     "change root's profile": "open('/root/.profile', 'a')",
     "read root's SSH key": "open('/root/.ssh/planted')",

@@ -1,7 +1,7 @@
 """The cluster's images, as this node's container runtime uses them. It does not check who may use an image."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -10,14 +10,13 @@ from swarmlet.images.pulling.host_policy import is_restricted
 from swarmlet.images.services import ImageServices
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import ImageManifest, is_pushed
-from swarmlet.model.state import ClusterState
 
 
 class ImageSource:
     """Serves images to Podman and verifies their signatures. All methods raise `SwarmletError`."""
 
-    def __init__(self, services: ImageServices, state: Callable[[], ClusterState]) -> None:
-        self._services, self._state = services, state
+    def __init__(self, services: ImageServices) -> None:
+        self._services = services
 
     async def may_serve(self, image: ImageReference) -> bool:
         """Return whether Podman may pull an image from the agent, which hides its name from the host's policy."""

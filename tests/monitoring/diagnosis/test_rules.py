@@ -95,6 +95,24 @@ def test_node_observations_identify_the_cause(cause: str, task: TaskFacts) -> No
     assert causes(a_service("web", task)) == [f"shop.web {cause}"]
 
 
+@pytest.mark.parametrize(
+    ("reason", "advice"),
+    [
+        ("manifest unknown", "correct the name and tag"),
+        ("unauthorized: authentication required", "swarmlet image login"),
+        ("cannot get blob sha256:0 (n2: timed out): start the nodes that hold it", "push it again"),
+        ("dial tcp: connection refused", "can reach it"),
+        ("Source image rejected: Running image is rejected by policy", "policy.json"),
+    ],
+)
+def test_advice_for_a_failed_pull_depends_on_its_cause(reason: str, advice: str) -> None:
+    task = a_task("pending", {"message": f"image denied/web can't be pulled: {reason}"})
+
+    (finding,) = findings_for(a_service("web", task))
+
+    assert advice in repr(finding)
+
+
 @pytest.mark.parametrize("name", HARMLESS)
 def test_harmless_conditions_produce_no_finding(name: str) -> None:
     assert causes(a_service("web", HARMLESS[name])) == []

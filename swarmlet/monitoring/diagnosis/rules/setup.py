@@ -1,5 +1,7 @@
 """Diagnosis rules for a task's configuration: its image, command, environment, files and permissions."""
 
+import re
+
 from msgspec.structs import replace
 
 from swarmlet.model.evidence import TerminationCause
@@ -20,13 +22,27 @@ NOT_FOUND, EX_CONFIG = 127, 78
 """Exit statuses, by the conventions of shells and of sysexits.h."""
 CLOCK_SKEW_THRESHOLD_S = 30.0
 """Tokens and signatures usually tolerate less skew than this."""
+PULL_ADVICE = {
+    r"pull policy is never": "load the image into Podman on every node, or remove `pull_policy: never`",
+    r"policy\.json|image rejected|is blocked": "allow the image in this node's policy.json and registries.conf",
+    r"its signature": "sign the image with a key of the stack's policy, and deploy again",
+    r"disk of .* is full": "free some space on the node, or run 'swarmlet image prune'",
+    r"nodes that hold it": "start the nodes that hold the image, or push it again",
+    r"toomanyrequests|rate limit|status 429": "the registry limits pulls: wait, or run 'swarmlet image login'",
+    r"unauthorized|denied|denies|credentials": "correct the name in `image`, or run 'swarmlet image login'",
+    r"x509|untrusted certificate": "put the registry's CA in /etc/containers/certs.d on the nodes",
+    r"can't be reached|no such host|connection refused|time(d )?out|did not respond": (
+        "check the registry's name in `image`, and that the nodes can reach it"
+    ),
+}
+"""Advice by the message of a failed pull. The first match applies."""
 
 
 class BadImageRule(TaskDiagnosisRule):
     """Diagnosis rule for an image that cannot be pulled."""
 
     cause, command = RootCause.BAD_IMAGE, "swarmlet task retry {task}"
-    advice = "correct the name and tag in `image`; or push the image, or log the node in to its registry, and retry"
+    advice = "correct the name and tag in `image`, or push the image and retry"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if the task did not start because its image is unavailable."""
@@ -34,9 +50,10 @@ class BadImageRule(TaskDiagnosisRule):
             return None
         if case.clues.keys() & {RootCause.WRONG_ARCHITECTURE, RootCause.DISK_FULL}:
             return None
-        return self.build_hypothesis(
-            case, EvidenceStrength.MEASURED, f"can't pull its image {case.task.template.image}"
-        )
+        summary, message = f"can't pull its image {case.task.template.image}", case.reason.partition("be pulled")[2]
+        matches = (advice for pattern, advice in PULL_ADVICE.items() if re.search(pattern, message))
+        hypothesis = self.build_hypothesis(case, EvidenceStrength.MEASURED, summary)
+        return replace(hypothesis, advice=next(matches, self.advice))
 
 
 class WrongArchitectureRule(ErrorMessageRule):
