@@ -10,7 +10,7 @@ from enum import Flag, auto
 from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.agent import peer_calls
 from swarmlet.agent.crashes import EVIDENCE_METHOD
-from swarmlet.api.access.forwarding import API_REQUEST, API_SESSION
+from swarmlet.api.access.forwarding import API_REQUEST, API_SESSION, API_TRANSFER
 from swarmlet.cluster.audit import gathering
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.gossip import duplicate_nodes, memberlist, stream_probes
@@ -65,6 +65,7 @@ RPC_PERMISSIONS = {
     scale_to_zero.WAKE_RPC: PeerTrustLevel.MEMBER,
     API_REQUEST: PeerTrustLevel.MEMBER,  # with the permissions of its token
     API_SESSION: PeerTrustLevel.MEMBER,  # likewise
+    API_TRANSFER: PeerTrustLevel.MEMBER,  # likewise
     API_CERTIFICATE: PeerTrustLevel.MEMBER,  # for its own address
     VALUE_KEYS_METHOD: PeerTrustLevel.MEMBER,  # for its own tasks
     **dict.fromkeys(ENCRYPTED_FIELD_METHODS.values(), PeerTrustLevel.MEMBER),  # of its own tasks

@@ -15,6 +15,7 @@ from swarmlet.cluster.raft.leader_calls import NoLeader, RaftRequestRejected, To
 from swarmlet.cluster.store.limits import InvalidKey, InvalidRequestId, StoreFull, TransactionRefused
 from swarmlet.cluster.transport import BUSY, PeerBusy, PeerTimeout, PeerUnavailable, RemoteError
 from swarmlet.errors import SwarmletError
+from swarmlet.images.catalog.errors import CatalogError
 from swarmlet.node.loop import NoContainerYet, NothingToRetry, UnknownTask
 from swarmlet.workloads.admission import RefusalKind, Refused
 
@@ -128,6 +129,8 @@ def _error_response(error: Exception, method: str, path: str) -> web.Response:
             problem = Problem(title="Bad request", status=422, detail=_first_validation_error(error))
         case Refused():
             problem = _problem_from_refusals(error)
+        case CatalogError():
+            problem = Problem(title=error.code, status=error.status, detail=str(error))
         case SwarmletError():
             status, title = next((code, title) for kind, code, title in ERROR_STATUSES if _is_a(error, kind))
             present = error.present if isinstance(error, CompareFailed) else None

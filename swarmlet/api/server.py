@@ -21,6 +21,7 @@ from swarmlet.api.access.authentication import AUTHENTICATOR, Authenticator
 from swarmlet.api.access.forwarding import (
     API_REQUEST,
     API_SESSION,
+    API_TRANSFER,
     NETWORK,
     ForwardedRequestHandler,
     forwarding_middleware,
@@ -145,6 +146,7 @@ async def serve_api(
     if NETWORK in app:
         app[NETWORK].on_stream(API_REQUEST, forwarded := ForwardedRequestHandler(app[PEER], runner.server))
         app[NETWORK].on_duplex(API_SESSION, forwarded.serve_session)
+        app[NETWORK].on_duplex(API_TRANSFER, forwarded.serve_transfer)
     listeners: list[ApiListener] = []
 
     def open_doors() -> None:

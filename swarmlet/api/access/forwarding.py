@@ -3,29 +3,30 @@
 - The request carries the caller's bearer token, and the voter serves it like any other. The worker's own identity
   grants no permission, so a compromised worker gains nothing by forging requests.
 - A client certificate or Unix socket proves nothing to the voter. Such callers get a 421 that lists the voters.
+- The registry's requests and responses are streamed in both directions (`API_TRANSFER`).
 - A request is retried on a second voter only if the first certainly did not receive it.
 """
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing, contextmanager
 from http import HTTPStatus
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 from msgspec import Meta, Struct
 
-from swarmlet._util.channel import Channel
+from swarmlet._util.channel import Channel, run_with_background
 from swarmlet.api.access.auditing import ALREADY_AUDITED
 from swarmlet.api.access.callers import CALLER, ApiCaller
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.authorization import catch_up_with_leader, get_permission_requirement
 from swarmlet.api.problems import problem_response
 from swarmlet.api.requests import PEER, stream_response
-from swarmlet.api.schema import Problem
+from swarmlet.api.schema import REGISTRY_ROOT, Problem
 from swarmlet.api.sessions.upgrade import is_session_upgrade, run_upgraded_session
 from swarmlet.cluster.transport import CallFailed, PeerNetwork, RemoteError
 from swarmlet.cluster.transport.errors import NoConnection
@@ -33,9 +34,16 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
 
-API_REQUEST, API_SESSION = "api.request", "api.session"
+if TYPE_CHECKING:
+    from swarmlet.api.access.memory_connection import MemoryConnection
+
+API_REQUEST, API_SESSION, API_TRANSFER = "api.request", "api.session", "api.transfer"
 READ_METHODS = ("GET", "HEAD")
-FORWARDED_HEADERS = ("Authorization", "Content-Type", "If-Match", "If-None-Match", "Last-Event-ID", "Swarmlet-Request")
+FORWARDED_HEADERS = (
+    "Authorization", "Content-Range", "Content-Type", "If-Match", "If-None-Match", "Last-Event-ID", "Range",
+    "Swarmlet-Request",
+)  # fmt: skip
+TRANSFER_CHUNK_BYTES = 256 * 1024
 WRITE_TIMEOUT_S = 60.0
 """The timeout for writes. Reads have none, since a log stream may be idle for long."""
 CONCURRENT_REQUESTS_MAX = 256
@@ -53,11 +61,23 @@ class ForwardedRequest(Struct, frozen=True):
     source: Annotated[str, Meta(pattern=r"\A[!-~]*\Z", max_length=64)]
     """The caller's address, as claimed by the worker."""
 
-    def as_http(self) -> bytes:
-        """Serialize the request as HTTP/1.1."""
+    @classmethod
+    def of(cls, request: web.Request, body: bytes) -> "ForwardedRequest":
+        """Copy a client's request. Raises an HTTP error if it has no token, or cannot be forwarded verbatim."""
+        if "Authorization" not in request.headers:
+            raise web.HTTPMisdirectedRequest(text=format_voter_hint(request.app[PEER]))
+        headers = {name: request.headers[name] for name in FORWARDED_HEADERS if name in request.headers}
+        if not all(text.isascii() and text.isprintable() for text in (request.raw_path, *headers.values())):
+            raise web.HTTPBadRequest(text="the path and the headers must be printable ASCII")
+        return cls(request.method, request.raw_path, headers, body, request[CALLER].source)
+
+    def as_http(self, *, is_streamed: bool = False) -> bytes:
+        """Serialize the request as HTTP/1.1. A streamed request ends after its head, and chunks follow."""
         fields = "".join(f"{name}: {self.headers[name]}\r\n" for name in FORWARDED_HEADERS if name in self.headers)
-        framing = f"Host: localhost\r\nConnection: close\r\nContent-Length: {len(self.body)}\r\n"
-        return f"{self.method} {self.target} HTTP/1.1\r\n{fields}{framing}\r\n".encode() + self.body
+        head = f"{self.method} {self.target} HTTP/1.1\r\n{fields}Host: localhost\r\nConnection: close\r\n"
+        if is_streamed:
+            return f"{head}Transfer-Encoding: chunked\r\n\r\n".encode()
+        return f"{head}Content-Length: {len(self.body)}\r\n\r\n".encode() + self.body
 
 
 class ForwardRejected(SwarmletError):
@@ -66,21 +86,19 @@ class ForwardRejected(SwarmletError):
 
 @web.middleware
 async def forwarding_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """On a worker, forward writes and voter-only reads to a voter."""
+    """Forward a worker's writes and voter-only reads to a voter, and the parts of an upload to the voter that has it."""
     peer = request.app[PEER]
-    if not peer.is_worker() or not _requires_voter(request):
+    uploader = NodeId(request.match_info.get("upload_node", peer.node_id))
+    is_elsewhere = uploader != peer.node_id and uploader in _voters(peer)
+    if not is_elsewhere and not (peer.is_worker() and _requires_voter(request)):
         return await handler(request)
-    if "Authorization" not in request.headers:
-        raise web.HTTPMisdirectedRequest(text=format_voter_hint(peer))
-    headers = {name: request.headers[name] for name in FORWARDED_HEADERS if name in request.headers}
-    if not all(text.isascii() and text.isprintable() for text in (request.raw_path, *headers.values())):
-        raise web.HTTPBadRequest(text="the path and the headers must be printable ASCII")
-    forwarded = ForwardedRequest(
-        request.method, request.raw_path, headers, await request.read(), request[CALLER].source
-    )
+    is_transfer = request.path.startswith(REGISTRY_ROOT)
+    forwarded = ForwardedRequest.of(request, b"" if is_transfer else await request.read())
     reason = "none is known"
-    for voter in _voters(peer):
+    for voter in [uploader] if is_elsewhere else _voters(peer):
         try:
+            if is_transfer:
+                return await _relay_transfer(request, voter, forwarded)
             if is_session_upgrade(request):
                 return await _relay_session(request, voter, forwarded)
             async with aclosing(
@@ -91,7 +109,56 @@ async def forwarding_middleware(request: web.Request, handler: Handler) -> web.S
             reason = str(error) or f"no response within {WRITE_TIMEOUT_S:g} s"
             if not isinstance(error, NoConnection):
                 break
-    raise web.HTTPServiceUnavailable(text=f"{peer.name} is a worker, and no voter responded to this request: {reason}")
+    failure = "the node that has this upload did not respond" if is_elsewhere else ""
+    failure = failure or f"{peer.name} is a worker, and no voter responded to this request"
+    raise web.HTTPServiceUnavailable(text=f"{failure}: {reason}")
+
+
+async def _relay_transfer(request: web.Request, voter: NodeId, forwarded: ForwardedRequest) -> web.StreamResponse:
+    """Stream a request's body to a voter, and its response back. Raises `CallFailed` if no response has begun."""
+    client = _TransferClient(request)
+    try:
+        await request.app[NETWORK].duplex(voter, API_TRANSFER, msgspec.msgpack.encode(forwarded), client)
+    except (CallFailed, TimeoutError):
+        if not client.response.prepared:
+            raise
+        if request.transport is not None:
+            request.transport.abort()  # so that the client does not mistake a part for the whole
+    request[ALREADY_AUDITED] = True  # by the voter
+    return client.response
+
+
+class _TransferClient:
+    """The client's end of `API_TRANSFER`. It sends body chunks and an empty message, and receives a response."""
+
+    def __init__(self, request: web.Request) -> None:
+        self._request, self.response = request, web.StreamResponse()
+        self._chunks = self._read_body()
+
+    async def accept(self) -> None:
+        pass
+
+    async def receive(self) -> bytes:
+        return await anext(self._chunks)
+
+    async def send(self, message: bytes) -> None:
+        async with asyncio.timeout(WRITE_TIMEOUT_S):
+            if self.response.prepared:
+                await self.response.write(message)
+                return
+            status, headers = msgspec.msgpack.decode(message, type=tuple[int, dict[str, str]])
+            self.response = web.StreamResponse(status=status, headers=headers)
+            await self.response.prepare(self._request)
+
+    async def _read_body(self) -> AsyncGenerator[bytes, None]:
+        content = self._request.content
+        buffered = await self._request.read() if content.at_eof() else b""
+        for start in range(0, len(buffered), TRANSFER_CHUNK_BYTES):
+            yield buffered[start : start + TRANSFER_CHUNK_BYTES]
+        async for chunk in content.iter_chunked(TRANSFER_CHUNK_BYTES):  # the voter has the stall deadline
+            yield chunk
+        yield b""
+        await asyncio.Event().wait()  # cancelled once the response is complete
 
 
 def format_voter_hint(peer: AgentContext) -> str:
@@ -121,10 +188,31 @@ class ForwardedRequestHandler:
                 except ValueError:
                     raise ForwardRejected("the request is malformed") from None
 
+    async def serve_transfer(self, worker: NodeId, message: bytes, channel: Channel) -> None:
+        """Serve a forwarded request whose body and response are streamed on `channel`. Raises `ForwardRejected`."""
+
+        async def respond() -> None:
+            async with aclosing(connection.exchange(forwarded.as_http(is_streamed=True))) as parts:
+                async for part in parts:
+                    await channel.send(part)
+
+        with self._connect(worker, message, None) as (connection, forwarded):
+            await channel.accept()
+            await run_with_background(respond(), connection.feed_body(channel))
+
     async def __call__(
         self, worker: NodeId, message: bytes, channel: Channel | None = None
     ) -> AsyncGenerator[bytes, None]:
         """Serve one forwarded request, yielding its response in parts. Raises `ForwardRejected`."""
+        with self._connect(worker, message, channel) as (connection, forwarded):
+            async with aclosing(connection.exchange(forwarded.as_http())) as parts:
+                async for part in parts:
+                    yield part
+
+    @contextmanager
+    def _connect(
+        self, worker: NodeId, message: bytes, channel: Channel | None
+    ) -> Iterator[tuple["MemoryConnection", ForwardedRequest]]:
         # Imported lazily: a cluster without workers never needs the parser.
         from swarmlet.api.access.memory_connection import MemoryConnection
 
@@ -140,9 +228,7 @@ class ForwardedRequestHandler:
         connection = MemoryConnection(self._server(), caller, channel)
         self._open[worker] += 1
         try:
-            async with aclosing(connection.exchange(forwarded.as_http())) as parts:
-                async for part in parts:
-                    yield part
+            yield connection, forwarded
         finally:
             self._open -= Counter([worker])
 

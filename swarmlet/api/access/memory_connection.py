@@ -16,7 +16,7 @@ from swarmlet.api.access.callers import ApiCaller
 from swarmlet.errors import SwarmletError
 
 CHUNK_BYTES = 256 * 1024
-CONNECTION_HEADERS = frozenset({b"connection", b"content-length", b"date", b"server", b"transfer-encoding"})
+CONNECTION_HEADERS = frozenset({b"connection", b"date", b"server", b"transfer-encoding"})
 
 
 class ResponseTruncated(SwarmletError):
@@ -35,7 +35,8 @@ class MemoryConnection(asyncio.Transport):
         self._server, self._parser = server, HttpResponseParser(self)
         self._headers: dict[str, str] = {}
         self._parts: deque[bytes] = deque()
-        self._changed = asyncio.Event()
+        self._changed, self._wants_input = asyncio.Event(), asyncio.Event()
+        self._wants_input.set()
         self._is_closed = self._is_complete = self._is_paused = self._is_head = False
 
     async def exchange(self, request: bytes) -> AsyncGenerator[bytes, None]:
@@ -58,6 +59,13 @@ class MemoryConnection(asyncio.Transport):
                 await self._changed.wait()
         finally:
             self.close()
+
+    async def feed_body(self, source: Channel) -> None:
+        """Deliver a chunked request body during `exchange`, as fast as the server reads. An empty message ends it."""
+        while await self._wants_input.wait() and (chunk := await source.receive()) and not self._is_closed:
+            self._server.data_received(b"%x\r\n%b\r\n" % (len(chunk), chunk))
+        if not self._is_closed:
+            self._server.data_received(b"0\r\n\r\n")
 
     # Transport interface, called by the server
 
@@ -87,10 +95,12 @@ class MemoryConnection(asyncio.Transport):
         return self._is_closed
 
     def pause_reading(self) -> None:
-        """Do nothing: the whole request has been delivered already."""
+        """Pause `feed_body`."""
+        self._wants_input.clear()
 
     def resume_reading(self) -> None:
-        """Do nothing: no data follows the request."""
+        """Resume `feed_body`."""
+        self._wants_input.set()
 
     # Callbacks of the response parser
 

@@ -12,6 +12,7 @@ from swarmlet.images.catalog.errors import CatalogError, ErrorCode
 from swarmlet.images.catalog.queries import (
     TAG_PATTERN,
     digests_of,
+    has_content,
     images_in_use,
     is_linked,
     require_manifest,
@@ -34,6 +35,7 @@ def build_blob_record(
         update={
             "holders": tuple(dict.fromkeys((*known.holders, *holders))),
             "uploads": known.uploads | {repository: now},
+            "is_from_upstream": known.is_from_upstream or not is_pushed(repository),
         }
     )
     return build_write(after, before, f"blob {digest[:19]} stored for {repository}").merge(roots_changed())
@@ -44,10 +46,9 @@ def build_mount(state: ClusterState, repository: str, source: str, digest: str, 
 
     The caller must have checked that the user may read `source`. Raises `CatalogError`.
     """
-    blob = state.image_blobs.get(digest)
-    if blob is None or not is_linked(state, source, digest):
+    if not has_content(state, source, digest):
         raise blob_unknown(source, digest)
-    return build_blob_record(state, repository, digest, blob.value.size_bytes, (), now)
+    return build_blob_record(state, repository, digest, state.image_blobs[digest].value.size_bytes, (), now)
 
 
 def build_manifest_record(state: ClusterState, manifest: ImageManifest, tags: Iterable[str] = ()) -> Transaction:
@@ -100,9 +101,9 @@ def build_tag(state: ClusterState, manifest: ImageManifest, repository: str, tag
             for child in part.children:
                 require_manifest(state, part.repository, child.digest)
             for digest in digests_of(part):
-                if (blob := state.image_blobs.get(digest)) is None:
+                if not has_content(state, part.repository, digest):
                     raise blob_unknown(part.repository, digest)
-                compares.append(blob.unchanged_precondition)
+                compares.append(state.image_blobs[digest].unchanged_precondition)
     binding = _bind(manifest.model_copy(update={"repository": repository}), tag, now)
     writes = tuple(put(record.key, record) for record in (*copies, binding))
     reason = f"image {repository}:{tag} tagged"

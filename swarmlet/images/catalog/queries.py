@@ -129,6 +129,18 @@ def is_linked(state: ClusterState, repository: str, digest: str) -> bool:
     return linked_size(state, repository, digest) is not None
 
 
+def has_content(state: ClusterState, repository: str, digest: str) -> bool:
+    """Return whether the cluster stores a file, and a repository is entitled to that copy.
+
+    An upstream's manifest can name any digest, also one of another stack's layers. So an upstream repository is
+    entitled only to files that some upstream has delivered.
+    """
+    blob = state.image_blobs.get(digest)
+    if blob is None or not is_linked(state, repository, digest):
+        return False
+    return is_pushed(repository) or blob.value.is_from_upstream
+
+
 def pushed_digests(state: ClusterState) -> set[str]:
     """Return the digests that pushed repositories link. No upstream can restore these files."""
     digests = {digest for digest, blob in state.image_blobs.items() if any(map(is_pushed, blob.value.uploads))}

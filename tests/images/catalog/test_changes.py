@@ -1,0 +1,71 @@
+"""Links between repositories and content, and the transactions that change them."""
+
+import pytest
+
+from swarmlet.images.catalog import changes, queries
+from swarmlet.images.catalog.errors import CatalogError
+from swarmlet.images.catalog.manifests import compute_digest, parse_manifest
+from tests.images.oci_builders import BANK, CONFIG, NGINX, WEB, Catalog, a_manifest, an_index
+
+
+def test_digest_overrides_the_tag_of_a_reference() -> None:
+    catalog = Catalog()
+    old, new = catalog.push_image(WEB, b"old", "latest"), catalog.push_image(WEB, b"new", "latest")
+
+    assert queries.find_image(catalog.state, WEB) == new
+    assert queries.find_image(catalog.state, f"{WEB}:latest@{old.digest}") == old
+    assert queries.find_image(catalog.state, f"{BANK}@{old.digest}") is None
+
+
+def test_tagging_into_another_repository_copies_children_and_referrers() -> None:
+    catalog = Catalog()
+    catalog.push_image(WEB, b"layer")
+    index = catalog.push(WEB, content := an_index(a_manifest(b"layer")))
+    catalog.push(WEB, a_manifest(b"signature", refers_to=content), b"signature")
+
+    assert catalog.submit(changes.build_tag(catalog.state, index, BANK, "1", catalog.now))
+
+    assert catalog.state.image_manifests[BANK].keys() == catalog.state.image_manifests[WEB].keys()
+    assert queries.is_linked(catalog.state, BANK, compute_digest(b"layer"))
+
+
+def test_upstream_image_with_unfetched_layers_cannot_be_tagged_as_pushed() -> None:
+    catalog = Catalog()
+    cached = catalog.push(NGINX, a_manifest(b"not fetched"))
+
+    with pytest.raises(CatalogError, match="has no blob"):
+        changes.build_tag(catalog.state, cached, WEB, "1", catalog.now)
+
+
+def test_upstream_manifest_that_names_another_stacks_layer_does_not_copy_it() -> None:
+    catalog = Catalog()
+    catalog.push_image(BANK, b"secret")
+    forged = catalog.push(NGINX, a_manifest(b"secret"))
+
+    with pytest.raises(CatalogError, match="has no blob"):
+        changes.build_tag(catalog.state, forged, WEB, "1", catalog.now)
+    with pytest.raises(CatalogError, match="has no blob"):
+        changes.build_mount(catalog.state, WEB, NGINX, compute_digest(b"secret"), catalog.now)
+
+
+def test_manifest_of_a_service_or_an_index_cannot_be_removed() -> None:
+    catalog = Catalog()
+    child = catalog.push_image(WEB, b"layer")
+    index = catalog.push(WEB, an_index(a_manifest(b"layer")))
+    with pytest.raises(CatalogError, match="is part of"):
+        changes.build_manifest_removal(catalog.state, WEB, child.digest)
+
+    removal = changes.build_manifest_removal(catalog.state, WEB, index.digest)
+    assert catalog.submit(catalog.build_deploy(index))
+
+    assert not catalog.submit(removal)
+    with pytest.raises(CatalogError, match="retained revision uses"):
+        changes.build_manifest_removal(catalog.state, WEB, index.digest)
+
+
+def test_pushed_manifest_is_recorded_only_after_its_own_content() -> None:
+    catalog = Catalog()
+    catalog.submit(catalog.build_upload(WEB, CONFIG))
+
+    with pytest.raises(CatalogError, match="push it first"):
+        changes.build_manifest_record(catalog.state, parse_manifest(WEB, a_manifest(), "", catalog.now))
