@@ -19,7 +19,7 @@ from swarmlet._util.connection_budget import DescriptorQuota
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.api.access.authentication import Authenticator
 from swarmlet.api.access.limits import ConnectionLimiter
-from swarmlet.api.authorization import PRINCIPAL
+from swarmlet.api.authorization import PRINCIPAL, HandlerT
 from swarmlet.api.problems import RETRY_AFTER_S
 from swarmlet.api.schema import PROBLEM_TYPE, Problem
 from swarmlet.cluster.transport.accepting import COSTLY_BATCH_MAX, Acceptor, peek_first_bytes
@@ -132,6 +132,12 @@ class ApiListener:
             self._rejections.spawn(_respond_and_drain(accepted, TOO_BUSY)).add_done_callback(lambda _: accepted.close())
 
 
+def streams_body(handler: HandlerT) -> HandlerT:
+    """Mark a route whose handler reads a body of any size itself, with its own deadline."""
+    vars(handler)["streams_body"] = True
+    return handler
+
+
 @web.middleware
 async def body_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Read the whole request body under a timeout, so that handlers never wait for it."""
@@ -139,6 +145,8 @@ async def body_middleware(request: web.Request, handler: Handler) -> web.StreamR
         raise web.HTTPUnsupportedMediaType(
             text="the API does not accept compressed bodies: send the request without Content-Encoding"
         )
+    if hasattr(request.match_info.handler, "streams_body"):
+        return await handler(request)
     if (size_bytes := request.content_length or 0) > request.client_max_size:
         raise web.HTTPRequestEntityTooLarge(request.client_max_size, size_bytes)
     # A small body arrives with the headers and needs no timer. Unauthenticated bodies are never buffered.

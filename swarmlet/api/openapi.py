@@ -17,7 +17,7 @@ import swarmlet
 from swarmlet.api.authorization import get_permission_requirement
 from swarmlet.api.contracts import BYTES, JSON, SESSION, ContractViolation, Payload, RouteContract, get_route_contract
 from swarmlet.api.queries import Query
-from swarmlet.api.schema import PROBLEM_TYPE, Problem
+from swarmlet.api.schema import PROBLEM_TYPE, REGISTRY_ROOT, Problem
 from swarmlet.node.exec.frames import UPGRADE
 
 Json = dict[str, Any]
@@ -30,7 +30,9 @@ def openapi_document(routes: Iterable[web.AbstractRoute]) -> bytes:
     handlers = {
         (route.resource.canonical, route.method): route.handler
         for route in routes
-        if route.resource is not None and route.method != "HEAD"
+        if route.resource is not None
+        and route.method != "HEAD"
+        and not route.resource.canonical.startswith(REGISTRY_ROOT)
     }
     contracts: dict[tuple[str, str], RouteContract] = {}
     for (path, method), handler in handlers.items():

@@ -15,7 +15,8 @@ from swarmlet.cluster.raft.leader_calls import NoLeader, RaftRequestRejected, To
 from swarmlet.cluster.store.limits import InvalidKey, InvalidRequestId, StoreFull, TransactionRefused
 from swarmlet.cluster.transport import BUSY, PeerBusy, PeerTimeout, PeerUnavailable, RemoteError
 from swarmlet.errors import SwarmletError
-from swarmlet.images.catalog.errors import CatalogError
+from swarmlet.images import blob_errors
+from swarmlet.images.catalog.errors import CatalogError, ErrorCode
 from swarmlet.node.loop import NoContainerYet, NothingToRetry, UnknownTask
 from swarmlet.workloads.admission import RefusalKind, Refused
 
@@ -70,6 +71,12 @@ ERROR_STATUSES: tuple[tuple[type[SwarmletError], int, str], ...] = (
     (CertificateRefused, 422, "Refused"),
     (BadEnvelope, 400, "Bad value"),
     (NothingToRetry, 409, "Refused"),
+    (blob_errors.DigestMismatch, 400, ErrorCode.DIGEST_INVALID),
+    (blob_errors.UploadUnavailable, 404, ErrorCode.BLOB_UPLOAD_UNKNOWN),
+    (blob_errors.TooManyTransfers, 429, "Too busy"),
+    (blob_errors.DiskFull, 507, "Disk full"),
+    (blob_errors.StorageFailed, 500, "Disk failed"),
+    (blob_errors.BlobError, 503, "Image content unavailable"),
     (SwarmletError, 409, "Refused"),
 )
 """The HTTP status and title for each error type. The first match wins, so subclasses come first."""

@@ -34,6 +34,8 @@ from swarmlet.api.authorization import Permission, requires_permission
 from swarmlet.api.connections import IDLE_TIMEOUT_S, ApiListener, body_middleware
 from swarmlet.api.contracts import RouteContract, enforce_contract
 from swarmlet.api.problems import problem_middleware
+from swarmlet.api.registry import content, listings, uploads
+from swarmlet.api.registry.protocol import registry_middleware
 from swarmlet.api.requests import PEER, VIEW_LOCK
 from swarmlet.api.resources import (
     access,
@@ -100,7 +102,14 @@ def create_api_app(
         peer, token, tls or ApiTls(ApiSettings(), lambda: peer.consensus.replica.state), requests_per_s
     )
     app = web.Application(
-        middlewares=[audit_middleware, problem_middleware, access_middleware, body_middleware, forwarding_middleware],
+        middlewares=[
+            registry_middleware,
+            audit_middleware,
+            problem_middleware,
+            access_middleware,
+            body_middleware,
+            forwarding_middleware,
+        ],
         client_max_size=BODY_BYTES_MAX,
     )
     app[PEER], app[AUTHENTICATOR], app[VIEW_LOCK] = peer, gate, asyncio.Lock()
@@ -109,7 +118,7 @@ def create_api_app(
     app.on_cleanup.append(id_tokens.close)
     for resource in RESOURCES:
         app.add_routes(resource.routes.definitions())
-    app.add_routes([_metrics_route(peer, counters)])
+    app.add_routes([_metrics_route(peer, counters), *uploads.routes, *content.routes, *listings.routes])
     return app
 
 

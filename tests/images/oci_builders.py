@@ -12,12 +12,12 @@ from swarmlet.images.catalog.manifests import (
     compute_digest,
     parse_manifest,
 )
-from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName
-from swarmlet.model.images import ImageManifest
+from swarmlet.model.ids import RevisionHash, ServiceId, StackName
+from swarmlet.model.images import ImageBlob, ImageManifest, roots_changed
 from swarmlet.model.objects import Service
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, put
+from swarmlet.model.transaction import Transaction, build_write, put
 
 WEB, BANK, NGINX = "swarmlet.internal/shop/web", "swarmlet.internal/bank/api", "docker.io/library/nginx"
 CONFIG = b'{"os": "linux", "architecture": "amd64"}'
@@ -69,8 +69,14 @@ class Catalog:
         return result.succeeded
 
     def build_upload(self, repository: str, content: bytes) -> Transaction:
-        digest = compute_digest(content)
-        return changes.build_blob_record(self.state, repository, digest, len(content), [NodeId("a")], self.now)
+        """Build the record of an upload, as `Distributor.commit` does once the copies exist."""
+        before = self.state.image_blobs.get(digest := compute_digest(content))
+        blob = before.value if before else ImageBlob(digest=digest, size_bytes=len(content))
+        fields = {
+            "uploads": blob.uploads | {repository: self.now},
+            "is_upstream": blob.is_upstream or repository == NGINX,
+        }
+        return build_write(blob.model_copy(update=fields), before).merge(roots_changed())
 
     def push(self, repository: str, content: bytes, *blobs: bytes, tag: str = "") -> ImageManifest:
         """Upload the configuration, the blobs and the manifest, and record it."""

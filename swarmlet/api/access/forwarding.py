@@ -86,7 +86,7 @@ class ForwardRejected(SwarmletError):
 
 @web.middleware
 async def forwarding_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Forward a worker's writes and voter-only reads to a voter, and the parts of an upload to the voter that has it."""
+    """Forward a worker's writes and voter-only reads to a voter, and an upload's requests to the voter that has it."""
     peer = request.app[PEER]
     uploader = NodeId(request.match_info.get("upload_node", peer.node_id))
     is_elsewhere = uploader != peer.node_id and uploader in _voters(peer)

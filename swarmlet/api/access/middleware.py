@@ -5,6 +5,9 @@ expires, or if its roles change.
 """
 
 import asyncio
+import base64
+from collections.abc import Mapping
+from contextlib import suppress
 
 import structlog
 from aiohttp import web
@@ -16,6 +19,7 @@ from swarmlet.api.access.callers import CALLER, ApiCaller
 from swarmlet.api.access.forwarding import format_voter_hint
 from swarmlet.api.authorization import PRINCIPAL, Permission, authorize, get_permission_requirement
 from swarmlet.api.requests import PEER
+from swarmlet.api.schema import REGISTRY_ROOT
 from swarmlet.workloads.admission import RefusalKind, Refused
 
 RECHECK_EVERY_S = 1.0
@@ -31,7 +35,7 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
     requirement = get_permission_requirement(request.match_info.handler)
     if requirement is not None and requirement.right is None:
         return await handler(request)
-    principal = request[PRINCIPAL] = await request.app[AUTHENTICATOR].authenticate(caller, request.headers)
+    principal = request[PRINCIPAL] = await request.app[AUTHENTICATOR].authenticate(caller, _read_headers(request))
     request.app[AUTHENTICATOR].enforce_rate_limit(caller, principal)
     if request.match_info.http_exception is not None:
         raise request.match_info.http_exception
@@ -55,12 +59,26 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
             watching.cancel()
 
 
+def _read_headers(request: web.Request) -> Mapping[str, str]:
+    """Return the request's headers, with the password of `docker login` as a bearer token.
+
+    Only the registry accepts Basic credentials, because a browser that has them sends them unasked.
+    """
+    scheme, _, encoded = request.headers.get("Authorization", "").partition(" ")
+    if scheme.lower() == "basic" and request.path.startswith(REGISTRY_ROOT):
+        with suppress(ValueError):
+            headers = request.headers.copy()
+            headers["Authorization"] = "Bearer " + base64.b64decode(encoded).partition(b":")[2].decode()
+            return headers
+    return request.headers
+
+
 async def _end_when_revoked(request: web.Request) -> None:
     principal = request[PRINCIPAL]
     try:
         while principal.grants == request[PRINCIPAL].grants:
             await asyncio.sleep(RECHECK_EVERY_S)
-            principal = await request.app[AUTHENTICATOR].authenticate(request[CALLER], request.headers)
+            principal = await request.app[AUTHENTICATOR].authenticate(request[CALLER], _read_headers(request))
     except Exception as error:
         log.info("request_aborted", principal=principal.name, exc_info=not isinstance(error, web.HTTPException))
     if request.transport is not None:

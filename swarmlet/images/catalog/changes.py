@@ -19,36 +19,17 @@ from swarmlet.images.catalog.queries import (
     tags_of,
     walk_manifests,
 )
-from swarmlet.model.ids import NodeId
-from swarmlet.model.images import ImageBlob, ImageManifest, ImageRoots, ImageTag, is_pushed, roots_changed
+from swarmlet.model.images import (
+    PUSHED_COPIES,
+    ImageBlob,
+    ImageManifest,
+    ImageRoots,
+    ImageTag,
+    is_pushed,
+    roots_changed,
+)
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Delete, RevisionPrecondition, Transaction, build_write, put
-
-
-def build_blob_record(
-    state: ClusterState, repository: str, digest: str, size_bytes: int, holders: Iterable[NodeId], now: float
-) -> Transaction:
-    """Record that `holders` have synced a blob that was uploaded to a repository, or fetched for it."""
-    before = state.image_blobs.get(digest)
-    known = before.value if before else ImageBlob(digest=digest, size_bytes=size_bytes)
-    after = known.model_copy(
-        update={
-            "holders": tuple(dict.fromkeys((*known.holders, *holders))),
-            "uploads": known.uploads | {repository: now},
-            "is_from_upstream": known.is_from_upstream or not is_pushed(repository),
-        }
-    )
-    return build_write(after, before, f"blob {digest[:19]} stored for {repository}").merge(roots_changed())
-
-
-def build_mount(state: ClusterState, repository: str, source: str, digest: str, now: float) -> Transaction:
-    """Link a stored blob of `source` into a repository as if it had just been uploaded.
-
-    The caller must have checked that the user may read `source`. Raises `CatalogError`.
-    """
-    if not has_content(state, source, digest):
-        raise blob_unknown(source, digest)
-    return build_blob_record(state, repository, digest, state.image_blobs[digest].value.size_bytes, (), now)
+from swarmlet.model.transaction import Delete, RevisionPrecondition, Transaction, put
 
 
 def build_manifest_record(state: ClusterState, manifest: ImageManifest, tags: Iterable[str] = ()) -> Transaction:
@@ -94,7 +75,8 @@ def build_tag(state: ClusterState, manifest: ImageManifest, repository: str, tag
     The caller must have checked that the user may read the image. Raises `CatalogError` if some of its files are not
     stored in the cluster, as is usual for the other platforms of an upstream index.
     """
-    copies, compares = [], []
+    copies: list[ImageManifest | ImageBlob] = []
+    compares = []
     if repository != manifest.repository:
         for part in walk_manifests(state, [manifest], with_referrers=True):
             copies.append(part.model_copy(update={"repository": repository, "created_at": now}))
@@ -103,7 +85,10 @@ def build_tag(state: ClusterState, manifest: ImageManifest, repository: str, tag
             for digest in digests_of(part):
                 if not has_content(state, part.repository, digest):
                     raise blob_unknown(part.repository, digest)
-                compares.append(state.image_blobs[digest].unchanged_precondition)
+                blob = state.image_blobs[digest]
+                compares.append(blob.unchanged_precondition)
+                if blob.value.copies < PUSHED_COPIES:
+                    copies.append(blob.value.model_copy(update={"copies": PUSHED_COPIES}))
     binding = _bind(manifest.model_copy(update={"repository": repository}), tag, now)
     writes = tuple(put(record.key, record) for record in (*copies, binding))
     reason = f"image {repository}:{tag} tagged"

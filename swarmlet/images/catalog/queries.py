@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Iterator
 
-from swarmlet.errors import quote_for_message
+from swarmlet.errors import escape_unprintable, quote_for_message
 from swarmlet.images.catalog.errors import CatalogError, ErrorCode
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.image_reference import DIGEST_PATTERN, ImageReference
@@ -45,10 +45,14 @@ def find_manifest(state: ClusterState, repository: str, tag_or_digest: str) -> I
 def require_manifest(state: ClusterState, repository: str, tag_or_digest: str) -> ImageManifest:
     """Like `find_manifest`, but raise `CatalogError` if there is none."""
     if (manifest := find_manifest(state, repository, tag_or_digest)) is None:
-        name = f"{repository}{'@' if ':' in tag_or_digest else ':'}{tag_or_digest[:128]}"
-        message = f"{name} is not in the cluster's registry: see 'swarmlet image ls'"
-        raise CatalogError(ErrorCode.MANIFEST_UNKNOWN, message)
+        raise manifest_unknown(repository, tag_or_digest)
     return manifest
+
+
+def manifest_unknown(repository: str, tag_or_digest: str) -> CatalogError:
+    """Return the error for a manifest that a repository does not have."""
+    name = f"{repository}{'@' if ':' in tag_or_digest else ':'}{escape_unprintable(tag_or_digest[:128])}"
+    return CatalogError(ErrorCode.MANIFEST_UNKNOWN, f"{name} is not in the cluster's registry: see 'swarmlet image ls'")
 
 
 def find_image(state: ClusterState, reference: str | ImageReference) -> ImageManifest | None:
@@ -138,7 +142,7 @@ def has_content(state: ClusterState, repository: str, digest: str) -> bool:
     blob = state.image_blobs.get(digest)
     if blob is None or not is_linked(state, repository, digest):
         return False
-    return is_pushed(repository) or blob.value.is_from_upstream
+    return is_pushed(repository) or blob.value.is_upstream
 
 
 def pushed_digests(state: ClusterState) -> set[str]:

@@ -44,8 +44,7 @@ def test_upstream_manifest_that_names_another_stacks_layer_does_not_copy_it() ->
 
     with pytest.raises(CatalogError, match="has no blob"):
         changes.build_tag(catalog.state, forged, WEB, "1", catalog.now)
-    with pytest.raises(CatalogError, match="has no blob"):
-        changes.build_mount(catalog.state, WEB, NGINX, compute_digest(b"secret"), catalog.now)
+    assert not queries.has_content(catalog.state, NGINX, compute_digest(b"secret"))
 
 
 def test_manifest_of_a_service_or_an_index_cannot_be_removed() -> None:

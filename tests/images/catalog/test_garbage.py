@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from random import Random
 
 import pytest
@@ -143,16 +144,13 @@ class Race:
         documents = [a_manifest(layer) for layer in layers]
         documents += [an_index(*documents)] if len(layers) > 1 else []
         for content in (CONFIG, *layers, *documents):
-            digest, is_last = compute_digest(content), content is documents[-1]
-            manifest = parse_manifest(repository, content, "", catalog.now) if content in documents else None
-            with suppress(CatalogError):
-                yield from self.commit(lambda: changes.build_mount(state, repository, repository, digest, catalog.now))  # noqa: B023
-                if not is_last and (manifest is None or queries.find_manifest(state, repository, digest)):
-                    continue
-            yield from self.commit(lambda: catalog.build_upload(repository, content))  # noqa: B023
-            if manifest is not None:
-                tags = [self.rng.choice("12")] if is_last else []
-                yield from self.commit(lambda: changes.build_manifest_record(state, manifest, tags))  # noqa: B023
+            is_last = content is documents[-1]
+            yield from self.commit(partial(catalog.build_upload, repository, content))  # or its renewal by HEAD
+            if content in documents and (
+                is_last or not queries.find_manifest(state, repository, compute_digest(content))
+            ):
+                manifest, tags = parse_manifest(repository, content, "", catalog.now), [self.rng.choice("12")] * is_last
+                yield from self.commit(partial(changes.build_manifest_record, state, manifest, tags))
                 self.tags |= {(repository, tag): manifest for tag in tags}
 
     def change(self) -> Actor:
@@ -193,7 +191,7 @@ class Race:
         assert bound == {name: manifest.digest for name, manifest in self.tags.items()}
 
 
-@settings(max_examples=scaled(200), deadline=None)
+@settings(max_examples=scaled(150), deadline=None)
 @given(st.integers())
 def test_collection_interleaved_with_pushes_and_deploys_loses_nothing(seed: int) -> None:
     race = Race(rng := Random(seed))

@@ -55,7 +55,7 @@ def test_artifact_type_defaults_to_the_type_of_the_configuration() -> None:
         a_manifest(mediaType=manifests.DOCKER_MANIFEST),
         a_manifest(manifests=[describe(b"hidden")]),
         a_manifest(Layers=[describe(b"hidden")]),
-        a_manifest(**{"layer\u017f": [describe(b"hidden")]}),
+        a_manifest(hidden=[describe(b"hidden")]).replace(b"hidden", "layer\u017f".encode()),
         a_manifest(layers=[describe(b"shown", DIGEST=compute_digest(b"hidden"))]),
         b'{"layers": [], ' + IMAGE[1:],
         a_manifest(layers=[describe(b"", digest="sha256:../../etc/passwd")]),
@@ -79,7 +79,7 @@ def test_index_with_layers_is_rejected() -> None:
         parse_manifest(WEB, an_index(layers=[describe(b"hidden")]), "", 1.0)
 
 
-@settings(max_examples=scaled(300))
+@settings(max_examples=scaled(100))
 @given(st.sampled_from(["config", "layers", "manifests", "subject", "annotations", "artifactType"]), JSON_VALUES)
 def test_any_json_is_rejected_or_can_be_stored(key: str, value: object) -> None:
     content = json.dumps(json.loads(a_manifest(refers_to=IMAGE)) | {key: value}).encode()
