@@ -15,8 +15,7 @@ pytestmark = pytest.mark.full
 STACK = """
 services:
   web:
-    image: swarmlet-demo:latest
-    pull_policy: never
+    image: swarmlet.internal/shop/web:1
     command: [sh, -c, 'cat /greeting /run/secrets/word >/data/index.html; exec httpd -f -p 8080 -h /data']
     user: nobody
     ports: ["PORT:8080"]
@@ -85,6 +84,9 @@ def deploy_and_restart(host: SystemdHost, user: str, port: int, settings: str = 
     host.path("/stack.yaml").write_text(STACK.replace("PORT", str(port)))
     host.type(f"{systemctl} start podman.socket; podman --remote import /image.tar swarmlet-demo:latest", user)
     host.type(f"swarmlet init --set name=node1 {settings}", user)
+    # Another import has another image id, so that Podman has to pull this one from the agent.
+    pushed = "podman --remote import -c ENV=PUSHED=1 /image.tar web && podman --remote save web"
+    host.type(f"{pushed} | swarmlet image push - shop/web:1 && podman --remote rmi web", user)
 
     host.type("WORD=world swarmlet deploy shop -f /stack.yaml --timeout 60", user)
 

@@ -14,6 +14,7 @@ import pytest
 from swarmlet.images.blob_errors import BlobUnavailable
 from swarmlet.images.catalog.manifests import compute_digest, parse_manifest
 from swarmlet.images.pulling.endpoint import PullEndpoint
+from swarmlet.images.signing.signatures import ImageUnverified
 from swarmlet.model.ids import NodeId
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.image_reference import ImageReference
@@ -35,7 +36,7 @@ class MemoryImages:
 
     def __init__(self) -> None:
         self.files: dict[str, bytes] = {}
-        self.newest = self.layer = ""
+        self.newest = self.layer = self.signer = ""
         self.pull_count = 0
 
     def add(self, *, is_index: bool = False) -> str:
@@ -57,6 +58,10 @@ class MemoryImages:
 
     async def may_serve(self, _image: ImageReference) -> bool:
         return True
+
+    async def verify_signature(self, _image: ImageReference, key_pem: str) -> None:
+        if key_pem != self.signer:
+            raise ImageUnverified("no signature matches the key")
 
     def serve(self, image: ImageReference) -> AbstractAsyncContextManager[PullEndpoint]:
         self.pull_count += 1
@@ -150,6 +155,46 @@ async def test_failed_pull_reports_the_agents_reason(runtime: PodmanRuntime, sou
 
     with pytest.raises(ImageUnavailable, match=r"can't be pulled: its holders are down$"):
         await runtime.ensure_image(f"{WEB}@{digest}")
+
+
+@pytest.mark.engine
+async def test_t8_2_cached_image_needs_a_signature_that_this_host_has_verified(
+    runtime: PodmanRuntime, source: MemoryImages
+) -> None:
+    name = f"{WEB}:1@{source.add()}"
+    await runtime.ensure_image(name)
+    with pytest.raises(ImageUnavailable, match="no signature matches"):
+        await runtime.ensure_signed_image(name, "key")
+
+    source.signer = "key"
+    await runtime.ensure_signed_image(name, "key")
+    source.signer = ""
+
+    await runtime.ensure_signed_image(name, "key")
+    with pytest.raises(ImageUnavailable, match="no signature matches"):
+        await runtime.ensure_signed_image(name, "other key")
+
+
+@pytest.mark.engine
+@pytest.mark.full
+async def test_host_that_rejects_by_default_is_told_which_scope_to_accept(
+    source: MemoryImages, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    policy, name = tmp_path / ".config/containers/policy.json", f"{WEB}@{source.add()}"
+    policy.parent.mkdir(parents=True)
+    policy.write_text(json.dumps({"default": [{"type": "reject"}]}))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with podman_service.podman_service(tmp_path_factory.mktemp("strict")) as service:
+        runtime = PodmanRuntime(service.url, "test", NodeId("00000000000000aa"), tmp_path)
+        runtime.puller.source = source
+        try:
+            with pytest.raises(ImageUnavailable, match=r"must accept the docker scope '\*\.0\.0\.1'"):
+                await runtime.ensure_image(name)
+            scopes = {"*.0.0.1": [{"type": "insecureAcceptAnything"}]}
+            policy.write_text(json.dumps({"default": [{"type": "reject"}], "transports": {"docker": scopes}}))
+            await runtime.ensure_image(name)
+        finally:
+            await runtime.close()
 
 
 @pytest.mark.engine

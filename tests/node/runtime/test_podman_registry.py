@@ -11,12 +11,14 @@ import pytest
 
 import lab.registry
 from lab.signing import Repository
+from swarmlet.images.upstream.errors import UpstreamUnavailable
 from swarmlet.images.upstream.short_names import expand_short_name
 from swarmlet.model.ids import NodeId
 from swarmlet.model.image_cache import pin_image_digest
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerSpec, ImageNotInRegistry, ImageUnavailable
+from swarmlet.node.runtime.podman import pulled_images
 from swarmlet.node.runtime.podman.images import is_image_not_found_error
 from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 from tests.node.runtime import podman_service
@@ -108,6 +110,34 @@ async def test_missing_image_and_unreachable_registry_raise_different_errors(
     with pytest.raises(ImageUnavailable) as refused:
         await runtime.ensure_image("127.0.0.1:1/kept:1")
     assert not isinstance(refused.value, ImageNotInRegistry)
+
+
+class NoVoter:
+    """A source of images in a cluster that cannot supply any."""
+
+    async def may_serve(self, _image: object) -> bool:
+        return True
+
+    def serve(self, _image: object) -> None:
+        raise UpstreamUnavailable("no voter could resolve it")
+
+
+@pytest.mark.engine
+async def test_podman_pulls_directly_if_the_cluster_cannot_supply_the_image(
+    runtime: PodmanRuntime, registry: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runtime.puller.source, name = NoVoter(), Repository(registry).pinned
+
+    assert await runtime.ensure_image(name) == name.partition("@")[2]
+    with pytest.raises(ImageNotInRegistry, match=r"through the cluster: no voter .* directly: .*unknown"):
+        await runtime.ensure_image(f"{registry}/never:1")
+
+    monkeypatch.setattr(pulled_images, "UNUSED_S_MAX", 0.0)
+    await runtime.remove_unused_images(lambda: [name])
+    await runtime.ensure_image(name, PullPolicy.NEVER)
+    await runtime.remove_unused_images(list)
+    with pytest.raises(ImageUnavailable, match="not on this node"):
+        await runtime.ensure_image(name, PullPolicy.NEVER)
 
 
 @pytest.mark.parametrize(

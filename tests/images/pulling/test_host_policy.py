@@ -1,0 +1,41 @@
+"""Images that the host restricts are pulled by Podman directly, so that it enforces the restriction."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from swarmlet.images.pulling.host_policy import is_restricted
+from swarmlet.model.image_reference import ImageReference
+
+IMAGE = ImageReference("hub.example.org:5000", "shop/web", "1", "")
+ACCEPT, REJECT = [{"type": "insecureAcceptAnything"}], [{"type": "reject"}]
+
+
+@pytest.fixture
+def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("CONTAINERS_REGISTRIES_CONF", raising=False)
+    (directory := tmp_path / ".config/containers").mkdir(parents=True)
+    (directory / "policy.json").write_text(json.dumps({"default": ACCEPT}))
+    return directory
+
+
+@pytest.mark.parametrize("scope", [f"{IMAGE.repository}:1", f"{IMAGE.registry}/shop", IMAGE.registry, "*.org", ""])
+def test_most_specific_scope_decides(settings: Path, scope: str) -> None:
+    for default, scoped in ((ACCEPT, REJECT), (REJECT, ACCEPT), (ACCEPT, [*ACCEPT, {"type": "signedBy"}])):
+        policy = {"default": default, "transports": {"docker": {scope: scoped}}}
+        (settings / "policy.json").write_text(json.dumps(policy))
+
+        assert is_restricted(IMAGE) is (scoped != ACCEPT)
+
+
+@pytest.mark.parametrize(
+    ("file", "content"),
+    [("policy.json", "{"), ("registries.conf", f'[[registry]]\nlocation = "{IMAGE.registry}"\nblocked = true')],
+)
+def test_blocked_registry_and_invalid_policy_are_restrictions(settings: Path, file: str, content: str) -> None:
+    assert not is_restricted(IMAGE)
+    (settings / file).write_text(content)
+
+    assert is_restricted(IMAGE)
