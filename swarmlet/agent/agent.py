@@ -57,7 +57,7 @@ class Agent:
         images.services.preloaded.inspect_local = runtime.describe_image
         connect_runtime_to_images(runtime, images.services)
         tasks = register(TasksComponent(config, cluster, secrets, volumes, runtime))
-        register(BackupsComponent(cluster, volumes, tasks, audit.log))
+        register(BackupsComponent(cluster, volumes, tasks, images, audit.log))
         register(LeaderComponent(config, cluster, tasks))
         network = register(NetworkComponent(config, cluster, tasks, audit.log))
         certificates = register(CertificatesComponent(config, cluster, secrets, network))

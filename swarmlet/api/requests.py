@@ -52,10 +52,10 @@ PLAN_PATH = ROOT + "stacks/{stack}/plan"
 """The path of a deploy's dry run."""
 COMMITTING_PATHS = re.compile(
     ROOT + "((stacks|services|nodes|jobs|runs|policies|secrets|configs|access|certificates)/"
-    "|volume(?!s/[^/]+/snapshots/)|backup-repositories/[^/]+$|voters|recipients|oidc|silences|receivers/[^/]+$)"
+    "|images/tags$|volume(?!s/[^/]+/snapshots/)|backup-repositories/[^/]+$|voters|recipients|oidc|silences|receivers/[^/]+$)"
 )
 """Matches the paths whose handlers write through `commit_or_plan`."""
-CHECKED_BY_HANDLER = re.compile(ROOT + "(tasks/[^/]+/retry$|join-tokens$|ca/|volumes/[^/]+/snapshots/)")
+CHECKED_BY_HANDLER = re.compile(ROOT + "(tasks/[^/]+/retry$|join-tokens$|ca/|volumes/[^/]+/snapshots/|images/prune$)")
 """Matches the other paths that have a dry run. Their handlers validate, then respond with `dry_run_response`."""
 ModelT = TypeVar("ModelT", bound=BaseModel)
 View = TypeVar("View", bound=Callable[[ClusterSnapshot, web.Request], BaseModel | Sequence[BaseModel]])

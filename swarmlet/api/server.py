@@ -48,6 +48,7 @@ from swarmlet.api.resources import (
     events,
     explain,
     identity,
+    image_transfers,
     images,
     ingress,
     jobs,
@@ -76,7 +77,7 @@ from swarmlet.node.config import ApiSettings
 RESOURCES = (
     doctor,
     identity,
-    images,
+    images, image_transfers,
     alerts, audit, diagnose, oidc, openapi,
     certificates, events, explain, ingress, jobs, kv, networks, nodes, services, stacks, status, tasks, voters,
     crashes,

@@ -30,6 +30,8 @@ class AlertRule(StrEnum):
     VOLUME_DISK_FULL = "volume-disk-full"
     VOLUME_UNDER_REPLICATED = "volume-under-replicated"
     VOLUME_FAILOVER = "volume-failover"
+    IMAGE_UNAVAILABLE = "image-unavailable"
+    IMAGE_UNDER_REPLICATED = "image-under-replicated"
     NODE_LOST = "node-lost"
     DISK_FILLING = "disk-filling"
     CLOCK_SKEW = "clock-skew"

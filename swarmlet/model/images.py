@@ -33,6 +33,8 @@ SYSTEM_NAMESPACE = f"{CLUSTER_REGISTRY}/swarmlet.system"
 """Holds the cluster's own artifacts. No stack name contains a dot."""
 UNBUILT_DIGEST = "sha256:" + "0" * 64
 """In a plan, stands for the digest of an image that the deploy would build."""
+LOAD_REPOSITORY = f"{SYSTEM_NAMESPACE}/load"
+"""Receives the files of an archive's upstream images, since clients cannot write to upstream repositories."""
 MANIFEST_BYTES_MAX = 4 * 1024 * 1024
 PUSHED_COPIES = 2
 
@@ -101,6 +103,8 @@ class ImageTag(StoredModel, key=IMAGE_TAGS + "{repository}:{tag}"):
     tag: str
     digest: Digest
     updated_at: float
+    is_loaded: bool = False
+    """It has an upstream name, but came from an archive. Like a pushed image, it is kept, replicated and backed up."""
 
 
 class ImageRoots(StoredModel, key=IMAGE_ROOTS + "lock"):

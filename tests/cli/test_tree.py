@@ -36,7 +36,8 @@ WITHOUT_DRY_RUN = {
         "task port-forward",
     },
     "what it deploys is known only once the backup is read": {"stack restore"},
-    "what it sends is known only once the layers are compressed": {"image push"},
+    "what it sends is known only once the layers are compressed": {"image push", "image load"},
+    "it only fills a cache": {"image pull"},
     "it is a trial itself": {"alert receiver test"},
     "it sets up this host": {"init", "join", "cluster ca recover"},
     "without --yes it only tells": {"cluster recover"},
@@ -47,6 +48,7 @@ WITHOUT_DRY_RUN = {
         "auth login",
         "auth logout",
         "cluster backup save",
+        "image save",
     },
 }
 DESTROYING = {

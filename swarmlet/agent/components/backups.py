@@ -9,6 +9,7 @@ from typing_extensions import override
 from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
 from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.agent.components.images import ImagesComponent
 from swarmlet.agent.components.tasks import TasksComponent
 from swarmlet.agent.components.volumes import VolumesComponent
 from swarmlet.cluster.audit.log import AuditLog
@@ -29,10 +30,15 @@ class BackupsComponent(AgentComponent):
     """Schedules backups while this node leads, backs up its volumes, and stores other nodes' backups."""
 
     def __init__(
-        self, cluster: ClusterComponent, volumes: VolumesComponent, tasks: TasksComponent, audit: AuditLog
+        self,
+        cluster: ClusterComponent,
+        volumes: VolumesComponent,
+        tasks: TasksComponent,
+        images: ImagesComponent,
+        audit: AuditLog,
     ) -> None:
         self._cluster, self._store, self._tasks, self._audit = cluster, volumes.store, tasks, audit
-        self._is_active = False
+        self._images, self._is_active = images, False
         cluster.network.on_call(GRANT_RPC, self._grant)
         cluster.network.on_call(RESULT_RPC, self._record_result)
         cluster.network.on_call(REPOSITORY_RPC, self._serve_repository)
@@ -87,7 +93,13 @@ class BackupsComponent(AgentComponent):
 
         cluster = self._cluster
         return BackupController(
-            cluster.config.cluster, cluster.consensus, cluster.membership, cluster.network, cluster.vault, self._audit
+            cluster.config.cluster,
+            cluster.consensus,
+            cluster.membership,
+            cluster.network,
+            cluster.vault,
+            self._audit,
+            self._images.services.distributor,
         )
 
     @cached_property

@@ -14,6 +14,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import Mapping
+from contextlib import aclosing
 
 from aiohttp import web
 
@@ -22,10 +23,10 @@ from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.authorization import Permission, requires_permission
 from swarmlet.api.contracts import BYTES
 from swarmlet.api.problems import CompareFailed, NotFound, Superseded
-from swarmlet.api.queries import Query, ReadQuery, WholeNumber, parse_whole_number
+from swarmlet.api.queries import Flag, Query, ReadQuery, WholeNumber, parse_whole_number
 from swarmlet.api.requests import PEER, ApiRoutes, ensure_consistency, json_response, parse_query, stream_response
 from swarmlet.api.schema import REVISION_HEADER, KeyListing, KeyView, WriteReply
-from swarmlet.cluster.recovery.backup_file import MEDIA_TYPE, BackupHeader, encode_backup
+from swarmlet.cluster.recovery.backup_file import IMAGES, MEDIA_TYPE, PIECE, BackupEncoder, BackupHeader
 from swarmlet.errors import SwarmletError
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.transaction import Delete, Put, RequestId, RevisionPrecondition, Transaction
@@ -108,19 +109,29 @@ class StateDiverged(SwarmletError):
         super().__init__("this peer's state has diverged from the majority and is being repaired: use another peer")
 
 
-@routes.get("/v1/backup", query=ReadQuery, returns=MEDIA_TYPE)
+class BackupQuery(Query):
+    """The query parameter that selects a backup's content."""
+
+    without_images: Flag = False
+    """Leave out the files of pushed and loaded images."""
+
+
+@routes.get("/v1/backup", query=(ReadQuery, BackupQuery), returns=MEDIA_TYPE)
 @requires_permission(Permission.ADMINISTER, by_voter=True)
 async def backup(request: web.Request) -> web.StreamResponse:
     """Stream a backup that includes every write acknowledged before the request.
 
     With `consistency=local`, back up this node's current state instead.
     """
+    from swarmlet.images.backup import select_files, stream_files
+
     peer = request.app[PEER]
     await ensure_consistency(parse_query(request, ReadQuery), peer, default="linearizable")
     consensus = peer.consensus
     if consensus.machine.is_diverged:
         raise StateDiverged
-    view = consensus.store.view()
+    view, encoder = consensus.store.view(), BackupEncoder()
+    files = {} if parse_query(request, BackupQuery).without_images else select_files(consensus.replica.state)
     head = BackupHeader(
         cluster=peer.cluster,
         node=peer.name,
@@ -132,9 +143,15 @@ async def backup(request: web.Request) -> web.StreamResponse:
         state_keys=state_keys.keys_for_backup(consensus.replica.state, peer.vault),
     )
     async with stream_response(request, {"Content-Type": MEDIA_TYPE, REVISION_HEADER: str(view.revision)}) as response:
-        for part in encode_backup(head, view.snapshot_chunks()):
-            await response.write(part)
+        await response.write(encoder.start(head))
+        for piece in view.snapshot_chunks():
+            await response.write(encoder.add(PIECE, piece))
             await asyncio.sleep(0)  # yield to other tasks: with a fast reader the write never blocks
+        if files:
+            async with aclosing(stream_files(peer.images.distributor, files, [])) as chunks:
+                async for chunk in chunks:
+                    await response.write(await asyncio.to_thread(encoder.add, IMAGES, chunk))
+        await response.write(encoder.finish())
     return response
 
 

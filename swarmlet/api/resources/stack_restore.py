@@ -1,8 +1,9 @@
 """Restore a stack from the cluster state that is saved in a backup repository.
 
-1. The stack's volumes are recorded, and its missing external secrets are created. From then on no task can start on an
+1. The pushed and loaded images of its services are restored if the cluster lacks them.
+2. The stack's volumes are recorded, and its missing external secrets are created. From then on no task can start on an
    empty volume of those names.
-2. The saved services are deployed like any others, through admission. The same transaction marks the volumes for a
+3. The saved services are deployed like any others, through admission. The same transaction marks the volumes for a
    restore, which the leader then starts. No task runs on the stack's volumes until all are restored.
 
 Repeating it after a failure is safe.
@@ -10,6 +11,7 @@ Repeating it after a failure is safe.
 
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
 from functools import partial, reduce
 from pathlib import Path
 from typing import NamedTuple
@@ -22,11 +24,15 @@ from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.authorization import catch_up_with_leader, principal_of
 from swarmlet.api.deploy.workflow import Deployment
 from swarmlet.api.requests import PEER, note_for_audit
+from swarmlet.api.resources.image_transfers import record_images
 from swarmlet.api.schema.volume_backups import StackRestoreReply, StackRestoreRequest
 from swarmlet.api.transactions import commit_change
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.recovery.backup_decryption import build_state_from_store, load_backup, load_vault_from_header
+from swarmlet.images.backup import FileRestorer, select_files
+from swarmlet.images.catalog.health import count_file_copies
+from swarmlet.images.catalog.queries import find_image, find_manifest, list_files, tags_of, walk_manifests
 from swarmlet.model.backups import Backup
 from swarmlet.model.ids import StackName
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, Secret
@@ -38,8 +44,9 @@ from swarmlet.volumes.backup.core.methods import BackupFailed
 from swarmlet.volumes.backup.core.records import find_state_nodes
 from swarmlet.volumes.backup.core.recovery import build_pending_restore, build_volume_import, find_stack_volumes
 from swarmlet.volumes.backup.core.requests import require_repository
+from swarmlet.volumes.backup.dumps import Write
 from swarmlet.volumes.backup.keys import decrypt_access, find_repository_by_password
-from swarmlet.volumes.backup.repositories import fetch_state, find_state, open_repository
+from swarmlet.volumes.backup.repositories import fetch_images, fetch_state, find_state, open_repository
 from swarmlet.workloads.compose import ParsedStack
 from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 from swarmlet.workloads.secrets.changes import SecretWrites
@@ -117,7 +124,7 @@ async def restore_stack(request: web.Request, wanted: StackRestoreRequest) -> St
 async def _fetch_saved_cluster(
     request: web.Request, stack: StackName, wanted: StackRestoreRequest
 ) -> tuple[SavedCluster, str]:
-    """Return the newest saved state with a stack, and the name that the repository has in it."""
+    """Restore a stack's images from the newest saved state with it. Return that, and the repository's name in it."""
     peer = request.app[PEER]
     situation = peer.take_snapshot().reconcile_input
     repository = require_repository(situation.state, wanted.repository).value
@@ -135,7 +142,26 @@ async def _fetch_saved_cluster(
     snapshot, node = max(found, key=lambda candidate: candidate[0].created_at)
     async with open_on(node) as restic, fetch_state(restic, snapshot) as file:
         saved = await asyncio.to_thread(_load, file)
+        await _restore_images(request, saved.state, stack, partial(fetch_images, restic, snapshot))
     return saved, find_repository_by_password(saved.state, saved.vault, access, repository.name).name
+
+
+async def _restore_images(
+    request: web.Request, saved: ClusterState, stack: StackName, fetch: Callable[[Write], Awaitable[None]]
+) -> None:
+    """Bring back the services' images that no upstream has, with their artifacts and the tags that are free."""
+    peer, backed_up = request.app[PEER], select_files(saved)
+    state, store = peer.consensus.replica.state, peer.images.store
+    named = (find_image(saved, each.value.spec.template.image) for each in services_of_stack(saved, stack).values())
+    roots = [image for image in named if image and image.digest in backed_up]
+    parts = list(walk_manifests(saved, roots, with_referrers=True))
+    lacking = {digest for digest in list_files(parts) if not count_file_copies(state, digest).available}
+    if lacking:
+        await fetch(FileRestorer(store, lacking).write)
+    for digest in lacking - (await store.list_blobs()).keys():
+        raise BackupFailed(f"the backup lacks an image of {backed_up.get(digest)}: push it again, and repeat this")
+    tags = [saved.image_tags[part.repository][name].value for part in parts for name in tags_of(saved, part)]
+    await record_images(request, parts, [tag for tag in tags if not find_manifest(state, tag.repository, tag.tag)])
 
 
 def _load(file: Path) -> SavedCluster:

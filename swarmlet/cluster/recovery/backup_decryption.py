@@ -13,7 +13,7 @@ from swarmlet.cluster.pki.age import IDENTITY_PREFIX, unwrap_with_age_identity
 from swarmlet.cluster.pki.envelope import BadEnvelope
 from swarmlet.cluster.pki.node_key import NODE_KEY_FILE, NodeKey
 from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault, get_backup_recipients, iter_encrypted_fields
-from swarmlet.cluster.recovery.backup_file import BackupHeader, BadBackup, read_backup
+from swarmlet.cluster.recovery.backup_file import BackupHeader, BadBackup, Take, read_backup
 from swarmlet.cluster.store import Store, UnreadableSnapshot
 from swarmlet.errors import ActionFailed
 from swarmlet.model.chunked_bytes import combine_chunks
@@ -34,12 +34,12 @@ class BackupSummary(NamedTuple):
     recipients: tuple[str, ...]
 
 
-def verify_backup(file: Path, key_file: Path | None) -> BackupSummary:
+def verify_backup(file: Path, key_file: Path | None, take_images: Take = len) -> BackupSummary:
     """Verify a backup and summarize it. With a key file, also test decryption of all encrypted data.
 
     Raises `BadBackup` or an error from reading the key.
     """
-    head, store = load_backup(file)
+    head, store = load_backup(file, take_images)
     state = build_state_from_store(store)
     encrypted_fields = list(iter_encrypted_fields(state))
     if key_file is not None:
@@ -80,9 +80,9 @@ def reencrypt_state_keys(state: ClusterState, head: BackupHeader, own: NodeKey) 
     return change
 
 
-def load_backup(file: Path) -> tuple[BackupHeader, Store]:
+def load_backup(file: Path, take_images: Take = len) -> tuple[BackupHeader, Store]:
     """Read a backup into a store, and return it with the header. Raises `BadBackup`."""
-    head, pieces = read_backup(file)
+    head, pieces = read_backup(file, take_images)
     try:
         store = Store.restore(combine_chunks(pieces))
     except UnreadableSnapshot as error:

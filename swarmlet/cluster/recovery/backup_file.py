@@ -2,7 +2,8 @@
 
 Layout (big-endian): the 8 bytes `SWLTBKUP`, a series of frames, and the SHA-256 of everything before it. A frame has a
 kind (1 byte), a length (4 bytes), a CRC-32 of kind and content (4 bytes), and the content. The frames are one header
-(JSON), any number of state chunks (as in a snapshot, `store.codec`), and one trailer (JSON with the byte count).
+(JSON), any number of state chunks (as in a snapshot, `store.codec`), any number of chunks of image files
+(`images.backup`), and one trailer (JSON with the byte count).
 """
 
 import hashlib
@@ -24,10 +25,12 @@ from swarmlet.model.releases.versions import BACKUP_FORMAT
 MAGIC = b"SWLTBKUP"
 MEDIA_TYPE = "application/vnd.swarmlet.backup"
 FRAME = struct.Struct(">BII")
-HEAD, PIECE, END = 1, 2, 3
+HEAD, PIECE, END, IMAGES = 1, 2, 3, 4
 PIECE_BYTES_MAX = 16 * 1024 * 1024
 JSON_BYTES_MAX = 64 * 1024
 DIGEST_BYTES = 32
+Take = Callable[[bytes], object]
+"""Receives chunks while a backup is read, so before its checksum is verified."""
 
 
 class BadBackup(SwarmletError):
@@ -60,43 +63,59 @@ class BackupHeader(Struct, frozen=True):
         return {name: value for name, value in asdict(self).items() if not name.endswith("_keys")}
 
 
+class BackupEncoder:
+    """Produces the bytes of a backup file: call `start`, then `add` for each chunk, then `finish`."""
+
+    def __init__(self) -> None:
+        self._digest, self._size_bytes = hashlib.sha256(), 0
+
+    def start(self, head: BackupHeader) -> bytes:
+        """Return the beginning of the file."""
+        return self._hashed(MAGIC + _frame(HEAD, json.dumps({"format": BACKUP_FORMAT, **asdict(head)}).encode()))
+
+    def add(self, kind: int, chunk: bytes) -> bytes:
+        """Return the frame for a chunk of the state (`PIECE`) or of the image files (`IMAGES`)."""
+        self._size_bytes += len(chunk)
+        return self._hashed(_frame(kind, chunk))
+
+    def finish(self) -> bytes:
+        """Return the end of the file."""
+        return self._hashed(_frame(END, _encode_trailer(self._size_bytes))) + self._digest.digest()
+
+    def _hashed(self, part: bytes) -> bytes:
+        self._digest.update(part)
+        return part
+
+
 def encode_backup(head: BackupHeader, pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Lazily yield the bytes of a backup file, given its header and state chunks."""
-    digest, size_bytes = hashlib.sha256(), 0
-    begin = MAGIC + _frame(HEAD, json.dumps({"format": BACKUP_FORMAT, **asdict(head)}).encode())
-    digest.update(begin)
-    yield begin
-    for piece in pieces:
-        size_bytes += len(piece)
-        part = _frame(PIECE, piece)
-        digest.update(part)
-        yield part
-    end = _frame(END, _encode_trailer(size_bytes))
-    digest.update(end)
-    yield end + digest.digest()
+    """Lazily yield the bytes of a backup file without images, given its header and state chunks."""
+    encoder = BackupEncoder()
+    yield encoder.start(head)
+    yield from (encoder.add(PIECE, piece) for piece in pieces)
+    yield encoder.finish()
 
 
-def read_backup(path: Path) -> tuple[BackupHeader, list[bytes]]:
+def read_backup(path: Path, take_images: Take = len) -> tuple[BackupHeader, list[bytes]]:
     """Read and verify a backup, and return its header and state chunks. Raises `BadBackup`, also for I/O errors."""
     pieces: list[bytes] = []
     try:
         with path.open("rb") as file:
-            return _read_verified(file, pieces.append), pieces
+            return _read_verified(file, pieces.append, take_images), pieces
     except OSError as error:
         raise BadBackup(f"{path}: {error.strerror or error}") from error
 
 
-def save_backup(path: Path, parts: Iterable[bytes]) -> BackupHeader:
+def save_backup(path: Path, parts: Iterable[bytes], take_images: Take = len) -> BackupHeader:
     """Write and verify a backup atomically, with mode 0600. Raises `BadBackup` or `OSError`."""
     beside = path.with_name(f".{path.name}.{os.getpid()}.new")
     with open_atomic_replacement(path, beside) as file:
         file.writelines(parts)
         file.flush()
         with beside.open("rb") as written:
-            return _read_verified(written, len)
+            return _read_verified(written, len, take_images)
 
 
-def _read_verified(file: BinaryIO, take: Callable[[bytes], object]) -> BackupHeader:
+def _read_verified(file: BinaryIO, take: Take, take_images: Take) -> BackupHeader:
     """Read and verify a whole backup, passing each state chunk to `take`. Raises `BadBackup`."""
     if file.read(len(MAGIC)) != MAGIC:
         raise BadBackup("it is not a swarmlet backup")
@@ -105,9 +124,9 @@ def _read_verified(file: BinaryIO, take: Callable[[bytes], object]) -> BackupHea
     if kind != HEAD:
         raise BadBackup("it is damaged: its header is missing")
     head, size_bytes = _parse_header(content), 0
-    while (frame := _next_frame(file, digest))[0] == PIECE:
+    while (frame := _next_frame(file, digest))[0] in (PIECE, IMAGES):
         size_bytes += len(frame[1])
-        take(frame[1])
+        (take if frame[0] == PIECE else take_images)(frame[1])
     kind, content = frame
     if kind != END or content != _encode_trailer(size_bytes):
         raise BadBackup("it is damaged: chunks are missing, or there are two headers")
@@ -121,7 +140,7 @@ def _read_verified(file: BinaryIO, take: Callable[[bytes], object]) -> BackupHea
 def _next_frame(file: BinaryIO, digest: "hashlib._Hash") -> tuple[int, bytes]:
     header = _read_exactly(file, FRAME.size)
     kind, length, stored = FRAME.unpack(header)
-    if kind not in (HEAD, PIECE, END) or length > (PIECE_BYTES_MAX if kind == PIECE else JSON_BYTES_MAX):
+    if kind not in (HEAD, PIECE, END, IMAGES) or length > (JSON_BYTES_MAX if kind in (HEAD, END) else PIECE_BYTES_MAX):
         raise BadBackup("it is damaged: a frame is invalid")
     content = _read_exactly(file, length)
     if _checksum(kind, content) != stored:

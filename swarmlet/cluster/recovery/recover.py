@@ -57,6 +57,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.kinds import KINDS
 from swarmlet.model.objects import NODES, VOTERS, Node
 from swarmlet.model.secrets import SECRETS, STATE_KEYS
+from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Transaction
 
 CA_RECOVERY_WINDOW_S = 86_400.0
@@ -213,12 +214,14 @@ def restore_backup(
     without_secrets: bool = False,
     *,
     dry_run: bool = False,
-    amend: Callable[[NodeId], Transaction] | None = None,
+    amend: Callable[[ClusterState, NodeId], Transaction] | None = None,
 ) -> BackupHeader:
     """Restore a backup into an empty data directory, as the first node of a new cluster.
 
     Stacks, services and user objects are restored. Nodes and their tasks are omitted, so the new leader schedules all
-    tasks immediately instead of waiting for the old hosts. `amend` returns further changes, given the new node's id.
+    tasks immediately instead of waiting for the old hosts. `amend` returns further changes, given the saved state and
+    the new node's id; if it raises, nothing is restored.
+
     Raises `BadBackup`, `RecoveryRefused` or an error from opening the data directory.
     """
     head, store = load_backup(file)
@@ -250,7 +253,7 @@ def restore_backup(
                 store.apply(index, handed)
             if amend:
                 index += 1
-                store.apply(index, amend(directory.node_id))
+                store.apply(index, amend(state, directory.node_id))
             if vault is None and head.state_keys:
                 index += 1
                 store.apply(index, reencrypt_state_keys(state, head, NodeKey.load_or_create(directory.path)))

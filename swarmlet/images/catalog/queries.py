@@ -146,12 +146,32 @@ def has_content(state: ClusterState, repository: str, digest: str) -> bool:
 
 
 def pushed_digests(state: ClusterState) -> set[str]:
-    """Return the digests that pushed repositories link. No upstream can restore these files."""
+    """Return the digests that pushed repositories and loaded images link. No upstream can restore these files."""
     digests = {digest for digest, blob in state.image_blobs.items() if any(map(is_pushed, blob.value.uploads))}
     for repository, manifests in state.image_manifests.items():
         if is_pushed(repository):
             digests.update(digest for stored in manifests.values() for digest in digests_of(stored.value))
-    return digests
+    return digests.union(*map(digests_of, loaded_manifests(state)))
+
+
+def loaded_manifests(state: ClusterState) -> Iterator[ImageManifest]:
+    """Yield the manifests of the upstream images that were loaded from archives, with their referrers."""
+    tags = (stored.value for tags in state.image_tags.values() for stored in tags.values() if stored.value.is_loaded)
+    roots = filter(None, (find_manifest(state, tag.repository, tag.digest) for tag in tags))
+    return walk_manifests(state, roots, with_referrers=True)
+
+
+def is_loaded(state: ClusterState, manifest: ImageManifest) -> bool:
+    """Return whether a manifest is part of an upstream image that was loaded from an archive."""
+    return any(part.key == manifest.key for part in loaded_manifests(state))
+
+
+def list_files(manifests: Iterable[ImageManifest]) -> dict[str, str]:
+    """Return a repository that links each of some manifests, configurations and layers, by digest."""
+    files: dict[str, str] = {}
+    for part in manifests:
+        files |= dict.fromkeys((*(blob.digest for blob in part.blobs), part.digest), part.repository)
+    return files
 
 
 def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:

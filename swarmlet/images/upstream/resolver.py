@@ -3,6 +3,7 @@
 - Only voters contact upstream registries for this, since only they have the logins and may write records. A worker
   may have a voter do so only for the image of a service, or of one of its own tasks.
 - A recorded digest needs no registry, voter or quorum. A tag is always looked up, and the cached one is the fallback.
+  An image that was loaded from an archive is resolved like a pushed one.
 - The signature that admission accepts is recorded with the manifest, so nodes verify it again without a registry.
 """
 
@@ -15,11 +16,12 @@ from functools import partial
 
 import msgspec
 import structlog
+from msgspec.structs import replace
 
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.transport import RemoteError
 from swarmlet.errors import SwarmletError
-from swarmlet.images.catalog.queries import find_image, find_manifest, is_linked, referrers_of
+from swarmlet.images.catalog.queries import find_image, find_manifest, is_linked, is_loaded, referrers_of
 from swarmlet.images.distribution.distributor import Distributor
 from swarmlet.images.signing.discovery import Fetch, find_signatures
 from swarmlet.images.signing.signatures import ImageUnverified, select_signature
@@ -121,6 +123,22 @@ class ImageResolver:
             raise ImageUnverified(str(error)) from error
         await asyncio.to_thread(select_signature, [signature] if signature else [], image, image.digest, [key_pem])
 
+    async def cache_signatures(self, manifest: ImageManifest) -> None:
+        """Record the artifacts that hold an upstream image's signatures, so that they can be saved with it."""
+        image, names = ImageReference.parse(f"{manifest.repository}@{manifest.digest}"), list[str]()
+        assert image is not None, "it was resolved"
+        async with self._slots, self.cache.open(image) as client:
+
+            async def fetch(kind: str, name: str) -> bytes:
+                content = await client.fetch(kind, name)
+                names.extend([name] if kind == "manifests" else [])
+                return content
+
+            await find_signatures(fetch, manifest.digest)
+            for name in names:
+                artifact = replace(image, digest=name) if ":" in name else replace(image, tag=name, digest="")
+                await self.cache.record(artifact, await self.cache.fetch(client, artifact, ()))
+
     async def expand(self, short_name: ImageReference) -> list[ImageReference]:
         """Return the upstream images that a short name can mean, in order. Raises `UpstreamError`."""
         candidates = await asyncio.to_thread(load_candidates, short_name)
@@ -151,6 +169,8 @@ class ImageResolver:
     async def _resolve_upstream(
         self, image: ImageReference, keys: Sequence[str], is_dry_run: bool, deadline: float
     ) -> ResolvedImage:
+        if (known := find_image(self._calls.state, image)) and is_loaded(self._calls.state, known):
+            return await self._resolve_pushed(image, keys, is_dry_run, deadline - asyncio.get_running_loop().time())
         try:
             try:
                 async with asyncio.timeout_at(deadline), self._slots, self.cache.open(image) as client:

@@ -79,7 +79,8 @@ class AlertDispatcher:
                 senders.create_task(self._deliver(due, incidents[due.incident]))
 
     async def _with_verdict(self, incident: Incident) -> Incident:
-        if not incident.stack or incident.rule.startswith(("volume-", "backup-")):  # only services are diagnosed
+        # Only services are diagnosed.
+        if not incident.stack or incident.rule.startswith(("volume-", "backup-", "image-")):
             return incident
         try:
             async with asyncio.timeout(VERDICT_TIMEOUT_S):

@@ -10,6 +10,7 @@ from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.model.state import ClusterState
 from swarmlet.monitoring.alerts.core.cluster_rules import AlertContext, check_quorum_lost, evaluate_cluster_rules
 from swarmlet.monitoring.alerts.core.deliveries import delivery_problems
+from swarmlet.monitoring.alerts.core.image_rules import check_image_copies
 from swarmlet.monitoring.alerts.core.service_rules import evaluate_service_rules
 from swarmlet.monitoring.alerts.core.volume_rules import evaluate_volume_rules
 from swarmlet.monitoring.alerts.dispatcher import AlertDispatcher, VerdictProvider
@@ -55,11 +56,9 @@ class AlertEvaluator:
         await self._clocks.compare()
         if consensus.is_leader:
             facts = self._facts()
-            await self._as_leader.process_conditions(
-                [*evaluate_cluster_rules(facts), *evaluate_service_rules(facts), *evaluate_volume_rules(facts)],
-                facts.now,
-                senders,
-            )
+            rules = (evaluate_cluster_rules, evaluate_service_rules, evaluate_volume_rules, check_image_copies)
+            conditions = [condition for rule in rules for condition in rule(facts)]
+            await self._as_leader.process_conditions(conditions, facts.now, senders)
 
     def problems(self) -> list[str]:
         """Return a message for each receiver that alerts fail to reach."""

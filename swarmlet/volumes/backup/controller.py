@@ -18,6 +18,8 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.recovery.backup_file import BackupHeader, encode_backup
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
+from swarmlet.images.backup import select_files
+from swarmlet.images.distribution.distributor import Distributor
 from swarmlet.model.backups import (
     DEFAULT_REPOSITORY,
     ERROR_CHARACTERS_MAX,
@@ -50,7 +52,7 @@ from swarmlet.volumes.backup.core.scheduler import (
     wanted_repositories,
 )
 from swarmlet.volumes.backup.keys import build_repository, decrypt_access, new_password
-from swarmlet.volumes.backup.repositories import open_repository, save_state
+from swarmlet.volumes.backup.repositories import open_repository, save_images, save_state
 from swarmlet.volumes.core.requests import require_volume
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.secrets.templates import decrypt_spec
@@ -75,9 +77,10 @@ class BackupController:
         network: PeerNetwork,
         vault: Vault,
         audit: AuditLog,
+        images: Distributor,
     ) -> None:
         self._cluster, self._consensus, self._membership = cluster, consensus, membership
-        self._network, self._vault, self._audit = network, vault, audit
+        self._network, self._vault, self._audit, self._images = network, vault, audit, images
         self.failures: dict[str, str] = {}
 
     async def run(self) -> None:
@@ -212,6 +215,17 @@ class BackupController:
         )
         if not (nodes := find_state_nodes(self._situation(), repository)):
             raise BackupFailed("no node that stores its backups is available")
+        files, failure = select_files(state), ""
         for node in nodes:
             async with open_repository(self._network, repository.name, access, STATE_PATH, node) as restic:
-                await save_state(restic, self._cluster, stacks, encode_backup(head, view.snapshot_chunks()))
+                images_id, missing = "", list[str]()
+                try:
+                    if files:
+                        images_id, missing = await save_images(restic, self._cluster, self._images, files)
+                except SwarmletError as error:  # the state is needed to restore the volumes
+                    failure = f"it was saved without the images: {error}"
+                if missing:
+                    failure = f"it was saved, but no node had all files of {files[missing[0]]}: see 'swarmlet image ls'"
+                await save_state(restic, self._cluster, stacks, encode_backup(head, view.snapshot_chunks()), images_id)
+        if failure:
+            raise BackupFailed(failure)

@@ -2,15 +2,20 @@
 
 That copy is an ordinary cluster backup whose header also has the data keys. The repository's main password is therefore
 enough to restore the cluster with its secrets.
+
+The files of pushed images are a snapshot of their own, which all saved states with the same images share.
 """
 
 import asyncio
+import hashlib
 import tempfile
-from collections.abc import AsyncGenerator, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, Iterable, Mapping
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from pathlib import Path
 
 from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.images.backup import stream_files
+from swarmlet.images.distribution.distributor import Distributor
 from swarmlet.model.backups import RepositoryAccess, Retention
 from swarmlet.model.ids import NodeId
 from swarmlet.volumes.backup.core.methods import BackupFailed
@@ -22,6 +27,8 @@ from swarmlet.volumes.backup.restic import COMPLETE, PRIVATE_TMP, Restic, Snapsh
 STATE_FILE = "cluster.backup"
 SEQUENCE = "sequence"
 """The tag that orders saved states. By time, a state from a leader whose clock was ahead would stay the newest."""
+IMAGES_FILE, NEEDS_IMAGES, HOLDS_IMAGES = "images", "images", "holds"
+"""A state has the tag `images=ID`, and the complete snapshot of its image files `holds=ID`."""
 
 
 @asynccontextmanager
@@ -37,7 +44,42 @@ async def open_repository(
         yield await stack.enter_async_context(open_restic(located))
 
 
-async def save_state(restic: Restic, cluster: str, stacks: Iterable[str], parts: Iterable[bytes]) -> None:
+async def save_images(
+    restic: Restic, cluster: str, distributor: Distributor, files: Mapping[str, str]
+) -> tuple[str, list[str]]:
+    """Store the image files of a state unless an earlier one had the same. Return their id and the missing digests."""
+    images_id, missing = hashlib.sha256(" ".join(sorted(files)).encode()).hexdigest()[:32], list[str]()
+
+    async def produce(write: Write) -> None:
+        async with aclosing(stream_files(distributor, files, missing)) as chunks:
+            async for chunk in chunks:
+                await write(chunk)
+
+    await restic.prepare()
+    if images_id not in {
+        each.value_of(HOLDS_IMAGES) for each in _select_images(await restic.list_snapshots(), cluster)
+    }:
+        snapshot, _ = await restic.store_stream(IMAGES_FILE, f"{cluster}.images", produce)
+        images_id = snapshot[:32] if missing else images_id  # so that the next state tries again
+        await restic.run("tag", f"--add={HOLDS_IMAGES}={images_id}", snapshot)
+    return images_id, missing
+
+
+async def fetch_images(restic: Restic, state: Snapshot, write: Write) -> None:
+    """Pass the stream of a saved state's image files to `write`, if it has any."""
+    if images_id := state.value_of(NEEDS_IMAGES):
+        found = [each for each in await restic.list_snapshots() if each.value_of(HOLDS_IMAGES) == images_id]
+        if found:  # otherwise the caller reports the images as missing
+            await restic.read_stream(found[-1].id, IMAGES_FILE, write)
+
+
+def _select_images(snapshots: Iterable[Snapshot], cluster: str) -> list[Snapshot]:
+    return [snapshot for snapshot in snapshots if snapshot.host == f"{cluster}.images"]
+
+
+async def save_state(
+    restic: Restic, cluster: str, stacks: Iterable[str], parts: Iterable[bytes], images_id: str = ""
+) -> None:
     """Store a cluster backup, and delete this cluster's expired ones. The newest one with each stack is kept."""
 
     async def produce(write: Write) -> None:
@@ -48,12 +90,19 @@ async def save_state(restic: Restic, cluster: str, stacks: Iterable[str], parts:
     await restic.prepare()
     sequence = 1 + max(map(_sequence_of, await restic.list_snapshots()), default=0)
     snapshot, _ = await restic.store_stream(STATE_FILE, cluster, produce)
-    await restic.mark_complete(snapshot, f"{SEQUENCE}={sequence}", *(f"stack={stack}" for stack in stacks))
-    own = sorted((snapshot for snapshot in await restic.list_snapshots() if snapshot.host == cluster), key=_sequence_of)
+    tags = (f"{SEQUENCE}={sequence}", f"{NEEDS_IMAGES}={images_id}", *(f"stack={stack}" for stack in stacks))
+    await restic.mark_complete(snapshot, *tags)
+    snapshots = await restic.list_snapshots()
+    own = sorted((snapshot for snapshot in snapshots if snapshot.host == cluster), key=_sequence_of)
     times = {snapshot.id: snapshot.created_at for snapshot in own if COMPLETE in snapshot.tags}
-    newest_by_tag = {tag: snapshot.id for snapshot in own for tag in snapshot.tags if not tag.startswith(SEQUENCE)}
+    newest_by_tag = {
+        tag: snapshot.id for snapshot in own for tag in snapshot.tags if not tag.startswith((SEQUENCE, NEEDS_IMAGES))
+    }
     incomplete = {snapshot.id for snapshot in own} - times.keys()
-    await restic.forget((select_expired(times, Retention()) - set(newest_by_tag.values())) | incomplete)
+    expired = (select_expired(times, Retention()) - set(newest_by_tag.values())) | incomplete
+    needed = {snapshot.value_of(NEEDS_IMAGES) for snapshot in snapshots if snapshot.id not in expired} - {""}
+    unneeded = {each.id for each in _select_images(snapshots, cluster) if each.value_of(HOLDS_IMAGES) not in needed}
+    await restic.forget(expired | unneeded)
 
 
 async def find_state(restic: Restic, stack: str = "", snapshot_id: str = "") -> Snapshot:

@@ -2,5 +2,6 @@
 
     result = push_archive(ApiClient.from_environment(), Path("web.tar"), "shop/web:1.0")
 
-`protocol` speaks the OCI Distribution Specification, `archive` reads image files, and `push` connects the two.
+`protocol` speaks the OCI Distribution Specification, `archive` reads image files, `push` connects the two, and
+`save` saves and loads whole archives.
 """

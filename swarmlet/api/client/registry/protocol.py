@@ -115,18 +115,12 @@ class Repository:
 
     def read_manifest(self, digest: str) -> bytes:
         """Return a manifest's content."""
-        accepted = {"Accept": ", ".join((OCI_INDEX, OCI_MANIFEST, DOCKER_INDEX, DOCKER_MANIFEST))}
-        request = ApiRequest("GET", f"{self._path}/manifests/{digest}", headers=accepted)
-        content = retry(lambda: _send(self.client, request)).body
-        _check_digest(digest, Descriptor.of("", content).digest)
-        return content
+        return b"".join(self.read_blob(Descriptor("", digest, 0)))
 
     def read_blob(self, blob: Descriptor) -> Iterator[bytes]:
-        """Yield a blob's content, resuming after failures. It is verified only once the iteration has ended."""
+        """Yield a blob or a manifest, resuming after failures. It is verified only once the iteration has ended."""
         offset, hasher = 0, hashlib.sha256()
         for attempt in itertools.count(1):
-            if offset >= blob.size_bytes:
-                break
             headers = {"Range": f"bytes={offset}-"} if offset else {}
             path = f"{self._path}/blobs/{blob.digest}"
             request = ApiRequest("GET", path, headers=headers, silence_s=_patience_s(blob))
@@ -139,7 +133,8 @@ class Repository:
                 break
             except SwarmletError as error:
                 _pause_or_raise(error, attempt)
-        _check_digest(blob.digest, f"sha256:{hasher.hexdigest()}")
+        if f"sha256:{hasher.hexdigest()}" != blob.digest:
+            raise ActionFailed("BadDigest", f"the content of {blob.digest} was damaged on the way: try again")
 
 
 def parse_pushed_name(name: str) -> ImageReference:
@@ -198,8 +193,3 @@ def _find_upload_offset(client: ApiClient, upload: _Response) -> int | None:
 def _patience_s(blob: Descriptor) -> float:
     """Return how long a node may be silent while it copies a whole blob from or to another."""
     return SILENCE_S + blob.size_bytes / TRANSFER_BYTES_PER_S_MIN
-
-
-def _check_digest(expected: str, actual: str) -> None:
-    if actual != expected:
-        raise ActionFailed("BadDigest", f"the content of {expected} arrived with the digest {actual}: try again")

@@ -48,7 +48,8 @@ COMPRESSION_LEVEL = 3
 THREADS, READ_BYTES, INDEX_DEPTH_MAX = 3, 1024 * 1024, 4
 EARLIER_IMAGES_MAX = 6
 """How many of the stack's images are searched for layers to reuse."""
-T, R = TypeVar("T"), TypeVar("R")
+T = TypeVar("T")
+R = TypeVar("R")
 
 
 class _KnownLayer(NamedTuple):

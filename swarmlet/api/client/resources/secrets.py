@@ -82,10 +82,12 @@ class BackupsApi(ResourceApi[ModeT]):
     """Client methods for backups of the cluster state."""
 
     @stream
-    def download(self, *, local: bool = False) -> StreamingApiCall[bytes]:
+    def download(self, *, local: bool = False, without_images: bool = False) -> StreamingApiCall[bytes]:
         """Stream a backup file in chunks. `local` uses the node's own state, which works without a leader."""
         query = {"consistency": "local" if local else "linearizable"}
-        return StreamingApiCall(ApiRequest("GET", api_path("backup"), query), lambda part, _: part)
+        # The node is silent while it fetches a layer from another.
+        request = ApiRequest("GET", api_path("backup"), {**query, "without_images": without_images}, silence_s=600.0)
+        return StreamingApiCall(request, lambda part, _: part)
 
     @call
     def recipients(self) -> ApiCall[schema.BackupRecipientsView]:

@@ -16,6 +16,8 @@ from swarmlet.api.schema.volume_backups import (
     VolumeBackupsView,
 )
 
+STACK_RESTORE_TIMEOUT_S = 3600.0
+"""The response follows the download of the stack's images."""
 REPOSITORY_TIMEOUT_S = 70.0
 """For requests during which the node opens a repository."""
 
@@ -50,7 +52,7 @@ class VolumeBackupsApi(ResourceApi[ModeT]):
         """Deploy a stack as it was saved in a repository, and start to restore its volumes."""
         path = api_path("stack-restores", stack)
         restore = write_call("POST", path, StackRestoreReply, wanted, shown_by="swarmlet volume backup ls")
-        return restore.with_timeout(REPOSITORY_TIMEOUT_S)
+        return restore.with_timeout(STACK_RESTORE_TIMEOUT_S)
 
     @call
     def repositories(self) -> ApiCall[Sequence[RepositoryView]]:

@@ -12,6 +12,7 @@ from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import format_count, is_machine_readable, print_record, print_result
 from swarmlet.cluster.recovery import backup_file
 from swarmlet.errors import ActionFailed
+from swarmlet.model.quantities import format_size
 
 app = typer.Typer(name="backup", no_args_is_help=True, help="Back up the cluster state.")
 
@@ -23,20 +24,25 @@ def save(
     local: Annotated[
         bool, typer.Option("--local", help="Use the node's local state, which needs no leader but may be stale.")
     ] = False,
+    without_images: Annotated[bool, typer.Option("--without-images", help="Leave out the images' files.")] = False,
 ) -> None:
-    """Save the cluster state to a file.
+    """Save the cluster state to a file, with the pushed and loaded images.
 
     Secrets, configs and private keys in it are encrypted; the rest is not.
     """
+    from swarmlet.images.backup import FileStreamParser
+
     if file == Path("-"):
         raise ActionFailed("NotSaved", "a backup can't be written to standard output: specify a file")
     if not force and file.exists():
         raise ActionFailed("NotSaved", f"{file} was not written: it already exists; --force replaces it")
-    client = connect()
+    client, images = connect(), FileStreamParser()
+    parts = client.backups.download(local=local, without_images=without_images)
     try:
-        head = backup_file.save_backup(file, client.backups.download(local=local))
+        head = backup_file.save_backup(file, parts, images.feed)
     except OSError as error:
         raise ActionFailed("NotSaved", f"{file} was not written: {error.strerror or error}") from error
+    _warn_of_missing_files(images.missing)
     if is_machine_readable():
         print_record({"file": str(file), **head.public_fields()})
         return
@@ -56,8 +62,11 @@ def verify(
     With --identity, also checks that all encrypted values can be decrypted. None is shown.
     """
     from swarmlet.cluster.recovery.backup_decryption import verify_backup
+    from swarmlet.images.backup import FileStreamParser
 
-    summary = verify_backup(file, identity)
+    images = FileStreamParser()
+    summary = verify_backup(file, identity, images.feed)
+    _warn_of_missing_files(images.missing)
     if is_machine_readable():
         print_record({**summary._asdict(), "head": summary.head.public_fields(), "opened": identity is not None})
         return
@@ -69,6 +78,14 @@ def verify(
     )
     print(f"decrypted: {sealed}" if identity else f"NOT decrypted, pass --identity: {sealed}")
     print(f"recipients: {', '.join(summary.recipients) or 'none'}")
+    if images.size_bytes:
+        print(f"images: {format_size(images.size_bytes)}")
+
+
+def _warn_of_missing_files(digests: list[str]) -> None:
+    if digests:
+        lacking = format_count(len(digests), "file")
+        print(f"warning: it lacks {lacking} of images, which no node had: see 'swarmlet image ls'", file=sys.stderr)
 
 
 @app.command()

@@ -46,22 +46,18 @@ def restore(
 
     Start the node's agent afterwards. From a repository, which needs --password-file, it then restores the volumes too.
     """
-    from swarmlet.cluster.recovery.recover import restore_backup
+    from swarmlet.cli.cluster_restore import restore_from_file, restore_from_repository
     from swarmlet.node.config import Config
 
     loaded = Config.load(config, settings or [])
     if password_file:
-        from swarmlet.cli.cluster_restore import restore_from_repository
-
         access = read_access(source, password_file, ca_file, ssh_key, known_hosts)
         head, backups = restore_from_repository(loaded, access, state, other_cluster=other_cluster, dry_run=dry_run)
     elif source.startswith(("s3:", "sftp:")) or Path(source).is_dir():
         raise typer.BadParameter("a repository needs --password-file")
     else:
-        head, backups = (
-            restore_backup(loaded, Path(source), other_cluster, identity, without_secrets, dry_run=dry_run),
-            {},
-        )
+        head = restore_from_file(loaded, Path(source), other_cluster, identity, without_secrets, dry_run=dry_run)
+        backups = {}
     node = f"{loaded.data_dir}: node '{loaded.name}'"
     held = f"cluster '{head.cluster}' as of store revision {head.revision}"
     if dry_run:

@@ -11,6 +11,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.cli.archive_output import open_archive_output
 from swarmlet.cli.connection import connect
 from swarmlet.cli.output import print_result
 from swarmlet.errors import ActionFailed
@@ -36,6 +37,40 @@ def push(
     with _fetch_source(source) as path, show_layer_progress() as progress:
         result = push_archive(client, path, target, progress)
     print_result(result, f"{result.image}: pushed, {format_size(result.sent_bytes)} sent")
+
+
+def save(
+    names: Annotated[list[str], typer.Argument(metavar="IMAGE", help="Pushed, loaded or cached images.")],
+    file: Annotated[str, typer.Option("--file", "-f", metavar="FILE", help="The tar file to write, or - for stdout.")],
+) -> None:
+    """Write images of the cluster to an OCI archive, with their signatures and other attached artifacts.
+
+    Fetch an upstream image with 'swarmlet image pull' first. The file appears only once it is complete.
+    """
+    from swarmlet.api.client.registry.save import save_archive
+    from swarmlet.cli.image_progress import show_layer_progress
+
+    client = connect()
+    images = [client.images.get(name) for name in names]
+    with open_archive_output(file) as output, show_layer_progress() as progress:
+        save_archive(client, images, output, progress)
+    if file != "-":
+        print_result(images, [f"{image.name}: saved to {file}" for image in images])
+
+
+def load(source: SourceArgument) -> None:
+    """Store the images of an archive in the cluster, under the names that they have in it.
+
+    An OCI archive's digests and signatures are kept. Loading an image under an upstream name, such as
+    docker.io/library/nginx, needs the role admin.
+    """
+    from swarmlet.api.client.registry.save import load_archive
+    from swarmlet.cli.image_progress import show_layer_progress
+
+    client = connect()
+    with _fetch_source(source) as path, show_layer_progress() as progress:
+        results = load_archive(client, path, progress)
+    print_result(results, [f"{result.image}: loaded" for result in results])
 
 
 @contextmanager

@@ -1,19 +1,18 @@
 """`swarmlet volume import` and `export`: stream a volume's content from and to this machine."""
 
 import sys
-import tempfile
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
+from contextlib import ExitStack, suppress
 from http import HTTPStatus
 from itertools import chain
-from pathlib import Path
-from typing import IO, Annotated
+from typing import Annotated
 
 import typer
 
 from swarmlet.api.client import ApiClient, ApiError
 from swarmlet.api.schema import ApiModel
 from swarmlet.api.schema.volumes import VolumeImportRequest, VolumeOperationView, VolumeView
+from swarmlet.cli.archive_output import open_archive_output
 from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
@@ -155,7 +154,7 @@ def export_volume(
         print("dry run: exporting a snapshot changes nothing")
         return
     received = _ByteCounter(progress, f"{volume}: received")
-    with _open_output(file) as output, ExitStack() as cleanup:
+    with open_archive_output(file) as output, ExitStack() as cleanup:
         if snapshot is None:
             started = client.volumes.start_export(volume)
             cleanup.callback(_discard_snapshot, client, volume, started)
@@ -164,29 +163,6 @@ def export_volume(
     if file != "-":
         result = ExportResult(volume=volume, file=file, size_bytes=received.total_bytes)
         print_result(result, f"{volume}: exported {format_size(result.size_bytes)} to {file}")
-
-
-@contextmanager
-def _open_output(file: str) -> Iterator[IO[bytes]]:
-    """Open an export's destination. A regular file is private, and gets its name only if the block succeeds."""
-    path = Path(file)
-    if file == "-":
-        if sys.stdout.isatty():
-            raise ActionFailed("BadOption", "a tar archive is not for a terminal: name a file, or redirect stdout")
-        output = sys.stdout.buffer
-        with redirect_stdout(sys.stderr):
-            yield output
-    elif path.is_symlink() or (path.exists() and not path.is_file()):  # such as /dev/stdout
-        with path.open("wb") as output, redirect_stdout(sys.stderr):
-            yield output
-    else:
-        descriptor, partial_name = tempfile.mkstemp(".partial", f"{path.name}.", path.parent)
-        try:
-            with open(descriptor, "wb") as output:  # noqa: PTH123
-                yield output
-            Path(partial_name).replace(path)
-        finally:
-            Path(partial_name).unlink(missing_ok=True)
 
 
 def _discard_snapshot(client: ApiClient, volume: str, operation: VolumeOperationView) -> None:

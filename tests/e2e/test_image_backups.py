@@ -1,0 +1,113 @@
+"""Images outlive their sources: in backups when all hosts are lost, and in the cluster when their registry is."""
+
+import io
+import os
+import shutil
+import subprocess
+import tarfile
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from lab.cluster import Agent, Cluster, cluster, eventually
+from lab.registry import registry
+from swarmlet.api.client.registry.push import push_archive
+from swarmlet.api.client.registry.save import load_archive
+from swarmlet.api.schema.images import ImagePruneRequest
+from swarmlet.images.catalog.manifests import compute_digest
+from tests.e2e.test_image_commands import cli_json, client_of, saved
+from tests.images.archive_builders import write_docker_archive, write_oci_archive
+from tests.images.oci_builders import CONFIG, a_manifest
+
+pytestmark = pytest.mark.cluster
+
+
+def replace_hosts(made: Cluster, *restore: str) -> Agent:
+    """Destroy all hosts with their images, restore the first, and return it."""
+    voter = made.agents[0]
+    for agent in made.agents:
+        agent.lose_host()
+        shutil.rmtree(agent.data_directory)
+        shutil.rmtree(f"{agent.data_directory}-images")
+    config = ("-c", str(voter.release.configs / "node1.toml"), *voter.settings([]))
+    assert "lacks" not in voter.cli("cluster", "restore", *restore, *config).stderr
+    voter.start([])
+    eventually("it has its images", lambda: {each.copies for each in client_of(voter).images.list()} == {1}, 60)
+    return voter
+
+
+def test_a_backup_file_brings_pushed_and_loaded_images_to_a_new_host(tmp_path: Path) -> None:
+    backup, names = str(tmp_path / "backup"), ("shop/web:1", "nginx:1")
+    with cluster(1, "process") as one:
+        one.start()
+        client = client_of(one.agents[0])
+        push_archive(client, Path(write_docker_archive(tmp_path / "a", os.urandom(3 << 20))), names[0])
+        load_archive(client, Path(write_docker_archive(tmp_path / "b", b"nginx", name=names[1])))
+        before = saved(client, *names)
+        one.agents[0].cli("cluster", "backup", "save", backup)
+
+        voter = replace_hosts(one, backup)
+
+        assert saved(client, *names) == before
+        layer = client.images.get(names[0]).manifests[0].blobs[1].digest.removeprefix("sha256:")
+        Path(f"{voter.data_directory}-images/blobs/{layer}").unlink()
+        assert "it lacks 1 file of images" in voter.cli("cluster", "backup", "save", backup, "--force").stderr
+
+
+@pytest.mark.full
+def test_a_backup_repository_brings_back_the_images_of_a_stack_and_of_the_cluster(tmp_path: Path) -> None:
+    source, password = tmp_path / "source", tmp_path / "password"
+    source.mkdir()
+    with cluster(2, "process", workers=1) as two:
+        two.start()
+        (voter, worker), client = two.agents, client_of(two.agents[0])
+        image = push_archive(client, Path(write_docker_archive(tmp_path / "a", os.urandom(3 << 20))), "shop/db:1").image
+        before = saved(client, "shop/db:1")
+        voter.cli("volume", "import", "shop_data", str(source), "--node", worker.name)
+        two.deploy("shop", f"services: {{db: {{image: '{image}', scale: 0, volumes: [data:/d]}}}}\nvolumes: {{data: }}")
+        for _ in range(2):
+            last = max((each.state_saved_at for each in client.volume_backups.repositories()), default=0)
+            voter.cli("volume", "backup", "run", "shop_data")
+            eventually("it is saved", lambda at=last: client.volume_backups.repositories()[0].state_saved_at != at, 180)
+        password.write_text(voter.cli("volume", "backup", "repository", "password", "default").stdout)
+        repository = f"{voter.data_directory}-volumes/_backups/default"
+        listing = ["restic", "--no-cache", "-r", f"{repository}/cluster", "-p", str(password), "snapshots", "--json"]
+        assert subprocess.run(listing, capture_output=True, check=True).stdout.count(b"holds=") == 1
+
+        voter.cli("stack", "rm", "shop")
+        client.images.remove("shop/db:1")
+        eventually("it is gone", lambda: client.images.prune(ImagePruneRequest(older_than_s=0)).manifests, 60)
+        shutil.rmtree(f"{voter.data_directory}-images/blobs")
+        shutil.rmtree(f"{worker.data_directory}-images/blobs")
+        voter.cli("stack", "restore", "shop", "--yes")
+        assert (saved(client, "shop/db:1"), client.images.get("shop/db:1").copies) == (before, 2)
+
+        replace_hosts(two, repository, "--password-file", str(password))
+        assert saved(client, "shop/db:1") == before
+
+
+@pytest.mark.full
+def test_a_pulled_image_is_saved_with_its_signature_and_copied_to_a_node_while_its_registry_is_down(
+    tmp_path: Path,
+) -> None:
+    image, signature = a_manifest(b"db"), a_manifest(b"signed")
+    tags = {"17": image, f"{compute_digest(image).replace(':', '-')}.sig": signature}
+    with ExitStack() as serving, cluster(2, "process", workers=1) as two:
+        address, settings = serving.enter_context(registry(tmp_path))
+        for tag, manifest in tags.items():
+            archive = write_oci_archive(tmp_path / "a", {tag: manifest}, CONFIG, b"db", b"signed")
+            copy = ["skopeo", "copy", "--preserve-digests", "--dest-tls-verify=false", f"oci-archive:{archive}"]
+            subprocess.run([*copy, f"docker://{address}/db:{tag}"], check=True)
+        for agent in two.agents:
+            agent.environment["CONTAINERS_REGISTRIES_CONF"] = str(settings)
+        two.start()
+        voter, worker = two.agents
+
+        assert cli_json(voter, "pull", f"{address}/db:17")["image"] == f"{address}/db:17@{compute_digest(image)}"
+        serving.close()
+
+        assert "the cached image is used" in voter.cli("image", "pull", f"{address}/db:17", "--node", "node2").stderr
+        assert Path(f"{worker.data_directory}-images/blobs/{compute_digest(b'db')[7:]}").exists()
+        with tarfile.open(fileobj=io.BytesIO(saved(client_of(voter), "db:17"))) as tar:
+            assert f"blobs/sha256/{compute_digest(b'signed')[7:]}" in tar.getnames()
