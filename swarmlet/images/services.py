@@ -7,6 +7,7 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.images.distribution.distributor import Distributor
+from swarmlet.images.distribution.maintenance import BlobMaintenance
 from swarmlet.images.store import BlobStore
 from swarmlet.images.upstream.preloaded import PreloadedImages
 from swarmlet.images.upstream.resolver import ImageResolver
@@ -28,6 +29,7 @@ class ImageServices:
         self.distributor = Distributor(self.store, consensus, membership, network)
         self.resolver = ImageResolver(self.distributor, vault)
         self.preloaded = PreloadedImages(self.distributor.calls)
+        self.maintenance = BlobMaintenance(self.distributor)
 
     async def close(self) -> None:
         """Cancel all transfers."""

@@ -17,6 +17,7 @@ import re
 import secrets
 import shutil
 import struct
+import threading
 import time
 import zlib
 from collections.abc import AsyncGenerator, AsyncIterable, Callable
@@ -45,6 +46,7 @@ THREADS_MAX = 4
 UPLOADS_MAX = 512
 WRITERS_MAX = 16
 """How many uploads may buffer whole chunks at once. The others write each piece as it arrives, to bound memory."""
+DISK_TIMEOUT_S = 120.0
 UPLOAD_IDLE_S = 3600.0
 UPLOAD_STALL_S = 60.0
 QUARANTINE_S = 7 * 86400.0
@@ -65,6 +67,8 @@ class BlobStore:
         """Notified when a blob is added or found missing, an upload starts, or the disk is full."""
         self.counters = {"bytes_written": 0, "bytes_read": 0, "quarantined": 0}
         self.writer_count = 0
+        self.lock = threading.Lock()
+        """Held to delete a blob or to mark it as used, so that a blob in use is not deleted."""
         self._threads = ThreadPoolExecutor(THREADS_MAX, "images")
 
     def start_upload(self, repository: str = "") -> "Upload":
@@ -122,7 +126,7 @@ class BlobStore:
         """Delete a blob, unless it was used after a Unix time."""
 
         def delete() -> None:
-            with suppress(FileNotFoundError):
+            with self.lock, suppress(FileNotFoundError):
                 if self.path_of(digest).stat().st_mtime <= unused_since:
                     self.path_of(digest).unlink()
                     self.path_of(digest, "checksums").unlink()
@@ -144,7 +148,8 @@ class BlobStore:
 
     async def free_fraction(self) -> float:
         """Return the share of the disk that images may still use, from 0 to 1."""
-        usage = await self.run(lambda: shutil.disk_usage(self.directory if self.directory.exists() else "/"))
+        paths = (self.directory, *self.directory.absolute().parents)
+        usage = await self.run(lambda: shutil.disk_usage(next(filter(Path.exists, paths))))
         return max(0, usage.free - self.min_free_bytes) / max(1, usage.total)
 
     def close(self) -> None:
@@ -160,14 +165,15 @@ class BlobStore:
     async def run(self, work: Callable[..., T], *arguments: object) -> T:
         """Run blocking file operations in the store's threads."""
         try:
-            return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
+            async with asyncio.timeout(DISK_TIMEOUT_S):
+                return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
         except OSError as error:
             raise StorageFailed.from_os_error(self.directory, error) from None
 
     def _touch(self, digest: str) -> int:
         try:
-            with suppress(OSError):  # a read-only disk can still serve
-                os.utime(self.path_of(digest))
+            with self.lock, suppress(OSError):  # a read-only disk can still serve
+                os.utime(self.path_of(digest), (time.time(),) * 2)
             size_bytes = self.path_of(digest).stat().st_size
             if _read_range(self.path_of(digest, "checksums"), 0, _SIZE.size) != _SIZE.pack(size_bytes):
                 self._verify(digest)
@@ -178,12 +184,14 @@ class BlobStore:
     def _read_chunk(self, digest: str, index: int) -> bytes:
         path, checksums_path = self.path_of(digest), self.path_of(digest, "checksums")
         chunk = _read_range(path, index * CHUNK_BYTES, CHUNK_BYTES)
+        if chunk == b"" and index * CHUNK_BYTES > self._touch(digest):
+            return b""
         crc = _CRC.pack(zlib.crc32(chunk or b""))
         position = _SIZE.size + index * _CRC.size
         if chunk is None or _read_range(checksums_path, position, _CRC.size) != crc:
             # The checksums may be what is damaged, and this may be the only copy.
             expected = self._verify(digest)[position : position + _CRC.size]
-            if chunk is None or (expected != crc and (expected or chunk)):
+            if chunk is None or expected != crc:
                 raise BlobMissing(digest)
         return chunk
 
@@ -360,8 +368,9 @@ class Upload:
             path.parent.mkdir(0o700, exist_ok=True)
             sync_directory(self._store.directory)
         _write_checksums(self._store.path_of(self._hasher.digest, "checksums"), self._hasher.checksums)
-        os.utime(self._path)
-        self._path.replace(path)
+        with self._store.lock:
+            os.utime(self._path, (time.time(),) * 2)
+            self._path.replace(path)
         sync_directory(path.parent)
 
 

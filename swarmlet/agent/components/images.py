@@ -29,11 +29,11 @@ class ImagesComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return []
+        return [self.services.maintenance.run_sweeps(), self.services.maintenance.run_repairs()]
 
     @override
     def problems(self) -> list[str]:
-        return []
+        return self.services.maintenance.problems
 
     @override
     def counters(self) -> CounterGroups:

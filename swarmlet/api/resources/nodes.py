@@ -22,6 +22,7 @@ from swarmlet.api.requests import (
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema import cluster as schema
 from swarmlet.api.schema.cluster import DrainView, NodeView
+from swarmlet.images.distribution.placement import count_last_copies, count_leaving_blobs
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import NODES, DesiredTaskState, Drain, Node, NodeStatus
@@ -219,7 +220,9 @@ def node_views(snapshot: ClusterSnapshot) -> list[NodeView]:
             tasks[task.value.node] += 1
     ids = {*filter(snapshot.is_member, snapshot.observed.nodes), *snapshot.state.nodes}
     ids.update(filter(snapshot.state.role_of, snapshot.state.identities))  # includes nodes that joined but never ran
-    return sorted((_node_view(snapshot, node, tasks[node]) for node in ids), key=lambda view: (view.name, view.id))
+    last_copies = count_last_copies(snapshot.state)
+    views = (_node_view(snapshot, node, tasks[node], last_copies[node]) for node in ids)
+    return sorted(views, key=lambda view: (view.name, view.id))
 
 
 def find_nodes(snapshot: ClusterSnapshot, wanted: str) -> list[NodeView]:
@@ -231,7 +234,7 @@ def find_nodes(snapshot: ClusterSnapshot, wanted: str) -> list[NodeView]:
     return matches
 
 
-def _node_view(snapshot: ClusterSnapshot, node: NodeId, tasks: int) -> NodeView:
+def _node_view(snapshot: ClusterSnapshot, node: NodeId, tasks: int, last_blob_copies: int) -> NodeView:
     observed, stored = snapshot.observed.nodes.get(node), snapshot.state.nodes.get(node)
     facts, committed = observed.facts if observed else None, stored.value if stored else None
     reported = observed.node_problems if observed and observed.liveness is Liveness.ALIVE else NodeProblems()
@@ -251,6 +254,7 @@ def _node_view(snapshot: ClusterSnapshot, node: NodeId, tasks: int) -> NodeView:
         labels={key: own[key] for key in own if key not in ignored} | (committed.labels if committed else {}),
         tasks=tasks,
         data=sorted(volume.name for volume in snapshot.state.volumes_on(node)),
+        last_blob_copies=last_blob_copies,
         drain=_drain_view(snapshot, committed, committed.drain) if committed and committed.drain else None,
         problems=[
             *reported.messages,
@@ -294,6 +298,7 @@ def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainVie
         stop_grace_s=grace_s,
         pinned_by_data=sorted(held),
         moving_volumes=moving,
+        moving_blobs=count_leaving_blobs(snapshot.state, node.id, snapshot.now) if node.status is NodeStatus.UP else 0,
         staying_volumes=staying,
         is_blocked=bool(held) and not others_leave and not moving and drain.deadline is None,
     )

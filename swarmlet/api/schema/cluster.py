@@ -95,6 +95,8 @@ class DrainView(ApiModel):
     """Services whose tasks stay because their data is on this node. Only a deadline stops them."""
     moving_volumes: dict[str, str] = Field(default_factory=dict)
     """The progress of each volume that has yet to leave the node."""
+    moving_blobs: int = 0
+    """The number of blobs of pushed images that have yet to be copied to another node."""
     staying_volumes: dict[str, str] = Field(default_factory=dict)
     """The reason for each volume that cannot leave the node."""
     is_blocked: bool = False
@@ -131,6 +133,8 @@ class NodeView(ApiModel):
     """Set from the start of a drain until the node is uncordoned."""
     data: list[str] = Field(default_factory=list)
     """The volumes whose primary is this node. If it is removed, their services wait until they are restored."""
+    last_blob_copies: int = 0
+    """The number of blobs of pushed images that no other node holds."""
     problems: list[str] = Field(default_factory=list)
     """The node's current problems. Empty if it is healthy."""
 

@@ -49,7 +49,7 @@ def list_nodes() -> None:
 
 def _format_scheduling_state(node: schema.NodeView) -> str:
     if node.drain is not None:
-        left = sum(node.drain.left.values()) + len(node.drain.moving_volumes)
+        left = sum(node.drain.left.values()) + len(node.drain.moving_volumes) + node.drain.moving_blobs
         return f"draining ({left} left)" if left else "drained"
     return "cordoned" if node.cordoned else ""
 
@@ -205,13 +205,14 @@ def _set_role(node: str, role: Literal["node", "voter"]) -> None:
 
 
 def _data_loss_warning(client: ApiClient, node: str) -> list[str]:
-    """Return a warning that names the volumes which removing the node strands; empty if it holds none."""
-    data = client.nodes.get(node).data
+    """Return warnings about the volumes and images that removing the node strands."""
+    view = client.nodes.get(node)
     warning = (
-        f"{node} holds the data of {', '.join(data)}. Services that mount it wait until you run "
+        f"{node} holds the data of {', '.join(view.data)}. Services that mount it wait until you run "
         "'swarmlet volume restore', 'volume promote' or 'volume rm'."
     )
-    return [warning] if data else []
+    images = f"{node} holds the only copy of some pushed images, which must then be pushed again."
+    return [warning] * bool(view.data) + [images] * bool(view.last_blob_copies)
 
 
 def _update_node(node: str, change: schema.NodeChange, outcome: str) -> None:
@@ -221,7 +222,7 @@ def _update_node(node: str, change: schema.NodeChange, outcome: str) -> None:
 def _wait_drained(
     client: ApiClient, node: str, timeout_s: float | None, deadline_s: float | None, progress: ProgressPrinter
 ) -> None:
-    """Wait until the node has no tasks or movable volumes left.
+    """Wait until the node has no tasks, movable volumes or image blobs left.
 
     Without a timeout, this waits for the drain's deadline plus the tasks' grace periods, or indefinitely if there is no
     deadline.
@@ -231,7 +232,7 @@ def _wait_drained(
         if view.drain is None:
             raise ActionFailed("DrainEnded", f"{node}: the drain was cancelled because the node was uncordoned")
         staying = [f"volume {name} stays on {node}: {why}" for name, why in view.drain.staying_volumes.items()]
-        if not (view.drain.left or view.drain.moving_volumes):
+        if not (view.drain.left or view.drain.moving_volumes or view.drain.moving_blobs):
             for line in staying:
                 print(f"warning: {escape_unprintable(line)}", file=sys.stderr)
             return
@@ -255,4 +256,5 @@ def _format_remaining_tasks(drain: schema.DrainView) -> str:
     reasons = {service: f" ({why})" for service, why in drain.waits_for.items()}
     left = sorted(drain.left.items())
     tasks = (format_task_count(count, service) + reasons.get(service, "") for service, count in left)
-    return ", ".join([*(f"volume {name} ({state})" for name, state in drain.moving_volumes.items()), *tasks])
+    volumes = (f"volume {name} ({state})" for name, state in drain.moving_volumes.items())
+    return ", ".join([*volumes, *tasks, *([f"image blobs ({drain.moving_blobs})"] if drain.moving_blobs else [])])

@@ -1,7 +1,9 @@
 """Decides which blobs a node may read from its peers. Pure."""
 
+from swarmlet.images.catalog.queries import closure_of, find_image
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
+from swarmlet.model.image_cache import pin_image_digest
 from swarmlet.model.state import ClusterState
 
 
@@ -9,4 +11,13 @@ def may_read_blob(state: ClusterState, node: NodeId, repository: str, digest: st
     """Return whether a node may read a blob through a repository or, if that is empty, as its holder."""
     if state.role_of(node) is NodeRole.VOTER:
         return True
-    return not repository and digest in state.image_blobs and node in state.image_blobs[digest].value.holders
+    if not repository:
+        return digest in state.image_blobs and node in state.image_blobs[digest].value.holders
+    tasks = state.tasks_on(node)
+    names = {pin_image_digest(task.template.image, task.image_digest) for task in tasks}
+    # A node pulls a service's new image before its old task is replaced.
+    names |= {stored.value.spec.template.image for task in tasks if (stored := state.services.get(task.service))}
+    images = filter(None, (find_image(state, name) for name in names))
+    return any(
+        image.repository == repository and digest in closure_of(state, image, with_referrers=True) for image in images
+    )

@@ -4,7 +4,7 @@ It does not check whether a user may read a repository, or whether the repositor
 """
 
 import time
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 
 from swarmlet._util.task_scope import TaskScope
@@ -34,7 +34,7 @@ class Distributor:
 
     def __init__(self, store: BlobStore, consensus: Consensus, membership: Memberlist, network: PeerNetwork) -> None:
         self.store, self.calls = store, BlobCalls(consensus, membership, network)
-        self.counters = dict.fromkeys(COUNTERS, 0)
+        self.counters = dict.fromkeys((*COUNTERS, "repaired", "repairs_failed"), 0)
         self._scope = TaskScope("images")
         self.downloads = Downloads(store, self.calls, self._scope, self.counters)
         self.server = BlobServer(store, self.calls, self.downloads, self._adopt, self._release)
@@ -116,7 +116,13 @@ class Distributor:
         if is_upstream(repository):
             self.downloads.mark_from_upstream(digest)
         required = placement.count_required_copies(self.calls.state, copies)
-        confirmed = await self.replicate(digest, required, self.calls.reachable_nodes())
+        nodes = placement.rank_holders(self.calls.state, digest, self.calls.reachable_nodes(), [self.calls.node_id])
+        confirmed, reasons = await self.replicate(digest, required, nodes)
+        if len(confirmed) < required:
+            raise NotReplicated(
+                f"blob {digest[:19]} must be stored on {required} nodes, but {len(confirmed)} took it "
+                f"({'; '.join(reasons) or 'no other node is reachable'}): see 'swarmlet node ls'"
+            )
 
         def link(blob: ImageBlob) -> dict[str, object]:
             return {
@@ -139,21 +145,18 @@ class Distributor:
                 async for _ in heartbeats:
                     pass
 
-    async def replicate(self, digest: str, count: int, nodes: Collection[NodeId]) -> list[NodeId]:
-        """Return `count` of the nodes that have confirmed a synced copy. Raises `NotReplicated`."""
+    async def replicate(self, digest: str, count: int, nodes: Sequence[NodeId]) -> tuple[list[NodeId], list[str]]:
+        """Ask nodes in order until `count` have a synced copy. Return these, and why the others failed."""
         confirmed, reasons = [], []
-        for node in placement.rank_holders(self.calls.state, digest, nodes, {self.calls.node_id})[:CANDIDATES_MAX]:
+        for node in nodes[:CANDIDATES_MAX]:
             try:
                 await self.copy_to(node, "", digest)
                 confirmed.append(node)
             except SwarmletError as error:
                 reasons.append(f"{self.calls.name_of(node)}: {error}")
             if len(confirmed) == count:
-                return confirmed
-        raise NotReplicated(
-            f"blob {digest[:19]} needs {count} copies, but only {len(confirmed)} could be stored "
-            f"({'; '.join(reasons) or 'no other node is reachable'}): see 'swarmlet node ls'"
-        )
+                break
+        return confirmed, reasons
 
     async def record(
         self,

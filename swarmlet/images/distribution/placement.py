@@ -5,6 +5,7 @@ talking to each other, and the load spreads evenly.
 """
 
 import hashlib
+from collections import Counter
 from collections.abc import Collection, Iterable
 
 from swarmlet.model.identity import NodeRole
@@ -67,6 +68,19 @@ def count_required_copies(state: ClusterState, copies: int) -> int:
 def needs_repair(blob: ImageBlob, stable: set[NodeId]) -> bool:
     """Return whether a blob has too few copies, although another node could take one."""
     return len(stable.intersection(blob.holders)) < min(blob.copies, len(stable))
+
+
+def count_leaving_blobs(state: ClusterState, node: NodeId, now: float) -> int:
+    """Return how many pushed blobs of a draining node still wait for a copy on another node."""
+    stable, blobs = find_stable_nodes(state, now), (stored.value for stored in state.image_blobs.values())
+    return sum(blob.copies > 1 and node in blob.holders and needs_repair(blob, stable) for blob in blobs)
+
+
+def count_last_copies(state: ClusterState) -> Counter[NodeId]:
+    """Return how many pushed blobs each member is the only holder of."""
+    pushed = (stored.value for stored in state.image_blobs.values() if stored.value.copies > 1)
+    members = ([node for node in blob.holders if state.role_of(node)] for blob in pushed)
+    return Counter(holders[0] for holders in members if len(holders) == 1)
 
 
 def merge_holders(

@@ -4,9 +4,12 @@ Voters may read any blob. A worker may read only what it holds, what its tasks u
 """
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing, contextmanager, suppress
+
+from msgspec import Struct
 
 from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.errors import SwarmletError
@@ -22,6 +25,14 @@ from swarmlet.model.ids import NodeId
 
 MESSAGE_BYTES = 256 << 10
 CATCH_UP_S = 2.0
+CLAIM_S = 3600.0
+
+
+class Claim(Struct, frozen=True):
+    """A promise to keep a confirmed copy until its record is written after this store revision."""
+
+    revision: int
+    expires_at: float
 
 
 class BlobServer:
@@ -37,8 +48,10 @@ class BlobServer:
     ) -> None:
         self._store, self._calls, self._downloads = store, calls, downloads
         self._adopt, self._release = adopt, release
+        self.claims: dict[str, Claim] = {}
+        """By digest. Garbage collection may delete a blob's old record while the blob is being pushed again."""
         self._grants: Counter[tuple[NodeId, str]] = Counter()
-        calls.network.on_stream(rpc.READ, self._on_read)
+        calls.network.on_stream(rpc.READ, self.serve_read)
         calls.network.on_stream(rpc.COPY, self._on_copy)
         calls.network.on_call(rpc.RELEASE, self._on_release)
 
@@ -61,7 +74,8 @@ class BlobServer:
                 await self._calls.consensus.read_barrier(CATCH_UP_S)
         return request
 
-    async def _on_read(self, caller: NodeId, body: bytes) -> AsyncGenerator[bytes, None]:
+    async def serve_read(self, caller: NodeId, body: bytes) -> AsyncGenerator[bytes, None]:
+        """Stream a blob to a peer that may read it."""
         request = await self._decode(body)
         is_granted = not request.repository and (caller, request.digest) in self._grants
         if not (is_granted or may_read_blob(self._calls.state, caller, request.repository, request.digest)):
@@ -99,6 +113,8 @@ class BlobServer:
 
     async def _on_copy(self, caller: NodeId, body: bytes) -> AsyncGenerator[bytes, None]:
         request = await self._decode(body)
+        revision = max(request.revision, self._calls.state.revision)
+        self.claims[request.digest] = Claim(revision, time.monotonic() + CLAIM_S)
         copying = asyncio.ensure_future(self._downloads.ensure("", request.digest, caller))
         try:
             while not (await asyncio.wait([copying], timeout=HEARTBEAT_S))[0]:

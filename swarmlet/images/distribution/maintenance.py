@@ -1,0 +1,168 @@
+"""Keeps files and records in agreement. Without images, this only watches for changes.
+
+Every node gives up the copies that it has lost, checks its files for corruption, and deletes those that it does not
+need. The leader restores lost copies and moves copies off draining nodes.
+"""
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+
+import structlog
+
+from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
+from swarmlet.errors import SwarmletError
+from swarmlet.images.blob_errors import BlobMissing, DiskFull, StorageFailed
+from swarmlet.images.distribution import placement
+from swarmlet.images.distribution.calls import RELEASE, STALL_S
+from swarmlet.images.distribution.distributor import Distributor
+from swarmlet.model.ids import NodeId
+from swarmlet.model.images import IMAGE_BLOBS, ImageBlob
+
+PAUSE_S = 0.5
+INTERVAL_S = 30.0
+UNRECORDED_GRACE_S = 24 * 3600.0
+"""How long a file without a record is kept, unless this node saw the record deleted. The state may be restored."""
+CACHE_S, CACHE_UNDER_PRESSURE_S = 3600.0, 60.0
+PRESSURE_FREE_FRACTION = 0.1
+SCRUB_BYTES_PER_S = 256 << 10
+REPAIRS_MAX = 4
+REPAIR_RETRY_S_MAX = 600.0
+
+log = structlog.get_logger()
+
+
+class BlobMaintenance:
+    """The background work on blobs. Run `run_sweeps` and `run_repairs` on every node."""
+
+    def __init__(self, distributor: Distributor) -> None:
+        self._distributor, self._store, self._calls = distributor, distributor.store, distributor.calls
+        self.problems: list[str] = []
+        self._recorded: set[str] = set()
+        """The files whose records this process has seen."""
+        self._unrecorded_since: dict[str, float] = {}
+        self._unscrubbed: deque[str] = deque()
+        self._scrub_at = time.monotonic() + INTERVAL_S
+        self._retries: dict[str, tuple[float, float]] = {}
+        """The time of the next attempt and the current delay, for each blob whose repair failed."""
+        self._candidates: set[NodeId] = set()
+
+    async def run_sweeps(self) -> None:
+        """Maintain this node's files until cancelled."""
+        await self._repeat(self.sweep, self._store.changed)
+
+    async def run_repairs(self) -> None:
+        """Restore lost copies whenever this node leads, until cancelled."""
+        await self._repeat(self._repair, self._calls.consensus.role_changed, self._calls.membership.liveness_changed)
+
+    async def _repeat(self, step: Callable[[], Awaitable[float | None]], *signals: ChangeSignal) -> None:
+        """Run a step on each signal, on each change of blobs or nodes, and after the delay that it returns."""
+        consensus, seen, due_at = self._calls.consensus, None, 0.0
+        with (
+            subscribe_to_signals(*signals) as signalled,
+            subscribe_to_signals(consensus.replica.changed, *signals) as woken,
+        ):
+            while True:
+                woken.clear()
+                blobs, nodes = self._calls.state.image_blobs, self._calls.state.nodes
+                tables = (blobs, nodes, self._calls.state.identities) if blobs else ()
+                current = [(len(table), max((row.revision for row in table.values()), default=0)) for table in tables]
+                if signalled.is_set() or current != seen or 0 < due_at <= time.monotonic():
+                    signalled.clear()
+                    try:
+                        delay_s = await step()
+                    except (SwarmletError, TimeoutError) as error:
+                        log.info("blob_maintenance_interrupted", error=str(error))
+                        delay_s = STALL_S
+                    seen, due_at = current, 0.0 if delay_s is None else time.monotonic() + delay_s
+                if due_at:
+                    await asyncio.sleep(PAUSE_S)
+                await (wait_for_event(woken, due_at - time.monotonic()) if due_at else woken.wait())
+
+    async def sweep(self, unrecorded_grace_s: float = UNRECORDED_GRACE_S) -> float | None:
+        """Check this node's files once, and return the seconds until the next check is due, if ever."""
+        calls, store = self._calls, self._store
+        held = {digest for digest, blob in calls.state.image_blobs.items() if calls.node_id in blob.value.holders}
+        files, has_leftovers, cache_s, self.problems = {}, False, CACHE_S, []
+        try:
+            files, has_leftovers = await store.list_blobs(), await store.delete_leftovers()
+            if (files or has_leftovers) and (free := await store.free_fraction()) < PRESSURE_FREE_FRACTION:
+                cache_s = CACHE_UNDER_PRESSURE_S
+                self.problems += [] if free else [str(DiskFull(store.directory))]
+        except StorageFailed as error:
+            self.problems.append(str(error))
+        lost = held - files.keys()
+        if lost or any(self._find_unneeded(files, cache_s, unrecorded_grace_s)):
+            await calls.consensus.read_barrier()
+            for digest in self._find_unneeded(files, cache_s, unrecorded_grace_s):
+                await store.delete(digest, unused_since=time.time())
+        for digest in lost:
+            log.warning("blob_copy_lost", digest=digest)
+            leader = calls.consensus.leader_id or calls.node_id
+            await calls.network.call(leader, RELEASE, calls.encode_request(digest), STALL_S)
+        await self._scrub(held - lost)
+        return INTERVAL_S if files or has_leftovers or self.problems else None
+
+    def _find_unneeded(self, files: dict[str, float], cache_s: float, grace_s: float) -> Iterator[str]:
+        """Yield the files to delete, each decided from the state at that moment."""
+        state, now, claims = self._calls.state, time.monotonic(), self._distributor.server.claims
+        self._recorded = {digest for digest in files if digest in self._recorded or digest in state.image_blobs}
+        unrecorded = files.keys() - state.image_blobs.keys()
+        self._unrecorded_since = {digest: self._unrecorded_since.get(digest, now) for digest in unrecorded}
+        for digest, claim in list(claims.items()):
+            if state.revision_of(IMAGE_BLOBS + digest) > claim.revision or now > claim.expires_at:
+                del claims[digest]
+        if any(key.startswith(IMAGE_BLOBS) for key in state.unreadable):
+            return
+        stable = placement.find_stable_nodes(state, time.time()) if files else set()
+        for digest, used_at in files.items():
+            if digest in claims:
+                continue
+            if stored := self._calls.state.image_blobs.get(digest):
+                holders = stored.value.holders
+                is_spare = self._calls.node_id not in holders and len(stable & {*holders}) >= stored.value.copies
+                if is_spare and time.time() - used_at > cache_s:
+                    yield digest
+            elif digest in self._recorded or now - self._unrecorded_since.get(digest, now) >= grace_s:
+                yield digest
+
+    async def _scrub(self, held: set[str]) -> None:
+        """Read the held blobs in turn, so that corruption is found while the other copy is still intact."""
+        if held and time.monotonic() >= self._scrub_at:
+            self._unscrubbed = self._unscrubbed or deque(held)
+            size_bytes = 0
+            with suppress(BlobMissing):
+                async for chunk in self._store.read(self._unscrubbed.popleft()):
+                    size_bytes += len(chunk)
+            self._scrub_at = time.monotonic() + max(INTERVAL_S / 2, size_bytes / SCRUB_BYTES_PER_S)
+
+    async def _repair(self) -> float | None:
+        state = self._calls.state
+        if not (self._calls.consensus.is_leader and state.image_blobs):
+            return None
+        stable = placement.find_stable_nodes(state, time.time())
+        blobs = [blob.value for blob in state.image_blobs.values() if placement.needs_repair(blob.value, stable)]
+        candidates = stable & self._calls.reachable_nodes()
+        known = self._retries if candidates == self._candidates else {}  # a node that has returned may have a copy
+        self._retries = {blob.digest: known.get(blob.digest, (0.0, 1.0)) for blob in blobs}
+        self._candidates = candidates
+        due = (blob for blob in blobs if self._retries[blob.digest][0] <= time.monotonic())
+        queue = deque(sorted(due, key=lambda blob: -blob.copies))
+        async with asyncio.TaskGroup() as group:
+            for _ in range(min(REPAIRS_MAX, len(queue))):
+                group.create_task(self._repair_queue(queue))
+        return min([INTERVAL_S, *(max(PAUSE_S, at - time.monotonic()) for at, _ in self._retries.values())])
+
+    async def _repair_queue(self, queue: deque[ImageBlob]) -> None:
+        while queue and self._calls.consensus.is_leader:
+            blob = queue.popleft()
+            nodes = placement.rank_holders(self._calls.state, blob.digest, self._candidates, preferred=())
+            confirmed, reasons = await self._distributor.replicate(blob.digest, blob.copies, nodes)
+            with suppress(SwarmletError):
+                await self._distributor.record(blob.digest, confirmed)
+            log.info("blob_repair_ended", digest=blob.digest, copies=len(confirmed), failures=reasons)
+            self._distributor.counters["repaired" if len(confirmed) == blob.copies else "repairs_failed"] += 1
+            delay_s = min(2 * self._retries[blob.digest][1], REPAIR_RETRY_S_MAX)
+            self._retries[blob.digest] = time.monotonic() + delay_s, delay_s
