@@ -84,10 +84,15 @@ def test_pushed_image_is_usable_only_by_its_own_name(lab: PullLab) -> None:
     container = lab.container("bank")
     digest = lab.podman("image", "inspect", "--format", "{{.Digest}}", container["Image"]).strip()
 
+    def messages() -> list[str]:
+        return [task["message"] for task in lab.cluster.tasks("thief.web")]
+
     for name in (container["Image"], f"localhost/anything@{digest}"):
         lab.deploy("thief", name, pull_policy="never")
-        refusal = f"image {name} can't be pulled"
-        eventually(refusal, lambda text=refusal: any(text in t["message"] for t in lab.cluster.tasks("thief.web")), 60)
+        refusal = f"image {name[:30]}"
+        eventually(
+            refusal, lambda text=refusal: any(text in line and "not on this node" in line for line in messages()), 60
+        )
 
 
 def test_t8_3_verified_image_runs_even_after_its_tag_has_moved(lab: PullLab) -> None:

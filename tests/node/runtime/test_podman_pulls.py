@@ -182,9 +182,10 @@ async def test_host_that_rejects_by_default_is_told_which_scope_to_accept(
 ) -> None:
     policy, name = tmp_path / ".config/containers/policy.json", f"{WEB}@{source.add()}"
     policy.parent.mkdir(parents=True)
-    policy.write_text(json.dumps({"default": [{"type": "reject"}]}))
+    policy.write_text(json.dumps({"default": [{"type": "insecureAcceptAnything"}]}))
     monkeypatch.setenv("HOME", str(tmp_path))
     with podman_service.podman_service(tmp_path_factory.mktemp("strict")) as service:
+        policy.write_text(json.dumps({"default": [{"type": "reject"}]}))
         runtime = PodmanRuntime(service.url, "test", NodeId("00000000000000aa"), tmp_path)
         runtime.puller.source = source
         try:
