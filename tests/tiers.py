@@ -28,6 +28,8 @@ EXPECTED_SKIPS = (
     "temporary files are in memory here",
     "only root can read this checkout or its Python",
     "this machine is a node",
+    # Installing it would start a daemon that changes the host's firewall.
+    "Docker is not installed",
     # Behaviour that one runtime or one Podman version does not have.
     "processes have their host's network, all of them",
     "Podman 4 gives its host's names to all containers",
@@ -37,7 +39,7 @@ AREAS = {
     "api": "access audit client openapi sessions",
     "cli": "top",
     "cluster": "addresses formation gossip identity join machines recovery sealed_backups stolen_node",
-    "images": "image_backups image_commands pulls",
+    "images": "image_backups image_commands pulls registry",
     "machines": "doctor getting_started readme systemd upgrade",
     "monitoring": "alerts deaths diagnose",
     "network": "certificates connections datagrams egress ingress isolation links names names_quorum ports reach "

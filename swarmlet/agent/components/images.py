@@ -6,6 +6,7 @@ from typing_extensions import override
 
 from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
 from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.images.collector import ImageCollector
 from swarmlet.images.services import ImageServices
 from swarmlet.node.config import Config
 
@@ -22,6 +23,7 @@ class ImagesComponent(AgentComponent):
             cluster.vault,
             config.images.min_free,
         )
+        self._collector = ImageCollector(cluster.consensus, cluster.membership, cluster.clocks)
 
     @override
     async def start(self, resources: AsyncExitStack) -> None:
@@ -29,11 +31,11 @@ class ImagesComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self.services.maintenance.run_sweeps(), self.services.maintenance.run_repairs()]
+        return [self.services.maintenance.run_sweeps(), self.services.maintenance.run_repairs(), self._collector.run()]
 
     @override
     def problems(self) -> list[str]:
-        return self.services.maintenance.problems
+        return [*self.services.maintenance.problems, *self._collector.problems()]
 
     @override
     def counters(self) -> CounterGroups:
