@@ -1,4 +1,4 @@
-"""HTTP responses of the OCI Distribution Specification, shared by the API and the endpoint that Podman pulls from.
+"""HTTP responses of the OCI Distribution Specification: blobs, manifests and errors.
 
 Callers decide whether a request may read a digest. A response starts only once its content has been verified.
 """

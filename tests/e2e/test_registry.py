@@ -153,8 +153,8 @@ def test_crane_and_skopeo_copy_an_index_between_nodes(clients: Clients) -> None:
     assert "shop/skopeo" in clients.run("crane", "catalog", clients.voter).split()
     clients.run("skopeo", "delete", "--creds", login, "--tls-verify=false", f"docker://{copy}:1")
     assert clients.run("crane", "ls", f"{clients.voter}/shop/skopeo") == ""
-    with pytest.raises(RuntimeError, match=r"DENIED.*lacks the permission 'deploy'"):
-        clients.run("crane", "append", "-f", clients.root_archive, "-t", f"{clients.voter}/bank/api:1")
+    with pytest.raises(RuntimeError, match=r"DENIED.*lacks the permission 'read'"):
+        clients.run("crane", "ls", f"{clients.voter}/bank/api")
 
 
 @pytest.mark.full
@@ -168,7 +168,7 @@ def test_oras_attaches_and_discovers_an_artifact(clients: Clients, monkeypatch: 
     clients.run("oras", "attach", "--artifact-type", "application/sbom+json", f"{name}:1", "sbom.json")
 
     found = clients.run("oras", "discover", "--artifact-type", "application/sbom+json", "--format", "json", f"{name}:1")
-    (referrer,) = json.loads(found)["referrers"]
+    (referrer,) = json.loads(found)["manifests"]
     clients.run("oras", "pull", "-o", "pulled", referrer["reference"])
     assert Path("pulled/sbom.json").read_text() == "{}\n"
     assert clients.run("oras", "repo", "tags", name) == "1"  # no fallback tag, so it used the referrers API
@@ -233,4 +233,5 @@ async def test_acknowledged_push_survives_the_node_that_took_it(lab: Cluster, no
 
     assert (await nodes[1].send("GET", f"shop/web/blobs/{compute_digest(layer)}")).body == layer
     assert (await nodes[2].send("GET", f"shop/web/manifests/{compute_digest(a_manifest(layer))}")).status == 200
-    assert (await nodes[2].send("PATCH", unfinished, b"more")).error == (404, "BLOB_UPLOAD_UNKNOWN")
+    orphaned = await nodes[2].send("PATCH", unfinished, b"more")
+    assert orphaned.error == (503, "UNKNOWN") and b"push again" in orphaned.body

@@ -109,9 +109,9 @@ async def forwarding_middleware(request: web.Request, handler: Handler) -> web.S
             reason = str(error) or f"no response within {WRITE_TIMEOUT_S:g} s"
             if not isinstance(error, NoConnection):
                 break
-    failure = "the node that has this upload did not respond" if is_elsewhere else ""
-    failure = failure or f"{peer.name} is a worker, and no voter responded to this request"
-    raise web.HTTPServiceUnavailable(text=f"{failure}: {reason}")
+    if is_elsewhere:
+        raise web.HTTPServiceUnavailable(text=f"the node that has this upload did not respond ({reason}): push again")
+    raise web.HTTPServiceUnavailable(text=f"{peer.name} is a worker, and no voter responded to this request: {reason}")
 
 
 async def _relay_transfer(request: web.Request, voter: NodeId, forwarded: ForwardedRequest) -> web.StreamResponse:

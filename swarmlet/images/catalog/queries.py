@@ -145,15 +145,6 @@ def has_content(state: ClusterState, repository: str, digest: str) -> bool:
     return is_pushed(repository) or blob.value.is_upstream
 
 
-def pushed_digests(state: ClusterState) -> set[str]:
-    """Return the digests that pushed repositories and loaded images link. No upstream can restore these files."""
-    digests = {digest for digest, blob in state.image_blobs.items() if any(map(is_pushed, blob.value.uploads))}
-    for repository, manifests in state.image_manifests.items():
-        if is_pushed(repository):
-            digests.update(digest for stored in manifests.values() for digest in digests_of(stored.value))
-    return digests.union(*map(digests_of, loaded_manifests(state)))
-
-
 def loaded_manifests(state: ClusterState) -> Iterator[ImageManifest]:
     """Yield the manifests of the upstream images that were loaded from archives, with their referrers."""
     tags = (stored.value for tags in state.image_tags.values() for stored in tags.values() if stored.value.is_loaded)

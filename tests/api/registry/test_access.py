@@ -42,7 +42,7 @@ async def test_viewer_lists_but_neither_pulls_nor_pushes(guarded: GuardedApi, re
         assert (await viewer.send(method, f"shop/web/{path}")).error == (403, "DENIED")
 
 
-async def test_another_stacks_content_looks_like_content_that_does_not_exist(
+async def test_t4_23_another_stacks_content_looks_like_content_that_does_not_exist(
     guarded: GuardedApi, registry: Registry
 ) -> None:
     image = await registry.push_image("bank/api", SECRET, "1")

@@ -87,9 +87,7 @@ async def test_invalid_manifest_is_refused_and_stores_nothing(guarded: GuardedAp
     mistyped = await registry.send("PUT", "shop/web/manifests/1", valid, Content_Type=OCI_INDEX)
 
     assert mistyped.error == (400, "MANIFEST_INVALID") and len(await guarded.peer.images.store.list_blobs()) == 2
-    assert (
-        await registry.send("PUT", "shop/web/manifests/1", valid.ljust(MANIFEST_BYTES_MAX))
-    ).status == 201
+    assert (await registry.send("PUT", "shop/web/manifests/1", valid.ljust(MANIFEST_BYTES_MAX))).status == 201
 
 
 async def test_end_9_10_deletion_goes_from_tags_to_indexes_to_manifests_to_blobs(registry: Registry) -> None:

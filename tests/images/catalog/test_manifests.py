@@ -67,7 +67,7 @@ def test_artifact_type_defaults_to_the_type_of_the_configuration() -> None:
     ],
     ids=lambda content: compute_digest(content)[7:13],
 )
-def test_malformed_or_ambiguous_manifest_is_rejected(content: bytes) -> None:
+def test_t4_24_malformed_or_ambiguous_manifest_is_rejected(content: bytes) -> None:
     with pytest.raises(CatalogError) as raised:
         parse_manifest(WEB, content, manifests.OCI_MANIFEST, 1.0)
 
