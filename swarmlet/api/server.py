@@ -59,6 +59,7 @@ from swarmlet.api.resources import (
     one_off,
     openapi,
     policies,
+    registry_logins,
     secrets,
     services,
     sessions,
@@ -83,7 +84,7 @@ RESOURCES = (
     crashes,
     access,
     secrets, sessions,
-    one_off, policies,
+    one_off, policies, registry_logins,
     volume_backups,
     volumes, volume_transfers,
 )  # fmt: skip

@@ -5,6 +5,7 @@ format. Cells may contain text from containers or nodes, so control characters a
 """
 
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
@@ -22,6 +23,8 @@ CommandT = TypeVar("CommandT", bound=Callable[..., None])
 ALL_ROWS = RowSelection()
 ROW_SELECTION: ContextVar[RowSelection] = ContextVar("--filter and --sort", default=ALL_ROWS)
 WATCHING: ContextVar[bool] = ContextVar("--watch", default=False)
+IMAGE_DIGEST = re.compile(r"(@sha256:[0-9a-f]{12})[0-9a-f]{52}")
+"""Tables show only the start of the digest in an image name, except with `-o wide`."""
 STATE_STYLES = {
     "alive": "green", "up": "green", "converged": "green", "healthy": "green", "ready": "green", "running": "green",
     "suspect": "yellow", "progressing": "yellow", "backoff": "yellow", "pulling": "yellow", "starting": "yellow",
@@ -95,6 +98,8 @@ def show_table(
     visible = [column for column in all_columns if output is OutputFormat.WIDE or not column.is_wide]
     titles = [column.title.replace("_", " ").strip().upper() for column in visible]
     rows = [[escape_unprintable(" ".join(column.cell(item).split())) for column in visible] for item in chosen]
+    if output is not OutputFormat.WIDE:
+        rows = [[IMAGE_DIGEST.sub(r"\1", cell) if "@" in cell else cell for cell in row] for row in rows]
     if sys.stdout.isatty():
         _print_terminal_table(titles, rows)
     else:

@@ -54,6 +54,7 @@ ALLOWED = (
     (r"\w+ (stacks|services|tasks|jobs|runs)/.*", "deployer", "own"),
     (r"GET (secrets|configs)/.*/value", "admin", "own"),
     (r"GET (/metrics|nodes|nodes/{node}|voters|traffic|ingress/trace|certificates|ca|kv)", "viewer", "no"),
+    (r"\w+ registry-logins.*", "operator", "no"),
     (r"GET doctor", "operator", "no"),
     (r"\w+ kv/.*", "deployer", "no"),
     (r"\w+ (nodes/{node}(/drain)?|rebalance|audit|(certificates|objects|secrets|configs)/.*)", "operator", "no"),

@@ -37,6 +37,7 @@ OBJECTS = {
     "policies/{scope}/rules/{name}": at({"expression": "true"}, scope="spare", name="a"),
     "policies/{scope}/signers/{name}": at({"public_key": public_pem()}, scope="spare", name="a"),
     "policies/{scope}/exceptions/{rule}": at({"owner": "ada", "duration_s": 600}, scope="spare", rule="devices"),
+    "registry-logins/{registry}": at({"username": "ada", "password": "a"}, registry="127.0.0.1:1"),
     "certificates/{host}": at({"certificate": CHAIN, "key": key_pem(KEY).decode()}, host=HOST),
     "oidc/mappings/{mapping}": at({"claim": "sub", "value": "a", "grant": {"role": "viewer"}}, mapping="a"),
 }

@@ -39,11 +39,13 @@ class _RegistryToken(msgspec.Struct):
 
 
 @asynccontextmanager
-async def open_upstream(image: ImageReference, find_login: Callable[[str], str]) -> AsyncIterator["UpstreamClient"]:
+async def open_upstream(
+    image: ImageReference, find_login: Callable[[str], str | None]
+) -> AsyncIterator["UpstreamClient"]:
     """Open a client for an image's repository. Raises `UpstreamError`.
 
     Args:
-        find_login: Returns the cluster's `USER:PASSWORD` for a registry in Base64, or "" to use the host's.
+        find_login: Returns the cluster's `USER:PASSWORD` for a registry in Base64, or None to use the host's.
     """
     sources = await asyncio.to_thread(load_sources, image)
     timeout = aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT_S, sock_read=STALL_TIMEOUT_S)
@@ -57,6 +59,10 @@ class UpstreamClient:
     def __init__(self, endpoints: Sequence["_Endpoint"]) -> None:
         self._endpoints = list(endpoints)
         self._registry = endpoints[-1].registry
+
+    async def check_login(self) -> None:
+        """Raise `UpstreamDenied` if the registry rejects the credentials."""
+        (await self._endpoints[-1].open("GET", "", {})).release()
 
     async def peek_digest(self, tag: str) -> str:
         """Return the digest that the registry claims for a tag, or "". Docker Hub does not count this as a pull."""
@@ -99,7 +105,7 @@ class UpstreamClient:
 class _Endpoint:
     """One location of the repository, with the scheme and the authorization that it has accepted."""
 
-    def __init__(self, session: aiohttp.ClientSession, source: RegistrySource, login_base64: str) -> None:
+    def __init__(self, session: aiohttp.ClientSession, source: RegistrySource, login_base64: str | None) -> None:
         self._session, self._source, self._login = session, source, login_base64 or source.login_base64
         self._scheme, self._authorization = "https", ""
         self.registry = source.location.registry
@@ -110,7 +116,7 @@ class _Endpoint:
             response = await self._request(method, path, headers)
             if response.status == HTTPStatus.UNAUTHORIZED:
                 response.release()
-                self._authorization = await self._log_in(response.headers.get("WWW-Authenticate", ""))
+                self._authorization = await self._log_in(response.headers.get("WWW-Authenticate", ""), bool(path))
                 response = await self._request(method, path, headers)
             return self._check_status(response)
 
@@ -128,7 +134,7 @@ class _Endpoint:
 
     async def _request(self, method: str, path: str, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
         host = DOCKER_HUB_API if self.registry == DOCKER_HUB else self.registry
-        url = f"{self._scheme}://{host}/v2/{self._source.location.path}/{path}"
+        url = f"{self._scheme}://{host}/v2/" + (f"{self._source.location.path}/{path}" if path else "")
         try:
             return await self._follow(method, url, headers, self._authorization)
         except aiohttp.ClientConnectionError:
@@ -137,13 +143,13 @@ class _Endpoint:
         self._scheme = "http"
         return await self._request(method, path, headers)
 
-    async def _log_in(self, challenge: str) -> str:
+    async def _log_in(self, challenge: str, is_scoped: bool) -> str:
         basic = f"Basic {self._login}" if self._login else ""
         if not challenge.lower().startswith("bearer "):
             return basic
         params = dict(re.findall(r'\b(realm|service)="([^"]*)"', challenge))
         realm = params.pop("realm", "")
-        query = urlencode({**params, "scope": f"repository:{self._source.location.path}:pull"})
+        query = urlencode(params | ({"scope": f"repository:{self._source.location.path}:pull"} if is_scoped else {}))
         url = f"{realm}{'&' if '?' in realm else '?'}{query}"
         async with self._check_status(await self._follow("GET", url, {}, basic)) as response:
             tokens = msgspec.json.decode(await _read_limited(response, self.registry), type=_RegistryToken)

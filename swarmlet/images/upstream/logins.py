@@ -27,10 +27,10 @@ def build_login(state: ClusterState, vault: Vault, registry: str, username: str,
     return build_write(login, before, f"logged in to {registry}").merge(key_step)
 
 
-def find_login(state: ClusterState, vault: Vault, registry: str) -> str:
-    """Return a registry's `USER:PASSWORD` in Base64, or "" if there is none or this node cannot decrypt it."""
+def find_login(state: ClusterState, vault: Vault, registry: str) -> str | None:
+    """Return a registry's `USER:PASSWORD` in Base64, or None if there is none or this node cannot decrypt it."""
     stored = state.tables[REGISTRY_LOGINS].objects.get(registry)
     if stored is None or vault.is_data_key_missing(state, stored.value.password):
-        return ""
+        return None
     login: RegistryLogin = stored.value
     return base64.b64encode(f"{login.username}:".encode() + vault.decrypt(state, login.password)).decode()

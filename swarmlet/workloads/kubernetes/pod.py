@@ -7,6 +7,7 @@ becomes both a readiness and a liveness probe. `x-swarmlet.readiness` becomes on
 import math
 import re
 
+from swarmlet.model.images import CLUSTER_REGISTRY, is_pushed
 from swarmlet.model.service.container import ContainerOptions, Logging, PullPolicy
 from swarmlet.model.spec import (
     ALL_DEVICES,
@@ -122,6 +123,12 @@ def build_container_spec(
     variables = {name: value for name, value in template.environment.items() if name not in invalid_names}
     if is_init:
         notes.add_if(template.health_check or template.readiness, "healthcheck", "init containers have none")
+    notes.add_if(
+        is_pushed(template.image),
+        "image",
+        f"{CLUSTER_REGISTRY} exists only in swarmlet: copy the image to a registry that Kubernetes can reach ('skopeo "
+        "copy --all docker://NODE:PORT/STACK/NAME:TAG docker://REGISTRY/NAME:TAG'), and write that name",
+    )
     declared = {(port.target, port.protocol) for port in template.ports}
     declared |= {(port.target, port.protocol) for port in template.exposed_ports}
     return omit_empty(

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from swarmlet.api.client.calls import ApiCall, ModeT, ResourceApi, api_path, call, get, list_call, write_call
 from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema import images as schema
+from swarmlet.api.schema.registry_logins import RegistryLoginReply, RegistryLoginRequest, RegistryLoginView
 
 SHOWN_BY = "swarmlet image ls"
 TRANSFER_TIMEOUT_S = 60.0
@@ -49,3 +50,19 @@ class ImagesApi(ResourceApi[ModeT]):
     def record_loaded(self, wanted: schema.ImageLoadRequest) -> ApiCall[WriteReply]:
         """Record uploaded manifests under an upstream name. This is the last step of `registry.load_archive`."""
         return write_call("POST", api_path("images", "load"), WriteReply, wanted).with_timeout(TRANSFER_TIMEOUT_S)
+
+    @call
+    def login(self, registry: str, wanted: RegistryLoginRequest) -> ApiCall[RegistryLoginReply]:
+        """Store the cluster's credentials for an upstream registry."""
+        path = api_path("registry-logins", registry)
+        return write_call("PUT", path, RegistryLoginReply, wanted, shown_by="swarmlet image logins")
+
+    @call
+    def logout(self, registry: str) -> ApiCall[WriteReply]:
+        """Delete the cluster's credentials for an upstream registry."""
+        return write_call("DELETE", api_path("registry-logins", registry), WriteReply, shown_by="swarmlet image logins")
+
+    @call
+    def list_logins(self) -> ApiCall[Sequence[RegistryLoginView]]:
+        """List the upstream registries that the cluster is logged in to."""
+        return list_call(api_path("registry-logins"), RegistryLoginView)

@@ -7,7 +7,7 @@ import typer
 
 from swarmlet.api.schema.images import ImagePruneRequest, ImagePullRequest
 from swarmlet.cli.arguments import build_validated_request, parse_duration_s
-from swarmlet.cli.commands.image import build, transfers
+from swarmlet.cli.commands.image import build, logins, transfers
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.image_progress import shorten_digest
@@ -118,3 +118,6 @@ app.command()(build.build)
 app.command()(transfers.push)
 app.command()(transfers.save)
 app.command()(transfers.load)
+app.command()(logins.login)
+app.command()(logins.logout)
+app.command()(logins.logins)

@@ -1,0 +1,76 @@
+"""Routes for the cluster's logins to upstream registries. No route returns a password."""
+
+import asyncio
+import base64
+from contextlib import suppress
+
+from aiohttp import web
+
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.authorization import Permission, requires_permission
+from swarmlet.api.problems import NotFound
+from swarmlet.api.requests import PEER, ApiRoutes, commit_and_respond, commit_or_plan, json_response, parse_body
+from swarmlet.api.schema.registry_logins import RegistryLoginReply, RegistryLoginRequest, RegistryLoginView
+from swarmlet.images.upstream.client import open_upstream
+from swarmlet.images.upstream.errors import UpstreamDenied, UpstreamError
+from swarmlet.images.upstream.logins import build_login, normalize_registry
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.images import REGISTRY_LOGINS
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
+
+CHECK_TIMEOUT_S = 7.0
+routes = ApiRoutes()
+
+
+@routes.get_view("/v1/registry-logins")
+@requires_permission(Permission.OPERATE)
+def list_registry_logins(snapshot: ClusterSnapshot, _request: web.Request) -> list[RegistryLoginView]:
+    """List the upstream registries that the cluster is logged in to."""
+    logins = snapshot.state.tables[REGISTRY_LOGINS].objects
+    return [RegistryLoginView.from_sources(stored.value) for _, stored in sorted(logins.items())]
+
+
+@routes.put("/v1/registry-logins/{registry}", body=RegistryLoginRequest, returns=RegistryLoginReply)
+@requires_permission(Permission.OPERATE)
+async def set_registry_login(request: web.Request) -> web.Response:
+    """Store the credentials with which the cluster pulls from a registry, unless the registry rejects them."""
+    registry, vault = normalize_registry(request.match_info["registry"]), request.app[PEER].vault
+    wanted = await parse_body(request, RegistryLoginRequest)
+    warning = await _check_login(registry, wanted)
+    revision, _ = await commit_or_plan(
+        request, lambda state: build_login(state, vault, registry, wanted.username, wanted.password)
+    )
+    return json_response(RegistryLoginReply(revision=revision, warning=warning), revision)
+
+
+@routes.delete("/v1/registry-logins/{registry}")
+@requires_permission(Permission.OPERATE)
+async def remove_registry_login(request: web.Request) -> web.Response:
+    """Delete a registry's credentials. Images that the cluster has cached stay available."""
+    registry = normalize_registry(request.match_info["registry"])
+
+    def build(state: ClusterState) -> Transaction:
+        if (stored := state.tables[REGISTRY_LOGINS].objects.get(registry)) is None:
+            raise NotFound(f"the cluster is not logged in to {registry}: see 'swarmlet image logins'")
+        return stored.build_delete(f"logged out of {registry}")
+
+    return await commit_and_respond(request, build)
+
+
+async def _check_login(registry: str, wanted: RegistryLoginRequest) -> str:
+    """Try the credentials, and return a warning if that was impossible. Raises `UpstreamDenied`."""
+    login = base64.b64encode(f"{wanted.username}:{wanted.password}".encode()).decode()
+    reason = f"{registry} did not respond in time"
+    with suppress(TimeoutError):
+        try:
+            image = ImageReference(registry, "any/image", "", "")
+            async with asyncio.timeout(CHECK_TIMEOUT_S), open_upstream(image, {registry: login}.get) as client:
+                await client.check_login()
+        except UpstreamDenied:
+            raise UpstreamDenied(f"{registry} rejects this user name and password: nothing was stored") from None
+        except UpstreamError as error:
+            reason = str(error)
+        else:
+            return ""
+    return f"the login could not be checked, because {reason}"
