@@ -1,5 +1,6 @@
 """A temporary image registry: Debian's `docker-registry`, without TLS."""
 
+import os
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -14,6 +15,9 @@ version: 0.1
 storage: {{filesystem: {{rootdirectory: {folder}/images}}}}
 http: {{addr: "{address}"}}
 """
+AUTH = "auth: {{htpasswd: {{realm: lab, path: {folder}/htpasswd}}}}\n"
+USERNAME, PASSWORD = "ann", "hush"
+HTPASSWD = "ann:$2y$04$abcdefghijklmnopqrstuuppZFpU9n.F.R29ic//YRPBUgRHbgy9m\n"
 INSECURE = """\
 [[registry]]
 location = "{address}"
@@ -22,17 +26,22 @@ insecure = true
 
 
 @contextmanager
-def registry(folder: Path, host: str = "127.0.0.1", enter: Sequence[str] = ()) -> Iterator[tuple[str, Path]]:
+def registry(
+    folder: Path, host: str = "127.0.0.1", enter: Sequence[str] = (), *, port: int = 0, needs_login: bool = False
+) -> Iterator[tuple[str, Path]]:
     """Run a registry, and yield its address and a `CONTAINERS_REGISTRIES_CONF` file that trusts it.
 
-    `enter` is the command prefix that runs a command on `host`.
+    `enter` is the command prefix that runs a command on `host`. To restart a registry, pass its `folder` and `port`.
     """
-    port = a_free_port()
+    port = port or a_free_port()
     address, own, settings = f"{host}:{port}", folder / "registry.yml", folder / "registries.conf"
-    own.write_text(REGISTRY.format(folder=folder, address=address))
+    (folder / "htpasswd").write_text(HTPASSWD)
+    own.write_text((REGISTRY + AUTH * needs_login).format(folder=folder, address=address))
     settings.write_text(INSECURE.format(address=address))
+    # The registry reads these variables as settings, and Podman's REGISTRY_AUTH_FILE is not a valid one.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("REGISTRY_")}
     with (folder / "registry.log").open("wb") as log:
-        process = subprocess.Popen([*enter, "docker-registry", "serve", own], stdout=log, stderr=log)
+        process = subprocess.Popen([*enter, "docker-registry", "serve", own], stdout=log, stderr=log, env=environment)
 
     try:
         eventually("the registry listens", lambda: is_port_listening(host, port), DEADLINE_S)

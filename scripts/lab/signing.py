@@ -7,7 +7,7 @@ import io
 import json
 import secrets
 import tarfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 OCI = "application/vnd.oci.image"
+BUNDLE = "application/vnd.dev.sigstore.bundle.v0.3+json"
 KEY, OTHER_KEY = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
 Descriptor = dict[str, Any]
 
@@ -49,8 +50,8 @@ class Repository:
         layer = self._blob(f"{OCI}.layer.v1.tar", self._root)
         return self._manifest(tag, [layer], {"Env": [f"VERSION={version or tag}", f"OF={self._path}"]}, **fields)
 
-    def wrap_in_index(self) -> None:
-        platforms = [{**self.image, "platform": {"os": "linux", "architecture": each}} for each in ("amd64", "arm64")]
+    def wrap_in_index(self, architectures: Sequence[str] = ("amd64", "arm64")) -> None:
+        platforms = [{**self.image, "platform": {"os": "linux", "architecture": each}} for each in architectures]
         self.image = self._put("1", f"{OCI}.index.v1+json", manifests=platforms)
 
     def payload(self, name: str = "", digest: str = "", **critical: str) -> bytes:
@@ -72,6 +73,18 @@ class Repository:
 
     def sign(self, payload: bytes = b"", signature: str | None = None) -> None:
         self.attach(self.layer(payload, signature))
+
+    def sign_as_bundle(
+        self, key: ec.EllipticCurvePrivateKey = KEY, digest: str = "", predicate: str = "cosign/sign/v1"
+    ) -> None:
+        """Attach a Sigstore bundle, as cosign 3 does in a registry without the referrers API."""
+        subject = {"digest": {"sha256": (digest or self.image["digest"]).removeprefix("sha256:")}}
+        statement = json.dumps({"subject": [subject], "predicateType": f"https://sigstore.dev/{predicate}"}).encode()
+        signed = b"DSSEv1 28 application/vnd.in-toto+json %d %b" % (len(statement), statement)
+        envelope = {"payload": base64.b64encode(statement).decode(), "signatures": [{"sig": signature_of(signed, key)}]}
+        layer = self._blob(BUNDLE, json.dumps({"dsseEnvelope": envelope}).encode())
+        referrer = self._manifest("bundle", [layer], {}, subject=self.image, artifactType=BUNDLE)
+        self._put(self.image["digest"].replace(":", "-"), f"{OCI}.index.v1+json", manifests=[referrer])
 
     def _manifest(self, tag: str, layers: list[Descriptor], config: object, **fields: object) -> Descriptor:
         root = {"type": "layers", "diff_ids": [each["digest"] for each in layers]}
@@ -114,9 +127,9 @@ def _swap_image(at: Repository) -> None:
     at.image = at.push("1", "evil")
 
 
-def _sign_index_alone(at: Repository) -> None:
-    at.wrap_in_index()
+def _sign_platform_alone(at: Repository) -> None:
     at.sign()
+    at.wrap_in_index()
 
 
 def _of_other_image(at: Repository) -> bytes:
@@ -134,7 +147,7 @@ FORGERIES: dict[str, tuple[Callable[[Repository], None], str]] = {
     "stripped annotation": (lambda at: at.attach({**at.layer(), "annotations": {}}), _UNFIT),
     "cut signature": (lambda at: at.sign(signature=signature_of(at.payload())[:40]), _UNFIT),
     "r and s of zero": (lambda at: at.sign(signature="MAYCAQACAQA="), _UNFIT),
-    "unsigned platform": (_sign_index_alone, "--recursive"),
+    "signed platform in an unsigned index": (_sign_platform_alone, _NONE),
     "swapped image": (_swap_image, _NONE),
     "swapped key": (lambda at: at.sign(signature=signature_of(at.payload(), OTHER_KEY)), _UNFIT),
     "swapped payload": (lambda at: at.sign(signature=signature_of(_of_other_image(at))), _UNFIT),
@@ -148,5 +161,8 @@ FORGERIES: dict[str, tuple[Callable[[Repository], None], str]] = {
     "replayed from another purpose": (lambda at: at.sign(at.payload(type="attestation")), "not an image signature"),
     "an unknown critical claim": (lambda at: at.sign(at.payload(only="for tests")), "not an image signature"),
     "right key in one, right claim in another": (_two_halves, "another digest"),
+    "bundle of another key": (lambda at: at.sign_as_bundle(OTHER_KEY), _UNFIT),
+    "bundle of another image": (lambda at: at.sign_as_bundle(digest=at.push("2")["digest"]), "another digest"),
+    "bundle with an attestation": (lambda at: at.sign_as_bundle(predicate="sbom"), "not an image signature"),
 }
 """Ways to tamper with a repository, each with the expected admission error."""

@@ -1,0 +1,99 @@
+"""A real upstream registry, the host settings that trust it, and an agent that deploys from it."""
+
+import json
+import shutil
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab.registry import INSECURE, registry
+from lab.signing import Repository
+from swarmlet.model.objects import Node, NodeStatus
+from swarmlet.model.observed import FACTS_KEY, NodeFacts
+from swarmlet.model.spec import TaskTemplate
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import build_write
+from tests.api.access.access_builders import GuardedApi, a_guarded_api
+from tests.api.api_builders import NODE, TOKEN
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    if shutil.which("docker-registry") is None:
+        pytest.skip("needs a registry: apt-get install docker-registry")
+    with registry(tmp_path_factory.mktemp("registry")) as (address, _):
+        yield address
+
+
+@pytest.fixture
+def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The directory with this host's registries.conf and auth.json."""
+    monkeypatch.setenv("CONTAINERS_REGISTRIES_CONF", str(tmp_path / "registries.conf"))
+    monkeypatch.setenv("REGISTRY_AUTH_FILE", str(tmp_path / "auth.json"))
+    monkeypatch.setenv("no_proxy", "*")
+    return tmp_path
+
+
+@pytest.fixture
+def repository(served: str, settings: Path) -> Repository:
+    (settings / "registries.conf").write_text(INSECURE.format(address=served))
+    return Repository(served)
+
+
+class Deployer:
+    """Deploys the service `web` through a real agent's API. No task runs."""
+
+    def __init__(self, api: GuardedApi) -> None:
+        self.api, self.peer = api, api.peer
+
+    @property
+    def state(self) -> ClusterState:
+        return self.peer.consensus.replica.state
+
+    def report(self, **facts: Any) -> None:
+        """Publish the node's facts. By default it runs Podman on x86."""
+        usual = {"name": "node1", "version": "0", "runtime": "podman", "architecture": "x86_64"}
+        self.peer.membership.publish(FACTS_KEY, NodeFacts(**usual | facts, cpus=8, memory_bytes=2**33))
+
+    async def send(
+        self, image: str, line: str = "PUT /v1/stacks/shop", token: str = TOKEN, **keys: object
+    ) -> tuple[int, Any]:
+        compose = json.dumps({"services": {"web": {"image": image, **keys}}})
+        status, text = await self.api.ask(token, line, json={"compose": compose})
+        return status, json.loads(text)
+
+    async def deploy(self, image: str, warning: str = "", token: str = TOKEN, **keys: object) -> TaskTemplate:
+        """Deploy, check that exactly the expected warning is given, and return the stored template."""
+        status, reply = await self.send(image, token=token, **keys)
+        assert status == 200, reply
+        assert [warning in text for text in reply["warnings"]] == [True] * bool(warning), reply["warnings"]
+        return self.state.services["shop.web"].value.spec.template
+
+    async def refusal(self, image: str, token: str = TOKEN, **keys: object) -> str:
+        status, reply = await self.send(image, token=token, **keys)
+        assert 400 <= status < 500, reply
+        return str(reply["detail"])
+
+    async def change(self, line: str, **body: object) -> None:
+        status, text = await self.api.ask(TOKEN, line, json=body or None)
+        assert status == 200, text
+
+
+@asynccontextmanager
+async def a_deployer(directory: Path) -> AsyncIterator[Deployer]:
+    async with a_guarded_api(directory / "agent") as api:
+        await api.peer.consensus.submit(
+            build_write(Node(id=NODE, name="node1", status=NodeStatus.UP, status_since=0), None)
+        )
+        deployer = Deployer(api)
+        deployer.report()
+        yield deployer
+
+
+@pytest.fixture
+async def deployer(settings: Path) -> AsyncIterator[Deployer]:
+    async with a_deployer(settings) as made:
+        yield made
