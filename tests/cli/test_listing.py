@@ -13,7 +13,9 @@ from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import TaskView
 from swarmlet.cli import watching
 from swarmlet.cli.failures import print_error
+from swarmlet.cli.listing import show_table
 from swarmlet.cli.main import app
+from swarmlet.cli.output import OUTPUT_FORMAT, OutputFormat
 from swarmlet.errors import SwarmletError
 from tests.cli.cli_builders import RawPeer, a_task, an_http_response
 
@@ -122,3 +124,14 @@ def test_a_peer_s_error_gets_a_next_step(
 
     told = capsys.readouterr().err
     assert "'swarmlet status'" in told and "\x1b" not in told
+
+
+def test_a_table_shortens_an_image_s_digest_unless_it_is_wide(capsys: pytest.CaptureFixture[str]) -> None:
+    pinned = a_task("a", image=f"docker.io/library/nginx:1@sha256:{'ab' * 32}")
+
+    for output, shown in ((OutputFormat.TABLE, pinned.image[:-52]), (OutputFormat.WIDE, pinned.image)):
+        token = OUTPUT_FORMAT.set(output)
+        show_table([pinned], "image")
+        OUTPUT_FORMAT.reset(token)
+
+        assert capsys.readouterr().out.split() == ["IMAGE", shown]

@@ -155,22 +155,28 @@ class ImagePinner:
                 warning = f"{name}: using the cluster's cached image, because {resolved.stale_reason}"
             template = template.model_copy(update={"image": resolved.name, "signed_by": resolved.signed_by})
         elif not may_pull_image(self._principal, self._stack, name):
-            template = self._keep_deployed_pin(template)
+            template = self._keep_deployed_pin(template)  # a more privileged user may have deployed it
         elif outcome.error is not None:
             self.unverified[name] = str(outcome.error)
-            if not _is_pushed_name(name) and not self._peer.images.preloaded.is_advertised(name):
+            kept = self._keep_deployed_pin(template) if isinstance(outcome.error, UpstreamError) else template
+            if kept is not template and not _is_pushed_name(name):
+                template, warning = kept, f"{name}: keeping the deployed image, because {outcome.error}"
+            elif not _is_pushed_name(name) and not self._peer.images.preloaded.is_advertised(name):
                 warning = f"{name} was not resolved, so each node will try to pull it: {outcome.error}"
         if warning and warning not in self.warnings:
             self.warnings.append(warning)
         return template
 
     def _keep_deployed_pin(self, template: TaskTemplate) -> TaskTemplate:
-        """Keep the digest of another stack's image that a more privileged user has deployed in this stack."""
+        """Return the template with the digest at which the stack already runs its tag, if it does."""
         wanted = ImageReference.parse(template.image)
         for service in services_of_stack(self._state, self._stack).values():
             deployed = service.value.spec.template
-            if wanted and not wanted.digest and deployed.image.startswith(wanted.pinned_to("")):
-                return template.model_copy(update={"image": deployed.image, "signed_by": deployed.signed_by})
+            pinned = ImageReference.parse(deployed.image)
+            if wanted and pinned and pinned.digest and not wanted.digest and pinned.tag == wanted.effective_tag:
+                is_expanded = not wanted.registry and pinned.repository.endswith(f"/{wanted.path}")
+                if pinned.repository == wanted.repository or (is_expanded and not is_pushed(pinned.repository)):
+                    return template.model_copy(update={"image": deployed.image, "signed_by": deployed.signed_by})
         return template
 
     def _find_problems(self, service: ServiceSpec, outcome: _Outcome) -> Iterator[tuple[str, str]]:

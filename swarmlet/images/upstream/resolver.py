@@ -179,15 +179,21 @@ class ImageResolver:
             except TimeoutError:
                 raise UpstreamUnavailable(f"{image.registry} did not respond in time") from None
         except UpstreamError as error:
-            if (cached := find_image(self._calls.state, image)) is not None:
-                with suppress(ImageUnverified):
-                    result = await _verify(image, cached, cached.signatures, keys)
-                    return result.model_copy(update={"stale_reason": str(error)})
+            with suppress(ImageUnverified, UpstreamError):
+                result = await self._resolve_cached(image, keys, is_dry_run)
+                return result.model_copy(update={"stale_reason": str(error)})
             raise
         result = await _verify(image, fetched.manifest, signatures, keys)
         if not is_dry_run:
             await self._record(image, result, fetched)
         return result
+
+    async def _resolve_cached(self, image: ImageReference, keys: Sequence[str], is_dry_run: bool) -> ResolvedImage:
+        if (cached := find_image(self._calls.state, image)) is None:
+            raise ImageNotFound("it is not cached")
+        with suppress(ImageUnverified):
+            return await _verify(image, cached, cached.signatures, keys)
+        return await self._resolve_pushed(image, keys, is_dry_run, CATCH_UP_S)  # see `cache_signatures`
 
     async def _resolve_pushed(
         self, image: ImageReference, keys: Sequence[str], is_dry_run: bool, timeout_s: float

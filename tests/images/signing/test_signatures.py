@@ -11,6 +11,7 @@ import pytest
 from lab import conda_tools
 from lab.registry import registry
 from lab.signing import FORGERIES, OTHER_KEY, Repository, public_pem, signature_of
+from swarmlet.images.catalog.queries import closure_of
 from swarmlet.images.signing.discovery import find_signatures
 from swarmlet.images.signing.signatures import (
     ImageUnverified,
@@ -84,19 +85,26 @@ async def test_t8_2_a_node_verifies_the_recorded_signature_without_the_registry(
     deployer: Deployer, settings: Path
 ) -> None:
     await deployer.change(SIGNER, public_key=public_pem())
-    verify_on_node = deployer.peer.images.resolver.verify_signature
+    resolver = deployer.peer.images.resolver
     with registry(settings) as (address, _):
         signed, unsigned = Repository(address), Repository(address)
         signed.sign_as_bundle()
         template = await deployer.deploy(f"{signed.name}:1")
-        await deployer.peer.images.resolver.resolve(unsigned.pinned)
+        await resolver.resolve(unsigned.pinned)
+        prefetched = Repository(address)
+        prefetched.sign()
+        manifest = (await resolver.resolve(f"{prefetched.name}:1")).manifest
+        await resolver.cache_signatures(manifest)
+        for digest in closure_of(deployer.state, manifest, with_referrers=True):
+            await deployer.peer.images.distributor.ensure(prefetched.name, digest)
 
-    await verify_on_node(signed.pinned, public_pem())
+    await resolver.verify_signature(signed.pinned, public_pem())
     for name, key in ((signed.pinned, public_pem(OTHER_KEY)), (unsigned.pinned, public_pem())):
         with pytest.raises(ImageUnverified):
-            await verify_on_node(name, key)
+            await resolver.verify_signature(name, key)
     assert await deployer.deploy(f"{signed.name}:1", "cached image") == template
     assert "needs a signature" in await deployer.refusal(unsigned.pinned)
+    assert (await deployer.deploy(f"{prefetched.name}:1", "cached image")).signed_by == public_pem()
 
 
 async def test_t8_5_names_and_settings_that_avoid_verification_are_rejected(

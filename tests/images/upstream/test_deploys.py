@@ -129,6 +129,21 @@ async def test_a_short_name_follows_its_tag_after_the_nodes_have_pulled_it(
     assert (await deployer.deploy(f"{short}@{moved['digest']}")).image == f"docker.io/{short}@{moved['digest']}"
 
 
+async def test_an_outage_neither_unpins_a_short_name_nor_hands_it_to_the_next_registry(
+    deployer: Deployer, served: str, settings: Path
+) -> None:
+    (settings / "registries.conf").write_text(HUB.format(address=served))
+    repository = Repository(served)
+    short = f"{repository.name}:1".removeprefix(f"{served}/")
+    deployed = await deployer.deploy(short)
+    repository.push("1", "moved")
+
+    searched = 'unqualified-search-registries = ["127.0.0.1:1"]\n'
+    (settings / "registries.conf").write_text(searched + HUB.format(address=served))
+
+    assert await deployer.deploy(short, "keeping the deployed image") == deployed
+
+
 async def test_a_wrong_architecture_is_refused_unless_the_service_avoids_those_nodes(
     deployer: Deployer, repository: Repository
 ) -> None:
@@ -213,7 +228,11 @@ async def test_a_debug_container_is_pinned_and_cannot_use_another_stack_s_image(
     task = Task.model_construct(id="a", service="shop.web", template=await deployer.deploy("localhost/web"))
 
     async def debug(image: str) -> str:
-        return (await admit_debug_container(deployer.peer, DEPLOYER_OF_SHOP, task, DebugRequest(image=image, command=["sh"]))).image
+        return (
+            await admit_debug_container(
+                deployer.peer, DEPLOYER_OF_SHOP, task, DebugRequest(image=image, command=["sh"])
+            )
+        ).image
 
     assert await debug("swarmlet.internal/shop/tools:1") == tools
     with pytest.raises(Refused, match="may not use"):

@@ -513,3 +513,9 @@ def test_values_invalid_in_kubernetes_are_noted() -> None:
     assert untranslated_keys(export_web("x-swarmlet: {tolerations: [{key: 'a b', value: c}]}")) == {
         "x-swarmlet.tolerations"
     }
+
+
+def test_an_image_in_the_cluster_s_registry_gets_a_note() -> None:
+    found = exported("services: {web: {image: 'swarmlet.internal/shop/web:1'}}")
+
+    assert "image" in untranslated_keys(found)
