@@ -35,6 +35,7 @@ from swarmlet.cluster.raft.storage import DataDirectory
 from swarmlet.machines.doctor.cluster.survey import ClusterProber
 from swarmlet.model.identity import NodeRole
 from swarmlet.node.config import Config
+from swarmlet.node.image_builder import ImageBuilder
 from swarmlet.node.runtime.interface import Runtime
 
 log = structlog.get_logger()
@@ -76,6 +77,7 @@ class Agent:
             certificate_imports=certificates.imports,
             vault=cluster.vault,
             volumes=volumes.calls,
+            builder=ImageBuilder(config, images.services.distributor),
             images=images.services,
             problems=self._problems,
             audit=audit.log,

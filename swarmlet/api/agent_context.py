@@ -25,6 +25,7 @@ from swarmlet.network.certificates.imports import CertificateImporter
 from swarmlet.network.ingress.route_metrics import RouteMetrics
 from swarmlet.network.links.selection import LinkReport
 from swarmlet.network.protocol.port_stats import PortStats
+from swarmlet.node.image_builder import ImageBuilder
 from swarmlet.node.runtime.interface import LogLine
 from swarmlet.volumes.calls import VolumeCalls
 from swarmlet.workloads.admission import DYNAMIC_PORT_RANGE, HTTP_PORTS, AdmissionContext
@@ -133,6 +134,7 @@ class AgentContext(Struct, frozen=True):
     vault: Vault
     volumes: VolumeCalls
     """Uploads archives to volumes, and exports and deletes snapshots, on any node."""
+    builder: ImageBuilder
     images: ImageServices
     certificate_imports: CertificateImporter
     """Imports user-supplied certificates."""

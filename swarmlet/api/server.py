@@ -41,6 +41,7 @@ from swarmlet.api.resources import (
     access,
     alerts,
     audit,
+    builds,
     certificates,
     crashes,
     diagnose,
@@ -85,7 +86,7 @@ RESOURCES = (
     access,
     secrets, sessions,
     one_off, policies, registry_logins,
-    volume_backups,
+    builds, volume_backups,
     volumes, volume_transfers,
 )  # fmt: skip
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"

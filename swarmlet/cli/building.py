@@ -15,7 +15,7 @@ from pathlib import Path
 
 from swarmlet.api.client import ApiClient
 from swarmlet.api.client.errors import ApiError
-from swarmlet.api.client.registry.built import combine_platforms, push_built_image
+from swarmlet.api.client.registry.built import build_on_node, combine_platforms, push_built_image
 from swarmlet.api.client.registry.protocol import Descriptor, Repository
 from swarmlet.cli.compose_files import load_variables
 from swarmlet.cli.image_progress import shorten_digest, show_layer_progress
@@ -94,7 +94,7 @@ class StackBuilder:
         where = f"with {engine.name}" if engine else "on a node"
         _report(f"{service}: building for {platform} {where}" if platform else f"{service}: building {where}")
         if engine is None:
-            raise ActionFailed("BuildFailed", "no working docker or podman was found: install one")
+            return build_on_node(repository, context, platform, show)
         with engine.build(context, platform, show) as archive, show_layer_progress() as progress:
             return push_built_image(repository, archive, context.args, progress)
 

@@ -18,5 +18,6 @@ StacksOption = Annotated[
     ),
 ]
 PermissionsOption = Annotated[
-    list[str] | None, typer.Option("--allow", metavar="RIGHT", help="An additional permission: exec or read-secrets.")
+    list[str] | None,
+    typer.Option("--allow", metavar="RIGHT", help="An extra permission: exec, read-secrets or build."),
 ]

@@ -4,7 +4,8 @@ The rules follow Kubernetes and Nomad:
 - Everything is denied unless a grant allows it. Grants are additive.
 - A grant applies to the whole cluster or to the stacks that match its patterns. A stack-scoped grant, even for `*`,
   gives no access to cluster-level resources: nodes, keys, backups, credentials.
-- Each role includes the permissions of the previous one. Only admins have `exec` and `read-secrets` by default.
+- Each role includes the permissions of the previous one. Only admins have `exec`, `read-secrets` and `build`
+  by default.
 """
 
 from collections.abc import Mapping
@@ -34,6 +35,8 @@ class Permission(StrEnum):
     ADMINISTER = "administer"
     EXEC = "exec"
     READ_SECRETS = "read-secrets"
+    BUILD = "build"
+    """Build images on a node. A build can become root there."""
 
 
 class AccessRole(StrEnum):

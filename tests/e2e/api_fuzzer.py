@@ -49,6 +49,7 @@ ALLOWED = (
     (r"GET policy-findings", "deployer", "any"),
     (r"POST (tasks|services)/.*/(exec|attach|debug|download|upload|forward)", "admin", "own"),
     (r"(PUT|DELETE) services/.*/one-offs/.*", "admin", "own"),
+    (r"POST stacks/.*/builds", "admin", "own"),
     (r"GET stacks/.*/export/.*", "deployer", "own"),
     (r"GET (explain|stacks|services|tasks|jobs|runs)/.*", "viewer", "own"),
     (r"\w+ (stacks|services|tasks|jobs|runs)/.*", "deployer", "own"),

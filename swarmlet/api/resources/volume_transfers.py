@@ -76,10 +76,10 @@ async def upload_archive(request: web.Request) -> web.Response:
     if operation.restore_from != UPLOAD or operation.step is not OperationStep.PREPARING:
         why = f": {operation.error}" if operation.error else ""
         raise SessionFailed(f"the {describe_operation(operation)} is not waiting for an upload{why}")
-    return await _run_transfer(
+    return await run_transfer(
         request,
         f"import into {operation.volumes[0].name}",
-        lambda client: peer.volumes.upload(operation, _read(client)),
+        lambda client: peer.volumes.upload(operation, read_input(client)),
     )
 
 
@@ -105,21 +105,28 @@ async def download_snapshot(request: web.Request) -> web.Response:
     async def send(client: Channel) -> None:
         async with aclosing(request.app[PEER].volumes.export(node, volume.ref, snapshot)) as chunks:
             async for chunk in chunks:
-                for start in range(0, len(chunk), PAYLOAD_BYTES_MAX):
-                    await client.send(FrameType.OUTPUT.frame(chunk[start : start + PAYLOAD_BYTES_MAX]))
+                await send_output(client, chunk)
 
-    return await _run_transfer(request, f"export of {volume.name}", send)
+    return await run_transfer(request, f"export of {volume.name}", send)
 
 
-async def _read(client: Channel) -> AsyncIterator[bytes]:
+async def send_output(client: Channel, content: bytes, kind: FrameType = FrameType.OUTPUT) -> None:
+    """Send bytes to a session's client, in frames of the allowed size."""
+    for start in range(0, len(content), PAYLOAD_BYTES_MAX):
+        await client.send(kind.frame(content[start : start + PAYLOAD_BYTES_MAX]))
+
+
+async def read_input(client: Channel) -> AsyncIterator[bytes]:
+    """Yield a session's input until its `EOF` frame."""
     while (frame := SessionFrame.parse(await client.receive())).type is not FrameType.EOF:
         if frame.type is FrameType.INPUT:
             yield frame.payload
 
 
-async def _run_transfer(
+async def run_transfer(
     request: web.Request, description: str, transfer: Callable[[Channel], Awaitable[None]]
 ) -> web.Response:
+    """Run a session that is audited before it begins and after it ends."""
     audit = request.app[PEER].audit
     fields = (audit, principal_of(request), request[CALLER].source, request.method, request.path)
 

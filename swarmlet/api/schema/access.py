@@ -22,7 +22,7 @@ class CredentialRequest(RequestModel):
     role: AccessRole
     stacks: list[StackPattern] = Field(default=[], max_length=STACK_PATTERNS_MAX)
     """The stacks to which the role applies. Empty means the whole cluster."""
-    permissions: list[Literal["exec", "read-secrets"]] = Field(default=[], max_length=2)
+    permissions: list[Literal["exec", "read-secrets", "build"]] = Field(default=[], max_length=3)
     ttl_s: float = Field(default=TTL_S, gt=0, le=TTL_S_MAX)
 
 

@@ -15,6 +15,7 @@ import os
 import posixpath
 import stat
 import tarfile
+import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
@@ -22,14 +23,14 @@ from typing import IO, NamedTuple
 from swarmlet.errors import ActionFailed
 from swarmlet.images.building.core.dockerfile import add_cache_keys
 from swarmlet.images.building.core.ignore import IgnoreRules
+from swarmlet.images.building.core.messages import PACKED_DOCKERFILE, PACKED_SECRET
 from swarmlet.images.building.core.redaction import Redactor
 from swarmlet.workloads.compose import BuildSpec
 
-PACKED_DOCKERFILE, PACKED_SECRET = "Containerfile", ".swarmlet-secret-{}"
-"""Podman's remote client does not send an ignored Dockerfile unless it has a standard name."""
 IGNORE_FILES = (".containerignore", ".dockerignore")
 _LEFT_OUT = (PACKED_DOCKERFILE, *IGNORE_FILES)
-_PACKED_IGNORE_FILE = "\n".join((*_LEFT_OUT, PACKED_SECRET.format("*"))).encode()
+_HIDDEN = (*_LEFT_OUT, PACKED_SECRET.format("*"), "*/**/podman-build-secret*")
+"""Podman's remote client adds a second copy of each secret to the context, under the path of its temporary file."""
 
 
 class _Entry(NamedTuple):
@@ -103,7 +104,10 @@ class BuildContext:
 
     def pack(self, output: IO[bytes], dockerfile: str, secrets: Iterable[bytes] = ()) -> None:
         """Write the context as a tar archive, with the Dockerfile and the secrets under names that `COPY` ignores."""
-        added = {PACKED_DOCKERFILE: dockerfile.encode(), ".dockerignore": _PACKED_IGNORE_FILE}
+        # The directories of those copies have random names, which would defeat the cache.
+        temporary = {"tmp", "var", *Path(tempfile.gettempdir()).parts[1:2]} - self._entries.keys()
+        hidden = "\n".join((*_HIDDEN, *sorted(temporary)))
+        added = {PACKED_DOCKERFILE: dockerfile.encode(), ".dockerignore": hidden.encode()}
         added |= {PACKED_SECRET.format(index): secret for index, secret in enumerate(secrets)}
         with tarfile.open(fileobj=output, mode="w") as archive:
             for name, content in added.items():

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarmlet.errors import ActionFailed
-from swarmlet.images.building.context import PACKED_DOCKERFILE, BuildContext
+from swarmlet.images.building.context import BuildContext
+from swarmlet.images.building.core.messages import PACKED_DOCKERFILE
 
 ENGINE_VARIABLE = "SWARMLET_BUILD_ENGINE"
 PROBE_TIMEOUT_S = 30.0

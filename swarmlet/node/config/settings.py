@@ -310,6 +310,10 @@ class ImageSettings(ConfigSection):
     """
     min_free: values.SizeBytes = Field(default=256 * MIB, examples=["256MiB"])
     """Free space that images leave on that disk, so that they cannot stop the Raft log or the tasks."""
+    build_memory: values.SizeBytes = Field(default=2048 * MIB, ge=16 * MIB, examples=["2GiB"])
+    """Memory limit for each step of a build on this node."""
+    build_cpus: float = Field(default=2.0, ge=0.01, le=4096, allow_inf_nan=False, examples=[2.0])
+    """CPU limit for each step of a build on this node."""
 
 
 class VolumeSettings(ConfigSection):

@@ -1,12 +1,17 @@
 """Pushing the result of a build, without the values of its arguments."""
 
 import json
-from collections.abc import Mapping
+import tempfile
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 from swarmlet.api.client.registry.archive import DOCKER_LISTING, ImageArchive, open_archive
-from swarmlet.api.client.registry.protocol import DOCKER_INDEX, Descriptor, Progress, Repository
-from swarmlet.api.client.registry.push import ArchivePusher
+from swarmlet.api.client.registry.protocol import DOCKER_INDEX, Descriptor, Progress, Repository, ignore_progress
+from swarmlet.api.client.registry.push import DOCKER_LAYER, READ_BYTES, ArchivePusher
+from swarmlet.images.building.context import BuildContext
+from swarmlet.images.building.core.dockerfile import prepare_for_node
+from swarmlet.images.building.core.messages import BuildRequest
 from swarmlet.images.building.core.redaction import Redactor
 
 
@@ -26,6 +31,34 @@ def push_built_image(repository: Repository, path: Path, args: Mapping[str, str]
         (image,) = archive.read_json(DOCKER_LISTING)
         redacted = _RedactedArchive(path, image["Config"], Redactor(args))
         return ArchivePusher(repository, redacted, progress).push_docker_image(image, "")
+
+
+def build_on_node(
+    repository: Repository, context: BuildContext, platform: str, show: Callable[[str], None]
+) -> Descriptor:
+    """Build an image on a node, pass each line of output to `show`, and return the manifest, which has no tag."""
+    spec, secrets, unfinished = context.spec, context.read_secrets(), b""
+    _, stack, name = repository.name.split("/")
+    options = {"target": spec.target, "labels": dict(spec.labels), "no_cache": spec.no_cache, "pull": spec.pull}
+    wanted = BuildRequest.model_validate({"name": name, "platform": platform, "secrets": tuple(secrets), **options})
+
+    def show_lines(chunk: bytes) -> None:
+        nonlocal unfinished
+        *lines, unfinished = (unfinished + chunk).split(b"\n")  # a secret in two pieces would not be masked
+        for line in lines:
+            show(line.decode(errors="replace").rstrip())
+
+    with tempfile.TemporaryFile() as packed:
+        context.pack(packed, prepare_for_node(context.dockerfile_for_podman(), context.args, stack), secrets.values())
+        chunks = iter(partial(packed.read, READ_BYTES), b"")
+        try:
+            image = repository.client.sessions.build_image(stack, wanted, chunks, show_lines)
+        finally:
+            show_lines(b"\n" if unfinished else b"")
+    config = Redactor(context.args).redact_config(image.config.encode())
+    layers = {diff_id: Descriptor(DOCKER_LAYER, blob.digest, blob.size_bytes) for diff_id, blob in image.layers.items()}
+    # Every layer is in the repository already, so no archive is read.
+    return ArchivePusher(repository, ImageArchive(Path()), ignore_progress).push_docker_manifest(config, layers, "")
 
 
 def combine_platforms(repository: Repository, manifests: Mapping[str, Descriptor]) -> tuple[Descriptor, bytes]:

@@ -117,11 +117,15 @@ class ArchivePusher:
     def push_docker_image(self, image: dict[str, Any], tag: str) -> Descriptor:
         """Push an image, given its entry in the `manifest.json` of a Docker archive."""
         content = self._archive.read(image["Config"])
-        config, diff_ids = Descriptor.of(DOCKER_CONFIG, content), json.loads(content)["rootfs"].get("diff_ids") or []
+        diff_ids = json.loads(content)["rootfs"].get("diff_ids") or []
         files = dict(zip(diff_ids, image["Layers"] or (), strict=True))
         known = self._find_known_layers(tag)
         pushed = _map_in_threads(lambda diff_id: self._push_layer(diff_id, files[diff_id], known.get(diff_id)), files)
-        layers = dict(zip(files, pushed, strict=True))
+        return self.push_docker_manifest(content, dict(zip(files, pushed, strict=True)), tag)
+
+    def push_docker_manifest(self, content: bytes, layers: dict[str, Descriptor], tag: str) -> Descriptor:
+        """Push an image's configuration and manifest, given the pushed layers by diff id."""
+        config, diff_ids = Descriptor.of(DOCKER_CONFIG, content), json.loads(content)["rootfs"].get("diff_ids") or []
         self._upload(config, io.BytesIO(content), "")
         fields = {
             "schemaVersion": 2,

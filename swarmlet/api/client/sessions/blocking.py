@@ -17,6 +17,7 @@ from swarmlet.api.client.sessions.connection import OpenSession
 from swarmlet.api.client.sessions.files import ArchiveExtractor, CopyReport, pack_archive
 from swarmlet.api.client.sessions.forwarding import PortForwarder
 from swarmlet.errors import ActionFailed, quote_for_message
+from swarmlet.images.building.core.messages import BuildRequest, BuiltImage
 from swarmlet.node.exec.frames import UPGRADE, SessionFailed
 from swarmlet.node.exec.requests import (
     DEBUG_PULL_TIMEOUT_S,
@@ -143,6 +144,15 @@ class SessionsApi:
         """Pass a volume's snapshot to `write` as a tar archive. Raises `SessionFailed` if the archive is cut."""
         with self._open(api_path("volumes", volume, "snapshots", snapshot, "download"), None) as session:
             session.communicate((), write)
+
+    def build_image(
+        self, stack: str, wanted: BuildRequest, context: Iterable[bytes], show: Callable[[bytes], object]
+    ) -> BuiltImage:
+        """Build a packed context on a node, passing the engine's output to `show`. Raises `SessionFailed`."""
+        result = bytearray()
+        with self._open(api_path("stacks", stack, "builds"), wanted) as session:
+            session.communicate(context, result.extend, show)
+        return BuiltImage.model_validate_json(result)
 
     def resolve_task(self, target: str) -> str:
         """Resolve a target to a task id, preferring ready tasks, then running tasks, then the lowest slot."""

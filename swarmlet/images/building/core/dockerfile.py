@@ -3,7 +3,8 @@
 - Podman's cache ignores changes to files under `RUN --mount=type=bind` (containers/buildah#5400), and to a heredoc
   that follows an `ARG` (containers/buildah#5656). It does compare arguments, so such a step gets one with a hash.
 - Cache mounts are shared by all builds of an engine, so their ids get a scope.
-- Podman's API takes build arguments in the URL, which it logs. They can be written into the `ARG`s instead.
+- Podman's API takes build arguments in the URL, which it logs. On a node they go into the `ARG`s instead.
+- A node's layer cache is shared too. A label at the start of each stage gives every stack its own.
 
 This is not a security boundary: instructions that are not understood pass unchanged.
 """
@@ -13,6 +14,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 
 from swarmlet.errors import ActionFailed
+from swarmlet.images.building.core.messages import CACHE_LABEL
 
 CACHE_KEY_ARG = "SWARMLET_CACHE_KEY"
 _HEREDOC = re.compile(r"""(?:^|\s)\d*<<(-?)(["']?)([A-Za-z_][\w.-]*)\2""")
@@ -54,8 +56,8 @@ def add_cache_keys(dockerfile: str, scope: str, hash_sources: Callable[[str], st
     return "".join(parts)
 
 
-def inline_args(dockerfile: str, args: Mapping[str, str]) -> str:
-    """Return a Dockerfile in which the arguments' values are the defaults. Raises `ActionFailed` for a line break."""
+def prepare_for_node(dockerfile: str, args: Mapping[str, str], stack: str) -> str:
+    """Return a Dockerfile with the arguments' values as defaults, and the stack's label. Raises `ActionFailed`."""
 
     def declare(name: str) -> str:
         if "\n" in args[name] or "\r" in args[name]:
@@ -72,8 +74,9 @@ def inline_args(dockerfile: str, args: Mapping[str, str]) -> str:
                 parts.append(declare(name) if name in args else f"ARG {word}\n")
         else:
             parts.append(command + heredocs)
-        if keyword == "FROM":  # the proxy arguments need no declaration
-            parts += map(declare, filter(_PROXY_ARG.fullmatch, args))
+        if keyword == "FROM":
+            parts.append(f"LABEL {CACHE_LABEL}={stack}\n")
+            parts += map(declare, filter(_PROXY_ARG.fullmatch, args))  # these need no declaration
     return "".join(parts)
 
 

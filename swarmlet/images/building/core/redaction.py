@@ -8,6 +8,8 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 
+from swarmlet.images.building.core.messages import CACHE_LABEL
+
 MASK = "***"
 MASKED_CHARS_MIN = 6
 """Shorter arguments, such as `1` or `3.12`, occur by chance. They are masked only as `NAME=value`."""
@@ -39,6 +41,7 @@ class Redactor:
     def redact_config(self, content: bytes) -> bytes:
         """Return an image's configuration without the values. Equal inputs give equal bytes."""
         config = json.loads(content)
+        ((config.get("config") or {}).get("Labels") or {}).pop(CACHE_LABEL, None)  # nodes would prune the image
         history = [
             {key: self.mask(value) if key in ("created_by", "comment") else value for key, value in step.items()}
             for step in config.get("history") or ()

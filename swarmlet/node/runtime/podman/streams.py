@@ -9,6 +9,7 @@ import base64
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import Any
 
 import aiohttp
 
@@ -62,6 +63,19 @@ class EngineStreams:
         headers = {"X-Registry-Auth": login.decode()}
         return self._open("POST", "/images/pull", {**params, "tlsVerify": "false"}, headers=headers)
 
+    def build(self, query: Mapping[str, str], context: AsyncIterator[bytes]) -> ResponseBody:
+        """Build a context, given as a tar archive. Read the output with `read_json_lines`."""
+        body = aiohttp.AsyncIterablePayload(context, content_type="application/x-tar")
+        return self._open("POST", "/build", query, body=body)
+
+    def export_image(self, image: str) -> ResponseBody:
+        """Read an image as a Docker archive."""
+        return self._open("GET", f"/images/{image}/get", {"format": "docker-archive"})
+
+    def prune_images(self, label: str, age: str) -> ResponseBody:
+        """Remove the unnamed, unused images that have a label and are older than a duration such as `24h`."""
+        return self._open("POST", "/images/prune", {"filters": json.dumps({"label": [label], "until": [age]})})
+
     def start_exec(self, exec_id: str) -> ResponseBody:
         """Start a command that takes no input. Read its output with `read_output_frames`."""
         return self._open("POST", f"/exec/{exec_id}/start", {}, body={"Detach": False, "Tty": False})
@@ -102,9 +116,10 @@ class EngineStreams:
                 read_bufsize=LINE_BYTES_MAX,
                 timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
             )
+        content: dict[str, Any] = {"data" if isinstance(body, aiohttp.Payload) else "json": body}
         url = f"http://podman{API_PATH}{path}"
         try:
-            async with self._session.request(method, url, params=params, json=body, headers=headers) as response:
+            async with self._session.request(method, url, params=params, **content, headers=headers) as response:
                 if response.status >= 400:
                     raise error_from_response(response.status, await response.read(), container)
                 self._responses.add(response)

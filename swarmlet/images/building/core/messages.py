@@ -1,0 +1,40 @@
+"""The messages of a build on a node.
+
+The client sends the packed context as the session's input. The node sends the engine's output as `ERROR_OUTPUT`, and a
+`BuiltImage` as `OUTPUT`. It has stored the layers by then, and the client pushes the configuration and the manifest.
+"""
+
+from typing import Annotated
+
+from pydantic import Field
+
+from swarmlet.model.frozen import FrozenModel
+from swarmlet.model.images import ImageDescriptor
+
+PACKED_DOCKERFILE, PACKED_SECRET = "Containerfile", ".swarmlet-secret-{}"
+"""Names in the packed context. Podman's remote client sends an ignored Dockerfile only under a standard name."""
+CACHE_LABEL = "io.swarmlet.build-cache"
+"""Marks the images that builds leave in a node's Podman. Its value is the stack."""
+
+
+class BuildRequest(FrozenModel):
+    """A build on a node. Its arguments and secrets are in the packed context."""
+
+    name: str = Field(pattern=r"^[a-z0-9]+(([._]|__|-+)[a-z0-9]+)*$", max_length=128)
+    """The repository's name within the stack."""
+    platform: str = Field(default="", pattern=r"^[a-z0-9_/]*$", max_length=64)
+    target: str = Field(default="", pattern=r"^[ -~]*$", max_length=256)
+    labels: dict[str, str] = Field(default_factory=dict, max_length=256)
+    secrets: tuple[Annotated[str, Field(pattern=r"^[\w./-]+$")], ...] = Field(default=(), max_length=256)
+    """The ids of the secrets, in the order in which they are packed."""
+    no_cache: bool = False
+    pull: bool = False
+
+
+class BuiltImage(FrozenModel):
+    """The result of a build on a node."""
+
+    config: str
+    """The image's configuration, in JSON."""
+    layers: dict[str, ImageDescriptor]
+    """The stored gzip layers, by the digest of their uncompressed content."""
