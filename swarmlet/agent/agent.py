@@ -77,7 +77,7 @@ class Agent:
             certificate_imports=certificates.imports,
             vault=cluster.vault,
             volumes=volumes.calls,
-            builder=ImageBuilder(config, images.services.distributor),
+            builder=ImageBuilder(config, images.services.distributor) if config.runtime.kind == "podman" else None,
             images=images.services,
             problems=self._problems,
             audit=audit.log,

@@ -134,7 +134,6 @@ class AgentContext(Struct, frozen=True):
     vault: Vault
     volumes: VolumeCalls
     """Uploads archives to volumes, and exports and deletes snapshots, on any node."""
-    builder: ImageBuilder
     images: ImageServices
     certificate_imports: CertificateImporter
     """Imports user-supplied certificates."""
@@ -143,6 +142,8 @@ class AgentContext(Struct, frozen=True):
     audit: AuditLog
     audit_calls: AuditAggregator
 
+    builder: ImageBuilder | None = None
+    """Runs builds in this node's Podman. None with another runtime."""
     served: Callable[[], Iterable[RouteMetrics]] = tuple
     """Returns this node's ingress request metrics."""
     links: Callable[[], Mapping[NodeId, LinkReport]] = dict

@@ -1,4 +1,4 @@
-"""The build step of `deploy`, `plan` and `image build`.
+"""Build a stack's images and push them, for `deploy` and `image build`.
 
 Each build is tagged with the fingerprint of its sources. A deploy that finds this tag builds nothing, so unchanged
 sources give the same digest on any machine, whatever its engine has cached. The fingerprint is a tag and not part of

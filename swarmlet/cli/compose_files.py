@@ -11,7 +11,6 @@ import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 
@@ -21,7 +20,6 @@ from swarmlet.api.schema.stacks import ComposeFileText, DeployRequest
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.project_paths import ProjectPaths
 from swarmlet.errors import ActionFailed, SwarmletError
-from swarmlet.model.images import UNBUILT_DIGEST
 from swarmlet.workloads.compose import (
     CONTENT_BYTES_MAX,
     STACK_VARIABLE,
@@ -76,12 +74,6 @@ FilesOption = Annotated[
 ]
 ProfilesOption = Annotated[
     list[str] | None, typer.Option("--profile", metavar="NAME", help="Enable a Compose profile. Repeatable.")
-]
-RemoteOption = Annotated[
-    bool, typer.Option("--remote", help="Build on a node, not with this machine's Docker or Podman.")
-]
-NoBuildOption = Annotated[
-    bool, typer.Option("--no-build", help="Use the newest builds in the cluster, and do not read the sources.")
 ]
 
 
@@ -182,21 +174,6 @@ def _project_name(given: ComposeInputs) -> str:
 
 def _normalize_stack_name(name: str) -> str:
     return re.sub(r"[^a-z0-9_-]", "", name.lower()).strip("-_")[:STACK_NAME_LENGTH_MAX].rstrip("-_")
-
-
-def with_built_images(
-    client: "ApiClient", stack: str, given: ComposeInputs, *, is_dry_run: bool, is_remote: bool = False
-) -> ComposeInputs:
-    """Build the images whose sources have changed, and return the inputs with the digests of all built images."""
-    if not any("build" in text for text in (*(source.text for source in given.sources), *given.files.values())):
-        return given  # saves a parse
-    parsed = check_stack(stack, given)
-    if parsed.errors or not parsed.builds:  # the agent reports the errors
-        return replace(given, built=dict.fromkeys(parsed.builds, UNBUILT_DIGEST))
-    from swarmlet.cli.building import StackBuilder
-
-    builder = StackBuilder(client, parsed, given, is_remote=is_remote)
-    return replace(given, built={service: builder.update(service, is_dry_run=is_dry_run) for service in parsed.builds})
 
 
 def build_deploy_request(given: ComposeInputs) -> DeployRequest:

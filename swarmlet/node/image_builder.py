@@ -56,8 +56,6 @@ class ImageBuilder:
         from swarmlet.node.runtime.podman.client import socket_path_of
         from swarmlet.node.runtime.podman.streams import EngineStreams
 
-        if self._config.runtime.kind != "podman":
-            raise self._failure("it does not use Podman: install Docker or Podman on your machine")
         if self._builds > BUILDS_WAITING_MAX:
             raise self._failure(f"{BUILDS_WAITING_MAX} other builds are waiting: try again later")
         engine = EngineStreams(socket_path_of(self._config.runtime.podman_socket))

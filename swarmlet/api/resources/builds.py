@@ -31,12 +31,15 @@ async def build_image(request: web.Request) -> web.Response:
     repository = f"{CLUSTER_REGISTRY}/{stack}/{wanted.name}"
     if ImageReference.parse(repository) is None or owning_stack(repository) != stack:
         raise web.HTTPBadRequest(text=f"{repository!r} is not a valid image name: use another stack name")
+    peer = request.app[PEER]
+    if (builder := peer.builder) is None:
+        raise web.HTTPConflict(text=f"{peer.name} cannot build without Podman: use Docker or Podman on your machine")
 
     async def build(client: Channel) -> None:
         async def show(text: str) -> None:
             await send_output(client, text.encode(errors="replace"), FrameType.ERROR_OUTPUT)
 
-        image = await request.app[PEER].builder.build(repository, wanted, _read_context(client), show)
+        image = await builder.build(repository, wanted, _read_context(client), show)
         await send_output(client, image.model_dump_json().encode())
 
     return await run_transfer(request, f"build of {repository}", build)

@@ -5,16 +5,14 @@ from functools import partial
 
 import typer
 
+from swarmlet.cli.build_step import NoBuildOption, RemoteOption, with_built_images
 from swarmlet.cli.compose_files import (
     FilesOption,
-    NoBuildOption,
     ProfilesOption,
     ProjectArgument,
-    RemoteOption,
     build_encrypted_deploy_request,
     find_default_compose_files,
     read_compose_files,
-    with_built_images,
 )
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DRY_RUN, DryRunOption

@@ -4,15 +4,14 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.cli.build_step import NoBuildOption, with_built_images
 from swarmlet.cli.compose_files import (
     FilesOption,
-    NoBuildOption,
     ProfilesOption,
     ProjectArgument,
     build_encrypted_deploy_request,
     find_default_compose_files,
     read_compose_files,
-    with_built_images,
 )
 from swarmlet.cli.connection import connect
 from swarmlet.cli.plan_output import print_plan

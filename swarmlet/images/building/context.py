@@ -121,7 +121,8 @@ class BuildContext:
                     with (self._root / name).open("rb") as file:
                         member.size = os.fstat(file.fileno()).st_size
                         archive.addfile(member, file)
-                        self.is_unchanged &= os.fstat(file.fileno()).st_ctime_ns == status.st_ctime_ns
+                        after = os.fstat(file.fileno())
+                    self.is_unchanged &= (after.st_ctime_ns, after.st_size) == (status.st_ctime_ns, status.st_size)
                 else:
                     member.type, member.linkname = tarfile.SYMTYPE if text else tarfile.DIRTYPE, text
                     archive.addfile(member)

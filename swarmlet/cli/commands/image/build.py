@@ -6,11 +6,11 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema import ApiModel
+from swarmlet.cli.build_step import RemoteOption
 from swarmlet.cli.compose_files import (
     FilesOption,
     ProfilesOption,
     ProjectArgument,
-    RemoteOption,
     find_default_compose_files,
     read_compose_files,
 )

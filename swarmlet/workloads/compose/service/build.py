@@ -7,7 +7,6 @@ import hashlib
 import re
 from collections.abc import Mapping as MappingOf
 from dataclasses import dataclass, field
-from itertools import chain
 
 from swarmlet.errors import quote_for_message
 from swarmlet.model.image_reference import ImageReference
@@ -185,8 +184,8 @@ def find_build_only_secrets(root: Node) -> frozenset[str]:
     nodes = [entry.value for entry in services.entries] if isinstance(services, Mapping) else []
 
     def texts(parents: list[Node | None], name: str) -> set[str]:
-        found = filter(None, (get_mapping_value(parent, name) for parent in parents))
-        return {node.text for node in chain.from_iterable(map(walk_tree, found)) if isinstance(node, Scalar)}
+        trees = [tree for parent in parents if (tree := get_mapping_value(parent, name)) is not None]
+        return {node.text for tree in trees for node in walk_tree(tree) if isinstance(node, Scalar)}
 
     of_builds = texts([get_mapping_value(node, "build") for node in nodes], "secrets")
     return frozenset(of_builds and of_builds - texts([*nodes], "secrets") - texts([*nodes], "x-swarmlet"))

@@ -1,0 +1,32 @@
+"""The build step of `deploy` and `plan`. It loads the builder only for a stack that needs it."""
+
+from dataclasses import replace
+from typing import Annotated
+
+import typer
+
+from swarmlet.api.client import ApiClient
+from swarmlet.model.images import UNBUILT_DIGEST
+from swarmlet.workloads.compose import ComposeInputs, check_stack
+
+RemoteOption = Annotated[
+    bool, typer.Option("--remote", help="Build on a node, not with this machine's Docker or Podman.")
+]
+NoBuildOption = Annotated[
+    bool, typer.Option("--no-build", help="Use the newest builds in the cluster, and do not read the sources.")
+]
+
+
+def with_built_images(
+    client: ApiClient, stack: str, given: ComposeInputs, *, is_dry_run: bool, is_remote: bool = False
+) -> ComposeInputs:
+    """Build the images whose sources have changed, and return the inputs with the digests of all built images."""
+    if not any("build" in text for text in (*(source.text for source in given.sources), *given.files.values())):
+        return given  # saves a parse
+    parsed = check_stack(stack, given)
+    if parsed.errors or not parsed.builds:  # the agent reports the errors
+        return replace(given, built=dict.fromkeys(parsed.builds, UNBUILT_DIGEST))
+    from swarmlet.cli.building import StackBuilder
+
+    builder = StackBuilder(client, parsed, given, is_remote=is_remote)
+    return replace(given, built={service: builder.update(service, is_dry_run=is_dry_run) for service in parsed.builds})
