@@ -5,7 +5,7 @@ it. If it needs a signature, admission then rejects it. Images that exist only o
 """
 
 import asyncio
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from functools import reduce
 
 from msgspec import Struct
@@ -21,7 +21,7 @@ from swarmlet.images.upstream.short_names import LOCAL, parse_remote_name
 from swarmlet.model.access import Principal
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.image_reference import ImageReference
-from swarmlet.model.images import is_pushed
+from swarmlet.model.images import UNBUILT_DIGEST, is_pushed
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.service.placement import normalize_architecture
@@ -66,21 +66,19 @@ class ImagePinner:
     def _state(self) -> ClusterState:
         return self._peer.consensus.replica.state
 
-    async def pin_stack(self, spec: StackSpec, *, is_dry_run: bool, built: Collection[str]) -> StackSpec:
+    async def pin_stack(self, spec: StackSpec, *, is_dry_run: bool) -> StackSpec:
         """Return the spec with pinned images. Raises `Refused` for a missing pushed image or a wrong architecture.
 
-        Args:
-            built: The services whose images the client builds before it deploys. A plan does not require those.
+        A plan does not require the images that the deploy would build.
         """
         lookups = {name: self._plan_lookup(service.template) for name, service in spec.services.items()}
         await self._run_lookups({lookup for lookup in lookups.values() if lookup}, is_dry_run)
-        expected = {spec.services[name].template.image for name in built if is_dry_run and name in spec.services}
         self.warnings, services, refusals = [], {}, list[AdmissionRefusal]()
         for name, service in spec.services.items():
             outcome = self._outcomes[lookup] if (lookup := lookups[name]) else _Outcome()
             services[name] = service.model_copy(update={"template": self._apply(service.template, outcome)})
             key = SERVICES + service_id(self._stack, service.name)
-            if service.template.image not in expected:
+            if not (is_dry_run and service.template.image.endswith(UNBUILT_DIGEST)):
                 problems = self._find_problems(service, outcome)
                 refusals += [AdmissionRefusal(rule, key, message, key="image") for rule, message in problems]
         if refusals:

@@ -125,7 +125,7 @@ class Deployment:
 
     async def _build_transaction(self, state: ClusterState, *, is_dry_run: bool) -> Transaction:
         try:
-            spec = await self.images.pin_stack(self.parsed.spec, is_dry_run=is_dry_run, built=self.parsed.builds)
+            spec = await self.images.pin_stack(self.parsed.spec, is_dry_run=is_dry_run)
             state = self._peer.consensus.replica.state  # with the images that have just been recorded
             spec, secret_writes = await self._encrypt_secrets(state, spec, is_dry_run=is_dry_run)
             transaction = self.images.protect(state, spec, await self._admit(state, spec))
