@@ -241,7 +241,7 @@ def test_stacks_share_no_cache_on_a_node(made: Cluster, project: Project, tmp_pa
 
 def test_build_on_a_node_needs_its_own_permission(made: Cluster, project: Project) -> None:
     def use_token(name: str, role: str, *options: str) -> None:
-        token = project.agent.cli("auth", "token", "--name", name, "--role", role, *options).stdout.strip()
+        token = project.agent.cli("auth", "token", name, "--role", role, *options).stdout.strip()
         project.environment["SWARMLET_TOKEN"] = token
 
     project.write("COPY Dockerfile /")
