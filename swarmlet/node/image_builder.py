@@ -6,12 +6,15 @@ the host through faults of the engine (CVE-2024-9675), so the limits here protec
 
 import asyncio
 import json
+import os
 import platform
 import re
+import signal
 import tarfile
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import aiohttp
@@ -19,6 +22,7 @@ import aiohttp
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.images.building.core.messages import (
     CACHE_LABEL,
+    NODE_ARG,
     PACKED_DOCKERFILE,
     PACKED_SECRET,
     BuildRequest,
@@ -65,7 +69,11 @@ class ImageBuilder:
                 await show(f"waiting for another build on {self._config.name}\n")
             async with self._lock, asyncio.timeout(BUILD_TIMEOUT_S) as deadline:
                 await _prune_cache(engine)
-                image = await self._run(engine, wanted, context, show)
+                try:
+                    image = await self._run(engine, wanted, context, show)
+                except BaseException:
+                    await asyncio.to_thread(_kill_steps, self._distributor.calls.node_id)
+                    raise
                 async with engine.export_image(image) as archive:
                     return await self._store_image(repository, image, archive)
         except TimeoutError:
@@ -111,6 +119,7 @@ class ImageBuilder:
             "networkmode": 2,
             "nsoptions": json.dumps([{"Name": "network", "Host": False}]),
             "platform": not is_native and wanted.platform,
+            "buildargs": json.dumps({NODE_ARG: self._distributor.calls.node_id}),
             "target": wanted.target,
             "labels": wanted.labels and json.dumps([f"{name}={value}" for name, value in wanted.labels.items()]),
             "secrets": secrets and json.dumps(secrets),
@@ -157,6 +166,15 @@ class ImageBuilder:
 
     def _failure(self, problem: str) -> ActionFailed:
         return ActionFailed("BuildFailed", f"the build failed on {self._config.name}: {problem}")
+
+
+def _kill_steps(node: str) -> None:
+    """End the running step of this node's build. Podman lets it run on when its client disconnects."""
+    marker = f"{NODE_ARG}={node}".encode()
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if marker in (process / "environ").read_bytes().split(b"\0"):
+                os.kill(int(process.name), signal.SIGKILL)
 
 
 async def _prune_cache(engine: "EngineStreams") -> None:

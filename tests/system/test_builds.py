@@ -127,7 +127,6 @@ def project(request: pytest.FixtureRequest, made: Cluster, tmp_path: Path) -> Pr
     return created
 
 
-@pytest.mark.cluster
 def test_deploy_rolls_out_only_changed_sources(made: Cluster, project: Project) -> None:
     def running() -> list[tuple[str, str]]:
         return [(task["id"], task["image"]) for task in made.tasks(f"{project.stack}.web")]
@@ -182,7 +181,7 @@ def test_secrets_reach_the_build_and_nothing_else(project: Project, ignored: str
     mounts = "--mount=type=secret,id=file --mount=type=secret,id=shell"
     project.write(
         f'ARG TOKEN\nCOPY . /c\nRUN {mounts} for v in $(cat /run/secrets/file) $(cat /run/secrets/shell) "$TOKEN"; '
-        'do echo "is $v"; echo ${#v} >>/out; done',
+        f'do echo "is $v"; echo ${{#v}} >>/out; done; echo {project.stack}',
         {"args": ["TOKEN"], "secrets": ["file", "shell"]},
         secrets={"file": {"file": "key"}, "shell": {"environment": "SECRET"}},
     )
@@ -212,6 +211,7 @@ def test_secrets_reach_the_build_and_nothing_else(project: Project, ignored: str
     assert project.tags()["latest"] == digest
 
 
+@pytest.mark.cluster
 def test_build_on_a_node_has_limits_and_its_own_network(project: Project) -> None:
     groups = "/sys/fs/cgroup"
     limits = (

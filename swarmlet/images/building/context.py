@@ -95,11 +95,14 @@ class BuildContext:
         """Return the masker for the build's output."""
         return Redactor(self.args, self.read_secrets().values())
 
-    def dockerfile_for_podman(self) -> str:
+    def dockerfile_for_podman(self, platform: str) -> str:
         """Return the Dockerfile with the cache keys that Podman lacks."""
         stack = posixpath.dirname(self.spec.repository)
         return add_cache_keys(
-            self.dockerfile, stack, lambda source: self._hash_files(source) if source else self.fingerprint(())
+            self.dockerfile,
+            stack,
+            platform,
+            lambda source: self._hash_files(source) if source else self.fingerprint(()),
         )
 
     def pack(self, output: IO[bytes], dockerfile: str, secrets: Iterable[bytes] = ()) -> None:

@@ -56,14 +56,10 @@ class LocalEngine(NamedTuple):
                 "--layers": is_podman,
             }
             options += [option for option, is_set in switches.items() if is_set]
-            context.pack(packed, context.dockerfile_for_podman() if is_podman else context.dockerfile)
+            context.pack(packed, context.dockerfile_for_podman(platform) if is_podman else context.dockerfile)
             self._run(["build", *options, "-"], packed.fileno(), scratch, show)
-            self._run(
-                ["save", *["--quiet"] * is_podman, f"--output={archive}", id_file.read_text().strip()],
-                subprocess.DEVNULL,
-                scratch,
-                show,
-            )
+            save = ["save", "--quiet"] if is_podman else ["save"]
+            self._run([*save, f"--output={archive}", id_file.read_text().strip()], subprocess.DEVNULL, scratch, show)
             yield archive
 
     def _run(self, arguments: list[str], stdin: int, folder: str, show: Callable[[str], None]) -> None:

@@ -29,14 +29,14 @@ def test_ignore_rules_follow_docker(rules: str, excluded: str, kept: str) -> Non
 
 
 def keys_of(dockerfile: str, version: str = "") -> list[str]:
-    rewritten = add_cache_keys(dockerfile, "shop", lambda source: source + version)
+    rewritten = add_cache_keys(dockerfile, "shop", "", lambda source: source + version)
     return [line for line in rewritten.splitlines() if line.startswith("ARG SWARMLET")]
 
 
 def test_ordinary_dockerfile_is_unchanged() -> None:
     text = "# syntax=x\nFROM a\n\nRUN a \\\n  # why\n  b $((1<<2))\nCOPY <<E /f\nRUN --mount=type=bind x\nE\n"
 
-    assert add_cache_keys(text, "shop", str) == text
+    assert add_cache_keys(text, "shop", "", str) == text
 
 
 @pytest.mark.parametrize("mount", ["type=bind,source=f,target=/f", "target=/src", "from=first,target=/f"])
@@ -58,15 +58,16 @@ def test_heredoc_gets_a_key_that_follows_its_text(form: str) -> None:
 def test_cache_mounts_get_a_harmless_id_for_each_stack() -> None:
     text = "RUN --mount=type=cache,id=../../etc,target=/c true\n"
 
-    assert add_cache_keys(text, "shop", str) != add_cache_keys(text, "bank", str)
-    assert "../" not in add_cache_keys(text, "shop", str)
+    assert add_cache_keys(text, "shop", "", str) != add_cache_keys(text, "bank", "", str)
+    assert "../" not in add_cache_keys(text, "shop", "", str)
 
 
 def test_arguments_become_defaults_in_every_stage() -> None:
     text = prepare_for_node('ARG A=1\nFROM a\nARG B="x y" \\\n A\n', {"A": '$"', "http_proxy": "p"}, "shop")
 
     assert text.splitlines() == [
-        *('ARG A="\\$\\""', "FROM a", "LABEL io.swarmlet.build-cache=shop", 'ARG http_proxy="p"'),
+        *('ARG A="\\$\\""', "FROM a", "LABEL io.swarmlet.build-cache=shop", "ARG SWARMLET_BUILD_NODE"),
+        'ARG http_proxy="p"',
         *('ARG B="x y"', 'ARG A="\\$\\""'),
     ]
 

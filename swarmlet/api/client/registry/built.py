@@ -49,7 +49,8 @@ def build_on_node(
             show(line.decode(errors="replace").rstrip())
 
     with tempfile.TemporaryFile() as packed:
-        context.pack(packed, prepare_for_node(context.dockerfile_for_podman(), context.args, stack), secrets.values())
+        dockerfile = prepare_for_node(context.dockerfile_for_podman(platform), context.args, stack)
+        context.pack(packed, dockerfile, secrets.values())
         chunks = iter(partial(packed.read, READ_BYTES), b"")
         try:
             image = repository.client.sessions.build_image(stack, wanted, chunks, show_lines)

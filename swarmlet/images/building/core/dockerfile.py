@@ -2,6 +2,7 @@
 
 - Podman's cache ignores changes to files under `RUN --mount=type=bind` (containers/buildah#5400), and to a heredoc
   that follows an `ARG` (containers/buildah#5656). It does compare arguments, so such a step gets one with a hash.
+- Its cache also ignores the platform of a stage that starts from `scratch`.
 - Cache mounts are shared by all builds of an engine, so their ids get a scope.
 - Podman's API takes build arguments in the URL, which it logs. On a node they go into the `ARG`s instead.
 - A node's layer cache is shared too. A label at the start of each stage gives every stack its own.
@@ -14,7 +15,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 
 from swarmlet.errors import ActionFailed
-from swarmlet.images.building.core.messages import CACHE_LABEL
+from swarmlet.images.building.core.messages import CACHE_LABEL, NODE_ARG
 
 CACHE_KEY_ARG = "SWARMLET_CACHE_KEY"
 _HEREDOC = re.compile(r"""(?:^|\s)\d*<<(-?)(["']?)([A-Za-z_][\w.-]*)\2""")
@@ -23,12 +24,13 @@ _WORD = re.compile(r"""(?:"(?:\\.|[^"\\])*"|'[^']*'|\\.|\S)+""")
 _PROXY_ARG = re.compile(r"(https?|ftp|no|all)_proxy", re.IGNORECASE)
 
 
-def add_cache_keys(dockerfile: str, scope: str, hash_sources: Callable[[str], str]) -> str:
+def add_cache_keys(dockerfile: str, scope: str, platform: str, hash_sources: Callable[[str], str]) -> str:
     """Return a Dockerfile whose steps Podman caches correctly.
 
     Args:
         dockerfile: The original text.
         scope: The name of the builds that may share cache mounts.
+        platform: The platform to build for.
         hash_sources: Returns a hash of the context's files at a path, or of all the build's inputs for "".
     """
 
@@ -44,6 +46,8 @@ def add_cache_keys(dockerfile: str, scope: str, hash_sources: Callable[[str], st
     for keyword, command, heredocs in _split_instructions(dockerfile):
         if keyword != "RUN":
             parts.append(command + heredocs)
+            if keyword == "FROM" and "scratch" in command.split():
+                parts.append(f"ARG {CACHE_KEY_ARG}_{_hash(platform)}\n")
             continue
         inputs = [heredocs] if heredocs else []
         for options in map(_parse_mount, _MOUNT.findall(command)):
@@ -75,7 +79,7 @@ def prepare_for_node(dockerfile: str, args: Mapping[str, str], stack: str) -> st
         else:
             parts.append(command + heredocs)
         if keyword == "FROM":
-            parts.append(f"LABEL {CACHE_LABEL}={stack}\n")
+            parts.append(f"LABEL {CACHE_LABEL}={stack}\nARG {NODE_ARG}\n")
             parts += map(declare, filter(_PROXY_ARG.fullmatch, args))  # these need no declaration
     return "".join(parts)
 

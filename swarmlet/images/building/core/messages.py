@@ -15,6 +15,8 @@ PACKED_DOCKERFILE, PACKED_SECRET = "Containerfile", ".swarmlet-secret-{}"
 """Names in the packed context. Podman's remote client sends an ignored Dockerfile only under a standard name."""
 CACHE_LABEL = "io.swarmlet.build-cache"
 """Marks the images that builds leave in a node's Podman. Its value is the stack."""
+NODE_ARG = "SWARMLET_BUILD_NODE"
+"""Marks the processes of a build, so that the node can end them."""
 
 
 class BuildRequest(FrozenModel):
