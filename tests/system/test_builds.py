@@ -254,13 +254,14 @@ def test_build_on_a_node_needs_its_own_permission(made: Cluster, project: Projec
 
 
 def test_interrupted_build_frees_the_node(project: Project) -> None:
-    project.write("RUN echo started; sleep 4242")
+    step = f"sleep {os.getpid() + 600}"
+    project.write(f"RUN echo started; {step}")
     argv = [SWARMLET, "image", "build", "--remote"]
     with subprocess.Popen(argv, cwd=project.folder, env=project.environment, stderr=subprocess.PIPE) as process:
         assert b"web | started\n" in (process.stderr or ())
         process.kill()
 
-    eventually("the step ends", lambda: "sleep 4242" not in run("ps", "-eo", "args"), 20)
+    eventually("the step ends", lambda: step not in run("ps", "-eo", "args").splitlines(), 20)
     project.write("COPY Dockerfile /")
     project.build()
 
