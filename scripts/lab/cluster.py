@@ -116,6 +116,7 @@ class Agent:
             "join_token": self.join_token,
             "api.token_file": str(self.token_file),
             "join": json.dumps([f"{address}:8421" for address in peers if address != self.host.address]),
+            "scanning.database_url": "",  # labs never contact the internet
             **self.host.settings(),
             **self.own_settings,
         }

@@ -61,6 +61,7 @@ from swarmlet.api.resources import (
     openapi,
     policies,
     registry_logins,
+    scans,
     secrets,
     services,
     sessions,
@@ -85,7 +86,7 @@ RESOURCES = (
     crashes,
     access,
     secrets, sessions,
-    one_off, policies, registry_logins,
+    one_off, policies, registry_logins, scans,
     builds, volume_backups,
     volumes, volume_transfers,
 )  # fmt: skip

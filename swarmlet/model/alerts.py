@@ -32,6 +32,7 @@ class AlertRule(StrEnum):
     VOLUME_FAILOVER = "volume-failover"
     IMAGE_UNAVAILABLE = "image-unavailable"
     IMAGE_UNDER_REPLICATED = "image-under-replicated"
+    NEW_VULNERABILITY = "new-vulnerability"
     NODE_LOST = "node-lost"
     DISK_FILLING = "disk-filling"
     CLOCK_SKEW = "clock-skew"

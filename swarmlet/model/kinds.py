@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from swarmlet.model import images, objects
+from swarmlet.model import images, objects, scans
 from swarmlet.model.access import CREDENTIALS, Credential
 from swarmlet.model.alerts import INCIDENTS, RECEIVERS, SILENCES, AlertReceiver, AlertSilence, Incident
 from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, ROOTS, CertificateInUse, JoinToken, RootCa
@@ -148,6 +148,9 @@ KINDS: Mapping[str, ObjectKind] = {
         ObjectKind(images.IMAGE_TAGS, images.ImageTag, (FieldIndex("repository", by="tag"),)),
         ObjectKind(images.IMAGE_ROOTS, images.ImageRoots),
         ObjectKind(images.REGISTRY_LOGINS, images.RegistryLogin, sealed="password"),
+        # A restored cluster scans again, because backups lack the reports and the database.
+        ObjectKind(scans.IMAGE_SCANS, scans.ImageScan, is_node_bound=True),
+        ObjectKind(scans.SCANNER, scans.ScannerState, is_node_bound=True),
         ObjectKind(objects.VOTERS, objects.VoterList, is_node_bound=True),
         ObjectKind(objects.PORTS, objects.PortClaimLock),
         ObjectKind(objects.ADDRESSES, objects.ServiceIp, owners=(OWNED_BY_SERVICE,), writer=AllowedWriter.LEADER),

@@ -1,7 +1,7 @@
 """Security policies that restrict what services may request. Admins set them; Compose files cannot.
 
-The cluster has one policy, and each stack may have one. A stack's level, registries and requirements override the
-cluster's when set. Signers, CEL rules and exceptions from both apply.
+The cluster has one policy, and each stack may have one. A stack's level, registries, requirements and vulnerability
+policy override the cluster's when set. Signers, CEL rules and exceptions from both apply.
 """
 
 from enum import StrEnum
@@ -11,6 +11,7 @@ from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NAME_PATTERN
+from swarmlet.model.scans import Severity
 
 POLICIES = "policies/"
 CLUSTER_SCOPE = "_cluster"
@@ -41,6 +42,24 @@ class PolicyRequirement(StrEnum):
     LIMITS = "limits"
     HEALTH_CHECK = "health-check"
     READ_ONLY_ROOT = "read-only-root"
+
+
+class VulnerabilityAction(StrEnum):
+    """What happens when an image has vulnerabilities, or when they are unknown."""
+
+    IGNORE = "ignore"
+    """Nothing. Images are scanned only on request."""
+    WARN = "warn"
+    BLOCK = "block"
+
+
+class VulnerabilityPolicy(FrozenModel):
+    """Which vulnerabilities cause warnings and alerts, or block a deploy."""
+
+    action: VulnerabilityAction = VulnerabilityAction.WARN
+    severity: Severity = Severity.HIGH
+    """The lowest severity that counts."""
+    only_fixable: bool = False
 
 
 class CelRule(FrozenModel):
@@ -84,6 +103,7 @@ class SecurityPolicy(StoredModel, key=POLICIES + "{scope}"):
     registries: tuple[ImageScope, ...] | None = None
     """Allowed image sources. Empty allows all."""
     required: tuple[PolicyRequirement, ...] | None = None
+    vulnerabilities: VulnerabilityPolicy | None = None
     signers: tuple[ImageSigner, ...] = ()
     rules: tuple[CelRule, ...] = ()
     exceptions: tuple[PolicyException, ...] = ()

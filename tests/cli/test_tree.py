@@ -23,7 +23,7 @@ ONLY_READ = {
     *(name for name in COMMANDS if name.split()[-1] in ("inspect", "explain", "check", "logs", "trace", "status")),
     "plan", "diagnose", "doctor", "stack export", "secret reveal", "config reveal", "network cert authority",
     "auth roots", "auth whoami", "cluster backup verify", "cluster events", "cluster kv get", "agent check-config",
-    "agent example-config", "volume backup repository password",
+    "agent example-config", "volume backup repository password", "image sbom",
 }  # fmt: skip
 """The read-only commands other than listings."""
 WITHOUT_DRY_RUN = {
@@ -38,6 +38,7 @@ WITHOUT_DRY_RUN = {
     "what it deploys is known only once the backup is read": {"stack restore"},
     "what it sends is known only once the layers are compressed": {"image push", "image load"},
     "it only fills a cache": {"image pull"},
+    "only grype can tell whether the file is a database": {"image db import"},
     "it is a trial itself": {"alert receiver test"},
     "it sets up this host": {"init", "join", "cluster ca recover"},
     "without --yes it only tells": {"cluster recover"},

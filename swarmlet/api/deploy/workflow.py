@@ -46,6 +46,7 @@ from swarmlet.network.certificates.imports import ValidatedCertificate
 from swarmlet.volumes.backup.core.records import build_restore_release
 from swarmlet.workloads.admission import Refused
 from swarmlet.workloads.admission.policies import notices
+from swarmlet.workloads.admission.policies.vulnerabilities import vulnerability_warnings
 from swarmlet.workloads.admission.ports import find_http_port_owner
 from swarmlet.workloads.admission.tenancy import check_certificate_hosts, check_tenant_isolation
 from swarmlet.workloads.admission.volume_warnings import volume_warnings
@@ -203,5 +204,6 @@ class Deployment:
                 describe_nodes_pinned_by_volumes(snapshot, service),
             )
             warnings += [f"{id_}: {problem}" for problem in problems if problem]
+        warnings += vulnerability_warnings(snapshot.state, stack, snapshot.now)
         warnings += notices.expiring_exception_warnings(snapshot.state, stack, snapshot.now)
         return warnings

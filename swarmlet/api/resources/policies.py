@@ -89,7 +89,7 @@ def check_policies(snapshot: ClusterSnapshot, request: web.Request) -> PolicyRep
 async def configure_policy(request: web.Request) -> web.Response:
     """Update a security policy's settings. The scope is a stack name or `_cluster`."""
     wanted = await parse_body(request, PolicySettings)
-    settings = wanted.model_dump(exclude={"reset"}, exclude_none=not wanted.reset)
+    settings = {name: value for name, value in wanted if name != "reset" and (wanted.reset or value is not None)}
     return await _change(request, lambda state, scope: commands.configure_policy(state, scope, **settings))
 
 

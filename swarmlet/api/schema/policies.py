@@ -13,6 +13,7 @@ from swarmlet.model.policy import (
     PolicyRequirement,
     SecurityLevel,
     SingleLineText,
+    VulnerabilityPolicy,
 )
 
 EXCEPTION_S_MAX = 366 * 24 * 3600
@@ -25,6 +26,8 @@ class PolicyView(ApiModel):
     level: SecurityLevel
     registries: list[str] | None
     required: list[PolicyRequirement] | None
+    vulnerabilities: VulnerabilityPolicy | None = None
+    """Null means the default, which warns."""
     signers: list[ImageSigner]
     rules: list[CelRule]
     exceptions: list[PolicyException]
@@ -39,6 +42,7 @@ class PolicySettings(RequestModel):
     level: SecurityLevel | None = None
     registries: tuple[ImageScope, ...] | None = Field(default=None, max_length=ENTRIES_MAX)
     required: tuple[PolicyRequirement, ...] | None = Field(default=None, max_length=ENTRIES_MAX)
+    vulnerabilities: VulnerabilityPolicy | None = None
     reset: bool = False
 
 

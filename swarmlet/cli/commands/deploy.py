@@ -18,6 +18,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DRY_RUN, DryRunOption
 from swarmlet.cli.output import ProgressPrinter, is_machine_readable, print_result
 from swarmlet.cli.plan_output import format_volume_changes
+from swarmlet.cli.scanning import retry_after_scans
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, diagnose_on_failure, wait_converged
 
 app = typer.Typer()
@@ -45,7 +46,7 @@ def deploy(
         given = with_built_images(client, stack, given, is_dry_run=DRY_RUN.get(), is_remote=remote)
     request = build_encrypted_deploy_request(client, stack, given)
     progress = ProgressPrinter()
-    reply = client.stacks.deploy(stack, request)
+    reply = retry_after_scans(client, lambda: client.stacks.deploy(stack, request))
     for warning in reply.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     for line in () if is_machine_readable() else format_volume_changes(reply.volumes):

@@ -26,7 +26,15 @@ from swarmlet.cli.failures import FAILURE_STATUS
 from swarmlet.cli.options import YesOption, confirm
 from swarmlet.cli.output import print_result
 from swarmlet.errors import ActionFailed
-from swarmlet.model.policy import CLUSTER_SCOPE, PolicyException, PolicyRequirement, SecurityLevel
+from swarmlet.model.policy import (
+    CLUSTER_SCOPE,
+    PolicyException,
+    PolicyRequirement,
+    SecurityLevel,
+    VulnerabilityAction,
+    VulnerabilityPolicy,
+)
+from swarmlet.model.scans import Severity, to_rule_name
 
 app = typer.Typer(name="policy", no_args_is_help=True, help="Manage security policies and image signers.")
 ScopeOption = Annotated[
@@ -50,7 +58,7 @@ TargetArgument = Annotated[
     ),
 ]
 RuleArgument = Annotated[
-    str, typer.Argument(metavar="RULE", help="The rule's name from the rejection, such as host-paths.")
+    str, typer.Argument(metavar="RULE", help="The rule's name from the rejection, such as host-paths, or a CVE.")
 ]
 StackArgument = Annotated[
     str,
@@ -88,15 +96,28 @@ def configure(
     require: Annotated[
         list[str] | None, typer.Option(help=f"A required setting ({REQUIREMENTS}), or 'none'. Repeatable.")
     ] = None,
+    vulnerabilities: Annotated[
+        VulnerabilityAction | None, typer.Option(help="What to do about images with vulnerabilities.")
+    ] = None,
+    severity: Annotated[
+        Severity | None, typer.Option(help="With --vulnerabilities: the lowest severity that counts (default: high).")
+    ] = None,
+    only_fixable: Annotated[
+        bool, typer.Option("--only-fixable", help="With --vulnerabilities: count only those that have a fix.")
+    ] = False,
     reset: Annotated[
         bool, typer.Option("--reset", help="Reset the settings not given here to their inherited values.")
     ] = False,
     stack: ScopeOption = CLUSTER_SCOPE,
     dry_run: PolicyDryRunOption = False,
 ) -> None:
-    """Set the security level, allowed registries and required settings."""
-    if not (level or registry or require or reset):
-        raise ActionFailed("NothingToSet", "specify what to set: --level, --registry, --require or --reset")
+    """Set the security level, allowed registries, required settings and vulnerability policy."""
+    if (severity or only_fixable) and not vulnerabilities:
+        raise ActionFailed("NothingToSet", "--severity and --only-fixable need --vulnerabilities warn or block")
+    if not (level or registry or require or vulnerabilities or reset):
+        raise ActionFailed(
+            "NothingToSet", "specify what to set: --level, --registry, --require, --vulnerabilities or --reset"
+        )
     wanted = PolicySettings.model_construct(
         level=level,
         registries=None
@@ -105,6 +126,11 @@ def configure(
         if registry == ["any"]
         else tuple(prefix.rstrip("/") for prefix in registry),
         required=None if not require else () if require == ["none"] else tuple(map(_parse_requirement, require)),
+        vulnerabilities=VulnerabilityPolicy(
+            action=vulnerabilities, severity=severity or Severity.HIGH, only_fixable=only_fixable
+        )
+        if vulnerabilities
+        else None,
         reset=reset,
     )
     _print_policy_report(connect().policies.set(stack, wanted, dry_run=dry_run), dry_run)
@@ -126,7 +152,7 @@ def allow(
     wanted = PolicyExceptionRequest.model_construct(
         service=service, owner=owner, reason=reason, duration_s=parse_duration_s(lasts)
     )
-    _print_policy_report(connect().policies.allow(stack, rule, wanted, dry_run=dry_run), dry_run)
+    _print_policy_report(connect().policies.allow(stack, to_rule_name(rule), wanted, dry_run=dry_run), dry_run)
 
 
 @app.command()
@@ -136,7 +162,7 @@ def revoke(
     """Revoke an exception. Running tasks are not stopped."""
     confirm(f"Remove the exception of {target} from {rule}?", yes or dry_run)
     stack, _, service = target.partition(".")
-    _print_policy_report(connect().policies.revoke(stack, rule, service, dry_run=dry_run), dry_run)
+    _print_policy_report(connect().policies.revoke(stack, to_rule_name(rule), service, dry_run=dry_run), dry_run)
 
 
 @app.command()
@@ -236,6 +262,9 @@ def _format_policy(policy: PolicyView) -> Iterator[str]:
     ):
         if words:
             yield f"  {title}: {', '.join(words)}"
+    if (scanning := policy.vulnerabilities) is not None:
+        fixable = ", if fixable" if scanning.only_fixable else ""
+        yield f"  vulnerabilities: {scanning.action} from severity {scanning.severity}{fixable}"
     yield from (f"  signer {signer.name}: {signer.images or 'all images'}" for signer in policy.signers)
     yield from (f"  rule {rule.name}: {rule.expression}" for rule in policy.rules)
     for exception in policy.exceptions:

@@ -13,6 +13,7 @@ from swarmlet.monitoring.alerts.core.deliveries import delivery_problems
 from swarmlet.monitoring.alerts.core.image_rules import check_image_copies
 from swarmlet.monitoring.alerts.core.service_rules import evaluate_service_rules
 from swarmlet.monitoring.alerts.core.volume_rules import evaluate_volume_rules
+from swarmlet.monitoring.alerts.core.vulnerability_rules import check_new_vulnerabilities
 from swarmlet.monitoring.alerts.dispatcher import AlertDispatcher, VerdictProvider
 from swarmlet.monitoring.alerts.incident_store import MemoryIncidentStore, RaftIncidentStore
 
@@ -56,7 +57,13 @@ class AlertEvaluator:
         await self._clocks.compare()
         if consensus.is_leader:
             facts = self._facts()
-            rules = (evaluate_cluster_rules, evaluate_service_rules, evaluate_volume_rules, check_image_copies)
+            rules = (
+                evaluate_cluster_rules,
+                evaluate_service_rules,
+                evaluate_volume_rules,
+                check_image_copies,
+                check_new_vulnerabilities,
+            )
             conditions = [condition for rule in rules for condition in rule(facts)]
             await self._as_leader.process_conditions(conditions, facts.now, senders)
 

@@ -316,6 +316,19 @@ class ImageSettings(ConfigSection):
     """CPU limit for each step of a build on this node."""
 
 
+class ScanningSettings(ConfigSection):
+    """Vulnerability scanning, which runs on one of the voters that have Podman. Give them all the same settings."""
+
+    database_url: str = Field(default="https://grype.anchore.io/databases", pattern=r"^(https?://\S+)?$")
+    """Where grype's database is downloaded from. If empty, use `swarmlet image db import`."""
+    syft_image: str = "docker.io/anchore/syft:v1.44.0"
+    """The image that lists an image's packages."""
+    grype_image: str = "docker.io/anchore/grype:v0.110.0"
+    """The image that matches packages against the database."""
+    memory: values.SizeBytes = Field(default=2048 * MIB, ge=128 * MIB, examples=["2GiB"])
+    """Memory limit of a scan. An image that needs more is reported as unknown."""
+
+
 class VolumeSettings(ConfigSection):
     """Storage for volumes on this node."""
 
@@ -452,6 +465,7 @@ class Config(ConfigSection):
     store: StoreSettings = Field(default_factory=StoreSettings)
     volumes: VolumeSettings = Field(default_factory=VolumeSettings)
     images: ImageSettings = Field(default_factory=ImageSettings)
+    scanning: ScanningSettings = Field(default_factory=ScanningSettings)
     resources: AllocatableResources = Field(default_factory=AllocatableResources)
     alerts: AlertSettings = Field(default_factory=AlertSettings)
     audit: AuditSettings = Field(default_factory=AuditSettings)

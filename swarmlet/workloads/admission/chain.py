@@ -24,6 +24,7 @@ from swarmlet.workloads.admission.change import (
     Initiator,
 )
 from swarmlet.workloads.admission.policies.enforcement import check_security_policies, policy_store_keys
+from swarmlet.workloads.admission.policies.vulnerabilities import check_vulnerabilities
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, Refused
 
 Rule = Callable[[AdmissionReview], Iterator[AdmissionRefusal]]
@@ -46,7 +47,7 @@ RULES: tuple[Rule, ...] = (
     nodes.check_node_deletion,
     services.check_run_concurrency,
 )
-POLICIES: tuple[Rule, ...] = (check_security_policies,)
+POLICIES: tuple[Rule, ...] = (check_security_policies, check_vulnerabilities)
 """Security policy checks, which run only if the change passes all rules."""
 
 

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from swarmlet.api.client.resources.images import ImagesApi
     from swarmlet.api.client.resources.ingress import CertificatesApi, IngressApi
     from swarmlet.api.client.resources.policies import PoliciesApi
+    from swarmlet.api.client.resources.scans import ScansApi
     from swarmlet.api.client.resources.secrets import BackupsApi, ConfigsApi, SecretsApi
     from swarmlet.api.client.resources.services import JobsApi, ServicesApi, TasksApi
     from swarmlet.api.client.resources.stacks import KvApi, StacksApi
@@ -152,6 +153,13 @@ class ApiResources(Generic[ModeT]):
         from swarmlet.api.client.resources.policies import PoliciesApi
 
         return PoliciesApi(self)
+
+    @property
+    def scans(self) -> "ScansApi[ModeT]":
+        """Client methods for vulnerability scans, SBOMs and the vulnerability database."""
+        from swarmlet.api.client.resources.scans import ScansApi
+
+        return ScansApi(self)
 
     @property
     def secrets(self) -> "SecretsApi[ModeT]":

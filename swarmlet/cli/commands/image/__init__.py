@@ -7,7 +7,7 @@ import typer
 
 from swarmlet.api.schema.images import ImagePruneRequest, ImagePullRequest
 from swarmlet.cli.arguments import build_validated_request, parse_duration_s
-from swarmlet.cli.commands.image import build, logins, transfers
+from swarmlet.cli.commands.image import build, logins, scans, transfers
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.image_progress import shorten_digest
@@ -121,3 +121,6 @@ app.command()(transfers.load)
 app.command()(logins.login)
 app.command()(logins.logout)
 app.command()(logins.logins)
+app.command()(scans.scan)
+app.command()(scans.sbom)
+app.add_typer(scans.database_app)

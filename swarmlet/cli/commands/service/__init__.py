@@ -20,6 +20,7 @@ from swarmlet.cli.explanations import format_placement_explanation, format_scali
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DRY_RUN, DryRunOption
 from swarmlet.cli.output import ProgressPrinter, format_age, is_idle_scheduled_job, is_job, print_document, print_result
+from swarmlet.cli.scanning import retry_after_scans
 from swarmlet.cli.task_tables import prefix_with_diagnosis
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged, wait_scaled_down
 
@@ -180,9 +181,9 @@ def rollback(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Roll a service back to an earlier revision."""
-    report_rollout(
-        service, connect().services.rollback(service, to), "rolling back", timeout_s=None if detach else timeout
-    )
+    client = connect()
+    reply = retry_after_scans(client, lambda: client.services.rollback(service, to))
+    report_rollout(service, reply, "rolling back", timeout_s=None if detach else timeout)
 
 
 class ServiceExplanation(schema.ScalingView):

@@ -78,6 +78,7 @@ from swarmlet.node.runtime.podman.volumes import DirectorySetup, EngineVolumes
 from swarmlet.node.runtime.processes import is_container_process
 
 if TYPE_CHECKING:
+    from swarmlet.images.scanning.tools import ToolRun
     from swarmlet.node.runtime.podman.sessions.serving import PodmanSessions
 
 log = structlog.get_logger()
@@ -355,6 +356,14 @@ class PodmanRuntime:
             self, self._engine, self._observer, self._execs, self._directories, folder
         )
         return self._sessions
+
+    async def run_scan_tool(self, run: "ToolRun", memory_bytes: int) -> str:
+        """Run syft or grype, pulling its image if needed. Raises `ScanFailed` or `ScannerUnavailable`."""
+        from swarmlet.node.runtime.podman import scan_tools
+
+        await scan_tools.pull_tool(self, run.image)
+        local_image = await self._full_names.resolve(run.image)
+        return await scan_tools.run_tool(self._engine, self._node_id, run, local_image, memory_bytes)
 
     async def is_listening_on_port(self, container_id: ContainerId, port: int) -> bool:
         """Return whether this container is the one listening on a host port."""

@@ -14,6 +14,7 @@ from swarmlet.model.policy import (
     PolicyException,
     SecurityPolicy,
 )
+from swarmlet.model.scans import is_vulnerability_id
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, RevisionPrecondition, Transaction, put
 from swarmlet.workloads.admission.policies.cel_extra import NEEDS_CEL, missing_cel_message
@@ -28,7 +29,7 @@ Named = TypeVar("Named", CelRule, ImageSigner)
 
 
 def configure_policy(state: ClusterState, scope: str, **settings: object) -> Transaction:
-    """Set a policy's level, allowed registries or requirements. None restores the inherited value."""
+    """Set a policy's level, registries, requirements or vulnerability policy. None restores the inherited value."""
     return _update_policy(state, scope, f"set {', '.join(settings)}", **settings)
 
 
@@ -75,7 +76,7 @@ def grant_policy_exception(state: ClusterState, stack: str, wanted: PolicyExcept
         raise _invalid(stack, "an exception is for a stack or a service, name one")
     policy = effective_policy(state, stack)
     known = [*(each.name for each in policy.rules), *BUILT_IN_RULES]
-    if wanted.rule not in known:
+    if wanted.rule not in known and not is_vulnerability_id(wanted.rule):
         raise not_found_error("rule", POLICIES + stack, wanted.rule, known)
     others = (each for each in policy.exceptions if (each.rule, each.service) != (wanted.rule, wanted.service))
     return _update_policy(state, stack, f"allow {wanted.rule}, owner {wanted.owner}", exceptions=(*others, wanted))

@@ -37,6 +37,7 @@ from swarmlet.workloads.admission.policies.requirements import (
     REGISTRIES,
     REQUIREMENTS,
     SIGNATURE,
+    VULNERABILITIES,
     check_allowed_registries,
     check_image_signature,
 )
@@ -50,7 +51,7 @@ from swarmlet.workloads.admission.policies.standards import (
 )
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
 
-BUILT_IN_RULES = (*RESTRICTED, *REQUIREMENTS, REGISTRIES, SIGNATURE)
+BUILT_IN_RULES = (*RESTRICTED, *REQUIREMENTS, REGISTRIES, SIGNATURE, VULNERABILITIES)
 
 
 class PolicyFinding(Struct, frozen=True):
@@ -100,6 +101,7 @@ def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
             "level": own.level or cluster.level or SecurityLevel.BASELINE,
             "registries": cluster.registries if own.registries is None else own.registries,
             "required": cluster.required if own.required is None else own.required,
+            "vulnerabilities": own.vulnerabilities or cluster.vulnerabilities,
             "signers": cluster.signers + own.signers,
             "rules": cluster.rules + own.rules,
         }

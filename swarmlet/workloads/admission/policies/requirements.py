@@ -14,7 +14,7 @@ from swarmlet.model.spec import RestartCondition, ServiceSpec
 from swarmlet.workloads.admission.policies.standards import PolicyCheck, RuleViolation
 from swarmlet.workloads.admission.refusals import format_name_list
 
-REGISTRIES, SIGNATURE = "registries", "signature"
+REGISTRIES, SIGNATURE, VULNERABILITIES = "registries", "signature", "vulnerabilities"
 
 
 def check_allowed_registries(spec: ServiceSpec, allowed: Sequence[str]) -> Iterator[RuleViolation]:

@@ -1,0 +1,59 @@
+"""Vulnerability scanning. Its code is loaded, and its loop starts, only once the registry has images."""
+
+import asyncio
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from typing_extensions import override
+
+from swarmlet._util.waiting import subscribe_to_signals
+from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.images.services import ImageServices
+from swarmlet.model.identity import NodeRole
+from swarmlet.node.config import Config
+from swarmlet.node.runtime.interface import Runtime
+
+if TYPE_CHECKING:
+    from swarmlet.images.scanning.scanner import Scanner
+
+
+class ScanningComponent(AgentComponent):
+    """Runs the scanner on a voter with Podman."""
+
+    def __init__(self, config: Config, cluster: ClusterComponent, images: ImageServices, runtime: Runtime) -> None:
+        self._config, self._cluster, self._images, self._runtime = config, cluster, images, runtime
+        self._scanner: Scanner | None = None
+
+    @override
+    def loops(self) -> list[Loop]:
+        return [self._run()] if self._config.runtime.kind == "podman" else []
+
+    @override
+    def counters(self) -> CounterGroups:
+        return {"scanning": self._scanner.counters} if self._scanner else {}
+
+    async def _run(self) -> None:
+        cluster = self._cluster
+        with subscribe_to_signals(cluster.consensus.replica.changed) as changed:
+            while not cluster.state.image_manifests or cluster.state.role_of(cluster.node_id) is not NodeRole.VOTER:
+                changed.clear()
+                await changed.wait()
+        await asyncio.to_thread(import_module, "swarmlet.images.scanning.scanner")
+        self._scanner = self._build_scanner()
+        await self._scanner.run()
+
+    def _build_scanner(self) -> "Scanner":
+        from swarmlet.images.scanning.scanner import Scanner
+        from swarmlet.images.scanning.tools import ScanTools
+        from swarmlet.node.runtime.podman.runtime import PodmanRuntime
+
+        cluster, runtime, settings = self._cluster, self._runtime, self._config.scanning
+        assert isinstance(runtime, PodmanRuntime)
+        tools = ScanTools(
+            self._config.images.dir / "scanning",
+            lambda run: runtime.run_scan_tool(run, settings.memory),
+            settings.syft_image,
+            settings.grype_image,
+        )
+        return Scanner(cluster.consensus, cluster.membership, self._images.distributor, tools, settings.database_url)

@@ -1,0 +1,96 @@
+"""Wait for vulnerability scans, and format their findings as SARIF 2.1.0."""
+
+import sys
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import TYPE_CHECKING, TypeVar
+from urllib.parse import quote
+
+from swarmlet.api.client import ApiClient, ApiError
+from swarmlet.cli.options import DRY_RUN
+from swarmlet.cli.output import ProgressPrinter
+from swarmlet.cli.waiting import poll_until_timeout
+from swarmlet.errors import ActionFailed
+from swarmlet.model.scans import IMAGE_SCANS, SCAN_PENDING, ScanStatus, Severity
+
+if TYPE_CHECKING:
+    from swarmlet.api.schema.scans import ScanView
+
+SCAN_TIMEOUT_S = 1800.0
+"""The first scan downloads and unpacks the database."""
+ROUNDS_MAX = 3
+"""A new database or a moved tag may need another scan before the deploy is admitted."""
+SARIF_RATINGS = {
+    Severity.NEGLIGIBLE: ("note", "0.1"),
+    Severity.LOW: ("note", "2.0"),
+    Severity.MEDIUM: ("warning", "5.5"),
+    Severity.HIGH: ("error", "8.0"),
+    Severity.CRITICAL: ("error", "9.5"),
+    Severity.UNRATED: ("warning", ""),
+}
+"""The level, and the score by which GitHub sorts results."""
+GRYPE_URL = "https://github.com/anchore/grype"
+T = TypeVar("T")
+
+
+def wait_for_scan(client: ApiClient, image: str, *, may_request: bool = True) -> "ScanView":
+    """Return an image's scan. If it is not current, request one if the caller may, and wait for it."""
+    view = client.latest.scans.get(image)
+    if may_request and view.status in (ScanStatus.PENDING, ScanStatus.UNKNOWN):
+        try:
+            client.scans.request(image)
+        except ApiError as error:  # the scan's own reason explains these
+            if error.problem.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
+                raise
+    shown = ""
+    for view in poll_until_timeout(lambda: client.latest.scans.get(image), SCAN_TIMEOUT_S, ProgressPrinter()):
+        if view.status is not ScanStatus.PENDING:
+            return view
+        if view.reason != shown:  # not on standard output, which may be an SBOM
+            print(f"{image.partition('@')[0]}: {(shown := view.reason)}", file=sys.stderr, flush=True)
+    raise ActionFailed("ScanPending", f"the scan of {image} continues: see 'swarmlet image db inspect'")
+
+
+def retry_after_scans(client: ApiClient, change: Callable[[], T]) -> T:
+    """Make a change. While it is refused only for lack of scans, wait for them and try again."""
+    for _ in range(ROUNDS_MAX):
+        try:
+            return change()
+        except ApiError as error:
+            refusals = error.problem.refusals or []
+            if {refusal.rule for refusal in refusals} != {SCAN_PENDING} or DRY_RUN.get():
+                raise
+            for image in dict.fromkeys(refusal.object.removeprefix(IMAGE_SCANS) for refusal in refusals):
+                wait_for_scan(client, image)
+    return change()
+
+
+def format_sarif(view: "ScanView") -> dict[str, object]:
+    """Return a scan as a SARIF log. An incomplete scan is an unsuccessful invocation, so it does not pass for clean."""
+    rules, results = {}, []
+    for finding in view.findings:
+        level, score = SARIF_RATINGS[finding.severity]
+        names = ", ".join((finding.id, *finding.aliases))
+        rules[finding.id] = {
+            "id": finding.id,
+            "shortDescription": {"text": f"{names} ({finding.severity})"},
+            **({"helpUri": finding.url} if finding.url.startswith("https://") else {}),
+            "properties": {"security-severity": score} if score else {},
+        }
+        fix = f"fixed in {', '.join(finding.fixed_in)}" if finding.fixed_in else "no fix is known"
+        location = {"artifactLocation": {"uri": quote(finding.path.lstrip("/") or finding.package)}}
+        results.append(
+            {
+                "ruleId": finding.id,
+                "level": level,
+                "message": {"text": f"{finding.package} {finding.version} in {view.image} has {names}; {fix}"},
+                "locations": [{"physicalLocation": {**location, "region": {"startLine": 1}}}],
+            }
+        )
+    problems = [{"level": "error", "message": {"text": view.reason}}] if view.reason else []
+    run = {
+        "tool": {"driver": {"name": "grype", "informationUri": GRYPE_URL, "rules": list(rules.values())}},
+        "invocations": [{"executionSuccessful": not problems, "toolExecutionNotifications": problems}],
+        "results": results,
+    }
+    return {"$schema": "https://json.schemastore.org/sarif-2.1.0.json", "version": "2.1.0", "runs": [run]}

@@ -1,0 +1,1 @@
+"""Vulnerability scanning. syft lists an image's packages and grype matches them; this package schedules both."""

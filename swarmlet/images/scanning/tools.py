@@ -1,0 +1,176 @@
+"""Run syft and grype in containers, on files in a scratch directory.
+
+They parse hostile images, so their output is untrusted too: only regular files of bounded size are read from it.
+"""
+
+import asyncio
+import json
+import os
+import shutil
+import stat
+from collections.abc import Awaitable, Callable, Mapping
+from datetime import datetime
+from pathlib import Path
+
+from msgspec import Struct
+
+from swarmlet.errors import SwarmletError
+from swarmlet.images.scanning.reports import parse_report
+from swarmlet.model.scans import ScanReport
+
+OUTPUT_BYTES_MAX = 128 << 20
+FREE_BYTES_MIN = 512 << 20
+"""A tool is stopped when it leaves less on the disk. A small layer can unpack to any size."""
+DISK_POLL_S = 0.25
+ARCHIVE_SUFFIXES = {b"\x28\xb5\x2f\xfd": ".tar.zst", b"\x1f\x8b": ".tar.gz", b"\xfd7zXZ": ".tar.xz", b"SQLite": ".db"}
+"""By magic number. grype selects the format by the file's name."""
+GRYPE_ENVIRONMENT = {
+    "GRYPE_CHECK_FOR_APP_UPDATE": "false",
+    "GRYPE_DB_AUTO_UPDATE": "false",
+    "GRYPE_DB_CACHE_DIR": "/db",
+    "GRYPE_DB_VALIDATE_AGE": "false",  # an old database still finds old vulnerabilities; the status becomes unknown
+}
+
+
+class ScanFailed(SwarmletError):
+    """One image or database could not be processed."""
+
+
+class ScannerUnavailable(SwarmletError):
+    """A tool cannot be started at all, so other scans would fail too."""
+
+
+class ToolRun(Struct, frozen=True):
+    """One run of a tool's image. The mounts map paths in the container to directories of the host."""
+
+    image: str
+    arguments: tuple[str, ...]
+    environment: Mapping[str, str]
+    read_only: Mapping[str, Path]
+    writable: Mapping[str, Path]
+
+
+RunTool = Callable[[ToolRun], Awaitable[str]]
+"""Runs a tool without a network and returns the end of its output. Raises `ScanFailed` or `ScannerUnavailable`."""
+
+
+class ScanTools:
+    """syft and grype. A method reads what the caller has put into `input`, after `reset`."""
+
+    def __init__(self, directory: Path, run: RunTool, syft_image: str, grype_image: str) -> None:
+        self._run_tool, self._syft_image, self._grype_image = run, syft_image, grype_image
+        self._scratch, self._databases = directory / "scratch", directory / "databases"
+        self.input, self._output, self._temporary = (self._scratch / name for name in ("input", "output", "tmp"))
+
+    async def clean(self) -> None:
+        """Delete the scratch directory."""
+        await asyncio.to_thread(shutil.rmtree, self._scratch, ignore_errors=True)
+
+    async def reset(self) -> None:
+        """Create an empty scratch directory."""
+        await self.clean()
+        for directory in (self.input, self._output, self._temporary):
+            await asyncio.to_thread(directory.mkdir, mode=0o700, parents=True)
+
+    async def catalog(self, name: str, digest: str) -> tuple[bytes, bytes]:
+        """Return the SBOM of the OCI layout in `input`, as CycloneDX and in syft's own format.
+
+        grype needs the second: CycloneDX does not say which files a package owns, so its findings would differ.
+        """
+        outputs = ("-o", "cyclonedx-json=/output/cyclonedx.json", "-o", "syft-json=/output/syft.json")
+        arguments = ("scan", "oci-dir:/input", "--source-name", name, "--source-version", digest, *outputs)
+        environment = {"SYFT_CHECK_FOR_APP_UPDATE": "false", "SYFT_FILE_METADATA_SELECTION": "none"}
+        await self._run(self._syft_image, arguments, environment)
+        return await self._read_output("cyclonedx.json"), await self._read_output("syft.json")
+
+    async def match(self, inventory: bytes, database: str, platform: str) -> ScanReport:
+        """Return the vulnerabilities of the packages in syft's JSON, according to an unpacked database."""
+        await asyncio.to_thread((self.input / "syft.json").write_bytes, inventory)
+        environment = {**GRYPE_ENVIRONMENT, "GRYPE_LOG_LEVEL": "debug", "GRYPE_LOG_FILE": "/output/log"}
+        arguments = ("sbom:/input/syft.json", "-o", "json=/output/grype.json")
+        try:
+            await self._run(self._grype_image, arguments, environment, read_only={"/db": self._path_of(database)})
+        except ScanFailed:
+            await self.keep_databases()  # it may be damaged, so unpack it again
+            raise
+        output, debug_log = await self._read_output("grype.json"), await self._read_output("log")
+        try:
+            return await asyncio.to_thread(parse_report, inventory, output, debug_log, platform)
+        except ValueError as error:
+            raise ScanFailed(f"the output of syft or grype has an unknown format: {error}") from error
+
+    async def has_database(self, digest: str) -> bool:
+        """Return whether a database is unpacked on this node."""
+        return await asyncio.to_thread(self._path_of(digest).exists)
+
+    async def unpack_database(self, archive: Path, digest: str) -> float:
+        """Unpack and validate an archive in `input`, and return when its database was built."""
+
+        def prepare() -> str:
+            with archive.open("rb") as file:
+                start = file.read(8)
+            suffix = next((suffix for magic, suffix in ARCHIVE_SUFFIXES.items() if start.startswith(magic)), None)
+            if suffix is None:
+                raise ScanFailed("it is neither a .tar.zst, .tar.gz or .tar.xz archive nor a vulnerability.db")
+            return archive.rename(self.input / f"vulnerability{suffix}").name
+
+        name, mount = await asyncio.to_thread(prepare), {"/db": self._output}
+        await self._run(self._grype_image, ("db", "import", f"/input/{name}"), GRYPE_ENVIRONMENT, writable=mount)
+        status = await self._run(self._grype_image, ("db", "status", "-q", "-o", "json"), GRYPE_ENVIRONMENT, mount)
+        try:
+            built_at = datetime.fromisoformat(json.loads(status)["built"]).timestamp()
+        except (ValueError, KeyError, TypeError) as error:
+            raise ScanFailed("grype did not report when it was built") from error
+
+        def install() -> None:
+            self._databases.mkdir(exist_ok=True)
+            shutil.rmtree(self._path_of(digest), ignore_errors=True)
+            self._output.rename(self._path_of(digest))
+
+        await asyncio.to_thread(install)
+        return built_at
+
+    async def keep_databases(self, *digests: str) -> None:
+        """Delete all other unpacked databases."""
+        for path in set(await asyncio.to_thread(list, self._databases.glob("*"))) - set(map(self._path_of, digests)):
+            await asyncio.to_thread(shutil.rmtree, path, ignore_errors=True)
+
+    def _path_of(self, digest: str) -> Path:
+        return self._databases / digest.partition(":")[2]
+
+    async def _run(
+        self,
+        image: str,
+        arguments: tuple[str, ...],
+        environment: Mapping[str, str],
+        read_only: Mapping[str, Path] = {},
+        writable: Mapping[str, Path] = {},
+    ) -> str:
+        scratch = {"/output": self._output, "/tmp": self._temporary}  # nosec B108 # inside the container
+        run = ToolRun(image, arguments, environment, {"/input": self.input, **read_only}, {**scratch, **writable})
+        running = asyncio.ensure_future(self._run_tool(run))
+        try:
+            while not running.done():
+                await self.check_free_space()
+                await asyncio.wait([running], timeout=DISK_POLL_S)
+            return running.result()
+        finally:
+            running.cancel()
+            await asyncio.gather(running, return_exceptions=True)
+
+    async def check_free_space(self) -> None:
+        """Raise `ScanFailed` if the scratch directory's disk is nearly full."""
+        if (await asyncio.to_thread(shutil.disk_usage, self._scratch)).free < FREE_BYTES_MIN:
+            raise ScanFailed(f"less than {FREE_BYTES_MIN >> 20} MiB were left in {self._scratch}: free some space")
+
+    async def _read_output(self, name: str) -> bytes:
+        def read() -> bytes:
+            # A link could lead to any file of the host, and a FIFO would block.
+            descriptor = os.open(self._output / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+            with os.fdopen(descriptor, "rb") as file:
+                status = os.fstat(descriptor)
+                if not stat.S_ISREG(status.st_mode) or status.st_size > OUTPUT_BYTES_MAX:
+                    raise ScanFailed(f"the scanner's {name} is not a file of at most {OUTPUT_BYTES_MAX >> 20} MiB")
+                return file.read(OUTPUT_BYTES_MAX)
+
+        return await asyncio.to_thread(read)

@@ -1,0 +1,150 @@
+"""The records of vulnerability scanning: the database, and the result for each image.
+
+SBOMs and full reports are referrers in the registry. Users can push referrers too, so only the digests in these records
+are trusted. Times are in seconds since the Unix epoch.
+"""
+
+import re
+from enum import StrEnum
+
+from swarmlet.model.frozen import FrozenModel, StoredModel
+
+IMAGE_SCANS, SCANNER = "image-scans/", "scanner/"
+DATABASE_AGE_MAX_S = 5 * 86_400
+"""grype's own limit."""
+DATABASE_CHECK_INTERVAL_S = 6 * 3600
+SCAN_PENDING = "scan-pending"
+"""The rule of an admission refusal that a scan may lift. Its object is the key of the `ImageScan`."""
+
+
+class Severity(StrEnum):
+    """The severity of a vulnerability, in ascending order."""
+
+    NEGLIGIBLE = "negligible"
+    LOW = "low"
+    MEDIUM = "medium"
+    HIGH = "high"
+    CRITICAL = "critical"
+    UNRATED = "unrated"
+    """The database has no rating. It may be critical, so it reaches every threshold."""
+
+    @property
+    def rank(self) -> int:
+        """The position in ascending order."""
+        return list(Severity).index(self)
+
+
+class ScanStatus(StrEnum):
+    """What is known about an image's vulnerabilities."""
+
+    PENDING = "pending"
+    UNKNOWN = "unknown"
+    """It may have vulnerabilities besides those that were found."""
+    VULNERABLE = "vulnerable"
+    CLEAN = "clean"
+
+
+class Finding(FrozenModel):
+    """A vulnerability in one package, as grype reports it."""
+
+    id: str
+    aliases: tuple[str, ...] = ()
+    severity: Severity
+    package: str
+    version: str
+    type: str
+    fixed_in: tuple[str, ...] = ()
+    path: str = ""
+    url: str = ""
+    platform: str = ""
+
+
+class ScanReport(FrozenModel):
+    """The content of a report's blob."""
+
+    findings: tuple[Finding, ...] = ()
+    gap: str = ""
+    """Why the findings may be incomplete."""
+
+
+class FindingGroup(FrozenModel):
+    """The vulnerabilities of an image that policies treat alike."""
+
+    severity: Severity
+    is_fixable: bool
+    vulnerabilities: str
+    """`ID[/ALIAS…]`, separated by spaces. An image may have thousands, and every node keeps them in memory."""
+
+
+class ScanFailure(FrozenModel):
+    """The last of one or more consecutive failures."""
+
+    reason: str
+    count: int
+    retry_at: float
+
+
+class PlatformScan(FrozenModel):
+    """The referrers of one image manifest, by their manifests' digests."""
+
+    subject: str
+    platform: str
+    sbom: str
+    report: str = ""
+
+
+class ImageScan(StoredModel, key=IMAGE_SCANS + "{repository}@{digest}"):
+    """The latest scan of an image or an index."""
+
+    repository: str
+    digest: str
+    is_requested: bool = False
+    failure: ScanFailure | None = None
+    scanned_at: float = 0.0
+    database: str = ""
+    """The digest of the database that was used. Empty if there was none."""
+    architectures: tuple[str, ...] = ()
+    """The architectures that the nodes had."""
+    platforms: tuple[PlatformScan, ...] = ()
+    groups: tuple[FindingGroup, ...] = ()
+    """The most severe first."""
+    new: str = ""
+    """The vulnerabilities that the image's first scan did not find, separated by spaces."""
+    gap: str = ""
+    """Why the findings may be incomplete."""
+
+
+class VulnerabilityDatabase(FrozenModel):
+    """An archive of grype's database in the registry."""
+
+    digest: str
+    """Of the artifact's manifest. Its layers, concatenated, are the archive."""
+    built_at: float = 0.0
+    """Known once grype has accepted it."""
+
+
+class ScannerState(StoredModel, key=SCANNER + "state"):
+    """The vulnerability database, and the failures that affect all scans."""
+
+    database: VulnerabilityDatabase | None = None
+    candidate: VulnerabilityDatabase | None = None
+    """Downloaded or imported, but not yet accepted by grype."""
+    checked_at: float = 0.0
+    """When the last check for a newer database succeeded."""
+    database_failure: ScanFailure | None = None
+    tool_failure: ScanFailure | None = None
+
+    @property
+    def next_check_at(self) -> float:
+        """When to look for a newer database, provided that an image needs one."""
+        return self.database_failure.retry_at if self.database_failure else self.checked_at + DATABASE_CHECK_INTERVAL_S
+
+
+def to_rule_name(name: str) -> str:
+    """Return the name under which a vulnerability gets a policy exception. Other rule names stay unchanged."""
+    return re.sub("[:.]", "-", name.lower()) if is_vulnerability_id(name) else name
+
+
+def is_vulnerability_id(name: str) -> bool:
+    """Return whether a name looks like `CVE-2019-10906`, `GHSA-462w-v97r-4m45` or `RHSA-2024:1234`."""
+    return re.fullmatch(r"ghsa(-\w{4}){3}|[a-z][a-z0-9-]*-\d{3}[\w:.-]*", name, re.IGNORECASE | re.ASCII) is not None

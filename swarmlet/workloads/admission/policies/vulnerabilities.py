@@ -1,0 +1,181 @@
+"""Judge images by their recorded vulnerability scans.
+
+- An image is clean only after a complete scan with the current database, which must not be stale.
+- Only a user's change of a service's image is blocked. Restarts, scaling and automatic rollbacks never are.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from msgspec import Struct
+
+from swarmlet.model.ids import ServiceId, StackName
+from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.objects import SERVICES, DesiredTaskState
+from swarmlet.model.policy import SecurityPolicy, VulnerabilityAction, VulnerabilityPolicy
+from swarmlet.model.scans import (
+    DATABASE_AGE_MAX_S,
+    IMAGE_SCANS,
+    SCAN_PENDING,
+    SCANNER,
+    ImageScan,
+    ScannerState,
+    ScanStatus,
+    to_rule_name,
+)
+from swarmlet.model.state import ClusterState
+from swarmlet.workloads.admission.change import AdmissionReview, Initiator
+from swarmlet.workloads.admission.policies.enforcement import effective_policy
+from swarmlet.workloads.admission.policies.requirements import VULNERABILITIES
+from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, format_name_list
+
+IMPORT_HINT = "import one with 'swarmlet image db import FILE'"
+
+
+class Assessment(Struct, frozen=True):
+    """What is known about an image now."""
+
+    status: ScanStatus
+    reason: str = ""
+    """Why it is pending or unknown, with the next step."""
+    scan: ImageScan | None = None
+    """None if the image is not in the registry. It is empty before the first scan."""
+
+
+def get_scanner_state(state: ClusterState) -> ScannerState:
+    """Return the scanner's stored state, or an empty one."""
+    stored = state.tables[SCANNER].objects.get("state")
+    return stored.value if stored else ScannerState()
+
+
+def get_scan(state: ClusterState, image: str) -> ImageScan | None:
+    """Return the stored or an empty scan of a pinned image, or None if the image is not in the registry."""
+    reference = ImageReference.parse(image) if "@" in image else None
+    if reference is None or reference.digest not in state.image_manifests.get(reference.repository, ()):
+        return None
+    stored = state.tables[IMAGE_SCANS].objects.get(f"{reference.repository}@{reference.digest}")
+    return stored.value if stored else ImageScan(repository=reference.repository, digest=reference.digest)
+
+
+def get_vulnerability_policy(state: ClusterState, stack: str) -> VulnerabilityPolicy:
+    """Return the vulnerability policy that applies to a stack."""
+    return effective_policy(state, stack).vulnerabilities or VulnerabilityPolicy()
+
+
+def list_running_images(state: ClusterState) -> dict[ServiceId, list[str]]:
+    """Return each service's image, followed by other images that its tasks still use."""
+    running = {}
+    for id_, service in state.services.items():
+        tasks = (stored.value for stored in state.tasks_of(id_))
+        of_tasks = (task.template.image for task in tasks if task.desired is DesiredTaskState.RUN)
+        running[id_] = list(dict.fromkeys((service.value.spec.template.image, *of_tasks)))
+    return running
+
+
+def assess_image(state: ClusterState, image: str, now: float) -> Assessment:
+    """Return the status of an image, as a service's template names it."""
+    scan, scanner = get_scan(state, image), get_scanner_state(state)
+    if scan is None:
+        return Assessment(ScanStatus.UNKNOWN, "it is not in the cluster's registry: add it with 'swarmlet image push'")
+    database = scanner.database
+    is_stale = database is None or now > database.built_at + DATABASE_AGE_MAX_S
+    is_outdated = database is not None and scan.database != database.digest
+    failures = (scanner.tool_failure, scan.failure)
+    failure = next((failure for failure in failures if failure and now < failure.retry_at), None)
+    if failure is None and is_stale and (scanner.candidate is not None or now >= scanner.next_check_at):
+        return Assessment(ScanStatus.PENDING, "waiting for the vulnerability database", scan)
+    if failure is None and (scan.is_requested or is_outdated or (scan.failure and database)):
+        return Assessment(ScanStatus.PENDING, "waiting for the scan", scan)
+    reasons = []
+    if is_stale:
+        lack = "the vulnerability database is over 5 days old" if database else "there is no vulnerability database"
+        cause = f" ({scanner.database_failure.reason})" if scanner.database_failure else ""
+        reasons.append(f"{lack}{cause}: {IMPORT_HINT}")
+    if failure is not None and (is_stale or is_outdated or scan.is_requested or scan.failure):
+        reasons.append(failure.reason)
+    if reasons or scan.gap:
+        return Assessment(ScanStatus.UNKNOWN, "; also, ".join(reasons) or scan.gap, scan)
+    return Assessment(ScanStatus.VULNERABLE if scan.groups else ScanStatus.CLEAN, "", scan)
+
+
+def find_violations(state: ClusterState, service: ServiceId, scan: ImageScan, now: float) -> list[str]:
+    """Return the vulnerabilities, as `ID[/ALIAS…]`, that the service's policy objects to and has no exception for."""
+    stack, _, name = service.partition(".")
+    policy = get_vulnerability_policy(state, stack)
+    excepted = _excepted_rules(effective_policy(state, stack), name, now)
+    if policy.action is VulnerabilityAction.IGNORE or VULNERABILITIES in excepted:
+        return []
+    violations = [
+        vulnerability
+        for group in scan.groups
+        if group.severity.rank >= policy.severity.rank and (group.is_fixable or not policy.only_fixable)
+        for vulnerability in group.vulnerabilities.split()
+    ]
+    return [vulnerability for vulnerability in violations if not (excepted and _is_excepted(vulnerability, excepted))]
+
+
+def name_vulnerabilities(vulnerabilities: Sequence[str]) -> list[str]:
+    """Return the best known name of each `ID[/ALIAS…]`: its only alias, which is usually a CVE, or else its id."""
+    names = (vulnerability.split("/") for vulnerability in vulnerabilities)
+    return list(dict.fromkeys(parts[1] if len(parts) == 2 else parts[0] for parts in names))
+
+
+def check_vulnerabilities(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
+    """Reject a new image that a blocking policy objects to, or whose vulnerabilities are unknown."""
+    state, now = review.state, review.now
+    for id_, spec in review.change.services.items() if review.who is Initiator.PERSON else ():
+        stack, image, stored = id_.partition(".")[0], spec.template.image, state.services.get(id_)
+        if stored is not None and stored.value.spec.template.image == image:
+            continue
+        if get_vulnerability_policy(state, stack).action is not VulnerabilityAction.BLOCK:
+            continue
+        if VULNERABILITIES in _excepted_rules(effective_policy(state, stack), spec.name, now):
+            continue
+        assessment = assess_image(state, image, now)
+        if assessment.scan is not None and assessment.status is ScanStatus.PENDING:
+            message = f"'{id_}' needs a vulnerability scan: run 'swarmlet image scan {image}', then try again"
+            yield AdmissionRefusal(SCAN_PENDING, assessment.scan.key, message, RefusalKind.CONFLICT)
+            continue
+        if assessment.scan is None or assessment.status is ScanStatus.UNKNOWN:
+            rule, problem = VULNERABILITIES, f"the vulnerabilities of its image are unknown, as {assessment.reason}"
+        elif names := name_vulnerabilities(find_violations(state, id_, assessment.scan, now)):
+            rule, problem = names[0], f"its image has {format_name_list(names)}; see 'swarmlet image scan {image}'"
+        else:
+            continue
+        message = (
+            f"'{id_}' breaks the policy rule {VULNERABILITIES}: {problem}. "
+            f"An admin can allow it: swarmlet policy allow {id_} {rule} --owner NAME --for 30d"
+        )
+        yield AdmissionRefusal(f"policy:{VULNERABILITIES}", SERVICES + id_, message, key="image")
+
+
+def vulnerability_warnings(state: ClusterState, stack: StackName, now: float) -> Iterator[str]:
+    """Yield a deploy's warnings about the stack's images in the registry. Services with one cause share a line."""
+    if not state.image_manifests or get_vulnerability_policy(state, stack).action is VulnerabilityAction.IGNORE:
+        return
+    services_by_problem: dict[str, list[str]] = defaultdict(list)
+    for id_, service in sorted(state.services.items()):
+        if service.value.stack != stack:
+            continue
+        assessment = assess_image(state, service.value.spec.template.image, now)
+        if assessment.scan is None:
+            continue
+        if names := name_vulnerabilities(find_violations(state, id_, assessment.scan, now)):
+            yield f"{id_}: its image has {format_name_list(names)}: see 'swarmlet image scan {id_}'"
+        if assessment.status is ScanStatus.UNKNOWN:
+            services_by_problem[f"vulnerabilities are unknown, as {assessment.reason}"].append(id_)
+        elif assessment.status is ScanStatus.PENDING:
+            services_by_problem["not scanned for vulnerabilities yet: see 'swarmlet image scan'"].append(id_)
+    yield from (f"{format_name_list(services)}: {problem}" for problem, services in services_by_problem.items())
+
+
+def _excepted_rules(policy: SecurityPolicy, service: str, now: float) -> set[str]:
+    return {
+        granted.rule for granted in policy.exceptions if granted.service in ("", service) and now < granted.expires_at
+    }
+
+
+def _is_excepted(vulnerability: str, excepted: set[str]) -> bool:
+    """Return whether an advisory is excepted, by its own id or by those of all its CVEs."""
+    id_, *aliases = map(to_rule_name, vulnerability.split("/"))
+    return id_ in excepted or (bool(aliases) and excepted.issuperset(aliases))
