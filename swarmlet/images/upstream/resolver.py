@@ -23,13 +23,13 @@ from swarmlet.cluster.transport import RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.images.catalog.queries import find_image, find_manifest, is_linked, is_loaded, referrers_of
 from swarmlet.images.distribution.distributor import Distributor
-from swarmlet.images.signing.discovery import Fetch, find_signatures
 from swarmlet.images.signing.signatures import ImageUnverified, select_signature
 from swarmlet.images.upstream.cache import FetchedImage, UpstreamCache
 from swarmlet.images.upstream.errors import ImageNotFound, UpstreamDenied, UpstreamError, UpstreamUnavailable
 from swarmlet.images.upstream.host_settings import load_candidates
 from swarmlet.images.upstream.platforms import select_children
 from swarmlet.images.upstream.short_names import parse_remote_name
+from swarmlet.images.upstream.signature_discovery import Fetch, find_signatures
 from swarmlet.model.frozen import FrozenModel, decode, encode
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId

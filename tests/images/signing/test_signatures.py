@@ -12,7 +12,6 @@ from lab import conda_tools
 from lab.registry import registry
 from lab.signing import FORGERIES, OTHER_KEY, Repository, public_pem, signature_of
 from swarmlet.images.catalog.queries import closure_of
-from swarmlet.images.signing.discovery import find_signatures
 from swarmlet.images.signing.signatures import (
     ImageUnverified,
     describe_payload_mismatch,
@@ -20,6 +19,7 @@ from swarmlet.images.signing.signatures import (
     select_signature,
 )
 from swarmlet.images.upstream.client import open_upstream
+from swarmlet.images.upstream.signature_discovery import find_signatures
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.workloads.admission import Refused
 from swarmlet.workloads.controllers.stacks import commands as stacks

@@ -1,4 +1,4 @@
-"""Find an image's cosign signatures in its repository. They are untrusted until `signatures` has verified them.
+"""Find an image's cosign signatures in its repository. They are untrusted until `signing` has verified them.
 
 Simple signatures are the layers of the tag `sha256-….sig`. Bundles are referrers, which a registry without the
 referrers API lists in an index at the tag `sha256-…`. Signing an index covers its platforms, through their digests.
