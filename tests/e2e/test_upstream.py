@@ -19,7 +19,7 @@ from swarmlet.images.signing.signatures import ImageUnverified
 from swarmlet.images.upstream.errors import ImageNotFound, UpstreamDenied, UpstreamUnavailable
 from swarmlet.images.upstream.logins import build_login, find_login
 from swarmlet.model.identity import NodeRole
-from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
+from swarmlet.model.spec import ServiceMode, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.node.config import Config
 from swarmlet.node.config.loader import ConfigFile
 from swarmlet.workloads.controllers.stacks.commands import build_deploy
@@ -69,8 +69,9 @@ async def test_a_worker_uses_a_private_registry_through_a_voter(
             await until(lambda: len(agents) == 2 and len(agents["worker"].cluster.state.nodes) == 2)
             voter, worker, images = agents["voter"].cluster, agents["worker"].cluster, agents["worker"].peer.images
             await voter.consensus.submit(build_login(voter.state, voter.vault, address, USERNAME, PASSWORD))
-            web = ServiceSpec(name="web", replicas=0, template=TaskTemplate(image=f"{used.name}:1"))
+            web = ServiceSpec(name="web", mode=ServiceMode.GLOBAL, template=TaskTemplate(image=f"{used.name}:1"))
             await voter.consensus.submit(build_deploy(voter.state, StackSpec(name="shop", services={"web": web}), 0))
+            await until(lambda: worker.state.tasks_on(worker.node_id))
 
             resolved = await images.resolver.resolve(f"{used.name}:1")
 
