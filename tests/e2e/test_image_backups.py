@@ -33,7 +33,7 @@ def replace_hosts(made: Cluster, *restore: str) -> Agent:
     config = ("-c", str(voter.release.configs / "node1.toml"), *voter.settings([]))
     assert "lacks" not in voter.cli("cluster", "restore", *restore, *config).stderr
     voter.start([])
-    eventually("it has its images", lambda: {each.copies for each in client_of(voter).images.list()} == {1}, 60)
+    eventually("it has its images", lambda: {each["copies"] for each in voter.get("/v1/images")["items"]} == {1}, 60)
     return voter
 
 

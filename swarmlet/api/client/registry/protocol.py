@@ -70,9 +70,9 @@ class Repository:
         try:
             retry(lambda: _send(self.client, ApiRequest("HEAD", f"{self._path}/blobs/{digest}")))
         except ApiError as error:
-            if error.problem.status != HTTPStatus.NOT_FOUND:
+            if error.problem.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
                 raise
-            return False
+            return False  # a response to HEAD has no message, so the upload is left to report a refusal
         return True
 
     def mount_blob(self, digest: str, source: str) -> bool:
