@@ -18,8 +18,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from lab.cluster import Cluster, eventually
 from lab.openid import CLIENT_ID, an_openid_provider
 from lab.signing import KEY, public_pem
+from swarmlet.api.client import ApiClient
+from swarmlet.api.client.registry.push import push_archive
 from swarmlet.cluster.pki.authority import ClusterCa
 from swarmlet.cluster.pki.host_certificates import create_signing_request, key_pem
+from tests.images.archive_builders import write_docker_archive
 
 WITHIN_S = 60
 HOST = "shop.example"
@@ -53,6 +56,14 @@ FIXED = {
     "PUT nodes/{node}/role": at({"role": "node"}, node="node3"),
     "POST nodes/{node}/remove": at(node="node2"),
 }
+IMAGE = "shop/valid:1"
+WITH_IMAGE = {
+    "GET images/details": {"query": {"name": IMAGE}},
+    "POST images/tags": at({"source": IMAGE, "target": "shop/valid:2"}),
+    "DELETE images/tags": {"query": {"name": IMAGE}},
+    "POST images/pull": at({"name": f"swarmlet.internal/{IMAGE}"}),
+    "POST images/load": at({"repository": "registry.invalid/a", "manifests": {}, "tags": {}}),
+}
 
 
 class ValidRequests:
@@ -67,7 +78,14 @@ class ValidRequests:
         if method == "DELETE" and (made := OBJECTS.get(path)):
             ask("PUT", "/v1/" + path.format(**made["path_parameters"]), made["body"])
             return at(**made["path_parameters"])
-        return FIXED.get(label) or self._by_state(label, path)
+        return FIXED.get(label) or self._with_image(label) or self._by_state(label, path)
+
+    def _with_image(self, label: str) -> Valid | None:
+        valid = WITH_IMAGE.get(label)
+        if valid:
+            archive = write_docker_archive(self._made.workspace.path / "image", b"a")
+            push_archive(ApiClient(f"unix://{self._agent.socket}"), Path(archive), IMAGE)
+        return valid
 
     def _by_state(self, label: str, path: str) -> Valid | None:
         valid, ask = None, self._agent.request

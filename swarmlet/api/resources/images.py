@@ -1,5 +1,6 @@
 """Routes that list, inspect, tag, remove and prune images. `image_transfers` has those that move content."""
 
+import asyncio
 import time
 from functools import partial
 
@@ -23,7 +24,7 @@ from swarmlet.api.requests import (
 from swarmlet.api.schema import images as schema
 from swarmlet.api.transactions import commit_change
 from swarmlet.images.catalog.changes import build_manifest_removal, build_tag, build_tag_removal
-from swarmlet.images.catalog.garbage import Garbage, Retention, find_garbage
+from swarmlet.images.catalog.garbage import Retention, find_garbage
 from swarmlet.model.images import ImageManifest, owning_stack
 from swarmlet.model.quantities import format_size
 from swarmlet.model.state import ClusterState
@@ -93,16 +94,19 @@ async def prune_images(request: web.Request) -> web.Response:
     """Delete untagged and cached images that no service, retained revision or task uses."""
     peer, age_s = request.app[PEER], (await parse_body(request, schema.ImagePruneRequest)).older_than_s
     await peer.consensus.read_barrier()
-    find = partial(find_garbage, now=time.time(), retention=Retention(upload_s=age_s, cache_s=age_s))
-    garbage: Garbage = find(peer.consensus.replica.state)
+    now, retention = time.time(), Retention(upload_s=age_s, cache_s=age_s)
+
+    async def build_next(state: ClusterState) -> Transaction:
+        remaining = await asyncio.to_thread(find_garbage, state.copy(), now, retention)
+        return remaining.transactions[0] if remaining.transactions else Transaction((), ())
+
+    garbage = await asyncio.to_thread(find_garbage, peer.consensus.replica.state.copy(), now, retention)
     if is_dry_run(request):
         summary = f"remove {len(garbage.manifests)} manifests and {format_size(garbage.size_bytes)}"
         return dry_run_response(request, summary, changes=bool(garbage.transactions))
     revision = peer.consensus.store.revision
     for _ in garbage.transactions:
-        revision, _ = await commit_change(
-            peer, lambda state: (*find(state).transactions, Transaction((), ()))[0], partial(note_for_audit, request)
-        )
+        revision, _ = await commit_change(peer, build_next, partial(note_for_audit, request))
     reply = schema.ImagePruneReply(revision=revision, manifests=len(garbage.manifests), size_bytes=garbage.size_bytes)
     return json_response(reply, revision)
 
