@@ -7,6 +7,7 @@ its arguments, environment or input, which may be secret.
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from aiohttp import web
 
@@ -16,6 +17,7 @@ from swarmlet.api import contracts
 from swarmlet.api.access.auditing import ALREADY_AUDITED, record_request
 from swarmlet.api.access.callers import CALLER
 from swarmlet.api.access.forwarding import NETWORK
+from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.authorization import (
     Permission,
     PermissionScope,
@@ -31,8 +33,10 @@ from swarmlet.api.sessions.upgrade import check_upgrade, run_upgraded_session
 from swarmlet.cluster.audit.records import AuditOutcome
 from swarmlet.cluster.transport import PeerTimeout, RemoteError
 from swarmlet.errors import SwarmletError, escape_unprintable
+from swarmlet.images.catalog.queries import find_image, list_files, walk_manifests
 from swarmlet.model.frozen import encode
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.identity import NodeRole
+from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.node.exec.authorized import SESSION_RPC, AuthorizedDebugRequest, AuthorizedSessionRequest
 from swarmlet.node.exec.frames import FrameType, SessionFailed
@@ -132,6 +136,7 @@ async def debug(request: web.Request) -> web.Response:
     check_permission(principal_of(request), Permission.DEPLOY, task.service.partition(".")[0])
     await catch_up_with_leader(request.app[PEER])
     template = await admit_debug_container(request.app[PEER], principal_of(request), task, wanted)
+    await _copy_image_to_worker(request.app[PEER], task.node, template.image)
     terminal = AttachRequest(stdin=wanted.stdin, tty=wanted.tty, rows=wanted.rows, columns=wanted.columns)
     order = AuthorizedSessionRequest(task=task.id, debug=AuthorizedDebugRequest(terminal=terminal, template=template))
     return await _run_task_session(request, task, order, " ".join((template.image, *wanted.cap_add, _program(wanted))))
@@ -217,6 +222,20 @@ async def _task(request: web.Request) -> Task:
     if request.match_info["task"] not in peer.consensus.replica.state.tasks:
         await catch_up_with_leader(peer)
     return task_from_path(request, peer.consensus.replica.state)
+
+
+async def _copy_image_to_worker(peer: AgentContext, node: NodeId, name: str) -> None:
+    """Send an image to a worker, which may fetch only the images of its tasks. The pull reports any failure."""
+    state, distributor = peer.consensus.replica.state, peer.images.distributor
+    if state.role_of(node) is NodeRole.VOTER or (image := find_image(state, name)) is None:
+        return
+    with suppress(SwarmletError, TimeoutError):
+        async with asyncio.timeout(DEBUG_PULL_TIMEOUT_S / 2):
+            for digest in list_files(walk_manifests(state, [image])):
+                await distributor.ensure(image.repository, digest)
+                if digest not in state.image_blobs:  # a worker uses an upstream blob only if it has a record
+                    await distributor.commit(image.repository, digest)
+                await distributor.copy_to(node, image.repository, digest)
 
 
 def _program(wanted: ExecRequest) -> str:

@@ -14,7 +14,7 @@ import structlog
 
 from swarmlet.errors import SwarmletError
 from swarmlet.images.upstream.short_names import LOCAL, is_short_name
-from swarmlet.model.image_cache import digest_tag_name
+from swarmlet.model.image_cache import LOOPBACK_REPOSITORY, digest_tag_name
 from swarmlet.model.image_reference import DOCKER_HUB, ImageReference
 from swarmlet.model.images import is_pushed
 from swarmlet.model.service.container import PullPolicy
@@ -104,8 +104,10 @@ class ImagePuller:
         names = {digest_tag_name(reference.repository, endpoint.digest)}
         names |= set() if reference.digest else {f"{reference.repository}:{reference.effective_tag}"}
         async with self._naming_lock:  # Podman 4 loses one of two concurrent changes to an image's names
-            names -= set((await self._engine.inspect_image(image_id)).repo_tags)
-            await self.pulled.add(image_id, image, (*names, endpoint.name))
+            present = set((await self._engine.inspect_image(image_id)).repo_tags)
+            names -= present
+            loopback_names = {name for name in present if f"/{LOOPBACK_REPOSITORY}:" in name}  # a crash may leave one
+            await self.pulled.add(image_id, image, names | loopback_names)
             for name in names:
                 await self._engine.tag_image(image_id, name)
             await self._engine.untag_image(image_id, endpoint.name)
