@@ -105,9 +105,7 @@ def _pull_policy(node: Node, reading: ParseContext) -> PullPolicy:
     if policy in ("always", "never"):
         return PullPolicy(policy)
     if _REFRESHING.fullmatch(policy):
-        reading.warn(
-            node, f"{quote_for_message(policy)} is treated as 'always': the image is pulled for each new container"
-        )
+        reading.warn(node, f"{quote_for_message(policy)} is treated as 'always': its tag is looked up at each deploy")
         return PullPolicy.ALWAYS
     raise compose_error_at(node, f"cannot be {quote_for_message(policy)}, write always, missing or never")
 
@@ -220,7 +218,8 @@ class ImageAndCommandFields(ComposeMapping):
     The image is named `swarmlet.internal/STACK/SERVICE`. Other services with this service's `image` run it too.
     """
     pull_policy = key(_pull_policy, PullPolicy.MISSING)
-    """`missing` (the default) or `if_not_present`, `always` (pull before creating each container), or `never`.
+    """`missing` (the default) or `if_not_present`, `always` (prefer the registry to a preloaded image), or `never`
+    (use only an image that is on the node).
 
     Other Compose values are mapped to one of these, with a warning.
     """
