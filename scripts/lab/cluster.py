@@ -27,6 +27,7 @@ from swarmlet.model.identity import NodeRole
 ROOT = Path(__file__).resolve().parents[2]
 SWARMLET = PRESENT.program
 EXAMPLE = ROOT / "scripts/lab/hello.yaml"
+OFFLINE = {"CONTAINERS_REGISTRIES_CONF": str(ROOT / "scripts/lab/registries.conf")}
 EVENT_BEGINS = re.compile(r"^(?=\d{4}-\d\d-\d\dT)", re.MULTILINE)
 """The start of an event in an agent's log. Stack trace lines belong to the preceding event."""
 STALL = re.compile(r"event_loop_stalled.*?duration_s\W+([\d.]+)")
@@ -127,7 +128,7 @@ class Agent:
         config = self.release.configs / f"node{(self.host.index - 1) % 3 + 1}.toml"
         naming = ("--set", f"name={self.name}")
         argv = [str(self.release.program), "agent", "--config", str(config), *self.settings(peers), *naming, *extra]
-        environment = {**os.environ, "PYTHONUNBUFFERED": "1", **self.environment}
+        environment = {**OFFLINE, **os.environ, "PYTHONUNBUFFERED": "1", **self.environment}
         self.process = self.host.start([*self.host.enter_mounts(), *argv], "agent.log", env=environment)
 
     def signal(self, number: int) -> None:
@@ -171,8 +172,10 @@ class Agent:
     def get(self, path: str) -> Any:
         return self.request("GET", path)
 
-    def cli(self, *argv: str, check: bool = True, timeout_s: float = 180.0) -> subprocess.CompletedProcess[str]:
-        env = {**os.environ, **self.environment, "SWARMLET_ADDR": f"unix://{self.socket}"}
+    def cli(
+        self, *argv: str, check: bool = True, timeout_s: float = 180.0, environment: dict[str, str] | None = None
+    ) -> subprocess.CompletedProcess[str]:
+        env = {**os.environ, **self.environment, **(environment or {}), "SWARMLET_ADDR": f"unix://{self.socket}"}
         done = subprocess.run(
             [str(self.release.program), *argv], capture_output=True, text=True, env=env, timeout=timeout_s, check=False
         )

@@ -1,4 +1,4 @@
-"""Demonstrate deployment and failover on three local hosts, and time each step."""
+"""Demonstrate deployment, failover, a build and a drain on three local hosts, and time each step."""
 
 import argparse
 import signal
@@ -9,6 +9,7 @@ from types import FrameType
 
 from lab.cluster import EXAMPLE, Agent, ApiFailure, Cluster, eventually, fetch_body, kill_container
 from lab.hosts import why_no_namespaces
+from lab.projects import NOTES_PORT, NotesProject
 from lab.workspace import Workspace, sweep
 
 STACK, WEB, REPLICAS = "hello", "hello.web", 6
@@ -133,6 +134,37 @@ def show_the_main_job(cluster: Cluster) -> None:
     say(survivor.cli("status").stdout)
 
 
+def show_a_build_and_a_drain(cluster: Cluster) -> None:
+    first = cluster.agents[0]
+
+    def visit(path: str = "/") -> str:
+        return str(eventually("a response", lambda: fetch_body(first.host.address, NOTES_PORT, path), STEP_TIMEOUT_S))
+
+    say("8. swarmlet deploy notes, a project with a Dockerfile and a volume")
+    project = NotesProject(cluster, has_volume=True)
+    timed("built on this machine, pushed to the cluster and running", project.deploy)
+    say(first.cli("image", "ls").stdout)
+    notes = visit("/?buy-milk")
+    assert "buy-milk" in notes, notes
+    say("            a note is stored in the volume: buy-milk")
+
+    say("9. Edit the source, and deploy again")
+    project.edit("v2")
+    timed("rebuilt, pushed the changed layer and rolled out", project.deploy)
+    project.wait_until_served(NOTES_PORT, "v2")
+
+    say("10. Drain the node that has the volume")
+    (before,) = cluster.tasks("notes.web")
+    timed(f"{before['node']} is empty", lambda: first.cli("node", "drain", before["node"]))
+    cluster.wait_converged("notes", STEP_TIMEOUT_S)
+    (after,), notes = cluster.tasks("notes.web"), visit()
+    assert after["node"] != before["node"], after
+    assert "buy-milk" in notes, notes
+    say(f"            the service runs on {after['node']}, and still has its note: buy-milk")
+    first.cli("node", "uncordon", before["node"])
+    say(first.cli("volume", "ls").stdout)
+
+
 def show_how_to_play(cluster: Cluster) -> None:
     first = cluster.agents[0]
     say("The cluster is still running. Try:")
@@ -163,6 +195,10 @@ def main() -> int:
         cluster = Cluster(workspace, 3, options.runtime)
         cluster.policy_level = None
         show_the_main_job(cluster)
+        if options.runtime == "podman":
+            show_a_build_and_a_drain(cluster)
+        else:
+            say("Building an image and moving its volume need Podman: sudo scripts/demo")
         if options.keep:
             kept = True
             workspace.own(0)

@@ -75,6 +75,17 @@ def why_no_namespaces() -> str | None:
     return None
 
 
+@contextmanager
+def rate_limited(link: str, megabytes_per_s: float) -> Iterator[None]:
+    """Limit what is sent into a link during the block. For a host's `link`, that is what the host receives."""
+    limit = ("rate", f"{megabytes_per_s * 8}mbit", "burst", "256k", "latency", "50ms")
+    run("tc", "qdisc", "add", "dev", link, "root", "tbf", *limit)
+    try:
+        yield
+    finally:
+        run("tc", "qdisc", "del", "dev", link, "root")
+
+
 class Host:
     """The base class of hosts: a name, an address, a directory and long-running processes."""
 
@@ -148,6 +159,11 @@ class NamespaceHost(Host):
         else:
             run(*self.podman(), "import", str(archive), image.NAME)
             run(*self.podman(), "save", "--output", str(saved), image.NAME)
+
+    @property
+    def bridge(self) -> str:
+        """The link through which this machine sends to all hosts. Traffic between hosts bypasses its queue."""
+        return self._network.bridge
 
     def enter(self) -> list[str]:
         # Not `ip netns exec`: it mounts /sys anew, and the OCI runtime then finds no cgroups.

@@ -1,12 +1,12 @@
 """Run rounds of faults, each followed by a recovery period.
 
 In each round, one or two hosts at a time suffer a fault (`faults`) while an operator deploys, scales and rolls back,
-and clients write and read. Then all faults are removed, and the cluster must converge within `PEACE_WITHIN_S`
-(`checks`).
+a developer builds and pushes images, and clients write and read. Then all faults are removed, and the cluster must
+converge within `PEACE_WITHIN_S` (`checks`).
 
 - Always: no acknowledged write is lost, no exclusive service runs twice, no event loop stalls, no data plane crashes.
 - After each round: no agent, data plane or engine has grown, and tasks reach exactly the services they should
-  (`names`).
+  (`names`). No acknowledged image is lost (`images`).
 - At the end: no alert was unwanted (`alerts`).
 
 The seed chooses the faults, but timing makes runs diverge. A run cannot be replayed, so it prints a timeline.
@@ -30,6 +30,7 @@ from lab.volumes import volume_cluster
 from soaking import checks, machines, volumes
 from soaking.alerts import AlertJudge
 from soaking.faults import FAULTS, Fault
+from soaking.images import Developer
 from soaking.names import DIRECT_HOSTS, Names
 from soaking.timeline import Timeline, Violation
 from soaking.workload import REQUESTS_A_SECOND, Clients, Marks, Operator
@@ -63,6 +64,7 @@ class Soak:
         self._cluster, self._beats, self._seed, self._faults, self._timeline = made, beats, seed, faults, timeline
         self._rng = Random(seed)
         self._operator = Operator(made, beats, self._rng, timeline)
+        self._developer = Developer(made, seed, timeline)
         self._marks = Marks(made)
         self._names = Names()
         self.alerts = AlertJudge(made, timeline)
@@ -78,14 +80,18 @@ class Soak:
         self._cluster.start()
         self.alerts.subscribe()
         self._operator.deploy()
+        self._developer.deploy()
         self._come_to_rest(60.0)
 
     def round(self, number: int) -> None:
         """Run one round. Raises `Violation`."""
         clients = Clients(self._cluster, number, self._seed * 1000 + number)
         try:
-            self._trouble()
+            with self._developer.working():
+                self._trouble()
             self._come_to_rest(PEACE_WITHIN_S)
+            self._wait_until_right(self._developer.find_lost_images, PEACE_WITHIN_S, "convergence")
+            self._developer.deploy()
         except BaseException:
             try:
                 clients.finish()
