@@ -39,7 +39,8 @@ AREAS = {
     "api": "access audit client openapi sessions",
     "cli": "top",
     "cluster": "addresses formation gossip identity join machines recovery sealed_backups stolen_node",
-    "images": "builds built_applications image_backups image_commands image_faults pulls registry scanning upstream",
+    "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls "
+    "registry scanning upstream",
     "machines": "doctor getting_started readme systemd upgrade",
     "monitoring": "alerts deaths diagnose",
     "network": "certificates connections datagrams egress ingress isolation links names names_quorum ports reach "
