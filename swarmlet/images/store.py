@@ -310,7 +310,8 @@ class Upload:
     async def read_unverified(self, start: int) -> bytes:
         """Return some of the bytes written from an offset, for a peer that verifies them. Empty if there are none."""
         size_bytes = min(CHUNK_BYTES, self._hasher.size_bytes - start)
-        return (size_bytes > 0 and await self._store.run(_read_range, self._path, start, size_bytes)) or b""
+        chunk = await self._store.run(_read_range, self._path, start, size_bytes) if size_bytes > 0 else None
+        return chunk or b""
 
     def _check_available(self) -> None:
         if self.is_busy or not self.is_open:
