@@ -18,6 +18,7 @@ interval. A node that no quorum depends on pauses a second between checks and mi
 """
 
 import asyncio
+import gc
 import linecache
 import sys
 import threading
@@ -25,6 +26,7 @@ import time
 import traceback
 from collections.abc import Callable
 from pathlib import Path
+from types import FrameType
 from typing import Self
 
 import structlog
@@ -40,6 +42,7 @@ STALL_POLL_S = 0.02
 """Polling interval while the callback is overdue."""
 STUCK_AFTER_S = 5.0
 """A stall this long is logged immediately, since it may never end."""
+_FRAMES_LOCK = threading.Lock()
 
 
 def run_queue_delay_s(native_thread_id: int) -> float:
@@ -109,7 +112,7 @@ class EventLoopWatchdog:
 
     def _loop_is_idle(self) -> bool:
         """Return whether the thread is inside uvloop with no Python frames. Always False for other loops."""
-        frame = sys._current_frames().get(self._loop_thread)
+        frame = find_frame(self._loop_thread)
         return frame is not None and frame.f_code is asyncio.Runner.run.__code__
 
     def _await_answer(self, beat: LoopPing) -> str:
@@ -132,7 +135,7 @@ class EventLoopWatchdog:
             beat.watched_s += duration_s
 
     def _sample_stack(self) -> str:
-        frame = sys._current_frames().get(self._loop_thread)
+        frame = find_frame(self._loop_thread)
         if frame is None:
             return ""
         stack = "".join(traceback.format_stack(frame)[-FRAMES_MAX:])
@@ -146,3 +149,18 @@ class EventLoopWatchdog:
             return
         self.stalls += 1
         log.warning("event_loop_stalled", duration_s=round(duration_s, 3), stack=stack or "ended before it was sampled")
+
+
+def find_frame(thread: int) -> FrameType | None:
+    """Return the frame that a thread is running.
+
+    Python 3.11 deadlocks if a garbage collection inside `sys._current_frames` frees a thread-local (CPython #106883).
+    """
+    with _FRAMES_LOCK:
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            return sys._current_frames().get(thread)
+        finally:
+            if was_enabled:
+                gc.enable()

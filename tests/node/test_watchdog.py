@@ -197,3 +197,18 @@ async def test_loop_of_a_non_urgent_node_is_checked_rarely(monkeypatch: pytest.M
         await asyncio.sleep(0.05)
 
     assert watchdog.stalls == 0, "and its pause does not hold up its end"
+
+
+def test_sampling_a_frame_survives_a_garbage_collection() -> None:
+    program = """
+import gc, threading
+from swarmlet.node.watchdog import find_frame
+for threshold in range(1, 50):
+    gc.set_threshold(threshold)
+    for _ in range(100):
+        cycle = [threading.local()]
+        cycle.append(cycle)
+        del cycle
+        assert find_frame(threading.get_ident())
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
