@@ -59,7 +59,8 @@ class StorageFailed(BlobError):
         """Return the error to report for a failed file operation."""
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             return DiskFull(directory)
-        return StorageFailed(f"cannot use {directory}: {error.strerror or 'timed out'}: check the disk, or set images.dir")
+        reason = error.strerror or "timed out"
+        return StorageFailed(f"cannot use {directory}: {reason}: check the disk, or set images.dir")
 
 
 class DiskFull(StorageFailed):

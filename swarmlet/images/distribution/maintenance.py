@@ -77,7 +77,7 @@ class BlobMaintenance:
                         log.info("blob_maintenance_interrupted", error=str(error))
                         delay_s = STALL_S
                     seen, due_at = current, 0.0 if delay_s is None else time.monotonic() + delay_s
-                if due_at:
+                if due_at or blobs:
                     await asyncio.sleep(PAUSE_S)
                 await (wait_for_event(woken, due_at - time.monotonic()) if due_at else woken.wait())
 
