@@ -24,6 +24,7 @@ from swarmlet.images.building.context import BuildContext
 from swarmlet.images.building.core.redaction import MASKED_CHARS_MIN
 from swarmlet.images.building.local import LocalEngine, find_local_engine
 from swarmlet.model.images import UNBUILT_DIGEST
+from swarmlet.node.exec.frames import SessionFailed
 from swarmlet.workloads.compose import BUILT_TAG, BuildSpec, ComposeInputs, ParsedStack
 
 SOURCE_TAG_PREFIX, SOURCE_TAG_DIGITS = "source-", 24
@@ -94,9 +95,12 @@ class StackBuilder:
         where = f"with {engine.name}" if engine else "on a node"
         _report(f"{service}: building for {platform} {where}" if platform else f"{service}: building {where}")
         if engine is None:
-            return build_on_node(repository, context, platform, show)
+            try:
+                return build_on_node(repository, context, platform, show)
+            except SessionFailed as error:
+                raise ActionFailed("BuildFailed", redactor.mask(str(error))) from None
         with engine.build(context, platform, show) as archive, show_layer_progress() as progress:
-            return push_built_image(repository, archive, context.args, progress)
+            return push_built_image(repository, archive, context, platform, progress)
 
     def _warn_of_dot_env(self, service: str, context: BuildContext) -> None:
         values = {value for value in context.args.values() if len(value) >= MASKED_CHARS_MIN}

@@ -4,6 +4,7 @@ import asyncio
 import json
 import threading
 from collections.abc import AsyncIterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from swarmlet.api.requests import PEER
 from swarmlet.api.resources import nodes
 from swarmlet.cli.main import app
 from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.images import UNBUILT_DIGEST
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import FACTS_KEY, NodeFacts
 from swarmlet.model.spec import ServiceSpec
@@ -229,7 +231,7 @@ async def test_plan_of_a_real_stack_is_correct(api: TestClient[Any, Any], tmp_pa
     for name, service in declared.items():
         (line,) = (each for each in lines if each.startswith("+") and f" real.{name} " in each)
         assert f" {service.replicas if name in placed else 0}/{service.replicas} " in line
-        assert service.template.image in line
+        assert service.template.image.replace(UNBUILT_DIGEST, "sha256:000000000000") in line
         assert line.endswith("+node1") is (name in placed)
     said = f"real: services: {len(declared)} to add; tasks: {len(plan['tasks'])} created"
     assert lines[-1] == (said if placed == declared else f"{said}; it would not converge to the desired state")
@@ -237,7 +239,7 @@ async def test_plan_of_a_real_stack_is_correct(api: TestClient[Any, Any], tmp_pa
 
 
 def declared_in(path: Path, folder: Path) -> Mapping[str, ServiceSpec]:
-    """Copy the stack and its files into `folder`, and parse it as if its images were built."""
+    """Copy the stack and its files into `folder`, and parse it as a plan does before its images are built."""
     (folder / "db").mkdir()
     (folder / "db/password.txt").write_text("hush-hush")
     (folder / "compose.yaml").write_text(path.read_text())
@@ -250,7 +252,11 @@ def declared_in(path: Path, folder: Path) -> Mapping[str, ServiceSpec]:
         contents={"db/password.txt": "aHVzaC1odXNo"},
         **a_project_without_content(),
     )
-    parsed = parse_stack("real", given)
+    builds = parse_stack("real", given).builds
+    parsed = parse_stack("real", replace(given, built=dict.fromkeys(builds, UNBUILT_DIGEST)))
+    for dockerfile in (folder / build.context / (build.dockerfile or "Dockerfile") for build in builds.values()):
+        dockerfile.parent.mkdir(parents=True, exist_ok=True)
+        dockerfile.touch()
     for mounted in (folder / mount.path for mount in parsed.relative_mounts if not mount.volume):
         mounted.parent.mkdir(exist_ok=True)
         mounted.touch()

@@ -9,6 +9,7 @@ from pathlib import Path
 from swarmlet.api.client.registry.archive import DOCKER_LISTING, ImageArchive, open_archive
 from swarmlet.api.client.registry.protocol import DOCKER_INDEX, Descriptor, Progress, Repository, ignore_progress
 from swarmlet.api.client.registry.push import DOCKER_LAYER, READ_BYTES, ArchivePusher
+from swarmlet.errors import ActionFailed
 from swarmlet.images.building.context import BuildContext
 from swarmlet.images.building.core.dockerfile import prepare_for_node
 from swarmlet.images.building.core.messages import BuildRequest
@@ -25,11 +26,14 @@ class _RedactedArchive(ImageArchive):
         return self._redactor.redact_config(content) if name == self._config_name else content
 
 
-def push_built_image(repository: Repository, path: Path, args: Mapping[str, str], progress: Progress) -> Descriptor:
+def push_built_image(
+    repository: Repository, path: Path, context: BuildContext, platform: str, progress: Progress
+) -> Descriptor:
     """Push the image in an engine's uncompressed archive, without a tag, and return its manifest."""
     with open_archive(path) as archive:
         (image,) = archive.read_json(DOCKER_LISTING)
-        redacted = _RedactedArchive(path, image["Config"], Redactor(args))
+        _check_platform(archive.read(image["Config"]), platform)
+        redacted = _RedactedArchive(path, image["Config"], Redactor(context.args))
         return ArchivePusher(repository, redacted, progress).push_docker_image(image, "")
 
 
@@ -57,6 +61,7 @@ def build_on_node(
         finally:
             show_lines(b"\n" if unfinished else b"")
     config = Redactor(context.args).redact_config(image.config.encode())
+    _check_platform(config, platform)
     layers = {diff_id: Descriptor(DOCKER_LAYER, blob.digest, blob.size_bytes) for diff_id, blob in image.layers.items()}
     # Every layer is in the repository already, so no archive is read.
     return ArchivePusher(repository, ImageArchive(Path()), ignore_progress).push_docker_manifest(config, layers, "")
@@ -73,3 +78,11 @@ def combine_platforms(repository: Repository, manifests: Mapping[str, Descriptor
     ]
     content = json.dumps({"schemaVersion": 2, "mediaType": DOCKER_INDEX, "manifests": children}).encode()
     return Descriptor.of(DOCKER_INDEX, content), content
+
+
+def _check_platform(config: bytes, platform: str) -> None:
+    """Reject an image for another architecture. Engines only warn if the base image has none for the platform."""
+    actual = json.loads(config).get("architecture")
+    if "/" in platform and actual != platform.split("/")[1]:
+        remedy = f"use a base image for {platform}, or set 'platform' on the service"
+        raise ActionFailed("BuildFailed", f"the result is an image for {actual}: {remedy}")

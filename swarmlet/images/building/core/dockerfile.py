@@ -47,7 +47,7 @@ def add_cache_keys(dockerfile: str, scope: str, platform: str, hash_sources: Cal
         if keyword != "RUN":
             parts.append(command + heredocs)
             if keyword == "FROM" and "scratch" in command.split():
-                parts.append(f"ARG {CACHE_KEY_ARG}_{_hash(platform)}\n")
+                parts.append(f"ARG {CACHE_KEY_ARG}_{_hash(platform)}=1\n")
             continue
         inputs = [heredocs] if heredocs else []
         for options in map(_parse_mount, _MOUNT.findall(command)):
