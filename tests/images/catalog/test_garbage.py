@@ -17,7 +17,7 @@ from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.images import IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS, ImageManifest
 from swarmlet.model.objects import Task
 from swarmlet.model.revisions import Revision
-from swarmlet.model.transaction import Delete, Put, Transaction, build_write
+from swarmlet.model.transaction import Delete, Put, RevisionPrecondition, Transaction, build_write
 from tests.images.oci_builders import BANK, CONFIG, NGINX, WEB, Catalog, a_manifest, a_service, an_index
 from tests.tiers import scaled
 
@@ -191,9 +191,8 @@ class Race:
         assert bound == {name: manifest.digest for name, manifest in self.tags.items()}
 
 
-@settings(max_examples=scaled(150), deadline=None)
-@given(st.integers())
-def test_collection_interleaved_with_pushes_and_deploys_loses_nothing(seed: int) -> None:
+def run_race(seed: int) -> None:
+    """Check every step of a random interleaving, and that a final collection leaves no garbage."""
     race = Race(rng := Random(seed))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(garbage, "BATCH_OPERATIONS_MAX", rng.choice([1, 2, 500]))
@@ -216,3 +215,17 @@ def test_collection_interleaved_with_pushes_and_deploys_loses_nothing(seed: int)
         for digest in queries.closure_of(race.catalog.state, image)
     }
     assert race.catalog.state.image_blobs.keys() == kept
+
+
+@settings(max_examples=scaled(150), deadline=None)
+@given(st.integers())
+def test_collection_interleaved_with_pushes_and_deploys_loses_nothing(seed: int) -> None:
+    run_race(seed)
+
+
+def test_race_detects_a_collection_that_ignores_new_roots(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(garbage, "roots_unchanged", lambda _state: RevisionPrecondition("absent", 0))
+
+    with pytest.raises(AssertionError):
+        for seed in range(200):
+            run_race(seed)
