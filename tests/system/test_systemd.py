@@ -84,6 +84,7 @@ def deploy_and_restart(host: SystemdHost, user: str, port: int, settings: str = 
     host.path("/stack.yaml").write_text(STACK.replace("PORT", str(port)))
     host.type(f"{systemctl} start podman.socket; podman --remote import /image.tar swarmlet-demo:latest", user)
     host.type(f"swarmlet init --set name=node1 {settings}", user)
+    host.type("swarmlet policy set --vulnerabilities ignore", user)  # or it would download the database
     # Another import has another image id, so that Podman has to pull this one from the agent.
     pushed = "podman --remote import -c ENV=PUSHED=1 /image.tar web && podman --remote save web"
     host.type(f"{pushed} | swarmlet image push - shop/web:1 && podman --remote rmi web", user)

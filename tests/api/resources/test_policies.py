@@ -50,6 +50,16 @@ async def test_a_refusal_names_the_line_and_the_command_that_allows_it(api: Api)
     assert "would be refused: shop.web" in await typed(api, "policy check", 1)
 
 
+async def test_blocking_vulnerability_policy_refuses_an_image_outside_the_registry(api: Api) -> None:
+    await typed(api, "policy set --level privileged --vulnerabilities block --severity critical --only-fixable")
+    assert "vulnerabilities: block from severity critical, if fixable" in await typed(api, "policy inspect")
+
+    assert "not in the cluster's registry" in await typed(api, DEPLOY, 1)
+
+    await typed(api, "policy set --stack shop --vulnerabilities ignore")
+    await typed(api, DEPLOY)
+
+
 async def test_a_dry_run_says_what_would_be_refused_and_changes_nothing(api: Api) -> None:
     await typed(api, "policy set --stack shop --level privileged")
     await typed(api, DEPLOY)
