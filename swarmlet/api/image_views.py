@@ -4,6 +4,7 @@ A caller sees the images of the stacks that it may read, and the upstream images
 is reported like one that does not exist.
 """
 
+import re
 from collections.abc import Iterator
 from functools import cached_property
 
@@ -33,18 +34,21 @@ class VisibleImages:
         Raises `NotFound`, or `HTTPConflict` if a short name matches several repositories.
         """
         found = []
-        if reference := ImageReference.parse(name):
-            for repository in self._state.image_manifests:
+        base, _, prefix = name.partition("@")
+        is_shortened = re.fullmatch("sha256:[0-9a-f]{12,63}", prefix) is not None  # as in tables
+        if reference := ImageReference.parse(base if is_shortened else name):
+            for repository, manifests in self._state.image_manifests.items():
                 is_short = not reference.registry and repository.partition("/")[2] in _paths_of(reference)
                 if is_short or repository == reference.repository:
-                    image = queries.find_manifest(self._state, repository, reference.digest or reference.effective_tag)
-                    found += [image] if image and self._is_visible(image) else []
+                    keys = [key for key in manifests if key.startswith(prefix)] if prefix else [reference.effective_tag]
+                    images = (queries.find_manifest(self._state, repository, key) for key in keys)
+                    found += [image for image in images if image and self._is_visible(image)]
         if not (reference and found):
             raise NotFound(f"the cluster has no image {quote_for_message(name)}: see 'swarmlet image ls'")
         if len(found) > 1:
-            candidates = " or ".join(sorted(image.repository for image in found))
+            candidates = " or ".join(sorted(f"{image.repository}@{image.digest}" for image in found))
             raise web.HTTPConflict(text=f"{name} is ambiguous: use the full name, {candidates}")
-        return found[0], "" if reference.digest else reference.effective_tag
+        return found[0], "" if prefix else reference.effective_tag
 
     def list(self, stack: str | None) -> Iterator[ImageView]:
         """Yield the tags, except those of attached artifacts, and the images in use that have no tag."""

@@ -124,7 +124,8 @@ def test_tag_rm_and_prune_spare_an_image_in_use(two: Cluster, tmp_path: Path) ->
     assert client.images.get(f"shop/web@{unused.digest}")
     assert cli_json(voter, "prune", "--older-than", "0")["manifests"] >= 1
 
-    assert f"swarmlet.internal/shop/web@{used['digest']}" in voter.cli("image", "ls", "shop").stdout
+    listed = voter.cli("image", "ls", "shop").stdout.splitlines()[1].split()[0]
+    assert client.images.get(listed).name == f"swarmlet.internal/shop/web@{used['digest']}"
     assert client.images.get("other/web").digest == used["digest"]
     with pytest.raises(ApiError, match="has no image"):
         client.images.get(f"shop/web@{unused.digest}")
