@@ -69,7 +69,8 @@ class Deployer:
         """Deploy, check that exactly the expected warning is given, and return the stored template."""
         status, reply = await self.send(image, token=token, **keys)
         assert status == 200, reply
-        assert [warning in text for text in reply["warnings"]] == [True] * bool(warning), reply["warnings"]
+        warnings = [text for text in reply["warnings"] if "swarmlet image scan" not in text]  # no scanner runs here
+        assert [warning in text for text in warnings] == [True] * bool(warning), warnings
         return self.state.services["shop.web"].value.spec.template
 
     async def refusal(self, image: str, token: str = TOKEN, **keys: object) -> str:
