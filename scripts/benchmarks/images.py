@@ -171,7 +171,7 @@ def main() -> int:
         Upstream(made, stand_ins())
         made.start()
         rows.append(measure_edits(NotesProject(made), NOTES_PORT, "a 2 MB image", given.rounds))
-        rows.append(measure_edits(GuestbookProject(made), GUESTBOOK_PORT, "the example (870 MB)", given.rounds))
+        rows.append(measure_edits(GuestbookProject(made), GUESTBOOK_PORT, "the example (300 MB)", given.rounds))
     return finish("images", rows)
 
 

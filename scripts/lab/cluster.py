@@ -222,10 +222,10 @@ class Cluster:
     def addresses(self) -> list[str]:
         return [host.address for host in self.hosts]
 
-    def start(self, *extra: str) -> None:
+    def start(self, *extra: str, timeout_s: float = READY_DEADLINE_S) -> None:
         for agent in self.agents:
             agent.start(self.addresses[:3], *extra)
-        self.wait_formed()
+        self.wait_formed(timeout_s)
 
     def wait_formed(self, timeout_s: float = READY_DEADLINE_S) -> None:
         """Wait until every agent knows the leader, all nodes are up and the expected number vote."""

@@ -58,7 +58,7 @@ def write_accepted(asked: Agent) -> bool:
 def show_the_main_job(cluster: Cluster) -> None:
     first = cluster.agents[0]
     say("1. Start an agent on each of three hosts, from configs/node1.toml … node3.toml")
-    timed("all three nodes are up and have elected a leader", cluster.start)
+    timed("all three nodes are up and have elected a leader", lambda: cluster.start(timeout_s=STEP_TIMEOUT_S))
     say(first.cli("node", "ls").stdout)
 
     say("2. swarmlet deploy hello -f scripts/lab/hello.yaml")

@@ -8,10 +8,11 @@ import subprocess
 import tempfile
 from collections import Counter
 from pathlib import Path
+from textwrap import dedent
 
 from lab import public_images
 from lab.cluster import Cluster, eventually
-from lab.hosts import NamespaceHost
+from lab.hosts import CONTAINERS_CONF, NamespaceHost
 from lab.image_layouts import Layout
 from lab.ports import a_free_port, is_port_listening
 from lab.registry import DEADLINE_S, REGISTRY, registry
@@ -29,8 +30,18 @@ insecure = true
 """
 BLOB_READ = re.compile(r'"GET /v2/\S+/blobs/(sha256:\w+) HTTP/1.1" 20[06] (\d+)')
 PUSH_TIMEOUT_S = 600.0
-PYTHON = "docker.io/library/python:3"
-STAND_INS = (PYTHON, "docker.io/library/nginx:alpine", "docker.io/library/postgres:17")
+STAND_INS = ("docker.io/library/python:3", "docker.io/library/nginx:alpine", "docker.io/library/postgres:17")
+UNUSED = (
+    "/var/www /var/lib/dpkg /usr/share/{doc,i18n,locale,man,mariadb,perl} /usr/sbin/{haproxy,mariadb*}",
+    "/usr/bin/{amtool,etcd*,mariadb*,my_print_defaults,perror,php*,prom*,replace,resolve*}",
+    "/usr/lib/{erlang,php,rabbitmq,*/libz3*,*/perl} /usr/lib/python3/dist-packages/{babel,celery,django}",
+)
+"""Two thirds of the shared root file system, which every host would otherwise download and unpack."""
+BASE = f"""\
+FROM {public_images.ALL_IN_ONE}
+RUN bash -c 'rm -rf {" ".join(UNUSED)}'
+COPY --chmod=755 pip /usr/local/bin/
+"""
 PIP = """\
 #!/usr/bin/python3
 # Stands in for `pip install -r FILE`, without an index: it fails unless the packages are installed already.
@@ -89,7 +100,7 @@ class Upstream:
 def stand_ins() -> Path:
     """Return cached registry content with the base images of the example application. Raises `CantBeHad`."""
     store = public_images.store()
-    cached = store.with_name(f"registry-{hashlib.sha256(repr((STAND_INS, PIP)).encode()).hexdigest()[:16]}")
+    cached = store.with_name(f"registry-{hashlib.sha256(repr((STAND_INS, BASE, PIP)).encode()).hexdigest()[:16]}")
     if not cached.exists():
         with tempfile.TemporaryDirectory(dir="/tmp") as temporary:
             _push_stand_ins(store, Path(temporary))
@@ -104,9 +115,17 @@ def _push_stand_ins(store: Path, directory: Path) -> None:
     context, timeout_s = directory / "context", public_images.STEP_TIMEOUT_S
     context.mkdir()
     (context / "pip").write_text(PIP)
-    (context / "Containerfile").write_text(f"FROM {PYTHON}\nCOPY --chmod=755 pip /usr/local/bin/\n")
-    run(*command, "build", "--pull=never", "--tag=localhost/python", str(context), timeout_s=timeout_s)
+    (directory / "containers.conf").write_text(CONTAINERS_CONF)
+    environment = {**os.environ, "CONTAINERS_CONF": str(directory / "containers.conf")}
+
+    def build(name: str, containerfile: str, option: str) -> None:
+        (context / "Containerfile").write_text(containerfile)
+        options = ("--pull=never", "--network=none", f"--tag={name}", option)
+        run(*command, "build", *options, str(context), timeout_s=timeout_s, env=environment)
+
+    build("localhost/base", BASE, "--squash-all")
     with registry(directory) as (address, _):
         for name in STAND_INS:
-            source = "localhost/python" if name == PYTHON else name
-            run(*command, "push", "--tls-verify=false", source, name.replace("docker.io", address), timeout_s=timeout_s)
+            target = name.replace("docker.io", address)
+            build(target, f"FROM localhost/base\n{dedent(public_images.IMAGES[name])}\n", "--layers=false")
+            run(*command, "push", "--tls-verify=false", target, timeout_s=timeout_s)
