@@ -49,7 +49,7 @@ class Project:
         self.environment = {"PATH": f"{programs}:{os.environ['PATH']}", "SWARMLET_BUILD_ENGINE": "podman"}
 
     def deploy(self, *options: str, asked: Agent | None = None) -> subprocess.CompletedProcess[str]:
-        words = ("deploy", self.stack, "--file", str(self.directory / "compose.yaml"), "--timeout=10m", *options)
+        words = ("deploy", self.stack, "--file", str(self.directory / "compose.yaml"), "--timeout=600", *options)
         return (asked or self.cluster.alive()[0]).cli(*words, timeout_s=DEPLOY_TIMEOUT_S, environment=self.environment)
 
     def built_at(self) -> float:
