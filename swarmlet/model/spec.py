@@ -19,7 +19,7 @@ from swarmlet.model.service.autoscale import Autoscale
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits
 from swarmlet.model.service.callers import AllowedSource
 from swarmlet.model.service.container import ContainerOptions, FileMode, FileMount, NetworkMode, PullPolicy
-from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, Port
+from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, Port, SharedMiddleware
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.service.placement import PRIORITY_MAX, Placement
 from swarmlet.model.service.rollout import RolloutPolicy
@@ -499,6 +499,8 @@ class ServiceSpec(FrozenModel):
     """If set, `replicas` is the count that the autoscaler chose last."""
     ingress: tuple[HttpRoute, ...] = ()
     """HTTP routes to the service."""
+    middlewares: dict[str, SharedMiddleware] = Field(default_factory=dict)
+    """Ingress middlewares that the service defines for the whole cluster, by name."""
     job: JobPolicy | None = None
     """Set if the service is a job, which has runs instead of replicas."""
 

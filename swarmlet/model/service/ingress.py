@@ -35,33 +35,98 @@ class IngressCanary(FrozenModel):
     percent: int = Field(ge=1, le=100)
 
 
-class HttpPolicy(FrozenModel):
-    """Access control, limits and rewriting for a route. The defaults allow all clients and change nothing."""
+class ForwardAuth(FrozenModel):
+    """A service that approves each request with a 2xx status. Any other response goes to the client."""
 
-    is_exact: bool = False
-    """Match the path exactly instead of as a prefix."""
-    strips_path: bool = False
-    redirect: str = ""
-    """Redirect clients to this URL, with the rest of their path appended, instead of proxying."""
-    plain: PlainHttpMode = PlainHttpMode.AUTO
+    service: str
+    """A service ID. While a stack is parsed, the name of one of its services."""
+    port: Port
+    target: str = "/"
+    """The path and query to request."""
+    request_headers: tuple[str, ...] = ()
+    """The client's headers to send to the service. Empty sends all."""
+    response_headers: tuple[str, ...] = ()
+    """Headers to copy from an approval to the request. The client's own values are always removed."""
+
+
+class PathRewrite(FrozenModel):
+    """A replacement in the request's path (`_util.linear_regex`)."""
+
+    pattern: str
+    replacement: str
+
+
+class RegexRedirect(FrozenModel):
+    """A redirect to the result of a replacement in the request's whole URL (`_util.linear_regex`)."""
+
+    pattern: str
+    replacement: str
+    is_permanent: bool = False
+
+
+class HttpMiddleware(FrozenModel):
+    """Access control, limits and rewriting for requests. The defaults allow all clients and change nothing."""
+
+    is_denied: bool = False
+    """Respond to every request with status 403."""
+    is_internal: bool = False
+    """Allow only clients in the node's `ingress.internal_networks`."""
+    allow_from: tuple[str, ...] = ()
+    """Allowed client CIDR ranges. Empty allows all."""
+    rate: RequestRateLimit | None = None
+    body_bytes_max: int = Field(default=0, ge=0)
+    """0: no limit."""
+    regex_redirects: tuple[RegexRedirect, ...] = ()
+    """The first that changes the URL applies, before authentication."""
+    users: dict[str, str] = Field(default_factory=dict)
+    """Allowed users and their bcrypt password hashes. Empty disables authentication."""
+    forward_auth: tuple[ForwardAuth, ...] = ()
+    """All must approve, in this order. They see the original path."""
+    rewrites: tuple[PathRewrite, ...] = ()
+    """Applied in this order, after authentication and `strips_path`."""
     request_headers: dict[str, str] = Field(default_factory=dict)
     """Headers to override in requests. An empty value removes the header."""
     response_headers: dict[str, str] = Field(default_factory=dict)
     """Headers to override in responses. An empty value removes the header."""
-    users: dict[str, str] = Field(default_factory=dict)
-    """Allowed users and their bcrypt password hashes. Empty disables authentication."""
-    allow_from: tuple[str, ...] = ()
-    """Allowed client CIDR ranges. Empty allows all."""
-    body_bytes_max: int = Field(default=0, ge=0)
-    """0: no limit."""
-    response_timeout_s: float = Field(default=60.0, gt=0)
-    """Timeout until the response begins."""
-    rate: RequestRateLimit | None = None
+    compresses: bool = False
+
+
+class SharedMiddleware(HttpMiddleware):
+    """A middleware that the routes of all stacks can use by name (`ServiceSpec.middlewares`)."""
+
+    is_default: bool = False
+    """Apply it to every route in the cluster."""
+
+
+class HttpPolicy(HttpMiddleware):
+    """The settings of a route: how it matches, its own middleware, and how it reaches tasks."""
+
+    is_exact: bool = False
+    """Match the path exactly instead of as a prefix."""
+    is_string_prefix: bool = False
+    """Match the prefix within a segment too, as Traefik does: `/admin` then matches `/admin.php`."""
+    middlewares: tuple[str, ...] = ()
+    """Names of shared middlewares. The route denies all requests while one is undefined."""
+    strips_path: bool = False
+    redirect: str = ""
+    """Redirect clients to this URL, with the rest of their path appended, instead of proxying."""
+    plain: PlainHttpMode = PlainHttpMode.AUTO
+    response_timeout_s: float = Field(default=60.0, ge=0)
+    """Timeout until the response begins. 0: no limit."""
     is_sticky: bool = False
     """Keep sending a client to the task that served it first."""
     is_http2: bool = False
     """Use cleartext HTTP/2 (h2c) to reach tasks, as gRPC requires."""
+    is_https: bool = False
+    """Use HTTP/1.1 over TLS to reach tasks, without verifying their certificates."""
+    is_passthrough: bool = False
+    """Select the route by SNI, and let the tasks terminate TLS."""
     canary: IngressCanary | None = None
+
+    @property
+    def is_proxied(self) -> bool:
+        """Whether the route sends requests to tasks."""
+        return not (self.redirect or self.is_denied)
 
 
 class HttpRoute(FrozenModel):

@@ -248,7 +248,7 @@ class HttpExchange:
             _set_backpressure(self._downstream, is_full)  # the request is complete, but the upgraded stream continues
         elif not self._is_complete and self.rule is not None:
             self._deadline = (
-                time.monotonic() + self.rule.rule.response_timeout_s
+                time.monotonic() + (self.rule.rule.response_timeout_s or NEVER)
                 if is_full and self.status < FINAL_STATUS_MIN
                 else NEVER
             )
@@ -308,7 +308,7 @@ class HttpExchange:
 
     def _end_upstream(self, upstream: Upstream) -> None:
         if self.rule is not None and self.status < FINAL_STATUS_MIN and self.status != SWITCHING_PROTOCOLS:
-            self._deadline = time.monotonic() + self.rule.rule.response_timeout_s
+            self._deadline = time.monotonic() + (self.rule.rule.response_timeout_s or NEVER)
         upstream.end(self._trailers)
 
     def send_local_reply(self, reply: IngressGeneratedResponse) -> None:

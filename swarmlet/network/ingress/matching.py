@@ -1,7 +1,8 @@
 """Matching of requests to ingress rules. No I/O.
 
 The most specific rule wins (see `rules.Rule`). If a host has no rule for the path, `*.parent` is tried, then `*`. The
-cost of a lookup depends on the number of path segments, not on the number of rules.
+cost of a lookup depends on the number of path segments and of distinct lengths of string prefixes, not on the number of
+rules.
 """
 
 from collections.abc import Iterable
@@ -32,11 +33,16 @@ class _HostRules(Generic[T]):
         self.prefixes: dict[bytes, T] = {}
         """Entries by path prefix without a trailing slash. The root prefix is empty."""
         self.longest = 0
+        self.strings: dict[int, dict[bytes, T]] = {}
+        """Entries with a string prefix, by its length and the prefix."""
 
     def add(self, entry: T) -> None:
         path = unquote_to_bytes(entry.rule.path)
         if entry.rule.is_exact:
             self.exact.setdefault(path, entry)
+            return
+        if entry.rule.is_string_prefix and path != b"/":
+            self.strings.setdefault(len(path), {}).setdefault(path, entry)
             return
         path = path.rstrip(b"/")
         self.prefixes.setdefault(path, entry)
@@ -46,11 +52,16 @@ class _HostRules(Generic[T]):
         entry = self.exact.get(path)
         if entry is not None:
             return entry
+        whole = path
         if len(path) > self.longest:
             # Truncate at the last slash before which a prefix could end.
             path = path[: path.rfind(b"/", 0, self.longest + 1)]
         while (entry := self.prefixes.get(path)) is None and path:
             path = path[: path.rfind(b"/")]
+        matched_bytes = len(path)
+        for length, entries in self.strings.items():
+            if length > matched_bytes and (longer := entries.get(whole[:length])) is not None:
+                entry, matched_bytes = longer, length
         return entry
 
 

@@ -27,6 +27,14 @@ class RequestPolicies:
     def __init__(self, rule: Rule) -> None:
         self._rule = rule
         self._allowed = [ip_network(network, strict=False) for network in rule.allow_from]
+        self._is_unsupported = (
+            rule.is_internal
+            or rule.auth_services
+            or rule.regex_redirects
+            or rule.rewrites
+            or rule.is_https
+            or rule.is_passthrough
+        )
         self._rates = RateLimiter(rule.rate) if rule.rate is not None else None
 
     def enforce(self, client: ClientInfo, request: RequestHead, now: float) -> None:
@@ -35,6 +43,10 @@ class RequestPolicies:
         Raises `IngressGeneratedResponse` to stop the request.
         """
         rule = self._rule
+        if rule.denial:
+            raise IngressGeneratedResponse(403, rule.denial)
+        if self._is_unsupported:
+            raise IngressGeneratedResponse(403, "this route uses a feature that this release lacks")
         if self._allowed and not is_in_networks(self._allowed, client.address):
             raise IngressGeneratedResponse(403, "client address not allowed")
         if self._rates is not None and (wait_s := self._rates.acquire_or_get_delay_s(client.address, now)) > 0:

@@ -31,6 +31,16 @@ class RateLimit(NamedTuple):
     burst: int
 
 
+class AuthService(NamedTuple):
+    """A forward auth service (`model.service.ingress.ForwardAuth`)."""
+
+    service: ServiceId
+    port: int
+    target: str = "/"
+    request_headers: tuple[str, ...] = ()
+    response_headers: tuple[str, ...] = ()
+
+
 class Rule(NamedTuple):
     """An ingress rule for one host and path.
 
@@ -43,7 +53,7 @@ class Rule(NamedTuple):
     path: str
     """Starts with a slash. Prefixes match whole segments: `/a` matches `/a` and `/a/b`, but not `/ab`."""
     backends: tuple[Backend, ...]
-    """The shares add up to 100. Empty if the rule redirects."""
+    """The shares add up to 100. Empty if the rule redirects or denies."""
     is_exact: bool = False
     """Match `path` exactly instead of as a prefix."""
     strips_path: bool = False
@@ -62,14 +72,32 @@ class Rule(NamedTuple):
     body_bytes_max: int = 0
     """Request body limit, or 0 for none."""
     response_timeout_s: float = 60.0
-    """Timeout until the service starts its response."""
+    """Timeout until the service starts its response, or 0 for none."""
     rate: RateLimit | None = None
     is_sticky: bool = False
     """Use a cookie to keep each client on the task that served it first."""
     is_http2: bool = False
     """Use HTTP/2 for connections to tasks."""
+    denial: str = ""
+    """If set, the reason with which every request gets status 403."""
+    is_string_prefix: bool = False
+    """The prefix may end within a segment: `/a` also matches `/ab`."""
+    is_internal: bool = False
+    """Allow only clients in the node's internal networks."""
+    auth_services: tuple[AuthService, ...] = ()
+    regex_redirects: tuple[tuple[str, str, bool], ...] = ()
+    """The pattern and replacement for the URL, and whether the redirect is permanent."""
+    rewrites: tuple[tuple[str, str], ...] = ()
+    """The pattern and replacement for the path."""
+    compresses: bool = False
+    is_https: bool = False
+    """Use TLS for connections to tasks."""
+    is_passthrough: bool = False
+    """Relay the host's TLS connections to the tasks without decrypting them."""
+    middlewares: tuple[str, ...] = ()
+    """Names of shared middlewares. The agent merges their settings into the other fields."""
 
     @property
     def service(self) -> str:
-        """The service that owns the rule, or empty for a redirect."""
+        """The service that owns the rule, or empty if it has no backend."""
         return self.backends[0].service if self.backends else ""

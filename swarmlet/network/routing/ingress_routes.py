@@ -2,57 +2,108 @@
 
 - One service serves each host and path. Admission enforces this; if two got through, the older service wins.
 - A service with `allow_from` serves only clients with those addresses.
+- Shared middlewares are merged into each rule that uses them. All restrictions apply together, and a rule denies if a
+  middleware is undefined or cannot be enforced.
 - A canary service that no longer exists gets no traffic.
 """
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from ipaddress import ip_network
 
 from swarmlet.model.ids import ServiceId
-from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
+from swarmlet.model.service.ingress import HttpMiddleware, HttpPolicy, HttpRoute, SharedMiddleware
 from swarmlet.model.spec import ServiceSpec
-from swarmlet.network.ingress.rules import ANY_HOST, Backend, RateLimit, Rule
+from swarmlet.network.ingress.rules import ANY_HOST, AuthService, Backend, RateLimit, Rule
 
 FULL_SHARE_PERCENT = 100
+NO_CLIENT_ALLOWED = "client address not allowed"
 
 
 def ingress_ports(spec: ServiceSpec) -> list[int]:
-    """Return the ports on which a service receives ingress requests, for its own rules or as a canary."""
-    own = {route.port for route, policy in spec.served_routes if not policy.redirect}
+    """Return the ports on which a service receives ingress requests, also as a canary or an auth service."""
+    own = {route.port for route, policy in spec.served_routes if policy.is_proxied}
     return sorted(own.union(spec.template.ingress_ports))
 
 
 def build_ingress_rules(service: ServiceId, spec: ServiceSpec) -> tuple[Rule, ...]:
     """Return the ingress rules that a service declares."""
-    return tuple(_rules(service, spec))
+    return tuple(_build_rule(service, spec, route, policy) for route, policy in spec.served_routes)
 
 
-def _rules(service: ServiceId, spec: ServiceSpec) -> Iterator[Rule]:
-    for route, policy in spec.served_routes:
-        allowed = policy.allow_from
-        if spec.allow_from is not None:
-            callers = [caller.addresses for caller in spec.allow_from if not caller.ports or route.port in caller.ports]
-            allowed = _intersect_ranges(filter(None, callers), allowed)
-            if not allowed:
-                continue  # no external client is allowed
-        yield Rule(
-            route.host or ANY_HOST,
-            route.path,
-            () if policy.redirect else tuple(_backends(service, route, policy)),
-            is_exact=policy.is_exact,
-            strips_path=policy.strips_path,
-            redirect=policy.redirect,
-            plain=policy.plain,
-            request_headers=tuple(policy.request_headers.items()),
-            response_headers=tuple(policy.response_headers.items()),
-            users=tuple(policy.users.items()),
-            allow_from=allowed,
-            body_bytes_max=policy.body_bytes_max,
-            response_timeout_s=policy.response_timeout_s,
-            rate=RateLimit(policy.rate.requests_per_s, policy.rate.burst) if policy.rate else None,
-            is_sticky=policy.is_sticky,
-            is_http2=policy.is_http2,
-        )
+def apply_shared_middlewares(rule: Rule, shared: Mapping[str, SharedMiddleware]) -> Rule:
+    """Return the rule with the default middlewares and those that it names merged in."""
+    if undefined := [name for name in rule.middlewares if name not in shared]:
+        return rule._replace(denial=f"the middleware {undefined[0]} is not defined")
+    defaults = sorted(name for name in shared if shared[name].is_default and name not in rule.middlewares)
+    names = tuple(dict.fromkeys((*defaults, *rule.middlewares)))
+    for name in reversed(names):
+        middleware = shared[name]
+        if name in defaults:  # an auth service must be able to show its login page
+            others = tuple(auth for auth in middleware.forward_auth if auth.service != rule.service)
+            middleware = middleware.model_copy(update={"forward_auth": others})
+        rule = _prepend_middleware(rule, middleware)
+    if rule.is_passthrough and (rule.users or rule.auth_services or rule.regex_redirects):
+        rule = rule._replace(denial="a middleware needs decrypted requests, which TLS passthrough lacks")
+    return rule._replace(middlewares=names) if names else rule
+
+
+def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy: HttpPolicy) -> Rule:
+    rule = Rule(
+        route.host or ANY_HOST,
+        route.path,
+        tuple(_backends(service, route, policy)) if policy.is_proxied else (),
+        is_exact=policy.is_exact,
+        strips_path=policy.strips_path,
+        redirect=policy.redirect,
+        plain=policy.plain,
+        response_timeout_s=policy.response_timeout_s,
+        is_sticky=policy.is_sticky,
+        is_http2=policy.is_http2,
+        is_string_prefix=policy.is_string_prefix,
+        is_https=policy.is_https,
+        is_passthrough=policy.is_passthrough,
+        middlewares=policy.middlewares,
+    )
+    if spec.allow_from is not None:
+        callers = [caller.addresses for caller in spec.allow_from if not caller.ports or route.port in caller.ports]
+        allowed = _intersect_ranges(filter(None, callers), ())
+        # Without the rule, a shorter prefix would serve its paths.
+        rule = rule._replace(allow_from=allowed, denial="" if allowed else NO_CLIENT_ALLOWED)
+    return _prepend_middleware(rule, policy)
+
+
+def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
+    """Return the rule with a middleware that runs before its current settings. The rule's own headers win."""
+    denial = "this route denies all requests" if middleware.is_denied else rule.denial
+    allowed, users = rule.allow_from or middleware.allow_from, rule.users or tuple(middleware.users.items())
+    if rule.allow_from and middleware.allow_from:
+        allowed = _intersect_ranges(rule.allow_from, middleware.allow_from)
+        denial = denial if allowed else NO_CLIENT_ALLOWED
+    if rule.users and middleware.users:
+        users = tuple(user for user in rule.users if user in middleware.users.items())
+        denial = denial if users else "the route's lists of users have no entry in common"
+    rates = [rate for rate in (rule.rate, middleware.rate) if rate is not None]
+    auth_services = (
+        AuthService(ServiceId(auth.service), auth.port, auth.target, auth.request_headers, auth.response_headers)
+        for auth in middleware.forward_auth
+    )
+    redirects = ((step.pattern, step.replacement, step.is_permanent) for step in middleware.regex_redirects)
+    return rule._replace(
+        denial=denial,
+        is_internal=rule.is_internal or middleware.is_internal,
+        allow_from=allowed,
+        users=users,
+        rate=RateLimit(min(rate.requests_per_s for rate in rates), min(rate.burst for rate in rates))
+        if rates
+        else None,
+        body_bytes_max=min(filter(None, (rule.body_bytes_max, middleware.body_bytes_max)), default=0),
+        auth_services=(*auth_services, *rule.auth_services),
+        regex_redirects=(*redirects, *rule.regex_redirects),
+        rewrites=(*((step.pattern, step.replacement) for step in middleware.rewrites), *rule.rewrites),
+        request_headers=(*middleware.request_headers.items(), *rule.request_headers),
+        response_headers=(*middleware.response_headers.items(), *rule.response_headers),
+        compresses=rule.compresses or middleware.compresses,
+    )
 
 
 def _backends(service: ServiceId, route: HttpRoute, policy: HttpPolicy) -> Iterator[Backend]:

@@ -111,6 +111,14 @@ def _steps(table: RouteTable, tasks: EndpointTracer, request: TracedRequest) -> 
     if not request.is_secure and rule.plain != "serve":
         condition = "" if rule.plain == "redirect" else " as soon as they trust the certificate"
         yield TraceStep("http", f"clients are redirected to HTTPS{condition}")
+    if rule.middlewares:
+        yield TraceStep("middlewares", ", ".join(rule.middlewares))
+    if rule.denial:
+        yield TraceStep("denied", rule.denial, passed=False)
+    if rule.is_passthrough:
+        yield TraceStep("tls", "connections are passed through, so clients see the task's own certificate")
+    for pattern, replacement, _ in rule.regex_redirects:
+        yield TraceStep("redirect", f"URLs that match {pattern} are redirected to {replacement}")
     for condition in _conditions(rule):
         yield TraceStep("requires", condition)
     if rule.redirect:
@@ -130,6 +138,10 @@ def _describe_match(rule: Rule) -> str:
 def _conditions(rule: Rule) -> Iterator[str]:
     if rule.allow_from:
         yield f"a client address in {', '.join(rule.allow_from)}"
+    if rule.is_internal:
+        yield "a client address in ingress.internal_networks"
+    for auth in rule.auth_services:
+        yield f"approval by {auth.service} on port {auth.port}"
     if rule.users:
         yield f"basic authentication as {' or '.join(sorted(name for name, _ in rule.users))}"
     if rule.rate is not None:

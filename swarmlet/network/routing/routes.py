@@ -32,6 +32,7 @@ from swarmlet.model.observed import ZONE_LABEL, Health, Liveness, ObservedState,
 from swarmlet.model.revisions import NO_REVISION
 from swarmlet.model.service.balancing import Balancing, BalancingMethod, ConnectionLimits, Locality
 from swarmlet.model.service.container import NetworkMode
+from swarmlet.model.service.ingress import SharedMiddleware
 from swarmlet.model.spec import ServiceMode, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.network.ingress.rules import Rule
@@ -47,7 +48,12 @@ from swarmlet.network.protocol.table import (
     callers_for_ports,
     route_for_port,
 )
-from swarmlet.network.routing.ingress_routes import build_ingress_rules, drop_missing_canary, ingress_ports
+from swarmlet.network.routing.ingress_routes import (
+    apply_shared_middlewares,
+    build_ingress_rules,
+    drop_missing_canary,
+    ingress_ports,
+)
 
 
 class PortConflict(Struct, frozen=True):
@@ -72,6 +78,16 @@ class RuleConflict(Struct, frozen=True):
         return f"the ingress of {self.refused} at {self.place} is taken by {self.keeper}"
 
 
+class UndefinedMiddleware(Struct, frozen=True):
+    """A shared middleware that a service's ingress names although no service defines it."""
+
+    name: str
+    refused: ServiceId
+
+    def __str__(self) -> str:
+        return f"the ingress of {self.refused} denies requests until x-swarmlet.middlewares defines '{self.name}'"
+
+
 class RouteDerivationFailure(Struct, frozen=True):
     """A service whose routes could not be derived."""
 
@@ -90,7 +106,7 @@ class RouteTable(Struct, frozen=True):
     """All services that have a service IP, sorted."""
     rules: tuple[Rule, ...] = ()
     """The ingress rules, at most one per host and path."""
-    conflicts: tuple[PortConflict | RuleConflict, ...] = ()
+    conflicts: tuple[PortConflict | RuleConflict | UndefinedMiddleware, ...] = ()
     faults: tuple[RouteDerivationFailure, ...] = ()
 
     @classmethod
@@ -154,9 +170,10 @@ class RouteTableBuilder:
             return
         try:
             routes = _build_service_routes(service, state, observed, self._local)
-            rules = build_ingress_rules(service, state.services[service].value.spec)
+            spec = state.services[service].value.spec
+            rules = build_ingress_rules(service, spec)
             self._claims[service] = _Claims(
-                state.services[service].created, routes, _build_service_record(service, state), rules
+                state.services[service].created, routes, _build_service_record(service, state), rules, spec.middlewares
             )
         except Exception as error:  # noqa: BLE001 - whatever it is, it is this service's alone
             self._faults[service] = RouteDerivationFailure(service, f"{type(error).__name__}: {error}")
@@ -164,7 +181,8 @@ class RouteTableBuilder:
     def _merge_claims(self, state: ClusterState) -> RouteTable:
         routes: dict[PublishedAddress, Route] = {}
         rules: dict[tuple[str, str, bool], tuple[ServiceId, Rule]] = {}
-        conflicts: list[PortConflict | RuleConflict] = []
+        conflicts: list[PortConflict | RuleConflict | UndefinedMiddleware] = []
+        shared: dict[str, SharedMiddleware] = {}
         for service, claims in sorted(self._claims.items(), key=lambda item: (item[1].created, item[0])):
             for published, route in claims.routes.items():
                 if published in routes:
@@ -173,13 +191,19 @@ class RouteTableBuilder:
                     conflicts.append(PortConflict(published, keeper="the cluster's own network", refused=service))
                 else:
                     routes[published] = route
+            for name, middleware in claims.middlewares.items():
+                shared.setdefault(name, middleware)
             for rule in claims.rules:
                 owner, _ = rules.setdefault((rule.host, rule.path, rule.is_exact), (service, rule))
                 if owner != service:
                     conflicts.append(RuleConflict(rule.host + rule.path, keeper=owner, refused=service))
         named = tuple(claims.named for _, claims in sorted(self._claims.items()) if claims.named is not None)
         faults = tuple(fault for _, fault in sorted(self._faults.items()))
-        served = tuple(drop_missing_canary(rule, self._claims) for _, rule in rules.values())
+        used = {(name, service) for service, rule in rules.values() for name in rule.middlewares}
+        conflicts += (UndefinedMiddleware(name, service) for name, service in sorted(used) if name not in shared)
+        served = tuple(
+            apply_shared_middlewares(drop_missing_canary(rule, self._claims), shared) for _, rule in rules.values()
+        )
         return RouteTable(routes, named, served, tuple(conflicts), faults)
 
 
@@ -188,7 +212,8 @@ class _Claims(NamedTuple):
     """When the service was created. The oldest service wins a conflict."""
     routes: Mapping[PublishedAddress, Route]
     named: ServiceEntry | None
-    rules: tuple[Rule, ...] = ()
+    rules: tuple[Rule, ...]
+    middlewares: Mapping[str, SharedMiddleware]
 
 
 def _is_cluster_ip(host: str, state: ClusterState) -> bool:

@@ -42,6 +42,7 @@ RULES: tuple[Rule, ...] = (
     ports.check_port_conflicts,
     ports.check_reserved_ports,
     ingress.check_ingress_conflicts,
+    ingress.check_middleware_conflicts,
     nodes.check_label_syntax,
     nodes.check_label_count,
     nodes.check_node_deletion,

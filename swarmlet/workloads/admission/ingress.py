@@ -1,4 +1,4 @@
-"""Admission rule: each ingress host and path belongs to one service in the cluster.
+"""Admission rule: each ingress host and path, and each middleware name, belongs to one service in the cluster.
 
 As with ports, the current owner keeps a route, including routes it needs for a rollback until its rollout is done. Only
 newly added routes are checked.
@@ -42,6 +42,22 @@ def check_ingress_conflicts(review: AdmissionReview) -> Iterator[AdmissionRefusa
             why = f"'{owner}' keeps it until its rollout is done" if for_return else f"'{owner}' already serves it"
             message = f"'{id_}' cannot serve {place}: {why}; write another host or path"
             yield AdmissionRefusal("route-conflict", SERVICES + id_, message, RefusalKind.CONFLICT, key=INGRESS)
+
+
+def check_middleware_conflicts(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
+    """Reject shared middlewares whose name belongs to another service."""
+    state, change = review.state, review.change
+    wanted = [(id_, name) for id_, spec in change.services.items() for name in spec.middlewares]
+    if not wanted:
+        return
+    others = current_and_rollback_specs(state, change.unchanged_services(state))
+    owners = {name: id_ for id_, spec, _ in others for name in spec.middlewares}
+    for id_, name in wanted:
+        if (owner := owners.setdefault(name, id_)) != id_:
+            message = f"'{id_}' cannot define the middleware '{name}': '{owner}' already does; write another name"
+            yield AdmissionRefusal(
+                "route-conflict", SERVICES + id_, message, RefusalKind.CONFLICT, key="x-swarmlet.middlewares"
+            )
 
 
 def new_ingress_locations(review: AdmissionReview) -> list[tuple[ServiceId, IngressLocation]]:

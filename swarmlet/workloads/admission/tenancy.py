@@ -3,6 +3,7 @@
 - An existing volume belongs to the stack that it was created for, even after that stack is removed.
 - A network or a new volume belongs to the stack whose name prefixes it (`shop_data`).
 - An ingress host belongs to the stacks that serve it, by name or by wildcard.
+- A shared ingress middleware decides about other stacks' requests, so it needs a cluster-wide deployer.
 - Network file systems are not allowed: their server trusts the node, which mounts them as root.
 - A required anti-affinity is symmetric, so it may name only the deployer's own stacks.
 - A pushed image belongs to the stack in its name. A user who may pull it may deploy it.
@@ -28,7 +29,9 @@ from swarmlet.workloads.admission.volumes import find_volumes_named
 
 NETWORK, VOLUME, HOST, PRIORITY = "network", "volume", "ingress host", "priority"
 SHARE, ANTI_AFFINITY, IMAGE = "network file system", "anti-affinity to", "image"
+MIDDLEWARE = "shared middleware"
 COMPOSE_KEYS = {
+    MIDDLEWARE: "x-swarmlet.middlewares",
     NETWORK: "networks",
     VOLUME: "volumes",
     SHARE: "volumes",
@@ -36,6 +39,11 @@ COMPOSE_KEYS = {
     PRIORITY: "x-swarmlet.priority",
     ANTI_AFFINITY: "x-swarmlet",
     IMAGE: "image",
+}
+NEVER_ALLOWED = {
+    PRIORITY: "it would preempt tasks of other stacks; write 0 or less",
+    SHARE: "it may hold another stack's files; remove `driver_opts`",
+    MIDDLEWARE: "routes of other stacks could depend on it; write its keys in the route",
 }
 
 
@@ -121,10 +129,8 @@ class _Tenancy:
         if used.kind == IMAGE:
             is_allowed = may_pull_image(self._principal, stack, used.name)
             return "" if is_allowed else "it is another stack's; ask for the permission 'inspect' on that stack"
-        if used.kind == PRIORITY:
-            return "it would preempt tasks of other stacks; write 0 or less"
-        if used.kind == SHARE:
-            return "it may hold another stack's files; remove `driver_opts`"
+        if used.kind in NEVER_ALLOWED:
+            return NEVER_ALLOWED[used.kind]
         if used.kind == ANTI_AFFINITY:
             is_own = self._principal.has_permission(Permission.DEPLOY, used.name.partition(".")[0])
             return "" if is_own else "it would keep that service off nodes; write `required: false`"
@@ -169,6 +175,7 @@ def _used_by(service: Service) -> Iterator[SharedResource]:
     volumes = (each.source for each in spec.template.mounts if each.kind is MountKind.VOLUME)
     yield from (SharedResource(VOLUME, name) for name in volumes if name)
     yield from (SharedResource(HOST, route.host) for route, _ in spec.served_routes)
+    yield from (SharedResource(MIDDLEWARE, name, shared.model_dump_json()) for name, shared in spec.middlewares.items())
     shares = (each.driver_options for each in spec.template.mounts if each.is_shared)
     yield from (SharedResource(SHARE, each.get("device", ""), f"{each['type']} {each.get('o', '')}") for each in shares)
     yield from (

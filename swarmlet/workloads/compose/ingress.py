@@ -7,11 +7,12 @@ were written for another program.
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from typing import TypeVar
 
 from msgspec.structs import replace
 
 from swarmlet.model.service.container import NetworkMode
-from swarmlet.model.service.ingress import HttpRoute
+from swarmlet.model.service.ingress import HttpMiddleware, HttpRoute, SharedMiddleware
 from swarmlet.model.spec import HttpProbe, ServiceSpec, TcpProbe
 from swarmlet.workloads.compose.parse_context import ParseContext, compose_error_at, suggest_closest
 from swarmlet.workloads.compose.proxy_labels import caddy, traefik
@@ -21,6 +22,7 @@ from swarmlet.workloads.compose.service.ingress import HTTP_PORT, ROUTES_MAX, ch
 from swarmlet.workloads.compose.service.service import ParsedService
 from swarmlet.workloads.compose.yaml_nodes import Node
 
+M = TypeVar("M", bound=HttpMiddleware)
 Services = Mapping[str, ParsedService]
 _PROXY_IMAGE = re.compile(r"(^|/)(traefik|caddy-docker-proxy)([:@]|$)")
 _HTTP_PORTS = frozenset({80, 443})
@@ -33,6 +35,7 @@ def add_ingress_routes(services: Services, declared: Services, reading: ParseCon
     """
     stack = _RouteCollector(services, declared, reading)
     for name, service in services.items():
+        stack.add_shared_middlewares(name, service)
         if service.keys.ours.has_key("ingress"):
             stack.add_declared_routes(name, service)
     for name, service in services.items():
@@ -52,28 +55,52 @@ class _RouteCollector:
         self._routes: dict[str, list[HttpRoute]] = defaultdict(list)
         self._ports: dict[str, set[int]] = defaultdict(set)
         """Ports to which the ingress forwards, by service. Guessed ports are excluded."""
+        self._shared: dict[str, dict[str, SharedMiddleware]] = defaultdict(dict)
         all_labels = (label for service in declared.values() for label in _proxy_labels(service))
         self._middlewares = traefik.group_labels_by_name(all_labels, "middlewares")
         self._proxy = reading.given.proxy or next((name for name in services if _is_proxy(services[name])), "")
 
     def apply_routes(self, name: str, service: ParsedService) -> ParsedService:
-        if not self._routes[name] and not self._ports[name]:
+        if not (self._routes[name] or self._ports[name] or self._shared[name]):
             return service
         template = service.spec.template.model_copy(update={"ingress_ports": tuple(sorted(self._ports[name]))})
-        spec = service.spec.model_copy(update={"ingress": tuple(self._routes[name]), "template": template})
-        return replace(service, spec=spec)
+        update = {"ingress": tuple(self._routes[name]), "middlewares": self._shared[name], "template": template}
+        return replace(service, spec=service.spec.model_copy(update=update))
 
     def check_canary_analysis(self, name: str, service: ParsedService) -> None:
         """Reject canary analysis on a service without ingress traffic, because it would wait forever."""
         canary = service.spec.rollout.canary
         gets_requests = self._ports[name] or any(
-            route.policy and not route.policy.redirect for route in self._routes[name]
+            route.policy and route.policy.is_proxied for route in self._routes[name]
         )
         if canary is not None and canary.analysis is not None and not gets_requests:
             message = "has an analysis, which needs requests from the ingress: write 'ingress', or remove 'analysis'"
             service.keys.ours.rollout.report_error("canary", message)
 
     # Routes from x-swarmlet
+
+    def add_shared_middlewares(self, name: str, service: ParsedService) -> None:
+        extension = service.keys.ours
+        for title, middleware in extension.middlewares.items():
+            with self._reading.collect_errors():
+                node = extension.node_for_key("middlewares") or extension.node
+                self._shared[name][title] = self._resolve_auth_services(middleware, node)
+
+    def _resolve_auth_services(self, middleware: M, node: Node) -> M:
+        """Validate the forward auth services and replace their names with full ids. Raises `ComposeError`."""
+        resolved = []
+        for auth in middleware.forward_auth:
+            if auth.service not in self._services:
+                remedy = suggest_closest(auth.service, self._services, "the name of one, or use a shared middleware")
+                raise compose_error_at(node, f"forward auth: {auth.service} is not a service of this stack, {remedy}")
+            if reason := _ingress_blocker(self._services[auth.service].spec):
+                raise compose_error_at(node, f"forward auth: {auth.service} {reason}")
+            self._ports[auth.service].add(auth.port)
+            resolved.append(auth.model_copy(update={"service": f"{self._reading.stack}.{auth.service}"}))
+        return middleware.model_copy(update={"forward_auth": tuple(resolved)}) if resolved else middleware
+
+    def _with_auth_services(self, route: HttpRoute, node: Node) -> HttpRoute:
+        return route.model_copy(update={"policy": route.policy and self._resolve_auth_services(route.policy, node)})
 
     def add_declared_routes(self, name: str, service: ParsedService) -> None:
         extension = service.keys.ours
@@ -85,7 +112,7 @@ class _RouteCollector:
             with self._reading.collect_errors():
                 known_ports = _declared_ports(service) or _probed_ports(service.spec)
                 port = choose_http_port(known_ports)
-                if port is None and route_fields.port is None and not route_fields.redirect:
+                if port is None and route_fields.port is None and not (route_fields.redirect or route_fields.is_denied):
                     ports = ", ".join(map(str, sorted(known_ports)))
                     raise compose_error_at(
                         route_fields.node, f"the service names several ports ({ports}), write 'port: …' here"
@@ -94,7 +121,8 @@ class _RouteCollector:
                     if (owner := self._claim_route(route, name)) is not None:
                         message = f"services.{owner} already serves {_host_and_path(route)}, write another host or path"
                         raise compose_error_at(route_fields.node, message)
-                    self._add(name, self._with_canary(route, name, route_fields.node))
+                    resolved = self._with_auth_services(route, route_fields.node)
+                    self._add(name, self._with_canary(resolved, name, route_fields.node))
         if len(self._routes[name]) > ROUTES_MAX and node is not None:
             self._reading.report_error(node, f"has more than {ROUTES_MAX} hosts and paths, write fewer")
 
@@ -142,12 +170,13 @@ class _RouteCollector:
             self._reading.warn(labelled_route.node, message)
             return
         is_certain = labelled_route.port is not None or bool(known_ports)
-        if not is_certain and not labelled_route.policy.redirect:
+        if not is_certain and labelled_route.policy.is_proxied:
             remedy = "if it listens on another port, write 'expose: [\"8080\"]'"
             self._reading.warn(
                 labelled_route.node, f"no port is specified, so requests go to port {HTTP_PORT}: {remedy}"
             )
-        self._add(name, route, is_certain=is_certain)
+        with self._reading.collect_errors():
+            self._add(name, self._with_auth_services(route, labelled_route.node), is_certain=is_certain)
 
     def _claim_route(self, route: HttpRoute, name: str) -> str | None:
         """Claim the route's host and path for service `name`, or return the service that already has it."""
@@ -159,7 +188,7 @@ class _RouteCollector:
 
     def _add(self, name: str, route: HttpRoute, *, is_certain: bool = True) -> None:
         self._routes[name].append(route)
-        if is_certain and route.policy is not None and not route.policy.redirect:
+        if is_certain and route.policy is not None and route.policy.is_proxied:
             self._ports[name].add(route.port)
 
 

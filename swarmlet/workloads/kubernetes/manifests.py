@@ -145,7 +145,7 @@ def _service(names: KubernetesNames, name: str, ports: Mapping[tuple[int, str], 
 
 def _ingress(member: PodMember) -> list[Document]:
     names = member.names
-    routes = [route for route in member.spec.ingress if not (route.policy and route.policy.redirect)]
+    routes = [route for route in member.spec.ingress if route.policy is None or route.policy.is_proxied]
     if not routes:
         return []
     backend = names.name_with_suffix("http")
@@ -193,8 +193,9 @@ def _note_unsupported_settings(member: PodMember, group: PodGroup) -> None:
     notes.add_if(
         has_route_policies,
         "x-swarmlet.ingress",
-        "redirects and conditions such as basic_auth are annotations of your ingress controller: add them",
+        "redirects and conditions such as basic_auth or deny are annotations of your ingress controller: add them",
     )
+    notes.add_if(spec.middlewares, "x-swarmlet.middlewares", "they are settings of your ingress controller: add them")
     notes.add_if(spec.balancing != Balancing(), "x-swarmlet.balance", "a client may get any pod")
     notes.add_if(spec.connections != ConnectionLimits(), "x-swarmlet.connections", "a Service has no such limits")
     notes.add_if(

@@ -11,6 +11,7 @@ from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary,
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.network.ingress.rules import Backend, RateLimit, Rule
 from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, RoutedEndpoint, backend_route_key
+from swarmlet.network.routing.ingress_routes import NO_CLIENT_ALLOWED
 from swarmlet.network.routing.routes import RouteTable
 from tests.network.network_builders import (
     ALICE,
@@ -121,12 +122,12 @@ def test_oldest_service_wins_a_route_conflict_which_is_reported() -> None:
 
 
 def test_service_allow_from_restricts_ingress_clients() -> None:
-    def allowed(callers: tuple[AllowedSource, ...], *ranges: str) -> list[tuple[str, ...]]:
+    def allowed(callers: tuple[AllowedSource, ...], *ranges: str) -> list[str | tuple[str, ...]]:
         route = SHOP.model_copy(update={"policy": HttpPolicy(allow_from=ranges)})
-        return [rule.allow_from for rule in rules_of(answering(route, allow_from=callers))]
+        return [rule.denial or rule.allow_from for rule in rules_of(answering(route, allow_from=callers))]
 
     outside, inside = AllowedSource(addresses="192.0.2.0/24"), AllowedSource(service="shop.front")
     assert allowed((inside, outside)) == [("192.0.2.0/24",)]
     assert allowed((outside,), "192.0.2.64/26", "10.0.0.0/8") == [("192.0.2.64/26",)]
-    assert allowed((inside,)) == []
-    assert allowed((outside.model_copy(update={"ports": (9100,)}),)) == []
+    assert allowed((inside,)) == [NO_CLIENT_ALLOWED]
+    assert allowed((outside.model_copy(update={"ports": (9100,)}),)) == [NO_CLIENT_ALLOWED]

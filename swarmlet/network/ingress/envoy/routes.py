@@ -35,20 +35,23 @@ DASHES_MAX = 4
 """Limit for header names that a rule replaces, because Envoy must remove every spelling with underscores."""
 CLIENT = "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%"
 SET_BY_ENVOY = frozenset({"x-request-id", "x-forwarded-proto"})
+DIRECT_FIELDS = (
+    "host", "path", "backends", "is_exact", "strips_path", "plain", "request_headers", "response_headers",
+    "response_timeout_s", "is_http2", "middlewares",
+)  # fmt: skip
+"""The fields of a rule that Envoy implements. A rule that sets any other field goes to the embedded engine."""
 RETRY_BEFORE_SENDING = "connect-failure,refused-stream,reset-before-request"
 
 
 def direct_endpoints(rule: Rule, route: Route) -> list[RoutedEndpoint]:
     """Return the endpoints that Envoy contacts directly for an ingress rule; none if the built-in proxy serves it."""
-    has_client_policy = rule.users or rule.allow_from or rule.rate or rule.body_bytes_max
-    chooses_tasks = (
-        rule.is_sticky or len(rule.backends) != 1 or route.scales_to_zero or route.choice != DEFAULT_BALANCING
-    )
+    has_other_settings = rule != Rule(**{name: getattr(rule, name) for name in DIRECT_FIELDS})
+    chooses_tasks = len(rule.backends) != 1 or route.scales_to_zero or route.choice != DEFAULT_BALANCING
     edited = [name.lower().replace("_", "-") for name, _ in (*rule.request_headers, *rule.response_headers)]
     has_odd_edits = any(name == "host" or name.count("-") > DASHES_MAX for name in edited)
     wants_proxy_header = any(endpoint.target_port in endpoint.proxy_protocol_ports for endpoint in route.endpoints)
     if (
-        has_client_policy
+        has_other_settings
         or chooses_tasks
         or has_odd_edits
         or wants_proxy_header
@@ -142,7 +145,7 @@ class _RouteBuilder:
         if is_repeatable:
             headers.append({"name": ":method", "string_match": {"safe_regex": {"regex": "GET|HEAD|OPTIONS|DELETE"}}})
             headers.append({"name": "content-length", "present_match": False})
-        elif not rule.is_http2:
+        elif not rule.is_http2 and rule.response_timeout_s:
             action["idle_timeout"] = format_duration(max(limits.STALL_TIMEOUT_S, rule.response_timeout_s + 1))
         forwarding_headers = self._forwarding_headers()
         if rule.strips_path and (prefix := path.rstrip("/")):

@@ -51,7 +51,12 @@ from swarmlet.workloads.compose.keys import (
 from swarmlet.workloads.compose.parse_context import ParseContext, compose_error_at
 from swarmlet.workloads.compose.service.callers import CallerFields, read_allowed_caller
 from swarmlet.workloads.compose.service.health import HealthProbeFields, ReadinessProbeFields, http_path
-from swarmlet.workloads.compose.service.ingress import REQUESTS_MAX, RouteFields
+from swarmlet.workloads.compose.service.ingress import (
+    REQUESTS_MAX,
+    RouteFields,
+    SharedMiddlewareFields,
+    read_shared_middlewares,
+)
 from swarmlet.workloads.compose.service.placement import ExtensionPlacementFields, TolerationFields
 from swarmlet.workloads.compose.yaml_nodes import Mapping, Node
 
@@ -528,6 +533,8 @@ class SwarmletExtensionFields(ComposeMapping):
 
     See [Ingress](../guides/ingress.md).
     """
+    middlewares = key(read_shared_middlewares, EMPTY, below=SharedMiddlewareFields, suffix=".*")
+    """[Ingress middlewares](../guides/ingress.md#share-middlewares) that the routes of all stacks can use, by name."""
     scale_to_zero = key(ScaleToZeroFields, None)
     """[Stop all tasks while the service is idle](../guides/service-discovery.md#scale-to-zero).
 

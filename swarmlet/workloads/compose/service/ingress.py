@@ -9,27 +9,42 @@ import re
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
+from swarmlet._util.linear_regex import Substitution
 from swarmlet.errors import quote_for_message
 from swarmlet.model.secrets import SecretKind, secret_id, secret_owner_stack
-from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttpMode, RequestRateLimit
+from swarmlet.model.service.ingress import (
+    ForwardAuth,
+    HttpPolicy,
+    HttpRoute,
+    IngressCanary,
+    PathRewrite,
+    PlainHttpMode,
+    RegexRedirect,
+    RequestRateLimit,
+    SharedMiddleware,
+)
 from swarmlet.workloads.compose import scalars as read
 from swarmlet.workloads.compose.keys import (
     EMPTY,
     ComposeMapping,
     ConvertibleMapping,
     key,
+    list_key,
     list_reader,
     nested_key,
+    read_named_entries,
     required_key,
 )
 from swarmlet.workloads.compose.parse_context import ParseContext, compose_error_at, suggest_closest
 from swarmlet.workloads.compose.service.callers import read_cidr
-from swarmlet.workloads.compose.yaml_nodes import Mapping, Node, Sequence
+from swarmlet.workloads.compose.yaml_nodes import Mapping, MappingEntry, Node, Sequence
 
 HTTP_PORT = 80
 ROUTES_MAX = 500
 """Maximum number of routes per service. Every node keeps all routes in memory, with a certificate per host."""
 HEADERS_MAX, USERS_MAX = 100, 1_000
+STEPS_MAX = 10
+"""Maximum length of each list of redirects, rewrites, auth services and middlewares."""
 REQUESTS_MAX = 1_000_000
 TIMEOUT_S_MAX = 24 * 3600.0
 _LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
@@ -37,6 +52,9 @@ HOST = re.compile(rf"(?=.{{1,253}}$)(\*\.)?{_LABEL}(\.{_LABEL})*")
 """The pattern of a host name, in lower case as in certificates."""
 _PATH = r"/[A-Za-z0-9._~!$&'()+,;=:@%/-]*"
 _URL = re.compile(rf"https?://(?P<host>{_LABEL}(\.{_LABEL})*)(:[0-9]{{1,5}})?(?P<path>{_PATH})?")
+AUTH_URL = re.compile(r'http://(?P<service>[A-Za-z0-9_.-]+)(:(?P<port>[1-9][0-9]{0,4}))?(?P<target>/[!"$-~]{0,2000})?')
+"""The pattern of a forward auth service's address."""
+MIDDLEWARE_NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}"
 _HEADER = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,100}")
 _HEADER_VALUE = re.compile(r"[\t -~]{0,4000}")
 _HOP_BY_HOP_HEADERS = frozenset(
@@ -45,6 +63,7 @@ _HOP_BY_HOP_HEADERS = frozenset(
 """Hop-by-hop headers (RFC 9110, 7.6.1)."""
 BCRYPT = re.compile(r"\$2[abxy]?\$(0[4-9]|1[0-4])\$[./A-Za-z0-9]{53}")
 """The pattern of a bcrypt hash with a cost of at most 14. Higher costs take seconds of CPU per password."""
+_PASSTHROUGH_KEYS = frozenset({"host", "port", "protocol", "deny", "internal", "allow_from", "middlewares"})
 _PROXY_LABEL = re.compile(r"(?i:traefik\.)|caddy(_[0-9]+)?(\.|$)")
 
 
@@ -86,18 +105,26 @@ def check_url_path(node: Node, path: str) -> str:
     return read.check_pattern(node, path, _PATH, "is not a valid URL path, write one like /api")
 
 
-class ExactPathFields(ComposeMapping):
-    """The `path: {exact: PATH}` syntax, which matches a path exactly instead of as a prefix."""
+class PathFields(ComposeMapping):
+    """The long syntax of a route's `path`, for matches other than a prefix of whole segments."""
 
-    exact = required_key(lambda node: check_url_path(node, read.string(node)), "/api")
-    """Match only this path. Required."""
+    exact = key(lambda node: check_url_path(node, read.string(node)), "")
+    """Match only this path."""
+    starts_with = key(lambda node: check_url_path(node, read.string(node)), "")
+    """Match every path that starts with this text: `/admin` also matches `/admin.php`."""
+
+    def check(self) -> None:
+        """Require exactly one kind of match."""
+        if self.has_key("exact") == self.has_key("starts_with"):
+            raise self.missing_key_error("needs either 'exact' or 'starts_with', write 'exact: /api'")
 
 
-def _path(node: Node, reading: ParseContext) -> tuple[str, bool]:
-    """Parse a route's path and return it with whether it must match exactly."""
+def _path(node: Node, reading: ParseContext) -> tuple[str, bool, bool]:
+    """Parse a route's path, and return it with `is_exact` and `is_string_prefix`."""
     if isinstance(node, Mapping):
-        return ExactPathFields(node, reading).exact, True
-    return check_url_path(node, read.string(node)).rstrip("/") or "/", False
+        fields = PathFields(node, reading)
+        return fields.exact or fields.starts_with or "/", bool(fields.exact), bool(fields.starts_with)
+    return check_url_path(node, read.string(node)).rstrip("/") or "/", False, False
 
 
 def path_matches_route(request_path: str, path: str, *, is_exact: bool) -> bool:
@@ -223,18 +250,146 @@ class CertificateSecrets(ComposeMapping):
     """The secret with the PEM private key, which is stored encrypted. Required."""
 
 
-class RouteFields(ComposeMapping):
+def regex_problem(pattern: str, replacement: str) -> str:
+    """Return why the pattern and replacement of a redirect or rewrite are unusable, or "" if they are valid."""
+    if not re.fullmatch(r"[!-~]*", replacement):
+        return f"{quote_for_message(replacement)} is not valid in a URL, write spaces and the like as %20"
+    try:
+        Substitution(pattern, replacement)
+    except ValueError as error:
+        return f"{quote_for_message(pattern)} is not a usable pattern ({error}), write it in RE2 syntax"
+    return ""
+
+
+class SubstitutionFields(ComposeMapping):
+    """The keys that regex redirects and rewrites share."""
+
+    pattern = required_key(read.string, "^/old/(.*)")
+    """A regular expression in RE2 syntax. Required."""
+    replacement = required_key(read.string, "/new/$${1}")
+    """The replacement for each match, in which `$${1}` is the first group. Required."""
+
+    def check(self) -> None:
+        """Reject a pattern that is invalid or too costly."""
+        if problem := regex_problem(self.pattern, self.replacement):
+            raise compose_error_at(self.node, problem)
+
+
+class RewriteFields(SubstitutionFields, ConvertibleMapping[PathRewrite]):
+    """The keys of one item of `rewrite`."""
+
+    model = PathRewrite
+
+
+class RegexRedirectFields(SubstitutionFields, ConvertibleMapping[RegexRedirect]):
+    """The keys of one item of `redirect_regex`."""
+
+    model = RegexRedirect
+    is_permanent = key(read.boolean, False, name="permanent")
+    """`true` responds with status 301 instead of 302, or 308 instead of 307 for methods other than GET."""
+
+
+def _auth_url(node: Node) -> tuple[str, int, str]:
+    url = AUTH_URL.fullmatch(read.string(node))
+    if url is None or (port := int(url["port"] or HTTP_PORT)) > 65535:
+        raise compose_error_at(node, "is not the URL of a service, write one like http://authelia:9091/api/verify")
+    return url["service"], port, url["target"] or "/"
+
+
+def _header_names(node: Node) -> tuple[str, ...]:
+    names = read.string_list(node)
+    for name in names:
+        if problem := header_problem(name, ""):
+            raise compose_error_at(node, problem)
+    if len(names) > HEADERS_MAX:
+        raise compose_error_at(node, f"has {len(names)} headers, write at most {HEADERS_MAX}")
+    return names
+
+
+class ForwardAuthFields(ConvertibleMapping[ForwardAuth]):
+    """The keys of one item of `forward_auth`."""
+
+    url = required_key(_auth_url, "http://authelia:9091/api/authz/forward-auth")
+    """The URL to request, whose host is a service of this stack. Required."""
+    request_headers = key(_header_names, ())
+    """The client's headers to send to that service. Default: all."""
+    response_headers = key(_header_names, ())
+    """Headers to copy from its approval to the request, such as `Remote-User`. A client cannot set them."""
+
+    def to_value(self) -> ForwardAuth:
+        """Build the forward auth settings. The service's name is resolved later."""
+        service, port, target = self.url
+        return self.build_model(ForwardAuth, service=service, port=port, target=target)
+
+
+class MiddlewareFields(ComposeMapping):
+    """The keys that routes and shared middlewares have in common."""
+
+    is_denied = key(read.boolean, False, name="deny")
+    """`true` responds to every request with status 403."""
+    is_internal = key(read.boolean, False, name="internal")
+    """`true` allows only clients in the nodes' `ingress.internal_networks`, by default private addresses."""
+    headers = nested_key(RouteHeadersFields)
+    """Headers to set. An empty value removes the header."""
+    users = key(_users, EMPTY, name="basic_auth")
+    """Users and their bcrypt password hashes, as printed by `htpasswd -nB`, with each `$` doubled."""
+    allow_from = key(list_reader(read_cidr), ())
+    """Allowed client address ranges, such as 192.0.2.0/24."""
+    body_bytes_max = key(read.byte_size, 0, name="max_body")
+    """The maximum request body size, such as 10M. Default: no limit."""
+    rate = key(RateLimitFields.read, None, name="rate_limit")
+    """A request rate limit per client address. Clients that exceed it are told to retry later."""
+    forward_auth = list_key(ForwardAuthFields.read, short="url", or_one=True)
+    """Services that must approve each request, such as Authelia: a URL, a mapping, or a list of these."""
+    regex_redirects = list_key(RegexRedirectFields.read, or_one=True, name="redirect_regex")
+    """Redirects by a pattern in the whole URL, such as `^https://old.example.com/(.*)`."""
+    rewrites = list_key(RewriteFields.read, or_one=True, name="rewrite")
+    """Replacements in the path before forwarding."""
+    compresses = key(read.boolean, False, name="compress")
+    """`true` compresses text responses with gzip."""
+
+    def check(self) -> None:
+        """Limit the work per request."""
+        for name in ("forward_auth", "redirect_regex", "rewrite", "middlewares"):
+            if name in self.keys and len(self.value_of(self.keys[name])) > STEPS_MAX:
+                self.report_error(name, f"has too many items, write at most {STEPS_MAX}")
+
+
+class SharedMiddlewareFields(MiddlewareFields):
+    """The keys of one entry of `x-swarmlet.middlewares`."""
+
+    is_default = key(read.boolean, False, name="default")
+    """`true` applies the middleware to every route in the cluster."""
+
+
+_NAME_PROBLEM = "is not a valid middleware name, write up to 63 letters, digits and _ . -"
+
+
+def read_shared_middlewares(node: Node, reading: ParseContext) -> dict[str, SharedMiddleware]:
+    """Parse `x-swarmlet.middlewares`."""
+
+    def middleware(entry: MappingEntry) -> SharedMiddleware:
+        read.check_pattern(entry.value, entry.key, MIDDLEWARE_NAME, _NAME_PROBLEM)
+        fields = SharedMiddlewareFields(entry.value, reading)
+        return fields.build_model(
+            SharedMiddleware, request_headers=fields.headers.request, response_headers=fields.headers.response
+        )
+
+    return read_named_entries(node, middleware, reading)
+
+
+class RouteFields(MiddlewareFields):
     """The keys of one item of `x-swarmlet.ingress`."""
 
     hosts = key(_hosts, ("",), name="host")
     """One or more host names, such as `shop.example.com` or `*.example.com`. Default: any host."""
-    path = key(_path, ("/", False), below=ExactPathFields)
+    path = key(_path, ("/", False, False), below=PathFields)
     """A path prefix, such as `/api`. Default: `/`."""
     port = key(read.port_number, None)
     """The container port. Default: the only port named by `ports`, `expose` or a probe, otherwise 80."""
-    protocol = key(read.one_of("http", "h2c", "grpc"), "http")
-    """The protocol to the tasks: `http` (HTTP/1.1, the default), or `grpc` or `h2c`, which both mean HTTP/2 without
-    TLS.
+    protocol = key(read.one_of("http", "https", "h2c", "grpc", "tls"), "http")
+    """The protocol to the tasks: `http` (HTTP/1.1, the default), `https`, `grpc` or `h2c` (both HTTP/2 without TLS),
+    or `tls`, which passes connections through by SNI without decrypting them.
     """
     strips_path = key(read.boolean, False, name="strip_path")
     """`true` removes the matched path before forwarding."""
@@ -244,18 +399,10 @@ class RouteFields(ComposeMapping):
     """How to handle plain HTTP: `redirect` to HTTPS, `serve` it, or `auto` (the default), which redirects if the
     certificate is one that clients trust.
     """
-    headers = nested_key(RouteHeadersFields)
-    """Headers to set. An empty value removes the header."""
-    users = key(_users, EMPTY, name="basic_auth")
-    """Users and their bcrypt password hashes, as printed by `htpasswd -nB`, with each `$` doubled."""
-    allow_from = key(list_reader(read_cidr), ())
-    """Allowed client address ranges, such as 192.0.2.0/24."""
-    body_bytes_max = key(read.byte_size, 0, name="max_body")
-    """The maximum request body size, such as 10M. Default: no limit."""
-    response_timeout_s = key(read.duration_at_most(read.positive_duration, TIMEOUT_S_MAX), 60.0, name="timeout")
-    """How long the service may take to start its response. Default: 60s."""
-    rate = key(RateLimitFields.read, None, name="rate_limit")
-    """A request rate limit per client address. Clients that exceed it are told to retry later."""
+    response_timeout_s = key(read.duration_at_most(read.duration, TIMEOUT_S_MAX), 60.0, name="timeout")
+    """How long the service may take to start its response, or `0s` for no limit. Default: 60s."""
+    middlewares = key(list_reader(read.pattern_reader(MIDDLEWARE_NAME, _NAME_PROBLEM)), ())
+    """Names of [shared middlewares](../guides/ingress.md#share-middlewares) to apply."""
     is_sticky = key(read.boolean, False, name="sticky")
     """`true` uses a cookie to keep each client on one task while that task responds."""
     canary = key(RouteCanaryFields.read, None)
@@ -275,14 +422,20 @@ class RouteFields(ComposeMapping):
         return RouteCertificate(hosts, self.secrets.chain_pem, self.secrets.key_pem, self.secrets.node)
 
     def check(self) -> None:
-        """Reject a redirect that loops or is combined with proxy settings."""
+        """Reject HTTP settings on TLS passthrough, and a redirect that loops or is combined with proxy settings."""
+        super().check()
+        if self.protocol == "tls":
+            for name in self.keys.keys() - _PASSTHROUGH_KEYS:
+                self.report_error(name, "needs decrypted requests, which 'protocol: tls' lacks: remove one of the two")
+            if "" in self.hosts:
+                self.report_error("protocol", "'tls' selects the route by its host name, write 'host: …'")
         if not self.has_key("redirect"):
             return
-        for name in ("port", "protocol", "strip_path", "timeout", "sticky", "canary"):
+        for name in ("port", "protocol", "strip_path", "timeout", "sticky", "canary", "rewrite", "forward_auth"):
             self.report_error(
                 name, "only applies to proxied requests, and 'redirect' proxies none: remove one of the two"
             )
-        path, is_exact = self.path
+        path, is_exact, _ = self.path
         target = _URL.fullmatch(self.redirect)
         if (
             target
@@ -294,11 +447,14 @@ class RouteFields(ComposeMapping):
 
     def to_http_routes(self, port: int) -> Iterator[HttpRoute]:
         """Yield one HTTP route per host, using `port` if the item specifies none."""
-        path, is_exact = self.path
+        path, is_exact, is_string_prefix = self.path
         policy = self.build_model(
             HttpPolicy,
             is_exact=is_exact,
-            is_http2=self.protocol != "http",
+            is_string_prefix=is_string_prefix,
+            is_http2=self.protocol in ("h2c", "grpc"),
+            is_https=self.protocol == "https",
+            is_passthrough=self.protocol == "tls",
             redirect=self.redirect if is_exact else self.redirect.rstrip("/"),
             request_headers=self.headers.request,
             response_headers=self.headers.response,

@@ -1,0 +1,55 @@
+"""Search and replace with untrusted regular expressions, in linear time.
+
+Patterns use RE2's syntax and replacements that of Go's `Regexp.Expand` (`$1`, `${name}`), as in Traefik.
+"""
+
+import re
+from itertools import islice
+
+PATTERN_BYTES_MAX = 1_000
+INSTRUCTIONS_MAX, GROUPS_MAX = 500, 20
+"""Limits for the compiled pattern. The cost per input byte grows with both."""
+MEMORY_BYTES_MAX = 256 << 10
+MATCHES_MAX = 32
+"""Matches per text. The search for each may read all the remaining text."""
+RESULT_BYTES_MAX = 32 << 10
+_REFERENCE = re.compile(rb"\$(?:(\$)|(\w+)|\{(\w+)\})")
+
+
+class Substitution:
+    """A compiled regular expression and the replacement for its matches."""
+
+    def __init__(self, pattern: str, replacement: str) -> None:
+        """Compile a pattern. Raises `ValueError` if it is invalid or too large."""
+        import re2
+
+        if max(len(pattern), len(replacement)) > PATTERN_BYTES_MAX:
+            raise ValueError(f"it is longer than {PATTERN_BYTES_MAX} characters")
+        options = re2.Options()
+        options.max_mem, options.log_errors = MEMORY_BYTES_MAX, False
+        try:
+            self._regex = re2.compile(pattern.encode(), options)
+        except re2.error as error:
+            raise ValueError(error.args[0].decode(errors="replace")) from None
+        if self._regex.programsize > INSTRUCTIONS_MAX or self._regex.groups > GROUPS_MAX:
+            raise ValueError("it is too complex")
+        self._replacement = replacement.encode()
+        self._groups = {b"%d" % number: number for number in range(self._regex.groups + 1)} | self._regex.groupindex
+
+    def apply(self, text: bytes) -> bytes | None:
+        """Replace all matches, or return None if there is none. Raises `ValueError` if a limit is exceeded."""
+        result, end = b"", -1
+        for number, match in enumerate(islice(self._regex.finditer(text), MATCHES_MAX + 1)):
+            if match.end() > end:  # Go skips an empty match that directly follows another match
+                result += text[max(end, 0) : match.start()] + self._expand((match[0], *match.groups(b"")))
+            end = match.end()
+            if number == MATCHES_MAX or len(result) > RESULT_BYTES_MAX:
+                raise ValueError("the pattern matches too often, or the result is too long")
+        return None if end < 0 else result + text[end:]
+
+    def _expand(self, groups: tuple[bytes, ...]) -> bytes:
+        def resolve(reference: re.Match[bytes]) -> bytes:
+            number = self._groups.get(reference[2] or reference[3])
+            return reference[1] or (b"" if number is None else groups[number])
+
+        return _REFERENCE.sub(resolve, self._replacement)
