@@ -29,7 +29,7 @@ from lab.workspace import run
 
 HOSTS, UPSTREAM_MB_PER_S = 5, 20.0
 SPEEDUP_BAR, SLOWDOWN_BAR, MEMORY_BAR_MB, EDIT_BAR_S = 2.0, 1.5, 50.0, 10.0
-TRANSFER_TIMEOUT_S = 900.0
+START_TIMEOUT_S, TRANSFER_TIMEOUT_S = 120.0, 900.0
 PEER = "docker-registry"
 
 
@@ -131,7 +131,7 @@ def watching_memory(made: Cluster) -> Iterator[list[float]]:
 def measure_transfers(size_mb: int, rounds: int) -> list[Row]:
     with cluster(HOSTS, "podman") as made:
         transfers = Transfers(made, Upstream(made), size_mb)
-        made.start(*OPEN_API)
+        made.start(*OPEN_API, timeout_s=START_TIMEOUT_S)
         with watching_memory(made) as growth_mb:
             for _ in range(rounds):
                 transfers.measure_fan_out()
@@ -169,7 +169,7 @@ def main() -> int:
     rows = measure_transfers(given.megabytes, given.rounds)
     with cluster(3, "podman") as made:
         Upstream(made, stand_ins())
-        made.start()
+        made.start(timeout_s=START_TIMEOUT_S)
         rows.append(measure_edits(NotesProject(made), NOTES_PORT, "a 2 MB image", given.rounds))
         rows.append(measure_edits(GuestbookProject(made), GUESTBOOK_PORT, "the example (300 MB)", given.rounds))
     return finish("images", rows)

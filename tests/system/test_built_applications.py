@@ -42,7 +42,7 @@ def test_the_guestbook_example_is_deployed_and_updated_without_a_failed_request(
     with cluster(3, "podman") as made:
         made.policy_level = None
         upstream = Upstream(made, base_images)
-        made.start()
+        made.start(timeout_s=60)
         project = GuestbookProject(made)
 
         project.deploy()

@@ -55,7 +55,7 @@ def hosts() -> Iterator[Lab]:
             disk.mount(agent, DISK_MIB, images_directory(agent))
             agent.own_settings["images.min_free"] = "1MiB"
         upstream = Upstream(made)
-        made.start()
+        made.start(timeout_s=60)
         yield Lab(made, upstream)
         assert made.stalls() == []
 
