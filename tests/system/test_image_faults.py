@@ -164,27 +164,29 @@ def test_a_host_with_a_full_disk_keeps_its_old_task_and_updates_once_there_is_sp
     wait_until_serving(puller, "after")
 
 
-def test_collections_during_a_push_spare_it(lab: Lab, tmp_path: Path) -> None:
-    one, two, three = lab.cluster.agents
-    layout = write_layout(tmp_path, "collected", BALLAST_MB)
-    # The push then finds its layers present, although only a manifest without a tag refers to them.
-    garbage = write_layout(tmp_path / "garbage", "collected")
+@pytest.mark.parametrize("grace", ["1h", "0s"])
+def test_collections_during_a_push_never_leave_an_incomplete_image(lab: Lab, tmp_path: Path, grace: str) -> None:
+    (one, two, three), name = lab.cluster.agents, f"app/collected:{grace}"
+    layout = write_layout(tmp_path, grace, BALLAST_MB)
+    # The push then finds a layer present, although only a manifest without a tag refers to it.
+    garbage = write_layout(tmp_path / "garbage", grace)
     one.cli("image", "push", str(garbage.path), "app/collected:old")
     one.cli("image", "rm", "--yes", "app/collected:old")
 
     slow_two, slow_three = (rate_limited(host_of(agent).link, SLOW_MB_PER_S) for agent in (two, three))
     with slow_two, slow_three, ThreadPoolExecutor(1) as thread:
-        push = thread.submit(one.cli, "image", "push", str(layout.path), "app/collected:1", check=False)
+        push = thread.submit(one.cli, "image", "push", str(layout.path), name, check=False)
         while not push.done():
-            three.cli("image", "prune", "--yes", "--older-than", "0s")
+            three.cli("image", "prune", "--yes", "--older-than", grace)
 
-    if push.result().returncode != 0:  # without any grace period a push may fail, but only openly
-        assert "blob" in push.result().stderr
-        assert "app/collected" not in one.cli("image", "ls", "app").stdout
-        one.cli("image", "push", str(layout.path), "app/collected:1")
+    if push.result().returncode != 0:
+        assert grace == "0s", f"the grace period protects a push: {push.result().stderr}"
+        assert "does not have" in push.result().stderr
+        assert name not in one.cli("image", "ls", "app").stdout
+        one.cli("image", "push", str(layout.path), name)
     three.cli("image", "prune", "--yes", "--older-than", "0s")
     for agent in lab.cluster.agents:
-        assert find_unreadable(agent, "app/collected:1", layout) == []
+        assert find_unreadable(agent, name, layout) == []
 
 
 def test_a_task_restarts_without_a_leader_a_holder_or_an_upstream(lab: Lab, tmp_path: Path) -> None:
