@@ -78,7 +78,9 @@ class Transfers:
         shutil.rmtree(layout.path)
         self._cluster.agents[0].cli("stack", "rm", "bench", check=False)
         for agent in self._cluster.agents:
-            run(*_host(agent).podman(), "rmi", "--all", "--force", timeout_s=TRANSFER_TIMEOUT_S)
+            podman = partial(run, *_host(agent).podman(), timeout_s=TRANSFER_TIMEOUT_S)
+            eventually("no container is left", lambda podman=podman: not podman("ps", "-aq"), START_TIMEOUT_S, 0.5)
+            podman("rmi", "--all", "--force")
 
     def _time(self, name: str, action: Callable[[], object]) -> None:
         run("sync", "--file-system", str(self._cluster.workspace.path), timeout_s=TRANSFER_TIMEOUT_S)
