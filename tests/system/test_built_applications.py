@@ -11,7 +11,8 @@ from lab.upstream import Upstream, stand_ins
 
 pytestmark = pytest.mark.full
 
-RATE = 20
+RATE = 5
+"""Requests per second. Each opens a database connection, which is costly, and all hosts share the CPUs."""
 
 
 @pytest.mark.cluster
