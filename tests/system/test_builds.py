@@ -1,4 +1,4 @@
-"""Builds with real engines, pushed to one real host: on the node, with Podman and its remote client, and with Docker."""
+"""Builds with real engines for one real host: on the node, with Podman and its remote client, and with Docker."""
 
 import io
 import json
