@@ -2,14 +2,16 @@
 
 - Descriptors run out first, so quotas count them. A share is reserved for the control plane (Raft log, engine, probes,
   outgoing peer calls); the rest is divided among external clients.
-- Each kind of client has its own quota, so a flood of one kind does not affect the others. In a shared quota, such as
-  that of published ports, the last part is reserved for users below their fair share.
+- Each kind of client has its own quota, so a flood of one kind does not affect the others. Within a quota, each
+  stack and each port is limited to its share (`shares`).
 - A client whose quota is exhausted is refused immediately. Refusals are counted and reported in `status`.
 - Buffers shrink as the number of connections grows, which bounds memory.
 - Timeouts are set by the code that does the I/O.
 """
 
 from msgspec import Struct
+
+from swarmlet._util.shares import SharedLimit, is_within_share
 
 DESCRIPTORS_USED_MAX = 65_536
 """The process could not serve more connections, even if the system allows more descriptors."""
@@ -21,8 +23,8 @@ RELAYS_PART, RELAYS_MAX = 0.25, 8_192
 DATAGRAMS_PART, DATAGRAMS_MAX = 0.05, 4_096
 UNAUTHENTICATED_PART, UNAUTHENTICATED_MAX = 0.05, 256
 """Fractions of what remains after the control plane's share. Published ports get the remainder."""
-FIRST_COME_PART = 0.75
-"""The fraction of a shared quota that is first come, first served."""
+PORT_FACTOR = 3
+"""A port may take three quarters of what the other ports have left."""
 WARNING_DURATION_S = 30.0
 """How long `status` reports a refused connection."""
 BUFFERED_BYTES = 64 << 20
@@ -32,10 +34,10 @@ BUFFER_BYTES_MAX, BUFFER_BYTES_MIN = 256 << 10, 16 << 10
 class DescriptorReservation:
     """A reference-counted reservation of file descriptors for one client."""
 
-    __slots__ = ("_account", "_descriptors", "_holders")
+    __slots__ = ("_account", "_descriptors", "_holders", "_stack")
 
-    def __init__(self, account: "DescriptorQuota", descriptors: int) -> None:
-        self._account = account
+    def __init__(self, account: "DescriptorQuota", descriptors: int, stack: str) -> None:
+        self._account, self._stack = account, stack
         self._descriptors = descriptors
         self._holders = 1
 
@@ -47,9 +49,9 @@ class DescriptorReservation:
     def transfer_to(self, account: "DescriptorQuota", now: float) -> bool:
         """Move the reservation to another quota. Return False and change nothing if that quota is exhausted."""
         if account is not self._account:
-            if account.reserve(self._descriptors, now) is None:
+            if account.reserve(self._descriptors, now, self._stack) is None:
                 return False
-            self._account.used -= self._descriptors
+            self._account.give_back(self._stack, self._descriptors)
             self._account = account
         return True
 
@@ -58,36 +60,33 @@ class DescriptorReservation:
         assert self._holders > 0, "released more often than acquired"
         self._holders -= 1
         if not self._holders:
-            self._account.used -= self._descriptors
+            self._account.give_back(self._stack, self._descriptors)
 
 
-class DescriptorQuota:
+class DescriptorQuota(SharedLimit):
     """A file descriptor quota for one kind of client."""
 
     def __init__(self, clients: str, limit: int) -> None:
         """Create a quota. `clients` is its label in `status`."""
+        super().__init__(limit)
         self._clients = clients
-        self.limit = limit
-        self.used = 0
         self.refused = 0
         self._refused_at = float("-inf")
 
-    def reserve(self, descriptors: int, now: float, held: int = 0, sharers: int = 1) -> DescriptorReservation | None:
-        """Reserve descriptors, or count a refusal and return None if the quota is exhausted.
+    def reserve(self, descriptors: int, now: float, stack: str = "", held: int = 0) -> DescriptorReservation | None:
+        """Reserve descriptors for a stack, or count a refusal and return None if the quota is exhausted.
 
-        In a shared quota, `held` is what the requester already has and `sharers` is the number of users.
+        `held` is what the requesting port already has.
         """
-        if not self.has_capacity(descriptors, held, sharers):
+        if not self.has_capacity(descriptors, stack, held):
             self.record_refusal(now)
             return None
-        self.used += descriptors
-        return DescriptorReservation(self, descriptors)
+        self.take(stack, descriptors)
+        return DescriptorReservation(self, descriptors, stack)
 
-    def has_capacity(self, descriptors: int, held: int = 0, sharers: int = 1) -> bool:
-        """Return whether a reservation fits within the limit and the requester's fair share."""
-        used = self.used + descriptors
-        is_fair = used <= self.limit * FIRST_COME_PART or held + descriptors <= self.limit / sharers
-        return used <= self.limit and is_fair
+    def has_capacity(self, descriptors: int, stack: str = "", held: int = 0) -> bool:
+        """Return whether a reservation fits within the limit and the shares of its stack and port."""
+        return self.has_room(stack, descriptors) and is_within_share(held, self.limit - self.used, PORT_FACTOR)
 
     def record_refusal(self, now: float) -> None:
         """Count a refused connection."""

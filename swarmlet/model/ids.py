@@ -39,6 +39,11 @@ def new_node_id(rng: Random) -> NodeId:
 
 
 @lru_cache(maxsize=4096)
+def stack_of(service: ServiceId) -> StackName:
+    """Return the stack that a service belongs to."""
+    return StackName(service.partition(".")[0])
+
+
 def is_ip_address(host: str) -> bool:
     """Return whether a string is an IP address.
 

@@ -1,5 +1,7 @@
 """How a process divides its file descriptors between kinds of connections."""
 
+from functools import partial
+
 import pytest
 
 from swarmlet._util.connection_budget import (
@@ -53,17 +55,25 @@ def test_a_grant_transfers_to_another_quota_only_if_it_has_capacity() -> None:
     assert (first.used, second.used) == (0, 0)
 
 
-def test_a_greedy_client_cannot_take_the_last_quarter_of_a_shared_quota() -> None:
+def test_a_greedy_port_cannot_take_the_last_quarter_of_a_shared_quota() -> None:
     account, greedy = DescriptorQuota("clients", 100), 0
-    while account.reserve(1, 0.0, greedy, sharers=2):
+    while account.reserve(1, 0.0, "shop", greedy):
         greedy += 1
 
-    others = 0
-    while account.reserve(1, 0.0, others, sharers=2):
-        others += 1
+    assert greedy == 75
+    assert account.reserve(1, 0.0, "shop") is not None
+    assert DescriptorQuota("clients", 100).reserve(100, 0.0) is not None, "a quota without owners can be used up"
 
-    assert (greedy, others) == (75, 25)
-    assert DescriptorQuota("clients", 100).reserve(100, 0.0) is not None, "one alone may have all"
+
+def test_a_stack_with_many_ports_leaves_an_eighth_of_a_quota_to_the_others() -> None:
+    account = DescriptorQuota("clients", 800)
+
+    shop, bank = ([*iter(partial(account.reserve, 1, 0.0, stack), None)] for stack in ("shop", "bank"))
+
+    assert (len(shop), len(bank)) == (700, 88)
+    for grant in shop:
+        grant.release()
+    assert account.limit_for("shop") == 712 and account.reserve(1, 0.0, "shop") is not None
 
 
 def test_recent_refusals_produce_a_warning_that_expires() -> None:

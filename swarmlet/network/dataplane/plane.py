@@ -86,6 +86,7 @@ class DataPlane:
         self._relays = RelayServer(self._endpoint, self._budget, self.proxy.tasks.here, self._nodes.forward_relay)
         self._guard = RelayPolicyChecker(self._table)
         self._relays.admits, self.proxy.tasks.caller_at = self._guard.is_allowed, self._guard.service_of_task_ip
+        self._relays.stack_of_task = self._guard.stack_of_task
         self._apply_peer_message(ControlKind.RELAY_RESTRICTIONS, start.guarded)
         self._network.on_relay(self._relays)
         virtual = start.setup.virtual if start.helps is None else ""

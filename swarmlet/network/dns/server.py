@@ -4,7 +4,8 @@
   `NEW_TASK_WAIT_S`.
 - Responses are cached per task and query until a service or task changes.
 - Each task is limited to `CONNECTIONS_PER_TASK_MAX` connections and `PENDING_PER_TASK_MAX` pending queries, so that it
-  cannot starve the others (moby/moby#22185).
+  cannot starve the others (moby/moby#22185). Each stack, and all unknown clients together, get a share of
+  `WAITING_MAX`.
 - A query for a service that is scaled to zero wakes it, and is not cached. A response that lists tasks waits up to
   `WAKE_WAIT_S` for the first task. Queries do not keep a service awake.
 """
@@ -17,9 +18,10 @@ from contextlib import suppress
 
 from dnslib import RCODE, DNSRecord
 
+from swarmlet._util.shares import SharedLimit
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.transport.sockets import reject_connection
-from swarmlet.model.ids import Address, ServiceId
+from swarmlet.model.ids import Address, ServiceId, stack_of
 from swarmlet.network.dns.resolver import (
     DATAGRAM_BYTES,
     QUERY_BYTES_MAX,
@@ -48,6 +50,7 @@ NEW_TASK_WAIT_S = 3.0
 WAKE_WAIT_S = 2.0
 """musl retries after 2.5 s, and glibc after 5 s."""
 WAITING_MAX, PENDING_PER_TASK_MAX = 1_000, 500
+UNKNOWN_STACK = "?"
 READ_BATCH_SIZE = 32
 """Queries to read before yielding to the event loop."""
 CACHE_SIZE_MAX = 10_000
@@ -161,6 +164,8 @@ class DnsServer:
         self._cache_source: tuple[ServiceDirectory, RoutesByPort] = known.directory, known.routes
         self._streams, self._waiting = Counter[str](), Counter[str]()
         """TCP connections and pending queries, by task IP."""
+        self._slots = SharedLimit(WAITING_MAX)
+        """One slot for each TCP connection and pending UDP query."""
         self.refused = 0
         self.wake: Callable[[ServiceId], None] = lambda _service: None
 
@@ -223,15 +228,19 @@ class DnsServer:
         at = source[0]
         client = self._discovery.directory.service_of_task_ip(at)
         result = None if client is None else self._resolve_locally(data, client, at)
+        stack = UNKNOWN_STACK if client is None else stack_of(client.id)
         if isinstance(result, bytes):
             self._send(truncate_for_udp(result, data), source)
-        elif len(self._scope) >= WAITING_MAX or self._waiting[at] >= PENDING_PER_TASK_MAX:
+        elif not self._slots.has_room(stack) or self._waiting[at] >= PENDING_PER_TASK_MAX:
             self.refused += 1
         elif result is not QueryAction.IGNORE:
             self._waiting[at] += 1
-            self._scope.spawn(self._answer_later(data, source)).add_done_callback(lambda _: self._finish_pending(at))
+            self._slots.take(stack)
+            answering = self._scope.spawn(self._answer_later(data, source))
+            answering.add_done_callback(lambda _: self._finish_pending(at, stack))
 
-    def _finish_pending(self, at: str) -> None:
+    def _finish_pending(self, at: str, stack: str) -> None:
+        self._slots.give_back(stack)
         self._waiting[at] -= 1
         if not self._waiting[at]:
             del self._waiting[at]
@@ -252,14 +261,17 @@ class DnsServer:
 
     async def serve_tcp(self, accepted: socket.socket, client: ServiceEntry, at: str) -> None:
         """Answer DNS queries on a TCP connection from the task with IP `service_at`."""
-        if self._streams[at] >= CONNECTIONS_PER_TASK_MAX:
+        stack = stack_of(client.id)
+        if self._streams[at] >= CONNECTIONS_PER_TASK_MAX or not self._slots.has_room(stack):
             self.refused += 1
             reject_connection(accepted)
             return
         self._streams[at] += 1
+        self._slots.take(stack)
         try:
             await self._answer_stream(accepted, client, at)
         finally:
+            self._slots.give_back(stack)
             self._streams[at] -= 1
             self._streams = +self._streams  # drop zero counts
 

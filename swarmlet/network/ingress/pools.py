@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from swarmlet.cluster.transport.proxy_protocol import encode_proxy_header
 from swarmlet.errors import SwarmletError
-from swarmlet.model.ids import Address
+from swarmlet.model.ids import Address, stack_of
 from swarmlet.network.ingress.connection import TaskConnection
 from swarmlet.network.ingress.cookies import sticky_token
 from swarmlet.network.ingress.exchange import IDEMPOTENT_METHODS, HttpExchange
@@ -130,7 +130,7 @@ class UpstreamPool:
     async def _open_connection(
         self, load: EndpointLoad, exchange: HttpExchange, timeout_s: float
     ) -> TaskConnection | Exception:
-        grant = self._ingress.account.reserve(1, asyncio.get_running_loop().time())
+        grant = self._ingress.account.reserve(1, asyncio.get_running_loop().time(), stack_of(self.service))
         if grant is None:
             return OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         upstream = _connection_class(exchange)(self, load, grant, _build_proxy_header(load, exchange))

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 TICK_S = 1.0
 RESERVED_FRACTION = 0.25
-"""Fraction of the descriptor budget reserved for connections to tasks, so that idle clients cannot exhaust it."""
+"""The part of the descriptors not held by stacks that clients leave for connections to tasks."""
 
 HttpClient = Http1Downstream | Http2Downstream
 
@@ -56,7 +56,7 @@ class IngressPort(TcpPort):
 
     def serve_client(self, accepted: socket.socket) -> None:
         """Serve an accepted client, or reset it if the descriptor budget is exhausted."""
-        grant = self._reserve_descriptors(accepted, 1, left=int(self._account.limit * RESERVED_FRACTION))
+        grant = self._reserve_descriptors(accepted, 1, left=int(self._account.limit_for("") * RESERVED_FRACTION))
         if grant is not None:
             client = Http1Downstream(self, compute_buffer_limit(self._counters.active))
             self._clients[client] = grant
@@ -105,7 +105,7 @@ class IngressPort(TcpPort):
         A client's first stream has priority over new clients, which have priority over additional streams.
         """
         left_part = RESERVED_FRACTION / 2 if is_first else RESERVED_FRACTION * 2
-        if self._account.used < self._account.limit * (1 - left_part):
+        if self._account.limit - self._account.used > self._account.limit_for("") * left_part:
             return self._account.reserve(1, self._loop.time())
         self._account.record_refusal(self._loop.time())
         self._counters.over_limit += 1

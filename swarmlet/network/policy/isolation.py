@@ -3,6 +3,7 @@
 Bridged packets can bypass the host's IP rules, so there are rules both for the bridge and for the routed path, where
 `return_routes` sends most packets. In the node's task subnet, an unidentified container can neither send nor receive.
 Traffic to service IPs and published ports goes through the host itself and is not affected.
+A task's broadcast and multicast reach no other container, and its address is accepted only from its own bridge.
 
 A container that is only in internal networks can reach only other tasks, and the host only on the way to them. Its MAC
 address marks it, so this holds even before the task is identified.
@@ -16,6 +17,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 from swarmlet.model.ids import ServiceId
 from swarmlet.network.host.conntrack import KERNEL_PATH_MARK
+from swarmlet.network.host.host_networks import TASK_BRIDGE_PREFIX
 from swarmlet.network.protocol.callers import matches_caller
 from swarmlet.network.protocol.directory import ServiceDirectory, ServiceEntry
 from swarmlet.network.protocol.table import AllowedCaller
@@ -24,6 +26,7 @@ ISOLATED_MAC_PREFIX = "0a:73"
 """MAC address prefix of containers that are only in internal networks."""
 PROBES = "ip saddr & 0.0.0.255 == 0.0.0.0"
 """Links are probed between the first addresses of two subnets, which no task has (`links.packets`)."""
+GROUP_ADDRESSES = "{ 224.0.0.0/4, 255.255.255.255 }"
 EXPECTED_REPLIES_SET = """\
 set asked {
 type ipv4_addr . inet_service . ipv4_addr . inet_service;
@@ -56,6 +59,7 @@ def render_isolation_rules(
     shared_networks = [addresses for _, addresses in sorted(members.items()) if len(addresses) > 1]
     local_networks = nft_anonymous_set([*([subnet] if subnet else []), *map(str, sorted(others))])
     restricted = sorted(address for address, service in tasks.items() if service.id in callers)
+    sources = [*([subnet] if subnet else []), "@tasks"]
     return "\n".join(
         [
             nft_named_set("tasks", "ipv4_addr", sorted(tasks)),
@@ -64,9 +68,9 @@ def render_isolation_rules(
                 for number, addresses in enumerate(shared_networks)
             ),
             *(
-                _bridge_preamble(local_networks, restricted)
+                _bridge_preamble(local_networks, sources, restricted)
                 if is_bridged
-                else _host_preamble(local_networks, tasks, ranges)
+                else _host_preamble(local_networks, sources, tasks, ranges)
             ),
             *(line for id_, allowed in sorted(callers.items()) for line in _allow_from_rules(id_, allowed, tasks)),
             *(
@@ -82,7 +86,7 @@ def render_isolation_rules(
     )
 
 
-def _bridge_preamble(local_networks: str, choosy: Collection[str]) -> Iterator[str]:
+def _bridge_preamble(local_networks: str, sources: Collection[str], choosy: Collection[str]) -> Iterator[str]:
     """Yield the start of the bridge rules. `choosy` lists tasks with `allow_from`, which would block UDP replies."""
     yield EXPECTED_REPLIES_SET
     yield "chain let_in {"
@@ -91,15 +95,21 @@ def _bridge_preamble(local_networks: str, choosy: Collection[str]) -> Iterator[s
         yield f"ip protocol udp ip saddr {nft_anonymous_set(choosy)} update @asked {{ {way_back} }}"
     yield "accept\n}"
     yield "chain passing {\ntype filter hook forward priority -200;"
+    yield from (f"ip daddr {GROUP_ADDRESSES} ip saddr {source} drop" for source in sources)
     yield f"ip saddr != {local_networks} accept"
     yield f"ip daddr != {local_networks} accept"
     yield "ip saddr . udp sport . ip daddr . udp dport @asked accept"
 
 
-def _host_preamble(local_networks: str, tasks: Mapping[str, ServiceEntry], ranges: Collection[str]) -> Iterator[str]:
+def _host_preamble(
+    local_networks: str, sources: Collection[str], tasks: Mapping[str, ServiceEntry], ranges: Collection[str]
+) -> Iterator[str]:
     """Yield the start of the rules for routed traffic."""
     isolated = sorted(address for address, service in tasks.items() if service.isolated)
-    yield "chain shut_in {"
+    yield "chain spoofed {\ntype filter hook prerouting priority -300;"
+    for source in sources:
+        yield f'iifname != "{TASK_BRIDGE_PREFIX}*" iif != "lo" ip saddr {source} fib saddr . iif oif missing drop'
+    yield "}\nchain shut_in {"
     if isolated:
         yield f"ip saddr {nft_anonymous_set(isolated)} drop"
     links = f"{ISOLATED_MAC_PREFIX}:00:00:00:00-{ISOLATED_MAC_PREFIX}:ff:ff:ff:ff"
@@ -112,6 +122,7 @@ def _host_preamble(local_networks: str, tasks: Mapping[str, ServiceEntry], range
     yield "jump shut_in\n}"
     yield "chain let_in { accept; }"
     yield "chain passing {\ntype filter hook forward priority -200;"
+    yield from (f"ip daddr {GROUP_ADDRESSES} ip saddr {source} drop" for source in sources)
     yield f"ct mark {KERNEL_PATH_MARK:#x} accept"
     # Check every packet from a calling task, so that a flow cannot outlive its permission or reach an IP's next owner.
     yield "ct direction reply accept"

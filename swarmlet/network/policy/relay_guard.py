@@ -8,7 +8,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.ids import ServiceId, TaskId, stack_of
 from swarmlet.network.protocol.callers import is_caller_allowed
 from swarmlet.network.protocol.directory import ServiceDirectory, ServiceEntry
 from swarmlet.network.protocol.table import (
@@ -33,6 +33,7 @@ class RelayPolicyChecker:
         self._clients: Mapping[str, ServiceId] = {}
         self._routes: tuple[object, dict[TaskId, Route]] = None, {}
         """Cache of the service IP route for each local task, with the table it was built from."""
+        self._stacks: tuple[object, dict[TaskId, str]] = None, {}
 
     def update_services(self, stamp: StateVersion, is_certain: bool, services: tuple[tuple[Any, ...], ...]) -> None:
         """Replace the service directory, unless the update is older than the current one."""
@@ -56,6 +57,17 @@ class RelayPolicyChecker:
         return ServiceDirectory.may_reach(caller, self._services[route.service]) and is_caller_allowed(
             callers, client, caller
         )
+
+    def stack_of_task(self, task: TaskId) -> str:
+        """Return the stack of a routed task on any node, or ""."""
+        routes = self._table.routes
+        if self._stacks[0] is not routes:
+            of_services = (route for at, route in routes.items() if at != LOCAL_TASKS_KEY)
+            by_task: dict[TaskId, str] = {
+                endpoint.task: stack_of(route.service) for route in of_services for endpoint in route.endpoints
+            }
+            self._stacks = routes, by_task
+        return self._stacks[1].get(task, "")
 
     def _route_of(self, task: TaskId) -> Route | None:
         routes = self._table.routes

@@ -18,11 +18,12 @@ from functools import partial
 import structlog
 
 from swarmlet._util.connection_budget import DescriptorQuota, DescriptorReservation
+from swarmlet._util.shares import SharedLimit
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.transport.errors import CannotListen
 from swarmlet.cluster.transport.sockets import CheckableConnection, open_listener, reject_connection
 from swarmlet.errors import SwarmletError
-from swarmlet.model.ids import Address, NodeId, ServiceId
+from swarmlet.model.ids import Address, NodeId, ServiceId, stack_of
 from swarmlet.network.protocol.directory import ServiceEntry
 from swarmlet.network.protocol.port_stats import PortStats
 from swarmlet.network.protocol.table import (
@@ -44,7 +45,7 @@ from swarmlet.network.proxy.udp_listener import DatagramListener
 
 RETRY_INTERVAL_S = 1.0
 LISTENERS_MAX = 4096
-"""Published ports beyond this limit are reported and not opened."""
+"""The limit on published ports, and separately on service IP ports in use. Each stack gets a share of both."""
 NO_OWNERS: Mapping[str, PublishedAddress] = {}
 
 INGRESS_ROUTE = Route(ServiceId("ingress"), ())
@@ -96,6 +97,9 @@ class Proxy:
         """Returns the service of the local task with a given IP address."""
         self._inherited, self._shared = dict(inherited or {}), shared
         self._listeners: dict[PublishedAddress, Listener] = {}
+        self._published_slots, self._service_ip_slots = SharedLimit(LISTENERS_MAX), SharedLimit(LISTENERS_MAX)
+        self._slots: dict[PublishedAddress, tuple[SharedLimit, str]] = {}
+        """The limit and stack that each listener is charged to."""
         self._draining: list[Listener] = []
         """Listeners that accept no new clients but still have connections."""
         self._problems: dict[PublishedAddress, str] = {}
@@ -174,8 +178,9 @@ class Proxy:
     def _add_service_ip_route(self, published: PublishedAddress) -> Route | None:
         """Add the route for a service IP port on first use. Returns None if it is unknown or over the limit."""
         route = self._resolve_cluster_address(published)
-        if route is None or (len(self._listeners) >= LISTENERS_MAX and not self._evict_idle()):
+        if route is None or not self._make_room(stack_of(route.service)):
             return None
+        self._take_slot(published, self._service_ip_slots, stack_of(route.service))
         self._routes[published] = route
         return route
 
@@ -193,20 +198,32 @@ class Proxy:
             )
         return route_for_port(route, published.port)
 
-    def _evict_idle(self) -> bool:
-        """Evict idle service IP listeners, and return whether there is capacity for another."""
+    def _take_slot(self, published: PublishedAddress, slots: SharedLimit, stack: str) -> None:
+        slots.take(stack)
+        self._slots[published] = slots, stack
+
+    def _pop_listener(self, published: PublishedAddress) -> Listener:
+        if published in self._slots:
+            slots, stack = self._slots.pop(published)
+            slots.give_back(stack)
+        self.counters.ports -= 1
+        return self._listeners.pop(published)
+
+    def _make_room(self, stack: str) -> bool:
+        """Return whether a stack may have another service IP listener, evicting idle ones if needed."""
+        if self._service_ip_slots.has_room(stack):
+            return True
         now = asyncio.get_running_loop().time()
         if now >= self._forget_at:
             self._forget_at = now + RETRY_INTERVAL_S  # a full scan takes milliseconds
             for published, listener in list(self._listeners.items()):
                 if not listener.client_count and self._resolve_cluster_address(published) is not None:
                     self._evict(published)
-        return len(self._listeners) < LISTENERS_MAX
+        return self._service_ip_slots.has_room(stack)
 
     def _evict(self, published: PublishedAddress) -> None:
-        self._listeners.pop(published).abort()
+        self._pop_listener(published).abort()
         self._routes.pop(published, None)
-        self.counters.ports -= 1
 
     def problems(self) -> tuple[PortProblem, ...]:
         """Return the published ports that do not work on this node, with the reasons."""
@@ -326,10 +343,9 @@ class Proxy:
             self._reconcile_port(published)
 
     def _drain_port(self, published: PublishedAddress) -> None:
-        listener = self._listeners.pop(published)
+        listener = self._pop_listener(published)
         listener.stop_accepting()
         self._draining.append(listener)
-        self.counters.ports -= 1
 
     def _reconcile_port(self, published: PublishedAddress) -> None:
         """Reconcile one port with the routing table."""
@@ -345,6 +361,7 @@ class Proxy:
                 existing = None
             if existing is None:
                 self._listeners[published] = self._open_listener(published, route)
+                self._take_slot(published, self._published_slots, _charged_stack(route))
             elif existing.route != route:
                 existing.update(route)
         except SwarmletError as error:
@@ -370,11 +387,11 @@ class Proxy:
         """Create the listener for a port. Raises `TooManyPorts` and `CannotListen`."""
         if not self.listens:
             return self._create_tcp_port(published, route)
-        if len(self._listeners) >= LISTENERS_MAX:
-            raise TooManyPorts(f"the limit of {LISTENERS_MAX} published ports is reached")
+        if not self._published_slots.has_room(_charged_stack(route)):
+            raise TooManyPorts(f"its stack has used its share of the {LISTENERS_MAX} published ports: publish fewer")
         if published.protocol == UDP:
             return self._datagram_listener(published, route)
-        grant = self._reserve_descriptor()
+        grant = self._reserve_descriptor(route)
         address = self._address(published)
         try:
             opened = self._inherited.pop(address, None) or open_listener(
@@ -387,16 +404,16 @@ class Proxy:
         listener.listen(opened, grant, partial(self.offload_client, published), self.client_at)
         return listener
 
-    def _reserve_descriptor(self) -> DescriptorReservation:
+    def _reserve_descriptor(self, route: Route) -> DescriptorReservation:
         """Reserve a descriptor for a listening socket. Raises `TooManyPorts`."""
-        grant = self._account.reserve(1, asyncio.get_running_loop().time())
+        grant = self._account.reserve(1, asyncio.get_running_loop().time(), _charged_stack(route))
         if grant is None:
             raise TooManyPorts("this process is out of file descriptors")
         return grant
 
     def _datagram_listener(self, published: PublishedAddress, route: Route) -> DatagramListener:
         """Open a published UDP port. Raises `TooManyPorts` and `CannotListen`."""
-        grant = self._reserve_descriptor()
+        grant = self._reserve_descriptor(route)
         try:
             address = self._address(published)
             opened = bind_udp_socket(
@@ -439,6 +456,10 @@ class Proxy:
             for published in list(self._problems):
                 self._reconcile_port(published)
         self._retrying = None
+
+
+def _charged_stack(route: Route) -> str:
+    return "" if route == INGRESS_ROUTE else stack_of(route.service)
 
 
 def _covers(listening: str, host: str) -> bool:

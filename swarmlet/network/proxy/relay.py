@@ -143,9 +143,7 @@ class RelayServer:
         self._open_relay = open_relay
         self._local_endpoint, self._local_connector = local_endpoint, tasks_here or LocalTaskConnector()
         self._account = budget.relays
-        self._near_side = UdpRelayResources(
-            self._local_connector, budget.datagrams, lambda: len(self._datagrams), self._count_dropped_reply
-        )
+        self._near_side = UdpRelayResources(self._local_connector, budget.datagrams, self._count_dropped_reply)
         self._datagrams: WeakSet[UdpRelayServer] = WeakSet()
         self._forwarded_udp_relays: WeakSet[Pipe] = WeakSet()
         self._limits = CoarseTimeouts()
@@ -157,6 +155,7 @@ class RelayServer:
         """Reply datagrams dropped because their relay's buffer was full."""
         self.admits: Callable[[RelayHeader, str], bool] = lambda _asked, _client: True
         self.guarded: Callable[[], tuple[RelayRestriction, ...]] = tuple
+        self.stack_of_task: Callable[[TaskId], str] = lambda _task: ""
 
     @property
     def connection_count(self) -> int:
@@ -206,7 +205,7 @@ class RelayServer:
         if protocol == UDP:
             find = partial(self._local_endpoint, task, target_port, protocol)
             admits = partial(self.admits, request)
-            near = UdpRelayServer(self._near_side, find, admits, request.idle_s)
+            near = UdpRelayServer(self._near_side, find, admits, request.idle_s, self.stack_of_task(task))
             self._datagrams.add(near)
             return near
         if not self.admits(request, client):
@@ -236,9 +235,9 @@ class RelayServer:
     def _count_dropped_reply(self) -> None:
         self.replies_dropped += 1
 
-    def _reserve_pipe(self, task: str) -> Pipe:
+    def _reserve_pipe(self, task: TaskId) -> Pipe:
         """Create a pipe with a descriptor reservation. Raises `RelayRefused`."""
-        grant = self._account.reserve(1, asyncio.get_running_loop().time())
+        grant = self._account.reserve(1, asyncio.get_running_loop().time(), self.stack_of_task(task))
         if grant is None:
             raise RelayRefused(task, "this node has no file descriptor left for another relay")
         pipe = Pipe(self._lost, buffer_bytes=compute_buffer_limit(len(self._pipes)))
@@ -250,10 +249,11 @@ class RelayServer:
         if self._open_relay is None or self._closed or decode_forwarded_header(header) is not None:
             raise RelayNotForwarded(node, "this node can't forward the relay")
         try:
-            protocol, far = self._decode_and_authorize(sender, header).protocol, self._reserve_pipe("?")
+            request = self._decode_and_authorize(sender, header)
+            far = self._reserve_pipe(request.task)
         except RelayRefused as error:
             raise RelayNotForwarded(node, error.reason) from None
-        if protocol == UDP:
+        if request.protocol == UDP:
             self._forwarded_udp_relays.add(far)
         try:
             await self._open_relay(node, header, lambda: far, CONNECT_TIMEOUT_S)

@@ -4,7 +4,8 @@
   no endpoint can be connected, and immediately if the port is known to be closed.
 - Client and endpoint are joined only after the attempt returns. An attempt can time out in the same loop iteration in
   which it connects, for example after a stall, and then closes that connection.
-- All ports share one descriptor budget. Clients beyond it, or beyond their service's limit, are reset immediately.
+- All ports share one descriptor budget. Clients beyond their stack's share of it, or beyond their service's limit, are
+  reset immediately.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ from swarmlet.cluster.transport.accepting import Acceptor
 from swarmlet.cluster.transport.proxy_protocol import encode_proxy_header
 from swarmlet.cluster.transport.sockets import CheckableConnection, reject_connection
 from swarmlet.errors import SwarmletError
-from swarmlet.model.ids import Address
+from swarmlet.model.ids import Address, stack_of
 from swarmlet.network.protocol.callers import is_caller_allowed, unmap_ipv4
 from swarmlet.network.protocol.directory import ServiceEntry
 from swarmlet.network.protocol.port_stats import EndpointStats
@@ -111,12 +112,12 @@ class TcpPort(ABC):
             self._grant = None
 
     def _reserve_descriptors(
-        self, accepted: socket.socket, descriptors: int, left: int = 0
+        self, accepted: socket.socket, descriptors: int, stack: str = "", left: int = 0
     ) -> DescriptorReservation | None:
         """Reserve descriptors for a client, leaving `left` for others, or reset it and return None."""
         now, held = self._loop.time(), descriptors * self.client_count
-        if self._account.has_capacity(descriptors + left, held, self._counters.ports):
-            grant = self._account.reserve(descriptors, now, held, self._counters.ports)
+        if self._account.has_capacity(descriptors + left, stack, held):
+            grant = self._account.reserve(descriptors, now, stack, held)
         else:
             self._account.record_refusal(now)
             grant = None
@@ -207,7 +208,7 @@ class ProxyListener(TcpPort):
             self._counters.over_limit += 1
             reject_connection(accepted)
             return
-        grant = self._reserve_descriptors(accepted, DESCRIPTORS_PER_CLIENT)
+        grant = self._reserve_descriptors(accepted, DESCRIPTORS_PER_CLIENT, stack_of(self.route.service))
         if grant is None:
             return
         client = Pipe(self._client_lost, buffer_bytes=compute_buffer_limit(self._counters.active))

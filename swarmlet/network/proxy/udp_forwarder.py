@@ -16,7 +16,7 @@ from typing import Protocol
 
 from swarmlet._util.connection_budget import DescriptorQuota, DescriptorReservation
 from swarmlet._util.task_scope import TaskScope
-from swarmlet.model.ids import NodeId
+from swarmlet.model.ids import NodeId, stack_of
 from swarmlet.network.protocol.callers import unmap_ipv4
 from swarmlet.network.protocol.port_stats import EndpointStats
 from swarmlet.network.protocol.table import Route, RoutedEndpoint
@@ -146,7 +146,7 @@ class UdpForwarder:
         grant = (
             None
             if is_full
-            else self._clients.reserve_descriptor(self._account, now, self._counters.ports, self._remove_client)
+            else self._clients.reserve_descriptor(self._account, now, stack_of(self.route.service), self._remove_client)
         )
         if grant is None:
             self._counters.over_limit += 1

@@ -26,6 +26,8 @@ from swarmlet.network.host.host_networks import TASK_BRIDGE_PREFIX
 
 GET_GENERATION, GENERATION_ID = 10 << 8 | 16, 1
 """NFT_MSG_GETGEN of NFNL_SUBSYS_NFTABLES, and NFTA_GEN_ID"""
+TASK_INTERFACES = ("lo", f"{TASK_BRIDGE_PREFIX}*", "podman*", "cni-podman*")
+"""Traffic to the data plane's redirect ports is dropped unless it arrives on one of these interfaces."""
 
 
 def dns_server_ip(virtual: str) -> str:
@@ -62,6 +64,15 @@ def render_redirect_rules(virtual: str, port: int, datagrams: int, containers: s
     {of_others}
     ip daddr {virtual} goto of_tasks
     {f"ip saddr {subnet} ip daddr {others} goto of_tasks" if elsewhere else ""}
+  }}
+  chain guarded {{
+    type filter hook input priority -195;
+    {f"meta l4proto {{ tcp, udp }} th dport {port} goto only_tasks" if port else ""}
+    {f"udp dport {datagrams} goto only_tasks" if datagrams else ""}
+  }}
+  chain only_tasks {{
+    {"; ".join(f'iifname "{name}" accept' for name in TASK_INTERFACES)}
+    drop
   }}
   chain own {{
     type nat hook output priority -110;

@@ -14,7 +14,7 @@ from dnslib import RCODE, RR, A, DNSRecord
 from lab.ports import a_free_port
 from swarmlet.cluster.transport.accepting import Acceptor
 from swarmlet.cluster.transport.sockets import open_listener
-from swarmlet.model.ids import Address
+from swarmlet.model.ids import Address, ServiceId
 from swarmlet.network.dns import server as name_server
 from swarmlet.network.dns import upstream
 from swarmlet.network.dns.server import CONNECTIONS_PER_TASK_MAX, DiscoveryState, DnsServer
@@ -335,3 +335,21 @@ async def test_tcp_connections_are_limited_per_task(tmp_path: Path) -> None:
 )
 def test_nameservers_are_parsed_from_resolv_conf(text: str, servers: list[str]) -> None:
     assert parse_resolv_conf(text) == servers
+
+
+@pytest.mark.parametrize("greedy_clients", [{"127.0.0.2": WEB.id, "127.0.0.3": WEB.id}, {}])
+async def test_one_stack_or_unknown_clients_cannot_take_all_pending_queries(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, greedy_clients: dict[str, ServiceId]
+) -> None:
+    monkeypatch.setattr(name_server, "WAITING_MAX", 8)
+    bank = DB._replace(id=ServiceId("bank.db"))
+    async with a_bench(tmp_path, ServiceDirectory((WEB, bank), {HOME: bank.id, **greedy_clients})) as bench:
+        bench.elsewhere.is_silent = True
+        for number in range(10):
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as greedy:
+                greedy.bind((f"127.0.0.{2 + number % 2}", 0))
+                greedy.sendto(DNSRecord.question(f"{number}.example.org").pack(), (HOME, bench.port))
+        await until(lambda: bench.names.refused >= 2 and (bench.elsewhere.asked >= 7 or not greedy_clients))
+        bench.elsewhere.is_silent = False
+
+        assert (await bench.ask("example.org")).rr

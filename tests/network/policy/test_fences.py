@@ -1,5 +1,7 @@
 """Tests for isolation between containers on one host, using real bridges in private network namespaces."""
 
+import pytest
+
 from swarmlet.network.host.host_networks import find_host_network
 from tests.network.network_namespace import run_in_network_namespace
 
@@ -141,3 +143,63 @@ podman0 0000580A 00000000 0001 0 0 0 0000FFFF 0 0 0
     assert str(find_host_network("10.88.0.5", routes)) == "10.88.0.0/16"
     assert str(find_host_network("10.1.0.5", routes)) == "10.0.0.0/8"
     assert find_host_network("192.168.0.5", routes) is None
+
+
+STRAY_DATAGRAMS = """
+import socket
+from pathlib import Path
+from lab.bridge import filter_bridges, join, within
+from lab.workspace import run
+from swarmlet.model.ids import ServiceId
+from swarmlet.network.protocol.directory import ServiceEntry
+from swarmlet.network.service_ips.host_rules import NftablesReconciler, DesiredRules
+
+HOST, FRIEND, VICTIM = "192.0.2.1", "10.210.7.3", "10.210.7.2"
+join("10.210.7", 24, (2, 3, 4))
+filter_bridges(IS_FILTERED)
+for line in (
+    "netns add lan", "link add lan type veth peer name eth0 netns lan", f"address add {HOST}/24 dev lan",
+    "link set lan up", "-n lan address add 192.0.2.9/24 dev eth0", "-n lan link set eth0 up",
+    f"-n lan route add default via {HOST}",
+):
+    run("ip", *line.split())
+Path("/proc/sys/net/ipv4/conf/all/rp_filter").write_text("2")
+stacks = {VICTIM: "bank", FRIEND: "bank", "10.210.7.4": "shop"}
+tasks = {at: ServiceEntry(ServiceId(f"{stack}.a"), "", {stack: ()}) for at, stack in stacks.items()}
+rules = NftablesReconciler("10.211.0.0/16", "10.210.0.0/16", 8423)
+rules.reconcile(DesiredRules(True, 8424, "10.210.7.0/24", tasks, {}))
+assert not rules.problems, rules.problems
+
+def bound(where, host="", port=0):
+    with within(f"/run/netns/{where}" if where else "/proc/self/ns/net"):
+        at = socket.socket(type=socket.SOCK_DGRAM)
+    at.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+    at.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+    at.bind((host, port))
+    return at
+
+def received(at):
+    at.settimeout(10)
+    try:
+        while True:
+            yield at.recv(99).decode()
+            at.settimeout(0.2)
+    except TimeoutError:
+        pass
+
+victim, names, services = bound("c2", port=9999), bound("", port=8423), bound("", port=8424)
+for to in (VICTIM, "10.210.7.255", "255.255.255.255", "224.0.0.1"):
+    bound("c4").sendto(f"another stack to {to}".encode(), (to, 9999))
+targets = (VICTIM, 9999), ("10.211.0.1", 53), ("10.211.0.5", 99)
+for source in ("192.0.2.9", FRIEND):
+    for to in (*targets, (HOST, 8423), (HOST, 8424)):
+        bound("lan", source).sendto(f"the LAN as {source} to {to}".encode(), to)
+for to in targets:
+    bound("c3").sendto(b"friend", to)
+print(*(message for at in (victim, names, services) for message in received(at)), sep=", ")
+"""
+
+
+@pytest.mark.parametrize("is_filtered", [False, True])
+def test_broadcast_multicast_and_the_lan_reach_neither_tasks_nor_their_dns_server(is_filtered: bool) -> None:
+    assert run_in_network_namespace(f"IS_FILTERED = {is_filtered}\n{STRAY_DATAGRAMS}") == "friend, friend, friend\n"

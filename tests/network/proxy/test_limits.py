@@ -1,6 +1,7 @@
 """Tests for per-service TCP connection limits and idle timeouts."""
 
 import asyncio
+import socket
 import time
 from contextlib import ExitStack, closing
 
@@ -8,7 +9,9 @@ import msgpack
 import pytest
 
 from lab.ports import a_free_port
+from swarmlet.model.ids import Address, ServiceId
 from swarmlet.network.protocol.table import (
+    ANY_PORT,
     BalancingOptions,
     PublishedAddress,
     Route,
@@ -16,6 +19,8 @@ from swarmlet.network.protocol.table import (
     RoutingUpdate,
     StateVersion,
 )
+from swarmlet.network.proxy import proxy as proxying
+from swarmlet.network.proxy.udp.sockets import DatagramOrigin
 from tests.network.network_builders import (
     DEADLINE_S,
     WEB,
@@ -77,3 +82,39 @@ def test_trailing_default_balancing_options_are_not_sent() -> None:
     table = a_table(80, Backend(b"a"), BalancingOptions(prefers_near=True))
     ((_, route),) = msgpack.unpackb(RoutingUpdate(StateVersion(("log", 1, ""), 1), True, True, table).pack())[-1]
     assert route[-1] == [False, 0.0, True]
+
+
+BANK = ServiceId("bank.db")
+
+
+async def test_a_stack_that_uses_many_ports_of_its_service_ip_leaves_listeners_to_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(proxying, "LISTENERS_MAX", 16)
+    anywhere = (an_endpoint("a", Address("127.0.0.1", 0))._replace(target_port=ANY_PORT),)
+    routes = {
+        PublishedAddress("10.211.0.5", ANY_PORT): Route(WEB, anywhere),
+        PublishedAddress("10.211.0.6", ANY_PORT): Route(BANK, anywhere),
+    }
+    port, origin = a_free_port(), DatagramOrigin(("127.0.0.1", 9), ())
+    async with a_backend("a") as a, a_proxy(routes) as proxy, asyncio.timeout(DEADLINE_S):
+        for target in range(1, 21):
+            proxy.forward_datagram(Address("10.211.0.5", target), b"x", origin, lambda *_: None)
+
+        ours, theirs = socket.socketpair()
+        with ours:
+            ours.setblocking(False)
+            proxy.serve_client(PublishedAddress("10.211.0.6", a.address.port), theirs)
+            assert await asyncio.get_running_loop().sock_recv(ours, 1) == b"a"
+        proxy.update({**routes, PublishedAddress("", port): Route(BANK, (an_endpoint("a", a.address),))})
+        assert await send_and_receive(port) == b"a"
+
+
+async def test_a_stack_that_publishes_many_ports_leaves_some_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(proxying, "LISTENERS_MAX", 8)
+    greedy, port = {PublishedAddress("", a_free_port()): Route(WEB, ()) for _ in range(8)}, a_free_port()
+    async with a_backend("a") as a, a_proxy(greedy) as proxy:
+        proxy.update({**greedy, PublishedAddress("", port): Route(BANK, (an_endpoint("a", a.address),))})
+
+        assert await send_and_receive(port) == b"a"
+        assert len(proxy.problems()) == 1

@@ -1,6 +1,7 @@
 """Tests for published UDP ports over loopback."""
 
 import asyncio
+import math
 import os
 import signal
 import socket
@@ -157,7 +158,7 @@ async def test_least_recently_used_flow_is_evicted_for_a_new_client(connect: Con
         clients = [connect(port) for _ in range(12)]
         for client in clients:
             assert (await client.ask(b"?"))[2] == b"?"
-        assert proxy.counters.datagram_clients == 4
+        assert proxy.counters.datagram_clients == 3, "three quarters of the four that the listener leaves"
         assert (await clients[0].ask(b"again"))[2] == b"again"
 
 
@@ -283,7 +284,8 @@ async def test_relayed_flows_have_their_own_quota_and_evict_idle_flows(
         nodes.proxy.update(a_table(port, an_endpoint("t1", node=BOB)))
         for _ in range(nodes.budget.datagrams.limit + 5):
             assert (await connect(port).ask(b"?"))[2] == b"?"
-        assert nodes.budget.datagrams.used == nodes.budget.datagrams.limit and nodes.budget.relays.used <= 1
+        assert nodes.budget.datagrams.used == math.ceil(nodes.budget.datagrams.limit * 3 / 4)
+        assert nodes.budget.relays.used <= 1
 
 
 async def test_busy_port_cannot_take_the_whole_flow_quota_of_a_node(connect: Connect) -> None:

@@ -57,15 +57,15 @@ class UdpFlowTable(Generic[KeyT, FlowT]):
         return [self._flows.pop(key)[0] for key in expired]
 
     def reserve_descriptor(
-        self, account: DescriptorQuota, now: float, sharers: int, end: Callable[[FlowT], None]
+        self, account: DescriptorQuota, now: float, stack: str, end: Callable[[FlowT], None]
     ) -> DescriptorReservation | None:
         """Reserve a descriptor for a new flow, or return None if none is available.
 
         If necessary, the least recently used flow is evicted and passed to `end`.
         """
-        if not account.has_capacity(1, len(self), sharers) and (evicted := self.pop_least_recently_used()) is not None:
+        if not account.has_capacity(1, stack, len(self)) and (evicted := self.pop_least_recently_used()) is not None:
             end(evicted)
-        return account.reserve(1, now, len(self), sharers)
+        return account.reserve(1, now, stack, len(self))
 
     def pop_least_recently_used(self) -> FlowT | None:
         """Remove and return the least recently used flow, if any."""

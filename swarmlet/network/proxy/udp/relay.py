@@ -212,8 +212,6 @@ class UdpRelayResources(NamedTuple):
 
     tasks: LocalTaskConnector
     account: DescriptorQuota
-    sharers: Callable[[], int]
-    """Returns the number of relays that share the descriptor budget."""
     on_dropped: Callable[[], None]
 
 
@@ -226,14 +224,15 @@ class UdpRelayServer(DatagramFraming):
         find: Callable[[], Address | None],
         admits: Callable[[str], bool],
         idle_s: float,
+        stack: str,
     ) -> None:
         """Create the relay end.
 
         `find` returns the task's current address, which changes when its container restarts. `admits` decides whether a
-        client address may start a flow.
+        client address may start a flow. Flows are charged to `stack`.
         """
         super().__init__(side.on_dropped)
-        self._side, self._find, self._admits = side, find, admits
+        self._side, self._find, self._admits, self._stack = side, find, admits, stack
         self._flows: UdpFlowTable[int, LocalUdpFlow] = UdpFlowTable(idle_s)
         self._timer: asyncio.TimerHandle | None = None
 
@@ -270,7 +269,7 @@ class UdpRelayServer(DatagramFraming):
 
     def _open_flow(self, number: int, address: Address, client: str, now: float) -> LocalUdpFlow | None:
         """Open a flow, or return None if no descriptor is available."""
-        grant = self._flows.reserve_descriptor(self._side.account, now, self._side.sharers(), LocalUdpFlow.close)
+        grant = self._flows.reserve_descriptor(self._side.account, now, self._stack, LocalUdpFlow.close)
         if grant is None:
             return None
         try:

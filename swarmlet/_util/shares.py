@@ -1,0 +1,44 @@
+"""Limits that several owners share, so that no owner can exhaust them. Pure.
+
+An owner may grow only while it holds less than a multiple of what is still free. That needs neither a configured quota
+nor the number of owners, which a hostile owner could inflate. See Choudhury and Hahne, "Dynamic queue length thresholds
+for shared-memory packet switches" (1998).
+"""
+
+STACK_FACTOR = 7
+"""A stack may take seven eighths of what the other stacks have left."""
+
+
+def is_within_share(held: float, free: float, factor: int = STACK_FACTOR) -> bool:
+    """Return whether an owner that holds `held` may take more of a resource of which `free` is left."""
+    return held < factor * free
+
+
+class SharedLimit:
+    """A countable resource that stacks share. Use that belongs to no stack ("") has only the total as its limit."""
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self.used = 0
+        self._held: dict[str, int] = {}
+
+    def has_room(self, stack: str, count: int = 1) -> bool:
+        """Return whether a stack may take `count` more units."""
+        free = self.limit - self.used
+        return count <= free and (not stack or is_within_share(self._held.get(stack, 0), free))
+
+    def limit_for(self, stack: str) -> int:
+        """Return the part of the limit that other owners do not hold."""
+        return self.limit - self.used + self._held.get(stack, 0)
+
+    def take(self, stack: str, count: int = 1) -> None:
+        """Charge units to a stack, without checking the limit."""
+        self.used += count
+        self._held[stack] = self._held.get(stack, 0) + count
+
+    def give_back(self, stack: str, count: int = 1) -> None:
+        """Free units that were charged to a stack."""
+        self.used -= count
+        self._held[stack] -= count
+        if not self._held[stack]:
+            del self._held[stack]
