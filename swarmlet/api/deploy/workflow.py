@@ -1,6 +1,6 @@
 """The steps of a deploy. A plan runs the same steps and stops before the commit.
 
-1. `Deployment.load` parses the Compose files and validates the stack's certificates.
+1. `Deployment.load` parses the Compose files and validates the stack's certificates, in a child process.
 2. `_build_transaction` pins images, encrypts secrets, and runs admission and the tenancy checks. It runs again
    whenever the state has changed in the meantime, so it must be safe to repeat.
 3. `apply` commits the transaction.
@@ -20,12 +20,7 @@ from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.deploy.admission import admit_deploy
-from swarmlet.api.deploy.compose_files import (
-    add_source_locations,
-    check_stack_certificates,
-    parse_request,
-    select_seeds,
-)
+from swarmlet.api.deploy.compose_files import add_source_locations, collect_files, parse_files, select_seeds
 from swarmlet.api.deploy.image_pins import ImagePinner
 from swarmlet.api.deploy.volume_changes import describe_volume_changes
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest
@@ -55,6 +50,7 @@ from swarmlet.workloads.secrets.changes import SecretWrites, encrypt_stack_files
 from swarmlet.workloads.secrets.templates import encrypt_templates, ensure_state_key
 
 if TYPE_CHECKING:
+    from swarmlet.api.deploy.parser_process import UntrustedFiles
     from swarmlet.workloads.compose import ParsedStack
 
 log = structlog.get_logger()
@@ -70,8 +66,9 @@ class Deployment:
         parsed: "ParsedStack",
         secrets: Mapping[str, SecretEnvelope],
         certificates: Sequence[ValidatedCertificate],
+        files: "UntrustedFiles | None" = None,
     ) -> None:
-        self.parsed = parsed
+        self.parsed, self._files = parsed, files
         self._peer, self._principal = peer, principal
         self._secrets, self._certificates = secrets, certificates
         self._stack, self._salt = StackName(parsed.spec.name), new_salt()
@@ -98,9 +95,9 @@ class Deployment:
             secrets: The values that the client sent encrypted, by secret id.
         """
         proxy = find_http_port_owner(peer.consensus.replica.state, peer.admission_context(), besides=stack)
-        parsed = await asyncio.to_thread(parse_request, stack, request, secrets, proxy)
-        certificates = await asyncio.to_thread(check_stack_certificates, parsed)
-        return cls(peer, principal, parsed, secrets, certificates)
+        files = await collect_files(principal.name, stack, request, secrets, proxy)
+        parsed, certificates = await parse_files(files)
+        return cls(peer, principal, parsed, secrets, certificates, files)
 
     async def preview(self) -> Transaction:
         """Return the transaction that `apply` would commit, without changing anything."""
@@ -131,7 +128,9 @@ class Deployment:
             spec, secret_writes = await self._encrypt_secrets(state, spec, is_dry_run=is_dry_run)
             transaction = self.images.protect(state, spec, await self._admit(state, spec))
         except Refused as refused:
-            raise add_source_locations(refused, self.parsed) from refused
+            if self._files is None:
+                raise
+            raise await add_source_locations(refused, self._files) from refused
         self._revisions = stacks.revisions_after_deploy(state, self._stack, transaction)
         self._volume_warnings = volume_warnings(state, self._stack, transaction)
         if state.volumes or any(service.template.mounts for service in spec.services.values()):

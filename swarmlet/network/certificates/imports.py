@@ -36,7 +36,8 @@ class ValidatedCertificate(NamedTuple):
     host: str
     """The host name under which it is stored."""
     chain: CertificateChain
-    key: ServerKey
+    key: bytes
+    """The private key as PEM."""
 
     @classmethod
     def from_pem(
@@ -50,7 +51,7 @@ class ValidatedCertificate(NamedTuple):
                 raise CertificateRefused(f"the certificate is not for {host}, but for {', '.join(chain.names)}")
         if chain.expires_at <= now:
             raise CertificateRefused("the certificate has expired")
-        return cls((hosts or chain.names)[0], chain, key)
+        return cls((hosts or chain.names)[0], chain, key_pem(key))
 
 
 class CertificateImporter:
@@ -79,7 +80,7 @@ class CertificateImporter:
         """Store a certificate only if it is newer, so that nodes with different files do not overwrite each other."""
         before = self._stored(chain.names[0])
         if before is None or before.value.valid_from < chain.valid_from or self._is_lost(before.value):
-            await self._store(chain.names[0], chain, key)
+            await self._store(chain.names[0], chain, key_pem(key))
 
     def _stored(self, host: str) -> Versioned[Certificate] | None:
         return self._records.state.tables[CERTIFICATES].objects.get(f"{CertificateSource.IMPORTED}/{host}")
@@ -87,7 +88,7 @@ class CertificateImporter:
     def _is_lost(self, certificate: Certificate) -> bool:
         return self._vault.is_data_key_missing(self._records.state, certificate.private_key)
 
-    async def _store(self, host: str, chain: CertificateChain, key: ServerKey) -> None:
+    async def _store(self, host: str, chain: CertificateChain, key: bytes) -> None:
         for _ in range(ATTEMPTS_MAX):
             state = self._records.state
             if (first := self._vault.plan_missing_data_key(state)) is not None:
@@ -98,7 +99,7 @@ class CertificateImporter:
                 name=host,
                 names=chain.names,
                 chain=chain.pem,
-                private_key=self._vault.encrypt(state, key_pem(key)),
+                private_key=self._vault.encrypt(state, key),
                 issuer=chain.issuer,
                 valid_from=chain.valid_from,
                 expires_at=chain.expires_at,

@@ -62,7 +62,10 @@ def count_concurrent_tasks(spec: ServiceSpec) -> int:
 
 def find_volumes_named(state: ClusterState, source: str) -> list[Volume]:
     """Return the existing volumes behind a volume name in a Compose file, including those of further replicas."""
-    pattern = re.compile("[0-9]+".join(map(re.escape, SLOT_PLACEHOLDER.split(source))) + "(~([0-9]+|node-.+))?")
+    first, *others = map(re.escape, SLOT_PLACEHOLDER.split(source))
+    # Every placeholder stands for the same slot. Matching each one separately would take exponential time.
+    slots = "(?P<slot>[0-9]+)" + "(?P=slot)".join(others) if others else ""
+    pattern = re.compile(first + slots + "(~([0-9]+|node-.+))?")
     return [stored.value for name, stored in state.volumes.items() if pattern.fullmatch(name)]
 
 

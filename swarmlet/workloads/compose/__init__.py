@@ -1,7 +1,7 @@
 """Parse Compose files into a `StackSpec`. Every error names its line and a fix.
 
 Source: https://github.com/compose-spec/compose-spec. Parsing does no I/O, but a file of the maximum size takes a few
-seconds, so callers with an event loop should parse in a thread.
+seconds, and hostile input may take longer, so the agent parses in a child process (`api.deploy.parser_process`).
 """
 
 from swarmlet.workloads.compose.parse_context import (

@@ -13,6 +13,7 @@ from typing import ClassVar
 
 from msgspec import Struct
 
+KEY_PATH_CHARS_MAX, SHORTENED_KEY_CHARS = 300, 64
 NULLS = frozenset({"", "~", "null", "Null", "NULL"})
 BOOLEANS = frozenset({"true", "True", "TRUE", "false", "False", "FALSE"})
 INTEGER = re.compile(r"[-+]?[0-9]+|0o[0-7]+|0x[0-9a-fA-F]+")
@@ -159,5 +160,7 @@ def is_null(node: Node) -> bool:
 
 
 def join_key_path(path: str, key: str) -> str:
-    """Append a key to a dotted key path."""
+    """Append a key to a dotted key path. A long path is cut, because every node below the key holds a copy."""
+    if len(path) + len(key) > KEY_PATH_CHARS_MAX:
+        path, key = path[:KEY_PATH_CHARS_MAX], key[:SHORTENED_KEY_CHARS] + "…" * (len(key) > SHORTENED_KEY_CHARS)
     return f"{path}.{key}" if path else key

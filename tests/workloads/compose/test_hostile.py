@@ -1,5 +1,7 @@
 """Malicious files: any input quickly yields either a stack or a single `ComposeError`."""
 
+import tracemalloc
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -130,3 +132,21 @@ def test_huge_port_ranges_are_rejected_before_expansion() -> None:
     items = ", ".join("'1-65535:1-65535'" for _ in range(5_000))
 
     assert "more than 1,000 published ports" in parse_error(a_file(f"ports: [{items}]")).message
+
+
+def test_a_host_of_slashes_and_a_newline_takes_linear_time() -> None:
+    """With quadratic time this would exceed the test's timeout."""
+    host = "/" * 900_000 + "\\nx"
+
+    with pytest.raises(ComposeError, match="not a valid host name"):
+        parse(f'services: {{a: {{image: a, x-swarmlet: {{ingress: "{host}"}}}}}}')
+
+
+def test_a_long_key_is_not_copied_into_every_value_below_it() -> None:
+    text = "services: {a: {image: a}}\n? x-" + "k" * 50_000 + "\n: [" + "1," * 2_000 + "]\n"
+    tracemalloc.start()
+    try:
+        parse(text)
+        assert tracemalloc.get_traced_memory()[1] < 30 << 20
+    finally:
+        tracemalloc.stop()

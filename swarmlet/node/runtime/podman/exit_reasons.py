@@ -34,6 +34,8 @@ from swarmlet.node.runtime.podman.streams import log_lines
 
 EXEC_FAILURE_WINDOW_S = 3.0
 """A longer run did execute its program, so its last log line is not from the OCI runtime."""
+EXEC_FAILURE_CHARS_MAX = 4096
+"""The search takes quadratic time, and the task controls its log."""
 LOG_READ_TIMEOUT_S = 5.0
 RUNC_FAILED = 1
 CANT_BE_EXECUTED, NOT_FOUND = 126, 127
@@ -54,7 +56,7 @@ _REASONS = (
 
 def parse_exec_failure(message: str) -> tuple[int, str] | None:
     """Translate an OCI runtime's exec error into a shell exit code and a readable reason, or None."""
-    failure = _EXEC_FAILED.search(message)
+    failure = _EXEC_FAILED.search(message[:EXEC_FAILURE_CHARS_MAX])
     if failure is None:
         return None
     for sign, exit_code, words in _REASONS:

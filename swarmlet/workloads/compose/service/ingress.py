@@ -79,7 +79,7 @@ def parse_route_host(node: Node, value: str) -> str:
         return ""
     if HOST.fullmatch(host):
         return host
-    bare = re.sub(r"^[a-z]+://|[:/].*$", "", host)
+    bare = re.sub(r"^[a-z]+://|[:/].*", "", host, flags=re.DOTALL)
     if bare != host and HOST.fullmatch(bare):
         raise compose_error_at(
             node, f"{quote_for_message(value)} is more than a host, write {bare} here, and a path at 'path'"
