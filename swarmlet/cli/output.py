@@ -7,6 +7,8 @@ from contextvars import ContextVar
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
+from swarmlet.errors import escape_unprintable
+
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
@@ -72,7 +74,12 @@ def _format_yaml(value: object) -> str:
 def print_result(value: "BaseModel | Sequence[BaseModel]", told: str | Iterable[str]) -> None:
     """Print a command's result: `value` in machine-readable formats, otherwise the given text."""
     if not print_if_machine_readable(value):
-        print(told if isinstance(told, str) else "\n".join(told))
+        print_text(told if isinstance(told, str) else "\n".join(told))
+
+
+def print_text(text: str) -> None:
+    """Print lines that may quote a task or another tenant, with terminal control codes escaped."""
+    print("\n".join(escape_unprintable(line.expandtabs()) for line in text.split("\n")))
 
 
 class ProgressPrinter:
@@ -90,7 +97,7 @@ class ProgressPrinter:
     def update(self, line: str) -> None:
         """Print a status line if it differs from the previous one."""
         if line != self._shown and not is_machine_readable():
-            print(f"{self.elapsed_s:6.1f} s  {line}", flush=True)
+            print(f"{self.elapsed_s:6.1f} s  {escape_unprintable(line)}", flush=True)
         self._shown = line
 
 

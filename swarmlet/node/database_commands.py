@@ -9,6 +9,7 @@ from pathlib import Path
 from swarmlet._util.channel import Channel, run_with_background
 from swarmlet.errors import escape_unprintable
 from swarmlet.model.ids import NodeId, ServiceId, TaskId, VolumeId
+from swarmlet.model.objects import Task
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.spec import Mount, MountKind, TaskTemplate
 from swarmlet.model.state import ClusterState
@@ -18,12 +19,13 @@ from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.interface import ContainerSpec
 from swarmlet.node.runtime.secret_files import SecretFiles, secrets_tmpfs_dir
 from swarmlet.node.sessions import NodeSessions
+from swarmlet.node.tasks.redaction import SecretRedactor
 from swarmlet.volumes.backup.calls import Database
 from swarmlet.volumes.backup.dumps import Command, Producer, Write
 
 READY_TIMEOUT_S, READY_POLL_S = 120.0, 0.5
 LOAD_TIMEOUT_S = 12 * 3600.0
-ERROR_BYTES_MAX, QUEUED_FRAMES_MAX = 400, 4
+ERROR_BYTES_MAX, ERROR_LINES_MAX, ERROR_CHARS_MAX, QUEUED_FRAMES_MAX = 8192, 8, 400, 4
 INIT_SCRIPTS = "/docker-entrypoint-initdb.d"
 """Database images run these on an empty volume. Their results are already in the dump."""
 
@@ -43,9 +45,10 @@ class DatabaseCommands:
         """Run a command in this node's ready task of a service that mounts a volume, and pass on its output."""
         engine = await self._sessions.require_engine()
         for _ in range(int(READY_TIMEOUT_S / READY_POLL_S)):
-            if (task := self._find_ready_task(service, volume)) and (container := self._tasks.container_of(task)):
+            if (task := self._find_ready_task(service, volume)) and (container := self._tasks.container_of(task.id)):
                 request = ExecRequest(command=command.argv, environment=command.environment)
-                await _Streams(write).run("dump", partial(engine.execute, container, request))
+                streams = _Streams(write, partial(self._tasks.redact, task=task))
+                await streams.run("dump", partial(engine.execute, container, request))
                 return
             await asyncio.sleep(READY_POLL_S)
         raise SessionFailed(f"{service} has no ready task to dump: see 'swarmlet diagnose {service}'")
@@ -55,6 +58,7 @@ class DatabaseCommands:
         engine, template = await self._sessions.require_engine(), _isolate(database)
         owner = TaskId(secrets.token_hex(8))
         request = ExecRequest(command=command.argv, environment=command.environment, stdin=True)
+        redact = SecretRedactor(template.environment, [file.content for file in template.files if file.secret])
         mounts = {database.target: str(directory)}
         try:
             for file in template.files:
@@ -62,7 +66,7 @@ class DatabaseCommands:
             files_dir = str(self._files.files_dir_for(owner))
             spec = ContainerSpec(TaskId(""), ServiceId(""), "", template, volume_dirs=mounts, files_dir=files_dir)
             async with asyncio.timeout(LOAD_TIMEOUT_S), engine.run_temporary(spec) as container:
-                await _Streams(_discard).run("load", partial(engine.execute, container, request), produce)
+                await _Streams(_discard, redact).run("load", partial(engine.execute, container, request), produce)
         except TimeoutError:
             raise SessionFailed("the dump was not loaded in time") from None
         except OSError as error:
@@ -70,12 +74,12 @@ class DatabaseCommands:
         finally:
             self._files.remove(owner)
 
-    def _find_ready_task(self, service: ServiceId, volume: VolumeId) -> TaskId | None:
+    def _find_ready_task(self, service: ServiceId, volume: VolumeId) -> Task | None:
         statuses = self._tasks.statuses()
         for task in (stored.value for stored in self._state().tasks_of(service)):
             is_ready = task.node == self._node and task.may_start and task.id in statuses and statuses[task.id].ready
             if is_ready and any(ref.id == volume for ref in task.volumes.values()):
-                return task.id
+                return task
         return None
 
 
@@ -102,8 +106,8 @@ async def _discard(_chunk: bytes) -> None:
 class _Streams:
     """The channel of one command: its input comes from a producer, and its output goes to a writer."""
 
-    def __init__(self, write: Write) -> None:
-        self._write, self._errors = write, b""
+    def __init__(self, write: Write, redact: Callable[[str], str]) -> None:
+        self._write, self._redact, self._errors = write, redact, b""
         self._input = asyncio.Queue[bytes](QUEUED_FRAMES_MAX)
 
     async def run(
@@ -118,7 +122,10 @@ class _Streams:
             return await execute(self)
 
         if status := await run_with_background(wait(), feed()):
-            errors = escape_unprintable(" ".join(self._errors.decode(errors="replace").split()))
+            lines = self._errors.decode(errors="replace").splitlines()
+            whole = lines[1:] if len(self._errors) == ERROR_BYTES_MAX else lines  # a cut secret is not recognized
+            errors = escape_unprintable(" ".join(" ".join(map(self._redact, whole[-ERROR_LINES_MAX:])).split()))
+            errors = errors[-ERROR_CHARS_MAX:]
             raise SessionFailed(f"the {name} command exited with status {status}: {errors or 'no message'}")
 
     async def accept(self) -> None:

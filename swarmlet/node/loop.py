@@ -38,6 +38,7 @@ from swarmlet.node.runtime.interface import (
 )
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks.events import ContainerListed, Event, LeaseExtended, RetryRequested, VolumesChanged
+from swarmlet.node.tasks.redaction import redact_message
 from swarmlet.node.tasks.runner import RunnerContext, TaskRunner, TaskVolumes
 from swarmlet.node.tasks.state import LocalTaskState
 
@@ -97,8 +98,9 @@ class NodeReconciler:
         provide_template: Callable[[Task], Awaitable[TaskTemplate]] = _plaintext_template,
         stepped: Callable[[LocalTaskState, Event], None] = lambda _known, _event: None,
         volumes: TaskVolumes | None = None,
+        redact: Callable[[str, Task], str] = lambda text, task: redact_message(text, task, task.template, ()),
     ) -> None:
-        """See `RunnerContext` for `network`, `is_proven`, `provide_files`, `provide_template` and `stepped`."""
+        """See `RunnerContext` for the callbacks from `network` onwards."""
         self._node_id, self._runtime, self._settings = node_id, runtime, settings
         self._publish_out, self._clock, self._wall = publish, clock, wall
         self._desired: dict[TaskId, Task] | None = None
@@ -132,6 +134,7 @@ class NodeReconciler:
             is_proven=is_proven,
             provide_files=provide_files,
             provide_template=provide_template,
+            redact=redact,
             on_step=stepped,
             unreadable=lambda task: self._unreadable.get(task, ""),
         )
@@ -208,6 +211,10 @@ class NodeReconciler:
             status = self._statuses.get(task)
             raise NoContainerYet(task, status.message if status else "")
         return self._runtime.logs(runner.task_state.container, tail, follow)
+
+    def redact(self, text: str, task: Task) -> str:
+        """Remove a task's private values from text that it or the engine has written."""
+        return self._context.redact(text, task)
 
     def container_of(self, task: TaskId) -> ContainerId | None:
         """Return the id of a task's container, if it has one."""

@@ -48,6 +48,12 @@ class DecryptedTemplateCache:
             values[field] = self._decrypted[text]
         return task.template.model_copy(update=build_decrypted_update(values))
 
+    def cached_template(self, task: Task) -> TaskTemplate:
+        """Return a task's template with the fields decrypted that this node has already fetched."""
+        texts = get_field_ciphertexts(task.template)
+        values = {field: self._decrypted[text] for field, text in texts.items() if text in self._decrypted}
+        return task.template.model_copy(update=build_decrypted_update(values))
+
     async def run(self, node: NodeId, state: Callable[[], ClusterState], changed: ChangeSignal) -> None:
         """Prefetch the fields of all local tasks, including adopted ones, and evict unused ones, until cancelled."""
         with subscribe_to_signals(changed) as woken:

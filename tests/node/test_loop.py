@@ -420,7 +420,7 @@ async def test_a_failing_command_probe_restarts_the_task() -> None:
         node.loop.set_desired_tasks([a_task(check=check)])
         await node.until(lambda: T1 in node.loop.statuses() and node.status().restarts == 1)
         messages = [status.message for _, status in node.published if status and status.health is Health.UNHEALTHY]
-        assert "health check failed 2 times in a row: check exited with status 1: disk full" in messages
+        assert "health check failed 2 times in a row: check exited with status 1" in messages
 
         healthy = True
         await node.until(lambda: node.status().ready)

@@ -50,7 +50,7 @@ def test_hung_health_check_leaks_no_processes_and_a_missing_one_is_reported(
 
     check |= {"test": ["CMD", "curl", "localhost"]}
     deploy(agent, tmp_path, detach=True, command=["sleep", "600"], healthcheck=check, deploy=pinned(agent))
-    missing = "a program that it needs is missing: "
+    missing = "a program that it needs is missing"
     eventually("it says so", lambda: any(missing in each["message"] for each in three_hosts.tasks(APP)), 20)
 
 

@@ -22,6 +22,7 @@ from swarmlet.agent.peer_calls import TaskRpc
 from swarmlet.errors import SwarmletError
 from swarmlet.model.evidence import TaskEvidence
 from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.objects import Task
 from swarmlet.model.observed import HOST_PATHS_KEY, HOST_PORTS_KEY, USAGE_KEY, TaskStatus
 from swarmlet.model.subnets import get_node_subnet
 from swarmlet.network.policy.isolation import ISOLATED_MAC_PREFIX
@@ -40,6 +41,7 @@ from swarmlet.node.runtime.secret_files import SecretFiles, secrets_tmpfs_dir
 from swarmlet.node.secret_delivery import SecretDelivery
 from swarmlet.node.sessions import NodeSessions
 from swarmlet.node.settings import NodeSettings
+from swarmlet.node.tasks.redaction import redact_message
 from swarmlet.node.template_delivery import DecryptedTemplateCache
 from swarmlet.node.unenforced_policy import reject_isolated_service, unenforced_policy_problems
 from swarmlet.node.usage.loop import UsageLoop
@@ -106,6 +108,7 @@ class TasksComponent(AgentComponent):
             provide_template=self._templates.decrypt_template,
             stepped=self.evidence.recorder.on_task_step,
             volumes=self._mounter,
+            redact=self._redact,
         )
         volumes.copies.context.is_mounted = self.loop.may_have_mounted
         self.sessions = NodeSessions(self.loop, runtime, data.path / "sessions")
@@ -175,6 +178,9 @@ class TasksComponent(AgentComponent):
     def _publish(self, task: TaskId, status: TaskStatus | None) -> None:
         self._cluster.membership.publish_task(task, self.evidence.recorder.attach_last_crash(task, status))
         self._secrets.on_task_status(task, status)
+
+    def _redact(self, text: str, task: Task) -> str:
+        return redact_message(text, task, self._templates.cached_template(task), self._secrets.plaintext_secrets(task))
 
     def _on_crash(self, evidence: TaskEvidence) -> None:
         has_failed = any(crash.is_failure for crash in evidence.crashes)

@@ -1,12 +1,15 @@
 """Routes for ingress TLS certificates and the cluster's internal ingress CA."""
 
+import re
 import time
+from typing import Annotated
 
 from aiohttp import web
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import Permission, PermissionScope, requires_permission
 from swarmlet.api.problems import NotFound
+from swarmlet.api.queries import Query, ReadQuery, query_validator
 from swarmlet.api.requests import (
     PEER,
     ApiRoutes,
@@ -15,6 +18,7 @@ from swarmlet.api.requests import (
     is_dry_run,
     json_response,
     parse_body,
+    parse_query,
     read_cluster_snapshot,
 )
 from swarmlet.api.schema import WriteReply
@@ -30,8 +34,22 @@ from swarmlet.network.certificates.core.hosts import (
     select_certificates,
 )
 from swarmlet.network.certificates.imports import ValidatedCertificate
+from swarmlet.network.certificates.internal_ca import IngressCa
 
+DOMAIN = re.compile(r"[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63}){0,9}")
 routes = ApiRoutes()
+
+
+def _parse_domains(text: str, name: str) -> str:
+    if not all(map(DOMAIN.fullmatch, text.split(","))):
+        raise web.HTTPBadRequest(text=f"{name} is {text!r}; expected lower-case domains, such as internal,example.com")
+    return text
+
+
+class DomainsQuery(Query):
+    """The query parameter that limits a CA certificate to comma-separated domains."""
+
+    domains: Annotated[str | None, query_validator(_parse_domains)] = None
 
 
 @routes.get_view("/v1/certificates")
@@ -102,11 +120,18 @@ async def renew_certificate(request: web.Request) -> web.Response:
     return await commit_and_respond(request, lambda state: commands.plan_certificate_renewal(state, host))
 
 
-@routes.get_view("/v1/certificate-authority")
-@requires_permission(Permission.READ, PermissionScope.FILTERED)
-def show_authority(snapshot: ClusterSnapshot, _request: web.Request) -> IngressCaView:
-    """Return the certificate of the cluster's internal ingress CA."""
-    authority = find_internal_ca(snapshot.state)
+@routes.get("/v1/certificate-authority", query=(ReadQuery, DomainsQuery), returns=IngressCaView)
+@requires_permission(
+    Permission.READ, PermissionScope.FILTERED, by_voter=lambda request: bool(parse_query(request, DomainsQuery).domains)
+)
+async def show_authority(request: web.Request) -> web.Response:
+    """Return the certificate of the cluster's internal ingress CA. With `domains`, it is valid only for those."""
+    domains, state = parse_query(request, DomainsQuery).domains, (await read_cluster_snapshot(request)).state
+    authority = find_internal_ca(state)
     if authority is None:
         raise NotFound("the internal CA is created with the first ingress, and no service has one yet")
-    return IngressCaView(certificate=authority.chain)
+    certificate = authority.chain
+    if domains:
+        key = request.app[PEER].vault.decrypt(state, authority.private_key)
+        certificate = IngressCa(certificate, key).constrain_root(domains.split(","))
+    return json_response(IngressCaView(certificate=certificate), state.revision)

@@ -21,6 +21,7 @@ from swarmlet.cli.output import (
     is_machine_readable,
     print_if_machine_readable,
     print_result,
+    print_text,
 )
 from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.errors import ActionFailed
@@ -106,7 +107,7 @@ def _print_job_summary(job: JobView) -> None:
             f"most recently {_format_time(job.skipped_last)}"
         )
     if job.problem:
-        print(f"problem   {job.problem}")
+        print_text(f"problem   {job.problem}")
 
 
 @app.command("run")
@@ -194,7 +195,7 @@ def _show_run(run: JobRunDetailView) -> None:
     if not is_machine_readable():
         origin = f"triggered by a {run.cause}, started {_format_time(run.created_at)}"
         print(f"run       {run.id}, number {run.number} of {run.job}, {origin}")
-        print(f"state     {_format_run_status(run)}")
+        print_text(f"state     {_format_run_status(run)}")
     show_table(
         run.tasks,
         "task=id completion=slot node phase exit=exit_code started=created_at message | image",

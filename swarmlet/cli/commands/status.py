@@ -6,7 +6,7 @@ import typer
 
 from swarmlet.api.schema.cluster import NodeLinkView
 from swarmlet.cli.connection import connect
-from swarmlet.cli.output import print_if_machine_readable
+from swarmlet.cli.output import print_if_machine_readable, print_text
 
 NODES_NAMED_MAX = 5
 
@@ -28,7 +28,7 @@ def status() -> None:
     for line in format_node_links(view.links):
         print(f"links     {line}")
     for problem in view.problems:
-        print(f"problem   {problem}")
+        print_text(f"problem   {problem}")
 
 
 def format_node_links(links: Iterable[NodeLinkView]) -> Iterator[str]:

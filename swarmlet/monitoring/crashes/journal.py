@@ -10,9 +10,9 @@ from collections import deque
 
 from swarmlet.model.evidence import DiskSpace, MemorySample, ProbeResult, TaskGauges, TaskTermination, TerminationCause
 from swarmlet.model.signals import SIGNAL_MAX, signal_name
-from swarmlet.monitoring.crashes.masking import SecretRedactor
 from swarmlet.node.runtime.cgroups import OUT_OF_MEMORY
 from swarmlet.node.tasks.events import ProbeFinished
+from swarmlet.node.tasks.redaction import SecretRedactor
 from swarmlet.node.tasks.restarts import SIGNAL_EXIT_BASE
 from swarmlet.node.tasks.state import RunOutcome
 

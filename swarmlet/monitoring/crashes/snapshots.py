@@ -30,11 +30,11 @@ from swarmlet.model.objects import Task
 from swarmlet.model.spec import MountKind
 from swarmlet.monitoring.crashes.host import DiskMeter, read_node_pressure
 from swarmlet.monitoring.crashes.journal import TaskRunHistory
-from swarmlet.monitoring.crashes.masking import SecretRedactor
 from swarmlet.monitoring.crashes.signal_trace import SignalTrace, find_signal_sender
 from swarmlet.network.proxy.call_log import CallRecords
 from swarmlet.node.runtime.gauges import listening_ports
 from swarmlet.node.runtime.interface import ContainerId, LogLine, RunDiagnostics, Runtime
+from swarmlet.node.tasks.redaction import SecretRedactor, find_private_arguments
 from swarmlet.node.tasks.restarts import SIGNAL_EXIT_BASE
 from swarmlet.node.tasks.state import LocalTaskState, RunOutcome
 
@@ -122,7 +122,8 @@ class TaskSnapshotCollector:
         # the template's values may be encrypted
         actual = dict(assignment.partition("=")[::2] for assignment in self._vitals.environment)
         values = {name: actual.get(name, value) for name, value in self._task.template.environment.items()}
-        return SecretRedactor(values, self._secrets if actual or not values else None)
+        template = self._task.template.model_copy(update={"entrypoint": self._vitals.command})
+        return SecretRedactor(values, self._secrets if actual or not values else None, find_private_arguments(template))
 
     @property
     def _since(self) -> float:

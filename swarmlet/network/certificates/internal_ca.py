@@ -2,12 +2,14 @@
 
 - The CA is created once, and its key is stored encrypted. It is separate from the nodes' CA, whose rotation would
   otherwise invalidate the root that browsers were told to trust.
+- It signs any name that a deployer routes. Clients should trust a copy of the root that has name constraints.
 - Each agent signs its own host certificates, in memory.
 """
 
 import datetime
 import hashlib
 from collections.abc import Sequence
+from ipaddress import ip_network
 
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -35,14 +37,7 @@ DIGEST_IN_DER = b"\x04\x20"
 def create_ingress_ca(cluster: str) -> tuple[str, bytes]:
     """Create a self-signed ingress CA and return its certificate and private key as PEM."""
     key, name = generate_server_key(), _name(f"swarmlet cluster {cluster}")
-    certificate = (
-        _builder(name, name, key, VALID_FROM, VALID_UNTIL)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), True)
-        .add_extension(x509.KeyUsage(False, False, False, False, False, True, True, False, False), True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
-        .sign(key, SHA256())
-    )
-    return certificate.public_bytes(Encoding.PEM).decode(), key_pem(key)
+    return _root_builder(name, key).sign(key, SHA256()).public_bytes(Encoding.PEM).decode(), key_pem(key)
 
 
 class IngressCa:
@@ -51,6 +46,16 @@ class IngressCa:
     def __init__(self, certificate_pem: str, private_key_pem: bytes) -> None:
         self._name = x509.load_pem_x509_certificate(certificate_pem.encode()).subject
         self._key = parse_private_key(private_key_pem)
+
+    def constrain_root(self, domains: Sequence[str]) -> str:
+        """Return a copy of the root as PEM that is valid only for these domains and their subdomains.
+
+        It has the root's name and key, so it verifies the same certificates (RFC 5280, 4.2.1.10).
+        """
+        no_addresses = [x509.IPAddress(ip_network(everything)) for everything in ("0.0.0.0/0", "::/0")]
+        constraints = x509.NameConstraints([x509.DNSName(domain) for domain in domains], no_addresses)
+        root = _root_builder(self._name, self._key).add_extension(constraints, True).sign(self._key, SHA256())
+        return root.public_bytes(Encoding.PEM).decode()
 
     def issue_certificate(self, hosts: Sequence[str], now: float) -> bytes:
         """Issue a server certificate and return it with its key as PEM. It is backdated a day for clock skew."""
@@ -75,6 +80,15 @@ def create_alpn_challenge_certificate(host: str, answer: str) -> bytes:
         builder.add_extension(build_subject_alt_names([host]), False).add_extension(proof, True).sign(key, SHA256())
     )
     return certificate.public_bytes(Encoding.PEM) + key_pem(key)
+
+
+def _root_builder(name: x509.Name, key: ServerKey) -> x509.CertificateBuilder:
+    return (
+        _builder(name, name, key, VALID_FROM, VALID_UNTIL)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), True)
+        .add_extension(x509.KeyUsage(False, False, False, False, False, True, True, False, False), True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
+    )
 
 
 def _builder(

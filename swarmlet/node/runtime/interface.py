@@ -285,11 +285,17 @@ class FirewallRulesLost(ContainerRuntimeError):
         )
 
 
+def program_name(word: str) -> str:
+    """Return the program in a command's first word. The rest of a command line may hold passwords."""
+    name = word.strip().partition(" ")[0]
+    return "the command" if "=" in name else name if name == word else f"{name} …"
+
+
 class ExecTimedOut(ContainerFailed):
     """A command run in a container exceeded its timeout."""
 
     def __init__(self, argv: tuple[str, ...], timeout_s: float) -> None:
-        super().__init__(f"{' '.join(argv)} timed out after {timeout_s:g} s")
+        super().__init__(f"{program_name(argv[0])} timed out after {timeout_s:g} s")
 
 
 class NoSuchContainer(ContainerRuntimeError):

@@ -3,6 +3,8 @@
 HTTP is written by hand, since only the status line matters and a client library would add redirects, pools and cookies.
 Statuses from 200 to 399 are healthy.
 
+A result's message becomes part of the task's status, which is public. So it quotes no output, argument or query string.
+
 Problems of the agent or engine give an inconclusive result. Otherwise a node that ran out of file descriptors or
 stalled would restart all its healthy tasks.
 """
@@ -11,11 +13,19 @@ import asyncio
 import errno
 import time
 from contextlib import suppress
+from http.client import responses
 
 from swarmlet.cluster.transport.proxy_protocol import LOCAL_HEADER
 from swarmlet.model.observed import Address, Endpoint
 from swarmlet.model.spec import CommandProbe, HttpProbe, TcpProbe
-from swarmlet.node.runtime.interface import LOOPBACK, ContainerFailed, ContainerRuntimeError, ExecTimedOut, Runtime
+from swarmlet.node.runtime.interface import (
+    LOOPBACK,
+    ContainerFailed,
+    ContainerRuntimeError,
+    ExecTimedOut,
+    Runtime,
+    program_name,
+)
 from swarmlet.node.tasks.events import ProbeFinished, RunProbe
 from swarmlet.node.tasks.health import ProbeVerdict
 
@@ -23,9 +33,6 @@ LOCAL_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.E
 LOOP_LAG_MAX_S = 0.5
 """If the timeout fires this late, the agent stalled and the task is not at fault."""
 STATUS_LINE_BYTES_MAX = 4096
-OUTPUT_CHARS_MAX = 200
-"""Limit on the last output line of a failed command, which goes into the status message."""
-
 QUOTED_CHARS_MAX = 2048
 BODY_TIMEOUT_S = 0.05
 """Timeout for reading a failed response's body, which is only used for diagnostics."""
@@ -71,9 +78,8 @@ async def _probe_command(
     output.append(result.output[:QUOTED_CHARS_MAX])
     if result.exit_code == 0:
         return ProbeVerdict.PASSED, ""
-    last = result.output.strip().rpartition("\n")[2][:OUTPUT_CHARS_MAX]
-    summary = EXIT_CODE_DESCRIPTIONS.get(result.exit_code) or f"{probe.argv[0]} exited with status {result.exit_code}"
-    return ProbeVerdict.FAILED, summary + (f": {last}" if last else "")
+    exited = f"{program_name(probe.argv[0])} exited with status {result.exit_code}"
+    return ProbeVerdict.FAILED, EXIT_CODE_DESCRIPTIONS.get(result.exit_code, exited)
 
 
 async def _probe_endpoint(
@@ -129,7 +135,10 @@ async def _get(endpoint: Endpoint, path: str, greeting: bytes, output: list[str]
         return ProbeVerdict.FAILED, f"no HTTP response from port {endpoint.target_port}"
     if 200 <= int(status) < 400:
         return ProbeVerdict.PASSED, ""
-    return ProbeVerdict.FAILED, f"GET {path} returned {rest[:OUTPUT_CHARS_MAX]}"
+    return (
+        ProbeVerdict.FAILED,
+        f"GET {path.partition('?')[0]} returned {status} {responses.get(int(status), '')}".strip(),
+    )
 
 
 async def _body(reader: asyncio.StreamReader) -> str:

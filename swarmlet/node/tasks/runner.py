@@ -35,6 +35,7 @@ from swarmlet.node.tasks import events
 from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.node.tasks.machine import TaskStateMachine
 from swarmlet.node.tasks.probes import run_probe
+from swarmlet.node.tasks.redaction import redact_event
 from swarmlet.node.tasks.state import LocalTaskState
 
 PLACEHOLDER = re.compile(r"\{\{ *\.([A-Z]\w+\.[A-Z]\w+) *\}\}")
@@ -46,6 +47,7 @@ PLACEHOLDERS = {
     "Task.ID": "SWARMLET_TASK",
     "Task.Slot": "SWARMLET_SLOT",
 }
+REDACTED_TEXTS_MAX = 8
 
 log = structlog.get_logger()
 
@@ -86,6 +88,8 @@ class RunnerContext(Struct, frozen=True):
     """Returns a task's template with its encrypted fields decrypted."""
     provide_files: Callable[[Task], Awaitable[str]]
     """Writes a task's secrets and configs and returns their directory."""
+    redact: Callable[[str, Task], str]
+    """Removes a task's private values from text."""
     on_step: Callable[[LocalTaskState, events.Event], None]
     """Called after a machine has processed an event, before the effects are executed."""
 
@@ -108,6 +112,8 @@ class TaskRunner:
         self._operation: asyncio.Task[None] | None = None
         self._probes: dict[bool, asyncio.Task[None]] = {}
         """Probes in flight, keyed by whether they check readiness."""
+        self._redacted: dict[str, str] = {}
+        """Recent texts. Listings repeat an exit's reason after the task's secrets have left the node."""
         self._stepping = False
         self._stepped = asyncio.Event()
 
@@ -140,6 +146,7 @@ class TaskRunner:
         assert not self._stepping, "fed from inside an effect"
         self._stepping = True
         try:
+            event = redact_event(event, self._redact)
             effects = self._machine.step(event, self._context.clock())
             self._context.on_step(self.task_state, event)
             for effect in effects:
@@ -169,6 +176,14 @@ class TaskRunner:
                 else:
                     self._resume()
 
+    def _redact(self, text: str) -> str:
+        task = self.task_state.task or self.task
+        if task is not None and text not in self._redacted:
+            if len(self._redacted) >= REDACTED_TEXTS_MAX:
+                self._redacted.clear()
+            self._redacted[text] = self._context.redact(text, task)
+        return self._redacted.get(text, text)
+
     def _pause(self, fault: Exception) -> None:
         self._faults += 1
         delay_s = self._context.settings.engine.delay_s(self._faults)
@@ -183,7 +198,8 @@ class TaskRunner:
         status = self._published or TaskStatus(
             task=self.task.id, service=self.task.service, revision=self.task.revision, phase=Phase.PENDING
         )
-        message = f"internal error in this node's agent, {type(fault).__name__}: {fault}; retrying in {delay_s:g} s"
+        cause = f"{type(fault).__name__}: {self._redact(str(fault))}"
+        message = f"internal error in this node's agent, {cause}; retrying in {delay_s:g} s"
         self._published = status.model_copy(update={"message": message[:MESSAGE_CHARS_MAX]})
         self._context.publish(self.task.id, self._published)
 

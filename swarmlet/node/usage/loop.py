@@ -63,7 +63,11 @@ class UsageLoop:
         self._meter.record_sample(await self._runtime.usage() if statuses else {}, ready.keys(), self._clock())
         usage = self._meter.current_usage()
         scraped = await scrape(
-            [ScrapeTarget(task, ready[task].endpoints, metrics) for task, metrics in watched.items() if task in ready]
+            [
+                ScrapeTarget(task, ready[task].endpoints, metrics, ready[task].service.partition(".")[0])
+                for task, metrics in watched.items()
+                if task in ready
+            ]
         )
         metrics: dict[TaskId, dict[str, float]] = {}
         for (task, key), value in self._metrics.record_scrape(scraped.readings, self._clock()).items():

@@ -3,7 +3,8 @@
 A page with several wanted metrics is fetched once. A failure gives a problem message and no value.
 
 Tasks are untrusted. prometheus_client parses in a thread and gets only the wanted metric's lines, whose number and
-length are limited.
+length are limited. No task can spoil or hold up the readings of another stack. Problems are gossiped, so they quote
+neither the page nor the query string.
 """
 
 import asyncio
@@ -24,7 +25,12 @@ PAGE_BYTES_MAX = 1 << 20
 SERIES_MAX = 1_000
 LINE_CHARS_MAX = 4_096
 CUMULATIVE_SUFFIXES = ("_count", "_sum", "_bucket")
+VALUE_MAX = 1e30
+"""Far above any 64-bit counter, and low enough that no sum or rate overflows."""
 CONCURRENCY_MAX = 16
+"""Concurrent requests per stack."""
+SCRAPE_DEADLINE_S = 4.0
+"""The limit for all tasks together, which ends before the next sample."""
 PROBLEM_CHARS_MAX = 100
 """Problem messages are gossiped with the metrics, so they are kept short."""
 HEADERS = {"Accept": "text/plain;version=0.0.4", "Accept-Encoding": "identity", "User-Agent": "swarmlet"}
@@ -47,22 +53,37 @@ class ScrapeTarget(Struct, frozen=True):
     task: TaskId
     endpoints: Sequence[Endpoint]
     metrics: Sequence[PrometheusMetric]
+    stack: str = ""
 
 
 async def scrape(targets: Sequence[ScrapeTarget]) -> ScrapeResult:
     """Fetch the wanted metrics from all targets concurrently."""
     result = ScrapeResult()
     if targets:
-        slots = asyncio.Semaphore(CONCURRENCY_MAX)
+        slots = {target.stack: asyncio.Semaphore(CONCURRENCY_MAX) for target in targets}
         async with aiohttp.ClientSession(
             headers=HEADERS,
             timeout=aiohttp.ClientTimeout(total=DEADLINE_S),
             cookie_jar=aiohttp.DummyCookieJar(),
-            connector=aiohttp.TCPConnector(force_close=True),
+            connector=aiohttp.TCPConnector(force_close=True, limit=0),
             auto_decompress=False,
         ) as session:
-            await asyncio.gather(*(_scrape_target(target, session, slots, result) for target in targets))
+            await asyncio.gather(
+                *(_scrape_isolated(target, session, slots[target.stack], result) for target in targets)
+            )
     return result
+
+
+async def _scrape_isolated(
+    target: ScrapeTarget, session: aiohttp.ClientSession, slots: asyncio.Semaphore, result: ScrapeResult
+) -> None:
+    try:
+        async with asyncio.timeout(SCRAPE_DEADLINE_S):
+            await _scrape_target(target, session, slots, result)
+    except TimeoutError:
+        result.problems.setdefault(target.task, f"its stack's metrics took more than {SCRAPE_DEADLINE_S:g} s")
+    except Exception as error:  # noqa: BLE001 - the libraries do not document what hostile input can raise
+        result.problems.setdefault(target.task, f"its metrics can't be read ({type(error).__name__})")
 
 
 async def _scrape_target(
@@ -88,16 +109,19 @@ async def _fetch_page(session: aiohttp.ClientSession, endpoints: Sequence[Endpoi
     endpoint = next((candidate for candidate in endpoints if candidate.target_port == port), None)
     if endpoint is None:
         raise MetricUnreadable(f"port {port} has no address yet")
+    shown = path.partition("?")[0]
     try:
         url = f"http://{Address(endpoint.host, endpoint.port)}{path}"
         async with session.get(url, allow_redirects=False) as response:
             if response.status != 200:
-                raise MetricUnreadable(f"GET {path} on port {port} returned {response.status}")
-            return (await _content(response, path)).decode(errors="replace")
+                raise MetricUnreadable(f"GET {shown} on port {port} returned {response.status}")
+            return (await _content(response, shown)).decode(errors="replace")
     except TimeoutError:
         raise MetricUnreadable(f"no response on port {port} within {DEADLINE_S:g} s") from None
-    except (aiohttp.ClientError, OSError, ValueError) as error:
+    except aiohttp.ClientConnectorError as error:
         raise MetricUnreadable(f"port {port}: {error}") from None
+    except (aiohttp.ClientError, OSError, ValueError) as error:  # the text would quote the URL and the response
+        raise MetricUnreadable(f"port {port}: no valid HTTP response ({type(error).__name__})") from None
 
 
 async def _content(response: aiohttp.ClientResponse, path: str) -> bytes:
@@ -137,12 +161,12 @@ def read_metric(page: str, metric: PrometheusMetric) -> MetricReading:
             for sample in family.samples
             if metric.labels.items() <= sample.labels.items() and not math.isnan(sample.value)
         }
-    except (ValueError, IndexError, KeyError, OverflowError) as error:
-        raise MetricUnreadable(f"{name} can't be read: {error}") from None
+    except (ValueError, IndexError, KeyError, OverflowError):
+        raise MetricUnreadable(f"{name} can't be read: a line is not in Prometheus' text format") from None
     if not series:
         raise MetricUnreadable(f"there is no {name}{' with these labels' if families else ''}")
-    if not all(map(math.isfinite, series.values())):
-        raise MetricUnreadable(f"{name} is infinite")
+    if any(abs(value) > VALUE_MAX for value in series.values()):
+        raise MetricUnreadable(f"{name} is infinite or above {VALUE_MAX:g}")
     is_counter = {
         "counter": True,
         "histogram": name.endswith(CUMULATIVE_SUFFIXES),

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.revisions import RolloutState
-from swarmlet.model.spec import PublishedPort, ServiceSpec
+from swarmlet.model.spec import WILDCARD_ADDRESSES, PublishedPort, ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.change import AdmissionContext, AdmissionReview, DesiredChange
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, Refused, format_name_list
@@ -55,7 +55,15 @@ class PortClaim(Struct, frozen=True):
     def conflicts_with(self, other: "PortClaim") -> bool:
         """Return whether two uses of node ports conflict."""
         is_shared = (self.on_host and other.on_host) or (self.by_ingress and other.by_ingress)
-        return not is_shared and self.port.clashes_with(other.port)
+        return not is_shared and (self.port.clashes_with(other.port) or self._may_take_clients_of(other))
+
+    def _may_take_clients_of(self, other: "PortClaim") -> bool:
+        """Return whether two stacks would split a name such as `localhost`, which has an IPv4 and an IPv6 address."""
+        is_same_port = (self.number, self.port.protocol) == (other.number, other.port.protocol)
+        if not is_same_port or self.service.partition(".")[0] == other.service.partition(".")[0]:
+            return False
+        addresses = {self.port.host_address, other.port.host_address}
+        return addresses == {"127.0.0.1", "::1"} or not addresses.isdisjoint(WILDCARD_ADDRESSES)
 
     def to_refusal(self, rule: str, why: str, kind: RefusalKind = RefusalKind.INVALID) -> AdmissionRefusal:
         """Build the admission error that rejects this use of a node port."""

@@ -1,7 +1,8 @@
 """Tenant isolation: stop a stack-scoped deployer from using other stacks' networks, volumes, hosts or capacity.
 
 - An existing volume belongs to the stack that it was created for, even after that stack is removed.
-- A network or a new volume belongs to the stack whose name prefixes it (`shop_data`).
+- A network or a new volume belongs to the stack whose name prefixes it (`shop_data`), unless another tenant's stack
+  already uses it.
 - An ingress host belongs to the stacks that serve it, by name or by wildcard.
 - A shared ingress middleware decides about other stacks' requests, so it needs a cluster-wide deployer.
 - Network file systems are not allowed: their server trusts the node, which mounts them as root.
@@ -12,6 +13,7 @@
 Access to the hosts (privileges, host paths, host networks) is covered by the security policies.
 """
 
+import re
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
@@ -152,9 +154,9 @@ class _Tenancy:
         return any(_includes(other, host) or _includes(host, other) for other in self._foreign_hosts)
 
     def _owns(self, used: SharedResource) -> bool:
-        """Return whether the name is the deployer's. An ambiguous prefix goes to its user, else to the longer stack."""
+        """Return whether the name is the deployer's. A name in use is its user's; else the longer prefix wins."""
         stacks = [used.name[:end] for end, letter in enumerate(used.name[:64]) if letter == "_"]
-        if any(stack in self._foreign and (stack, used) in self._used for stack in stacks):
+        if any(stack in self._foreign and _may_be_same(used, other) for stack, other in self._used):
             return False
         possible = [
             stack
@@ -162,6 +164,14 @@ class _Tenancy:
             if stack in self._foreign or self._principal.has_permission(Permission.DEPLOY, stack)
         ]
         return bool(possible) and possible[-1] not in self._foreign
+
+
+def _may_be_same(one: SharedResource, other: SharedResource) -> bool:
+    """Return whether two names can mean one resource. A slot placeholder stands for any number."""
+    if one.kind != other.kind or not (SLOT_PLACEHOLDER.search(one.name) or SLOT_PLACEHOLDER.search(other.name)):
+        return one == other
+    first, second = (re.sub("[0-9]+", "0", SLOT_PLACEHOLDER.sub("0", each.name)) for each in (one, other))
+    return first == second
 
 
 def _includes(pattern: str, host: str) -> bool:

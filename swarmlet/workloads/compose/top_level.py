@@ -244,6 +244,8 @@ def read_networks(node: Node, reading: ParseContext) -> MappingOf[str, str]:
             return own
         fields = NetworkFields(entry.value, reading)
         name = fields.name or (own if fields.external is None else fields.external or entry.key)
+        if not name.isprintable():
+            raise compose_error_at(entry, "the network's name has a control character, remove it")
         reading.subnets[name] = fields.ipam.subnets
         if fields.internal:
             reading.internal_networks.add(name)

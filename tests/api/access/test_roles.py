@@ -209,6 +209,8 @@ async def test_t4_8_deployer_cannot_use_other_stacks_resources_unless_granted(
         (at("bank.example.", "/login"), ""),
         ("expose: [80], labels: {traefik.http.routers.a.rule: 'Host(`BANK.example`) && PathPrefix(`/login`)'}", ""),
         ("volumes: ['d:/d']", "volumes: {d: {name: shop_x/../bank_data}}"),
+        ("volumes: ['d:/d']", "volumes: {d: {external: {name: shop_x/../bank_data}}}"),
+        ("networks: [n]", 'networks: {n: {name: "shop_\\e]0;title\\a"}}'),
         ("volumes_from: ['container:bank.web']", ""),
         ("network_mode: 'container:bank.web'", ""),
     ],
@@ -219,6 +221,35 @@ async def test_t4_8_alternative_spellings_do_not_bypass_stack_isolation(
     status, told = await api.deploy(await api.issue("deployer", "shop"), "shop", service, rest)
 
     assert status in (403, 422), told
+
+
+@pytest.mark.parametrize(
+    ("service", "banks", "shops"),
+    [
+        ("volumes: ['d:/d:ro']", "volumes: {d: {name: shop_d}}", "volumes: {d: {}}"),
+        ("volumes: ['d:/d']", "volumes: {d: {name: 'shop_d{{.Task.Slot}}'}}", "volumes: {d: {name: shop_d2}}"),
+        ("volumes: ['d:/d']", "volumes: {d: {name: shop_d2}}", "volumes: {d: {name: 'shop_d{{.Task.Slot}}'}}"),
+        ("networks: [n]", "networks: {n: {name: shop_n}}", "networks: {n: {}}"),
+    ],
+)
+async def test_t4_8_a_name_that_another_stack_uses_is_not_owned_by_its_prefix(
+    api: GuardedApi, service: str, banks: str, shops: str
+) -> None:
+    assert (await api.deploy(TOKEN, "other", service, banks))[0] == 200
+
+    status, told = await api.deploy(await api.issue("deployer", "shop"), "shop", service, shops)
+
+    assert (status, json.loads(told)["refusals"][0]["rule"]) == (403, "other-stack"), told
+
+
+@pytest.mark.parametrize(("taken", "wanted"), [("127.0.0.1", "[::1]"), ("0.0.0.0", "[::]"), ("[::1]", "0.0.0.0")])
+async def test_t4_27_a_port_is_not_split_between_stacks_by_address_family(
+    api: GuardedApi, taken: str, wanted: str
+) -> None:
+    assert (await api.deploy(TOKEN, "other", f"ports: ['{taken}:5432:80']"))[0] == 200
+
+    assert (await api.deploy(TOKEN, "shop", f"ports: ['{wanted}:5432:80']"))[0] == 409
+    assert (await api.deploy(TOKEN, "other", f"ports: ['{taken}:5432:80', '{wanted}:5432:80']"))[0] == 200
 
 
 async def test_t4_8_rollback_does_not_restore_revoked_access(api: GuardedApi) -> None:

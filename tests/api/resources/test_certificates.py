@@ -1,12 +1,15 @@
 """Importing and listing certificates over the API. No response, listing or event contains a private key."""
 
 import json
+import ssl
 import time
 from base64 import b64encode
+from contextlib import suppress
 from pathlib import Path
 
+from swarmlet.cluster.pki.peer_tls import load_chain_from_memory
 from swarmlet.cluster.recovery.backup_file import read_backup
-from swarmlet.model.certificates import CERTIFICATES
+from swarmlet.model.certificates import CERTIFICATES, Certificate, CertificateSource
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.network.certificates.internal_ca import IngressCa, create_ingress_ca
 from tests.api.api_builders import a_single_node_agent, an_api
@@ -104,3 +107,39 @@ async def test_the_dry_run_of_a_removal_keeps_the_certificate(tmp_path: Path) ->
 
         assert (await api.delete(f"/v1/dry-run/certificates/{SHOP}")).status == 200
         assert peer.consensus.replica.state.tables[CERTIFICATES].objects
+
+
+def is_trusted(root: str, host: str) -> bool:
+    """Return whether OpenSSL accepts the CA's certificate for a host."""
+    serving, trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context(cadata=root)
+    load_chain_from_memory(serving, IngressCa(AUTHORITY, KEY).issue_certificate([host], time.time()))
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client, server = trusting.wrap_bio(down, up, server_hostname=host), serving.wrap_bio(up, down, server_side=True)
+    for side in (client, server):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    try:
+        client.do_handshake()
+    except ssl.SSLCertVerificationError:
+        return False
+    return True
+
+
+async def test_t4_28_a_root_limited_to_domains_vouches_for_no_other_name(tmp_path: Path) -> None:
+    async with a_single_node_agent(tmp_path) as peer, an_api(peer) as api:
+        await peer.consensus.read_barrier()
+        if (first := peer.vault.plan_missing_data_key(peer.consensus.replica.state)) is not None:
+            await peer.consensus.submit(first)
+        key = peer.vault.encrypt(peer.consensus.replica.state, KEY)
+        fields = {"names": (), "issuer": "", "valid_from": 0, "expires_at": 0}
+        root = Certificate(
+            source=CertificateSource.INTERNAL_CA, name="root", chain=AUTHORITY, private_key=key, **fields
+        )
+        await peer.consensus.submit(Transaction((), (put(root.key, root),)))
+
+        limited = (await (await api.get("/v1/certificate-authority?domains=internal,a.test")).json())["certificate"]
+        assert (await api.get("/v1/certificate-authority?domains=")).status == 400
+
+    hosts = ("wiki.internal", "a.test", "login.example.com", "10.0.0.1")
+    assert [is_trusted(limited, host) for host in hosts] == [True, True, False, False]
+    assert all(is_trusted(AUTHORITY, host) for host in hosts)

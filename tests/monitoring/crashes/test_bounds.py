@@ -13,7 +13,7 @@ from swarmlet.monitoring.crashes import archive
 from swarmlet.monitoring.crashes.archive import RETENTION_S, CrashArchive
 from swarmlet.monitoring.crashes.host import read_node_pressure
 from swarmlet.monitoring.crashes.journal import SAMPLES_MAX, TaskRunHistory
-from swarmlet.monitoring.crashes.masking import SecretRedactor
+from swarmlet.node.tasks.redaction import SecretRedactor
 from tests.node.node_builders import a_task
 
 

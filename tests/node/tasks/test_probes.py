@@ -13,7 +13,7 @@ import pytest
 from swarmlet.cluster.transport.proxy_protocol import LOCAL_HEADER
 from swarmlet.model.observed import Endpoint
 from swarmlet.model.spec import CommandProbe, HttpProbe, Probe, TcpProbe
-from swarmlet.node.runtime.interface import ContainerId, ContainerSpec, ExecResult
+from swarmlet.node.runtime.interface import ContainerId, ContainerSpec, ExecResult, ExecTimedOut
 from swarmlet.node.tasks.events import RunProbe
 from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.node.tasks.probes import run_probe
@@ -74,7 +74,7 @@ async def test_probe_sends_a_local_proxy_protocol_header_when_configured() -> No
         (b"HTTP/1.0 200 OK\r\n", ProbeVerdict.PASSED, ""),
         (b"HTTP/1.1 302 Found\r\n", ProbeVerdict.PASSED, ""),
         (b"HTTP/1.1 503 Service Unavailable\r\n", ProbeVerdict.FAILED, "GET / returned 503 Service Unavailable"),
-        (b"HTTP/1.1 404\r\n", ProbeVerdict.FAILED, "GET / returned 404"),
+        (b"HTTP/1.1 404\r\n", ProbeVerdict.FAILED, "GET / returned 404 Not Found"),
         (b"SSH-2.0-OpenSSH\r\n", ProbeVerdict.FAILED, "no HTTP response from port 80"),
         (b"x" * 10_000 + b"\n", ProbeVerdict.FAILED, "no HTTP response from port 80"),
         (b"", ProbeVerdict.FAILED, "no HTTP response from port 80"),
@@ -122,7 +122,7 @@ async def test_a_command_is_healthy_when_it_exits_with_0() -> None:
 
     runtime.exec_handler = lambda _task, _argv: ExecResult(2, "looking\nno disk left\n")
 
-    assert await _probe(probe, runtime=runtime) == (ProbeVerdict.FAILED, "check exited with status 2: no disk left")
+    assert await _probe(probe, runtime=runtime) == (ProbeVerdict.FAILED, "check exited with status 2")
 
 
 async def test_command_timeout_fails_and_an_engine_outage_is_inconclusive() -> None:
@@ -172,7 +172,7 @@ async def test_missing_probe_program_is_reported() -> None:
 
     answer = await _probe(CommandProbe(argv=("sh", "-c", "curl localhost")), runtime=runtime)
 
-    assert answer == (ProbeVerdict.FAILED, "a program that it needs is missing: sh: curl: not found")
+    assert answer == (ProbeVerdict.FAILED, "a program that it needs is missing")
 
 
 async def test_probe_fails_if_another_program_owns_the_host_port() -> None:
@@ -189,4 +189,27 @@ async def test_failed_response_is_kept_verbatim_without_headers() -> None:
     async with a_server(b"HTTP/1.1 503 Busy\r\nSet-Cookie: a=b\r\n\r\nno database") as (endpoint, _):
         answer = await run_probe(RunProbe(7, HttpProbe(port=80), ContainerId("c"), endpoint, 5.0), FakeRuntime(), 1.0)
 
-    assert (answer.message, answer.output) == ("GET / returned 503 Busy", "HTTP/1.1 503 Busy\nno database")
+    assert (answer.message, answer.output) == (
+        "GET / returned 503 Service Unavailable",
+        "HTTP/1.1 503 Busy\nno database",
+    )
+
+
+async def test_t6_12_a_message_quotes_no_query_string_or_reason_phrase() -> None:
+    async with a_server(b"HTTP/1.1 500 hunter2\r\n") as (endpoint, _):
+        answer = await _probe(HttpProbe(port=80, path="/h?token=hunter2"), endpoint)
+
+    assert answer == (ProbeVerdict.FAILED, "GET /h returned 500 Internal Server Error")
+
+
+@pytest.mark.parametrize("argv", [("check", "hunter2"), ("check hunter2",), ("PASSWORD=hunter2 check",)])
+async def test_t6_12_a_message_quotes_no_argument_or_output(argv: tuple[str, ...]) -> None:
+    runtime = await _a_running_container()
+    runtime.exec_handler = lambda _task, _argv: ExecResult(1, "hunter2")
+
+    answer = await run_probe(
+        RunProbe(7, CommandProbe(argv=argv), next(iter(runtime.containers)), None, 5.0), runtime, 1.0
+    )
+
+    assert "hunter2" not in answer.message + str(ExecTimedOut(argv, 5.0))
+    assert answer.output == "hunter2"

@@ -1,5 +1,6 @@
 """Tests for scraping a task's metrics over a real connection, including bad responses."""
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
@@ -156,3 +157,43 @@ async def test_sampling_publishes_the_metrics_of_watched_tasks(served: Served) -
         await loop.sample_and_publish({ONE: (REQUESTS, WAITING)})
 
     assert published == [NodeUsage(tasks={ONE: (0, 1024)}, metrics={ONE: {REQUESTS.key: 4.0, WAITING.key: 3.0}})]
+
+
+@pytest.mark.parametrize(
+    "page", ['waiting{a="1"} 1e308\nwaiting{a="2"} 1e308\n', "waiting " + "9" * 400, "waiting hunter2"]
+)
+async def test_t4_26_a_hostile_page_spoils_only_its_own_reading(served: Served, page: str) -> None:
+    served.page, other = "requests_total 1\n" + page, TaskId("other")
+
+    found = await scrape(
+        [ScrapeTarget(ONE, [served.endpoint()], [WAITING]), ScrapeTarget(other, [served.endpoint()], [REQUESTS])]
+    )
+
+    assert list(found.readings) == [(other, REQUESTS.key)]
+    assert "hunter2" not in found.problems[ONE]
+
+
+async def test_t4_26_a_stack_of_hanging_tasks_does_not_hold_up_another(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scraper, "CONCURRENCY_MAX", 1)
+    other_has_asked = asyncio.Event()
+
+    async def hang_until_the_other_asks(request: web.Request) -> web.StreamResponse:
+        if request.path == "/other":
+            other_has_asked.set()
+        await other_has_asked.wait()
+        return web.Response(text="waiting 1\n")
+
+    served.handler = hang_until_the_other_asks
+    other = ScrapeTarget(TaskId("other"), [served.endpoint()], [WAITING.model_copy(update={"path": "/other"})], "bank")
+
+    assert not (await scrape([ScrapeTarget(ONE, [served.endpoint()], [WAITING], "shop"), other])).problems
+
+
+async def test_a_problem_quotes_no_query_string(served: Served) -> None:
+    served.handler = refuse
+
+    found = await served.scraped(WAITING.model_copy(update={"path": "/m?token=hunter2"}))
+
+    assert found.problems == {ONE: "GET /m on port 9100 returned 404"}

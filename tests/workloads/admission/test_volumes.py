@@ -10,6 +10,7 @@ from swarmlet.model.volumes import RestoreSource, RestoreSourceKind, Volume, Vol
 from swarmlet.volumes.core.requests import build_cancel, build_create
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.admission.volume_warnings import volume_warnings
+from swarmlet.workloads.admission.volumes import find_volumes_named
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_deploy, build_scale
 from tests.workloads.compose.compose_builders import parse, parse_error
@@ -309,3 +310,10 @@ def test_failed_import_leaves_no_empty_volume_for_a_service_that_waits_for_it(is
 
     # Nodes create the copy of an unprovisioned volume, and report that of a provisioned one as missing.
     assert [stored.value.is_provisioned for stored in cluster.state.volumes.values()] == [True] * is_deployed
+
+
+def test_many_slot_placeholders_are_matched_in_linear_time() -> None:
+    state = with_volume("1" * 150 + "x", node="n1").state
+
+    assert find_volumes_named(state, "{{.Task.Slot}}" * 50) == []
+    assert len(find_volumes_named(state, "{{.Task.Slot}}" * 50 + "x")) == 1

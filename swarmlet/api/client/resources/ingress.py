@@ -40,9 +40,9 @@ class CertificatesApi(ResourceApi[ModeT]):
         return list_call(api_path("certificates"), CertificateView)
 
     @call
-    def ca_certificate(self) -> ApiCall[IngressCaView]:
-        """Return the root certificate of the ingress's internal CA."""
-        return get(api_path("certificate-authority"), IngressCaView)
+    def ca_certificate(self, domains: Sequence[str] = ()) -> ApiCall[IngressCaView]:
+        """Return the root certificate of the ingress's internal CA. With `domains`, it is valid only for those."""
+        return get(api_path("certificate-authority"), IngressCaView, domains=",".join(domains) or None)
 
     @call
     def put(self, host: str, wanted: CertificateImport) -> ApiCall[WriteReply]:

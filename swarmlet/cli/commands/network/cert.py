@@ -1,5 +1,6 @@
 """`swarmlet network cert`: manage the ingress's HTTPS certificates. Private keys are never printed."""
 
+import sys
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated
@@ -75,6 +76,14 @@ def remove(host: HostArgument, yes: YesOption = False, _dry_run: DryRunOption = 
 
 
 @app.command()
-def authority() -> None:
+def authority(
+    domain: Annotated[
+        list[str] | None,
+        typer.Option(metavar="DOMAIN", help="Make it valid only for this domain and its subdomains. Repeatable."),
+    ] = None,
+) -> None:
     """Print the certificate of the cluster's own CA, for clients to trust."""
-    print(connect().certificates.ca_certificate().certificate, end="")
+    print(connect().certificates.ca_certificate(domain or ()).certificate, end="")
+    if not domain:
+        warning = "every deployer can impersonate any website to a client that trusts this: limit it with --domain"
+        print(f"warning: {warning}", file=sys.stderr)

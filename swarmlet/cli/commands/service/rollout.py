@@ -10,7 +10,7 @@ from swarmlet.api.schema import services as schema
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DryRunOption
-from swarmlet.cli.output import ProgressPrinter, format_age, print_if_machine_readable, print_result
+from swarmlet.cli.output import ProgressPrinter, format_age, print_if_machine_readable, print_result, print_text
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, PausedAtCanaryStep, TimeoutOption, wait_converged
 
 app = typer.Typer(name="rollout", no_args_is_help=True, help="Show, pause, resume or abort a rollout.")
@@ -37,11 +37,11 @@ def status(service: ServiceArgument) -> None:
     if rollout.canary_percent is not None:
         print(f"canary    {rollout.canary_percent} %" + (", waiting to be resumed" if rollout.awaits_resume else ""))
     if rollout.reason:
-        print(f"reason    {rollout.reason}")
+        print_text(f"reason    {rollout.reason}")
     if view.problem:
-        print(f"problem   {view.problem}")
+        print_text(f"problem   {view.problem}")
     for node, why in sorted(view.per_node.items()):
-        print(f"          {node}: {why}")
+        print_text(f"          {node}: {why}")
 
 
 @app.command()

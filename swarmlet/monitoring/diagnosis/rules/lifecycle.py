@@ -242,5 +242,5 @@ def _sign_of_starting(case: TaskUnderDiagnosis) -> str:
         return ""
     if run.lines and any(_STARTING.search(line.text) for line in run.lines[-2:]):
         return f"its last line was: {shorten_quote(run.lines[-1].text)}"
-    is_closed = _CLOSED.search(probe.message) if probe else case.task.template.probed_port
+    is_closed = _CLOSED.search(f"{probe.message}\n{probe.output}") if probe else case.task.template.probed_port
     return "it is not listening yet" if is_closed else ""

@@ -27,6 +27,7 @@ from swarmlet.node.runtime.interface import (
     ContainerState,
     ExitedProcess,
     RunDiagnostics,
+    program_name,
 )
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.state_cache import ContainerObservation
@@ -61,7 +62,7 @@ def parse_exec_failure(message: str) -> tuple[int, str] | None:
         return None
     for sign, exit_code, words in _REASONS:
         if sign in failure["why"].lower():
-            return exit_code, f"{failure['program'].strip()} {words} ({sign})"
+            return exit_code, f"{program_name(failure['program'].strip())} {words} ({sign})"
     return None
 
 

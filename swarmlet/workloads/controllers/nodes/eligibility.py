@@ -58,8 +58,14 @@ class NodeEligibility:
 
     def allows_service(self, node: Node, spec: ServiceSpec, *, has_task: bool = False) -> bool:
         """Return whether the node's constraints, taints and drain state allow a task of the service."""
-        is_open = has_task or not any(_is_untolerated(taint, spec) for taint in node.taints)
+        is_tainted = any(_is_untolerated(taint, spec) for taint in node.taints)
+        is_open = has_task or (not is_tainted and self._has_role_for(spec, node.id))
         return is_open and not must_leave_node(node, spec) and not self.ineligibility_reason(spec, node.id)
+
+    def _has_role_for(self, spec: ServiceSpec, node: NodeId) -> bool:
+        account = self._nodes.get(node)
+        roles = (constraint for constraint in spec.placement.constraints if constraint.attribute == ROLE)
+        return account is None or all(constraint.is_satisfied_by(account.role) for constraint in roles)
 
     def is_pinned_by_data(self, service: ServiceId) -> bool:
         """Return whether local volumes tie the service, or another member of its pod, to particular nodes."""

@@ -281,3 +281,15 @@ def test_the_content_of_a_host_path_outweighs_a_node_preference(three: FakeClust
     three.settle()
 
     assert where(three) == ["n3"]
+
+
+def test_a_global_service_for_managers_wants_no_task_on_a_worker(three: FakeCluster) -> None:
+    manager = Placement(constraints=(Constraint(attribute="node.role", value="manager"),))
+    three.deploy(a_stack(placed(manager).model_copy(update={"mode": ServiceMode.GLOBAL})))
+
+    outcome = reconcile(ReconcileInput(three.state, three.observed, three.now, voters=frozenset({NodeId("n3")})))
+    for transaction in outcome.transactions:
+        assert three.commit(transaction)
+
+    assert where(three) == ["n3"]
+    assert not outcome.problems

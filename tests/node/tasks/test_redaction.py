@@ -1,0 +1,67 @@
+"""Private values stay out of a task's status. Threat numbers: docs/guides/secrets.md."""
+
+import pytest
+
+from swarmlet.model.objects import Task
+from swarmlet.model.spec import CommandProbe, HealthCheck, Mount, MountKind
+from swarmlet.node.runtime.interface import ContainerEvent, ContainerFailed, ContainerId, EventKind, ExecResult
+from swarmlet.node.runtime.podman.exit_reasons import parse_exec_failure
+from swarmlet.node.tasks.events import OperationFailed
+from swarmlet.node.tasks.redaction import redact_event, redact_message
+from tests.node.node_builders import a_task
+from tests.node.runtime.fake_runtime import FakeRuntime
+from tests.node.test_loop import T1, a_node
+
+SHARE = Mount(kind=MountKind.VOLUME, source="s", target="/s", driver_options={"o": "username=u,password=hunter2"})
+
+
+def a_task_with(**fields: object) -> Task:
+    task = a_task()
+    return task.model_copy(update={"template": task.template.model_copy(update=fields)})
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"environment": {"PASSWORD": "hunter2"}}, "invalid variable hunter2"),
+        ({"environment": {"URL": "redis://:hunter2@db"}}, "wrong password hunter2"),
+        ({"command": ('db --pass "hunter2"',)}, r'exec: "db --pass \"hunter2\"": not found'),
+        ({"entrypoint": ("PASSWORD=hunter2 db",)}, "executable file `PASSWORD=hunter2 db` not found"),
+        ({"mounts": (SHARE,)}, "mount -o username=u,password=hunter2 failed"),
+        ({"command": ("(sealed)",), "encrypted_command": "x"}, 'exec: "db --pass hunter2": not found'),
+    ],
+)
+def test_t6_12_engine_errors_are_redacted(fields: dict[str, object], text: str) -> None:
+    task = a_task_with(**fields)
+    exited = ContainerEvent(kind=EventKind.EXITED, task=task.id, container_id=ContainerId("c"), exit_reason=text)
+
+    for event in (OperationFailed(ContainerFailed, text), exited):
+        assert "hunter2" not in repr(redact_event(event, lambda text: redact_message(text, task, task.template, ())))
+
+
+def test_t6_12_an_exit_reason_names_only_the_program() -> None:
+    assert parse_exec_failure("exec db --pass hunter2: no such file or directory") == (
+        127,
+        "db … does not exist in its image, or names an interpreter that does not (no such file or directory)",
+    )
+
+
+def test_a_password_that_is_also_a_public_name_is_not_pointed_out() -> None:
+    task = a_task_with(image="postgres:16", environment={"PASSWORD": "postgres"})
+
+    assert redact_message("postgres is missing", task, task.template, ()) == "postgres is missing"
+
+
+async def test_t6_12_published_statuses_hold_no_secrets_or_terminal_codes() -> None:
+    def refuse(_task: object, _argv: object) -> ExecResult:
+        raise ContainerFailed("can't reach \x1b]0;title\x07db://u:hunter2@db")
+
+    runtime = FakeRuntime(node_id=a_task().node)
+    runtime.exec_handler = refuse
+    check = HealthCheck(probe=CommandProbe(argv=("check",)), interval_s=0.02, retries=1, start_interval_s=0.01)
+    async with a_node(runtime) as node:
+        node.loop.set_desired_tasks([a_task_with(health_check=check, environment={"PASSWORD": "hunter2"})])
+        await node.until(lambda: T1 in node.loop.statuses() and node.status().restarts > 0)
+
+    messages = " ".join(status.message for _, status in node.published if status)
+    assert "can't reach db://u:${PASSWORD}@db" in messages and "hunter2" not in messages
