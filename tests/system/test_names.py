@@ -65,8 +65,8 @@ def shop(three_hosts: Cluster) -> None:
     one, two, three = (agent.name for agent in three_hosts.agents)
     services = {
         "web": a_service(one, "sleep", "86400"),
-        "db": a_server(two, 5432, container_name="the-database"),
-        "cache": a_server(one, 6379),
+        "db": a_server(two, 5432, container_name="the-database", hostname="pg-{{.Task.Slot}}"),
+        "cache": a_server(one, 6379, hostname="redis1"),
         "hidden": a_server(three, 80, networks=["back"]),
     }
     three_hosts.deploy("shop", json.dumps({"services": services, "networks": {"back": None}}))
@@ -87,6 +87,21 @@ def test_a_service_is_reached_by_its_name_on_another_host(three_hosts: Cluster) 
     assert asked(three_hosts, "shop.web", "http://tasks.db:5432/") == db["id"], "by its own address, on another host"
     assert asked(three_hosts, "shop.web", "http://1.cache:6379/") == cache["id"]
     assert asked(three_hosts, "shop.web", "http://hidden/") == ""
+
+
+@pytest.mark.cluster
+@pytest.mark.usefixtures("shop")
+def test_names_that_docker_resolves_reach_the_task(three_hosts: Cluster) -> None:
+    (db,) = three_hosts.tasks("shop.db")
+    (web,) = three_hosts.tasks("shop.web")
+    assert [on(three_hosts, name, "busybox", "hostname").strip() for name in ("shop.db", "shop.web")] == [
+        "pg-1",
+        web["id"],
+    ]
+
+    for name in ("pg-1", db["id"], "db.shop_default", "tasks.shop_db", "shop-db-1"):
+        assert asked(three_hosts, "shop.web", f"http://{name}:5432/") == db["id"], name
+    assert asked(three_hosts, "shop.web", "http://redis1:6379/") == three_hosts.tasks("shop.cache")[0]["id"]
 
 
 @pytest.mark.usefixtures("shop")
@@ -162,6 +177,29 @@ def test_connection_to_a_closed_port_is_refused_promptly(three_hosts: Cluster) -
         return time.monotonic() - began < 4
 
     eventually("it is refused", is_refused_soon, 60)
+    for name in ("db", "tasks.db"):
+        attempt = f"busybox nc {name} 5433 </dev/null 2>&1"
+        assert "Connection refused" in on(three_hosts, "shop.web", "sh", "-c", attempt), "the handshake fails"
+
+
+def test_rolling_update_loses_no_request_by_name(three_hosts: Cluster) -> None:
+    """The old task stops first, and the new one counts as ready before it listens."""
+    one, two, _ = (agent.name for agent in three_hosts.agents)
+    fetch = "wget -q -O - http://api/"
+    loop = f"until {fetch}; do busybox sleep 1; done; while :; do {fetch} || echo lost; busybox sleep 0.1; done"
+
+    def deploy(version: str) -> str:
+        api = a_service(two, "sh", "-c", "sleep 3; exec httpd -f -p 80 -h /www", environment={"VERSION": version})
+        api["deploy"]["update_config"] = {"order": "stop-first"}
+        web = a_service(one, "sh", "-c", f"({loop}) >/dev/shm/answers")
+        three_hosts.deploy("rolling", json.dumps({"services": {"api": api, "web": web}}))
+        three_hosts.wait_converged("rolling")
+        (task,) = (task["id"] for task in three_hosts.tasks("rolling.api") if task["desired"] == "run")
+        eventually("it answers", lambda: task in on(three_hosts, "rolling.web", "cat", "/dev/shm/answers"), 30)
+        return str(task)
+
+    assert deploy("1") != deploy("2")
+    assert "lost" not in on(three_hosts, "rolling.web", "cat", "/dev/shm/answers")
 
 
 WITH_PYTHON = {"volumes": [f"{path}:{path}:ro" for path in ("/usr", "/lib", "/lib64")]}

@@ -6,6 +6,7 @@ The agent starts it and passes its configuration on stdin.
 import asyncio
 import resource
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import uvloop
@@ -15,11 +16,15 @@ from swarmlet.network.dataplane.process import DataPlaneProcess
 from swarmlet.network.dataplane.workers import run_worker
 from swarmlet.network.host.privileges import drop_privileges
 from swarmlet.network.protocol.messages import StartupState
+from swarmlet.network.service_ips.handshakes import RAW_SOCKET, open_raw_socket
 
 
 def main() -> None:
     """Read the start parameters from stdin, drop privileges and run the main or a worker process."""
     start = StartupState.unpack(sys.stdin.buffer.read())
+    if start.setup.virtual and start.helps is None and not any(row[:2] == RAW_SOCKET for row in start.listeners):
+        with suppress(OSError):  # `HandshakeGate` tries again and logs the error
+            start = start._replace(listeners=(*start.listeners, (*RAW_SOCKET, open_raw_socket().detach())))
     directory = drop_privileges(Path(sys.argv[1]), start)
     interpreter.forbid_core_dumps()
     if start.ready >= 0:  # an agent without CAP_SYS_RESOURCE cannot raise the predecessor's limit

@@ -40,6 +40,7 @@ from swarmlet.network.proxy.call_log import TaskNetworkLog
 from swarmlet.network.proxy.node_connector import NodeConnector
 from swarmlet.network.proxy.proxy import Proxy
 from swarmlet.network.proxy.relay import RelayRestriction, RelayServer
+from swarmlet.network.service_ips.handshakes import LOG_SOCKET, RAW_SOCKET
 from swarmlet.network.service_ips.host_rules import remove_nftables_rules
 
 if TYPE_CHECKING:
@@ -79,6 +80,7 @@ class DataPlane:
         # Take this listener before the proxy closes it for not being in the routing table.
         names_at = Address(ALL_ADDRESSES, self._names_port)
         self._names_listener = inherited.pop(names_at, None) if start.setup.virtual else None
+        of_handshakes = {key: inherited.pop(key) for key in (RAW_SOCKET, LOG_SOCKET) if key in inherited}
         self._table, self._local_endpoints = RoutingTable(), dict[tuple[TaskId, int], Address]()
         self._serving_nodes_cache: tuple[object, set[NodeId]] = None, set()
         """A cache: the routes, and the nodes that have serving tasks according to them."""
@@ -97,6 +99,7 @@ class DataPlane:
         if self._task_network is not None:
             self.proxy.client_at = self._task_network.service_of_task_ip
             self._task_network.set_wake_callback(self._report_service_use)
+            self._task_network.hold_handshakes(self.proxy.port_checker.is_open, of_handshakes)
         self._ingress: Ingress | None = None
         """Loaded lazily with the first ingress rule."""
         self.proxy.tasks.on_use = self._report_service_use
@@ -287,7 +290,7 @@ class DataPlane:
         )
 
     def service_ip_listener(self) -> dict[Address, socket.socket]:
-        """Return the listening socket for service IPs, by address. Empty if there is none."""
+        """Return the sockets for service IPs, by address. Empty if there are none."""
         return self._task_network.listening_sockets() if self._task_network is not None else {}
 
     def relay_listener(self) -> dict[Address, socket.socket]:

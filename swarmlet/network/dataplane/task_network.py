@@ -3,7 +3,7 @@
 import asyncio
 import socket
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from ipaddress import IPv4Network
 
@@ -22,6 +22,7 @@ from swarmlet.network.protocol.egress import EgressPolicy
 from swarmlet.network.protocol.messages import RULES_RESTORED_EVENT
 from swarmlet.network.protocol.port_stats import PortStats
 from swarmlet.network.protocol.table import AllowedCaller, RoutingTable, StateVersion
+from swarmlet.network.service_ips.handshakes import CheckPort, HandshakeGate
 from swarmlet.network.service_ips.host_rules import (
     DISCOVERY_PROBLEM,
     VERIFY_INTERVAL_S,
@@ -81,6 +82,7 @@ class TaskNetwork:
             self._known, Address(ALL_ADDRESSES, port + 1), take_datagram, shared=shared
         )
         self._listener: socket.socket | None = None
+        self._handshakes: HandshakeGate | None = None
         self._rules = NftablesReconciler(virtual, containers, port, is_direct=is_direct)
         self._kernel_path = KernelPathManager(self._rules, table, containers) if is_direct else None
         self._kernel_path_task: asyncio.Task[None] | None = None
@@ -96,6 +98,10 @@ class TaskNetwork:
         self._is_draining = False
         self.on_firewall_installed: Callable[[], None] | None = None
         """Called once, when the firewall rules for this node's subnet are installed."""
+
+    def hold_handshakes(self, check_port: CheckPort, inherited: Mapping[Address, socket.socket]) -> None:
+        """Refuse connections to ports that `check_port` finds closed. Call before `open`."""
+        self._handshakes = HandshakeGate(self._known, self.at.port, check_port, inherited)
 
     async def open(self, inherited: socket.socket | None) -> None:
         """Start serving, on the predecessor's listener if there is one."""
@@ -147,6 +153,8 @@ class TaskNetwork:
             self._datagrams.open()
         except (CannotListen, OSError) as error:
             unavailable["services can't be reached by name over UDP on this node"] = str(error)
+        if self._handshakes is not None and self._listener is not None and self._received.subnet:
+            self._handshakes.open()
         had_tasks, self._applied_rules = (
             self._applied_rules is not None and bool(self._applied_rules.tasks),
             self._desired_rules(),
@@ -183,6 +191,7 @@ class TaskNetwork:
             self._callers(),
             self._received.has_all_clients,
             egress,
+            holds_handshakes=self._handshakes is not None and self._handshakes.is_open,
         )
 
     def _update_kernel_path(self) -> None:
@@ -232,8 +241,9 @@ class TaskNetwork:
         self._addresses.listen(listener)
 
     def listening_sockets(self) -> dict[Address, socket.socket]:
-        """Return the listening socket for service IPs, by address."""
-        return {self.at: self._listener} if self._listener is not None else {}
+        """Return the sockets for service IPs that a successor inherits, by address."""
+        sockets = self._handshakes.sockets if self._handshakes is not None else {}
+        return {**sockets, self.at: self._listener} if self._listener is not None else sockets
 
     def share_udp_ports(self) -> list[Address]:
         """Share the UDP ports with a successor process, and return their addresses."""
@@ -244,6 +254,8 @@ class TaskNetwork:
         self._is_draining = True
         if self._kernel_path_task is not None:
             self._kernel_path_task.cancel()
+        if self._handshakes is not None:
+            self._handshakes.stop_listening()
         self._addresses.stop_accepting()
         self._server.stop_listening()
         self._datagrams.stop_listening()
@@ -251,6 +263,8 @@ class TaskNetwork:
     async def close(self) -> None:
         """Close all listeners and connections."""
         await self._scope.close()
+        if self._handshakes is not None:
+            await self._handshakes.close()
         await self._datagrams.close()
         await self._addresses.close()
         await self._server.close()

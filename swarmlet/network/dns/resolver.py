@@ -1,6 +1,7 @@
 """Resolution of DNS queries for cluster names, in wire format (RFC 1035). No I/O.
 
-- A service name resolves to its service IP, `tasks.NAME` to all task IPs, and `SLOT.NAME` to one replica's IP.
+- A service name resolves to its service IP, `tasks.NAME` to all task IPs, and `SLOT.NAME` or a task's own name to
+  that task's IP.
 - With `endpoint_mode: dnsrr`, the name resolves to the IPs of ready tasks. Without any, it resolves to the service IP,
   where a client waits or wakes the service. The order rotates, since most clients use the first address.
 - While no task is ready, `tasks.NAME` returns all running tasks, so that cluster members can discover each other.
@@ -20,8 +21,8 @@ from enum import Enum
 from dnslib import AAAA, EDNS0, PTR, QTYPE, RCODE, RR, SRV, A, DNSError, DNSHeader, DNSLabel, DNSRecord
 
 from swarmlet.network.dns.outline import scan_dns_records
-from swarmlet.network.protocol.directory import ALL_TASKS, DOMAIN, ServiceDirectory, ServiceEntry
-from swarmlet.network.protocol.table import ANY_PORT, TCP, UDP, PublishedAddress, RoutedEndpoint, RoutesByPort
+from swarmlet.network.protocol.directory import DOMAIN, ServiceDirectory, ServiceEntry, list_task_endpoints
+from swarmlet.network.protocol.table import ANY_PORT, TCP, UDP, RoutedEndpoint, RoutesByPort
 
 TTL_S, TASK_TTL_S = 5, 1
 DATAGRAM_BYTES = 512
@@ -71,7 +72,7 @@ def resolve_query(
         if at and client is not None and service.id == client.id and service.is_single:
             return _pack_response(request, [_address_record(request.q.qname, at, TASK_TTL_S)])
         lists_tasks = service.has_dns_round_robin or request.q.qtype == QTYPE.SRV
-        tasks = _ready_endpoints(_tasks(service, routes)) if lists_tasks else []
+        tasks = _ready_endpoints(list_task_endpoints(service, routes)) if lists_tasks else []
         if service.has_dns_round_robin and tasks:
             return _pack_response(
                 request, [*_task_address_records(request, tasks), *_srv_records(request, service, tasks)]
@@ -79,18 +80,19 @@ def resolve_query(
         return _pack_response(
             request, [_address_record(request.q.qname, service.address, TTL_S), *_srv_records(request, service, tasks)]
         )
-    prefix, service = _split_subdomain(name, client, directory)
-    if service is not None and (port := _port(prefix, service)):
-        tasks = _tasks(service, routes)
+    port, service = _split_port_name(name, client, directory)
+    if service is not None:
+        tasks = list_task_endpoints(service, routes)
         return _pack_response(
             request, _srv_records(request, service._replace(ports=(port,)), _ready_endpoints(tasks) or tasks)
         )
-    if service is not None:
-        tasks = [endpoint for endpoint in _tasks(service, routes) if prefix in (ALL_TASKS, str(endpoint.slot))]
-        tasks = _ready_endpoints(tasks) or tasks
-        return _pack_response(request, [*_task_address_records(request, tasks), *_srv_records(request, service, tasks)])
     if node := directory.resolve_node_name(name):
         return _pack_response(request, [_address_record(request.q.qname, node, TTL_S)])
+    selector, service = directory.resolve_tasks(name, client, routes)
+    if service is not None:
+        tasks = list_task_endpoints(service, routes, selector)
+        tasks = _ready_endpoints(tasks) or tasks
+        return _pack_response(request, [*_task_address_records(request, tasks), *_srv_records(request, service, tasks)])
     return (
         build_error_response(request, RCODE.NXDOMAIN)
         if f".{name}".endswith(f".{DOMAIN}")
@@ -120,24 +122,20 @@ def find_queried_service(
     name = str(question.qname).lower().rstrip(".")
     if (service := directory.resolve_service(name, client)) is not None:
         return service, question.qtype == QTYPE.SRV
-    return _split_subdomain(name, client, directory)[1], True
+    return _split_port_name(name, client, directory)[1] or directory.resolve_tasks(name, client, NO_ROUTES)[1], True
 
 
-def _split_subdomain(
+def _split_port_name(
     name: str, client: ServiceEntry | None, directory: ServiceDirectory
-) -> tuple[str, ServiceEntry | None]:
-    """Split a task, slot or port name into its prefix and service. The service is None for other names."""
-    *labels, service_name = name.split(".", 2 if name.startswith("_") else 1)
-    prefix, service = ".".join(labels), directory.resolve_service(service_name, client)
-    return prefix, service if service and (
-        prefix == ALL_TASKS or prefix.isdecimal() or _port(prefix, service)
-    ) else None
-
-
-def _port(labels: str, service: ServiceEntry) -> int | None:
-    """Return the port number for SRV labels such as `_http._tcp` or `_80._tcp`."""
+) -> tuple[int, ServiceEntry | None]:
+    """Split a name such as `_http._tcp.web` or `_80._tcp.web` into port and service. Both are empty for other names."""
+    *labels, service_name = name.split(".", 2)
+    service = directory.resolve_service(service_name, client) if name.startswith("_") else None
+    if service is None:
+        return 0, None
     numbered = {f"_{port}._{protocol}": port for port in service.ports for protocol in (TCP, UDP)}
-    return service.port_names.get(labels) or numbered.get(labels)
+    port = {**numbered, **service.port_names}.get(".".join(labels), 0)
+    return port, service if port else None
 
 
 def _reverse_lookup(
@@ -169,16 +167,6 @@ def _forward_or_refuse(request: DNSRecord, client: ServiceEntry | None) -> bytes
     )
 
 
-def _tasks(service: ServiceEntry, routes: RoutesByPort) -> list[RoutedEndpoint]:
-    """Return a service's endpoints that have their own IP, one per task."""
-    route = routes.get(PublishedAddress(service.address, ANY_PORT))
-    return (
-        list({endpoint.task: endpoint for endpoint in route.endpoints if endpoint.own_address}.values())
-        if route
-        else []
-    )
-
-
 def _ready_endpoints(tasks: Iterable[RoutedEndpoint]) -> list[RoutedEndpoint]:
     return [endpoint for endpoint in tasks if not endpoint.is_unready]
 
@@ -195,7 +183,8 @@ def _srv_records(request: DNSRecord, service: ServiceEntry, tasks: Iterable[Rout
     for endpoint in tasks:
         task = f"{endpoint.slot}.{_fqdn(service)}"
         for port in service.ports:
-            yield RR(request.q.qname, QTYPE.SRV, rdata=SRV(port=port, target=task), ttl=TASK_TTL_S)
+            # HAProxy sends nothing to a server of weight 0.
+            yield RR(request.q.qname, QTYPE.SRV, rdata=SRV(weight=1, port=port, target=task), ttl=TASK_TTL_S)
 
 
 def _address_record(name: DNSLabel, address: str, ttl_s: int) -> RR:

@@ -129,6 +129,18 @@ class DiscoveryState:
             self.directory.may_reach(client, service) and is_caller_allowed(callers, host, client)
         )
 
+    def admit_connection(self, destination: Address, host: str, client: ServiceEntry | None) -> Address | None:
+        """Return a connection's destination with any static IP translated, or record its refusal and return None."""
+        destination = self.translate_static_ip(destination, client)
+        service = self.service_at(destination.host)
+        if service is None:
+            self.notes.record_refusal(host, destination.host, destination.port, "no_service")
+        elif not self.is_connection_allowed(service, destination.port, host, client):
+            self.notes.record_refusal(host, service.id, destination.port, "not_allowed")
+        else:
+            return destination
+        return None
+
     def is_scaled_to_zero(self, service: ServiceEntry) -> bool:
         """Return whether a service is currently scaled to zero."""
         route = self._table.routes.get(PublishedAddress(service.address, ANY_PORT))

@@ -1,6 +1,8 @@
 """Forwarding of external DNS queries to the host's upstream servers.
 
-- The servers in /etc/resolv.conf are tried in order, each for `QUERY_TIMEOUT_S`, for `ROUNDS` rounds.
+- The servers in /etc/resolv.conf are tried in order, `QUERY_TIMEOUT_S` apart. A slow server's response still counts
+  after the next server has been asked.
+- A silent server is tried last for `SILENT_S`, so that it delays only a few queries.
 - A service's own `dns` servers replace them. Their responses are cached separately.
 - A server that fails or refuses is skipped like an unresponsive one (moby/libnetwork#1664), and its response is not
   cached.
@@ -18,6 +20,7 @@ from pathlib import Path
 
 from dnslib import RCODE
 
+from swarmlet._util.hedging import find_first_result
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.model.ids import is_ip_address
 from swarmlet.network.dns.outline import scan_dns_records
@@ -26,6 +29,8 @@ RESOLV_CONF = Path("/etc/resolv.conf")
 PORT = 53
 QUERY_TIMEOUT_S = 1.5
 ROUNDS = 2
+"""How often a datagram is sent to a server. The response is awaited for one more `QUERY_TIMEOUT_S`."""
+SILENT_S, SILENT_SERVERS_MAX = 30.0, 256
 CACHE_TTL_MAX_S = 5.0
 """Short enough that the TTLs in cached responses need not be decremented."""
 CACHE_SIZE_MAX, CACHE_ENTRY_BYTES_MAX = 10_000, 2_048
@@ -51,6 +56,8 @@ class UpstreamResolver:
         self._waiting: dict[bytes, asyncio.Task[bytes | None]] = {}
         self._cache: dict[bytes, tuple[float, bytes]] = {}
         """Cache of (expiry time, response). Queries and responses are stored without their two-byte ID."""
+        self._silent_until: dict[tuple[tuple[str, ...], str], float] = {}
+        """By server list and server, so that a service's own `dns` servers do not reorder those of others."""
 
     async def close(self) -> None:
         """Cancel all pending queries."""
@@ -83,22 +90,34 @@ class UpstreamResolver:
                 del self._cache[next(iter(self._cache))]
 
     async def _query_servers(self, query: bytes, by_stream: bool, servers: Sequence[str]) -> bytes | None:
-        ask = _query_tcp if by_stream else _query_udp
-        failures: dict[str, bytes] = {}
-        for server in ([*servers] or self._servers()) * ROUNDS:
-            if server in failures:
-                continue
+        ask, listed = _query_tcp if by_stream else _query_udp, tuple(servers or self._servers())
+        failures: list[bytes] = []
+        silent: list[str] = []
+
+        async def ask_server(server: str) -> bytes | None:
+            silent.append(server)
             try:
-                async with asyncio.timeout(QUERY_TIMEOUT_S):
+                async with asyncio.timeout((ROUNDS + 1) * QUERY_TIMEOUT_S):
                     answer = await ask(os.urandom(2) + query[2:], server, self._port)
             except (OSError, asyncio.IncompleteReadError):
-                continue
+                return None
+            silent.remove(server)
+            self._silent_until.pop((listed, server), None)
             if len(answer) < HEADER_BYTES:
-                continue
-            if not _is_failure(answer):
-                return answer[2:]
-            failures[server] = answer[2:]
-        return next(iter(failures.values()), None)
+                return None
+            if _is_failure(answer):
+                failures.append(answer[2:])
+                return None
+            return answer[2:]
+
+        now = time.monotonic()
+        ordered = sorted(listed, key=lambda server: self._silent_until.get((listed, server), 0.0) > now)
+        response = await find_first_result(ordered, ask_server, QUERY_TIMEOUT_S)
+        if response is not None:  # otherwise the name may be at fault
+            if len(self._silent_until) >= SILENT_SERVERS_MAX:
+                self._silent_until.clear()
+            self._silent_until |= {(listed, server): now + SILENT_S for server in silent}
+        return response or next(iter(failures), None)
 
     def _servers(self) -> list[str]:
         try:
@@ -138,7 +157,11 @@ async def _query_udp(query: bytes, server: str, port: int) -> bytes:
         lambda: _UdpQueryProtocol(query), remote_addr=(server, port)
     )
     try:
-        transport.sendto(query)
+        for _ in range(ROUNDS):
+            transport.sendto(query)
+            await asyncio.wait([protocol.answer], timeout=QUERY_TIMEOUT_S)
+            if protocol.answer.done():
+                break
         return await protocol.answer
     finally:
         transport.close()

@@ -79,15 +79,15 @@ class Conntrack:
 
     def original_udp_destination(self, client: Address, arrived_at: Address) -> Address | None:
         """Return a UDP datagram's destination before NAT, or None if the flow is not tracked."""
-        addresses = _attribute(SOURCE, socket.inet_aton(arrived_at.host)) + _attribute(
+        addresses = pack_attribute(SOURCE, socket.inet_aton(arrived_at.host)) + pack_attribute(
             DESTINATION, socket.inet_aton(client.host)
         )
-        ports = _attribute(SOURCE_PORT, PORT.pack(arrived_at.port)) + _attribute(
+        ports = pack_attribute(SOURCE_PORT, PORT.pack(arrived_at.port)) + pack_attribute(
             DESTINATION_PORT, PORT.pack(client.port)
         )
-        reply_tuple = _attribute(IP | NESTED, addresses) + _protocol("udp", ports)
+        reply_tuple = pack_attribute(IP | NESTED, addresses) + _protocol("udp", ports)
         try:
-            entry = next(self._request(GET, 0, _attribute(TUPLE_REPLY | NESTED, reply_tuple)))
+            entry = next(self._request(GET, 0, pack_attribute(TUPLE_REPLY | NESTED, reply_tuple)))
         except FileNotFoundError:
             return None
         return _parse_tuple(entry[TUPLE_ORIG])[1]
@@ -97,12 +97,12 @@ class Conntrack:
 
         Blocks while the kernel scans its whole table. Linux before 5.15 ignores some of the filters.
         """
-        conditions = _attribute(TUPLE_ORIG | NESTED, _protocol(protocol))
-        conditions += _attribute(FILTER | NESTED, _attribute(ORIG_FLAGS, BY_PROTOCOL))
+        conditions = pack_attribute(TUPLE_ORIG | NESTED, _protocol(protocol))
+        conditions += pack_attribute(FILTER | NESTED, pack_attribute(ORIG_FLAGS, BY_PROTOCOL))
         if mark is not None:
-            conditions += _attribute(MARK, mark.to_bytes(4))
+            conditions += pack_attribute(MARK, mark.to_bytes(4))
         if not with_answered:
-            conditions += _attribute(STATUS, bytes(4)) + _attribute(STATUS_MASK, SEEN_REPLY.to_bytes(4))
+            conditions += pack_attribute(STATUS, bytes(4)) + pack_attribute(STATUS_MASK, SEEN_REPLY.to_bytes(4))
         return [
             _parse_entry(protocol, entry)
             for entry in self._request(GET, DUMP, conditions)
@@ -138,7 +138,7 @@ class Conntrack:
 def _parse_entry(protocol: str, entry: dict[int, bytes]) -> ConntrackEntry:
     (client, destination), (translated, _) = _parse_tuple(entry[TUPLE_ORIG]), _parse_tuple(entry[TUPLE_REPLY])
     is_answered = bool(int.from_bytes(entry[STATUS]) & SEEN_REPLY)
-    key = _attribute(TUPLE_ORIG | NESTED, entry[TUPLE_ORIG]) + _attribute(ID, entry[ID])
+    key = pack_attribute(TUPLE_ORIG | NESTED, entry[TUPLE_ORIG]) + pack_attribute(ID, entry[ID])
     return ConntrackEntry(
         protocol, client, destination, translated, is_answered, int.from_bytes(entry.get(MARK, b"")), key
     )
@@ -155,10 +155,11 @@ def _parse_tuple(packed: bytes) -> tuple[Address, Address]:
 
 
 def _protocol(name: str, ports: bytes = b"") -> bytes:
-    return _attribute(PROTOCOL | NESTED, _attribute(NUMBER, PROTOCOL_NUMBERS[name]) + ports)
+    return pack_attribute(PROTOCOL | NESTED, pack_attribute(NUMBER, PROTOCOL_NUMBERS[name]) + ports)
 
 
-def _attribute(kind: int, data: bytes) -> bytes:
+def pack_attribute(kind: int, data: bytes) -> bytes:
+    """Encode a netlink attribute."""
     length = ATTRIBUTE.size + len(data)
     return ATTRIBUTE.pack(length, kind) + data + bytes(-length % 4)
 

@@ -86,7 +86,7 @@ def render_outbound_rules(subnet: str, containers: str) -> str:
     meta mark set 0
   }}
   chain arriving {{
-    type nat hook prerouting priority -111;
+    type nat hook prerouting priority -117;
     meta l4proto {{ tcp, udp }} meta mark 0 meta mark set ip saddr map @groups jump admit
   }}
   chain refusal {{

@@ -32,7 +32,7 @@ def render_egress_rules(
     if not subnet and not by_task:
         return ""
     sources = [*([subnet] if subnet else []), "@tasks"]
-    fixed = [f"{address} . {static_ip}" for address, egress in by_task.items() for static_ip in egress.fixed]
+    fixed = list_static_ip_pairs(policy, tasks)
     tasks_by_ports: dict[tuple[AllowedNodePort, ...], list[str]] = {}
     for address, egress in by_task.items():
         tasks_by_ports.setdefault(egress.open_ports, []).append(address)
@@ -65,6 +65,16 @@ def render_egress_rules(
         *_redirects(list_static_ips(policy), subnet, {TCP: port, UDP: datagrams}),
     ]
     return "\n".join(lines)
+
+
+def list_static_ip_pairs(policy: EgressPolicy, tasks: Mapping[str, ServiceEntry]) -> list[str]:
+    """Return the nftables elements `TASK IP . STATIC IP` for the static IPs that each task can reach."""
+    return [
+        f"{address} . {static_ip}"
+        for address, service in sorted(tasks.items())
+        if not address.startswith("127.")
+        for static_ip in policy.for_service(service.id).fixed
+    ]
 
 
 def list_static_ips(policy: EgressPolicy) -> list[str]:

@@ -1,23 +1,30 @@
 """The service discovery directory: services, their DNS names, and which clients can reach them. No I/O.
 
 - Two tasks can communicate if they share a network. By default, a service is in its stack's network.
-- A name resolves in this order: the client's `links`; a service of the client's stack; `SERVICE.STACK`; the name or
-  alias of another service on a shared network. A neighbor therefore cannot impersonate a service of a third stack.
-  Names are case-insensitive and may end in `DOMAIN`.
+- A name resolves in this order: the client's `links`; a service of the client's stack; `SERVICE.STACK` or
+  `STACK_SERVICE`; the name, alias or host name of another service on a shared network; any of those followed by
+  `.NETWORK`; a task's name. A neighbor therefore cannot impersonate a service of a third stack. Names are
+  case-insensitive and may end in `DOMAIN`.
 - `NODE.node` resolves to a node for all clients, unless a stack called `resolve_node_name` has such a service.
 - The node itself and host-network tasks are in no network. They resolve only qualified names and reach every service.
 """
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import AddressValueError, IPv4Address, IPv4Network
 from typing import NamedTuple
 
 from swarmlet.model.ids import ServiceId
+from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, RoutedEndpoint, RoutesByPort
 
 DOMAIN = "swarmlet.internal"
 """RFC 9476 and ICANN reserve `.internal` for private use."""
 
 NODES, ALL_TASKS = "node", "tasks"
+COMPOSE_CONTAINER = re.compile(r"(.+)([-_])([0-9]+)")
+"""`STACK-SERVICE-1`, or `STACK_SERVICE_1` before Compose 2."""
+TASK_ID = re.compile(r"(?:.+\.)?([0-9a-f]{12})")
+"""A task's default host name, or Swarm's `STACK_SERVICE.SLOT.TASK`."""
 
 
 class ServiceEntry(NamedTuple):
@@ -40,6 +47,8 @@ class ServiceEntry(NamedTuple):
     """True if it has one task, except briefly during a rollout."""
     port_names: Mapping[str, int] = {}
     """Container ports by SRV label, such as `_http._tcp`."""
+    hostname: str = ""
+    """The lowercase host name of its tasks. If it is a template, each endpoint has the expanded name."""
 
     @property
     def names(self) -> tuple[str, str]:
@@ -76,10 +85,19 @@ class ServiceDirectory:
         self._ranges = tuple(ranges)
         self._by_network_name: dict[tuple[str, str], list[ServiceEntry]] = {}
         """Services by network and name, sorted by ID so that all nodes resolve a name identically."""
-        for _, service in sorted(self._services.items()):
+        self._by_joined_name: dict[str, list[ServiceEntry]] = {}
+        """Services by `STACK_SERVICE` and `STACK-SERVICE`, which may be ambiguous."""
+        ordered = [service for _, service in sorted(self._services.items())]
+        for service in ordered:
+            for separator in "_-":
+                self._by_joined_name.setdefault(separator.join(service.names), []).append(service)
             for network, aliases in service.networks.items():
                 for name in dict.fromkeys((service.names[1], *map(str.lower, aliases))):
                     self._by_network_name.setdefault((network, name), []).append(service)
+        for service in (service for service in ordered if service.hostname):
+            for network in service.networks:
+                self._by_network_name.setdefault((network, service.hostname), []).append(service)
+        self._with_hostname_template = [service for service in ordered if "{{" in service.hostname]
 
     def service_of_task_ip(self, address: str) -> ServiceEntry | None:
         """Return the service of the local task with this IP, or None if it is unknown.
@@ -113,6 +131,27 @@ class ServiceDirectory:
             None,
         )
 
+    def resolve_tasks(
+        self, name: str, client: ServiceEntry | None, routes: RoutesByPort
+    ) -> tuple[str, ServiceEntry | None]:
+        """Resolve a name of tasks to a selector (`ALL_TASKS`, a slot or a task ID) and a service, which may be None."""
+        name = _normalize_name(name)
+        prefix, _, rest = name.partition(".")
+        if (prefix == ALL_TASKS or prefix.isdecimal()) and (service := self.resolve_service(rest, client)):
+            return prefix, service
+        for short in (name, *(short for _, short in _strip_networks(name, client))):
+            if parts := COMPOSE_CONTAINER.fullmatch(short):
+                for service in self._joined_candidates(parts[1], parts[2], client):
+                    if self.may_reach(client, service):
+                        return parts[3], service
+            task = TASK_ID.fullmatch(short)
+            for service in self._services.values() if task else self._with_hostname_template:
+                for endpoint in list_task_endpoints(service, routes) if self.may_reach(client, service) else ():
+                    own_names = endpoint.task, f"{'_'.join(service.names)}.{endpoint.slot}.{endpoint.task}"
+                    if short in own_names or short == endpoint.hostname != "":
+                        return endpoint.task, service
+        return "", None
+
     def resolve_node_name(self, asked: str) -> str:
         """Resolve a `NODE.node` name to the node's address, or "" if there is no such node."""
         return self._nodes.get(_normalize_name(asked), "")
@@ -139,7 +178,33 @@ class ServiceDirectory:
         service, _, stack = name.rpartition(".")
         if (qualified := self._by_name.get((stack, service))) is not None:
             yield qualified
+        yield from self._joined_candidates(name, "_", client)
         yield from others
+        for network, short in _strip_networks(name, client):
+            yield from _own_stack_first(self._by_network_name.get((network, short), ()), client)
+            yield from (found for found in self._joined_candidates(short, "_", client) if network in found.networks)
+
+    def _joined_candidates(self, name: str, separator: str, client: ServiceEntry | None) -> list[ServiceEntry]:
+        joined = (service for service in self._by_joined_name.get(name, ()) if separator.join(service.names) == name)
+        return _own_stack_first(joined, client)
+
+
+def list_task_endpoints(service: ServiceEntry, routes: RoutesByPort, selector: str = ALL_TASKS) -> list[RoutedEndpoint]:
+    """Return one endpoint for each selected task that has its own IP. For `selector`, see `resolve_tasks`."""
+    route = routes.get(PublishedAddress(service.address, ANY_PORT))
+    by_task = {endpoint.task: endpoint for endpoint in route.endpoints if endpoint.own_address} if route else {}
+    return [endpoint for endpoint in by_task.values() if selector in (ALL_TASKS, str(endpoint.slot), endpoint.task)]
+
+
+def _own_stack_first(services: Iterable[ServiceEntry], client: ServiceEntry | None) -> list[ServiceEntry]:
+    return sorted(services, key=lambda service: client is None or service.names[0] != client.names[0])
+
+
+def _strip_networks(name: str, client: ServiceEntry | None) -> Iterator[tuple[str, str]]:
+    """Yield each of the client's networks that the name ends with, and the rest of the name."""
+    for network in sorted(client.networks) if client is not None else ():
+        if name.endswith(suffix := f".{network.lower()}"):
+            yield network, name.removesuffix(suffix)
 
 
 def _normalize_name(name: str) -> str:

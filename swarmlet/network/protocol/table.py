@@ -53,6 +53,8 @@ class RoutedEndpoint(NamedTuple):
     ready_at: int = 0
     """When it became ready, in seconds by its node's clock. 0 if unready, and for published ports."""
     weight: float = 1.0
+    hostname: str = ""
+    """The task's lowercase host name, if it comes from a template."""
 
 
 class BalancingOptions(NamedTuple):

@@ -183,8 +183,7 @@ class Balancer:
         return self._loads != {} and all(
             load.refused_since + REFUSED_S <= now
             and not load.connected
-            and not load.endpoint.is_unconfirmed
-            and 0 < load.endpoint.ready_at <= wall_time - OPEN_AFTER_S
+            and has_finished_starting(load.endpoint, wall_time)
             for load in self._loads.values()
         )
 
@@ -216,6 +215,11 @@ class Balancer:
             )
             for load in self._loads.values()
         )
+
+
+def has_finished_starting(endpoint: RoutedEndpoint, wall_time: float) -> bool:
+    """Return whether a task is known to have been ready for long enough to have opened its ports."""
+    return not endpoint.is_unconfirmed and 0 < endpoint.ready_at <= wall_time - OPEN_AFTER_S
 
 
 def _drawbacks(load: EndpointLoad, now: float) -> tuple[bool, bool, bool]:

@@ -11,6 +11,7 @@ import asyncio
 import errno
 import os
 import socket
+import struct
 import time
 from contextlib import suppress
 from ipaddress import IPv4Network
@@ -146,6 +147,23 @@ class LocalTaskConnector:
         return sock
 
 
+async def probe_port(address: Address) -> None:
+    """Check that a local port is listening, without the program seeing a connection. The caller sets the timeout.
+
+    The handshake's last ACK is delayed and replaced by a reset, as in HAProxy's checks. A complete connection would
+    disturb programs that accept only one, such as an FTP data port. Raises `OSError`.
+    """
+    with socket.socket(_family(address), socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as sock:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        with suppress(BlockingIOError):
+            sock.connect(address)
+        try:
+            sock.getpeername()  # a local task has usually responded already, and the kernel delays the ACK only 200 ms
+        except OSError:
+            await _wait_until_connected(sock)
+
+
 async def attach_socket(connected: socket.socket, protocol: asyncio.Protocol) -> None:
     """Attach a connected socket to the event loop.
 
@@ -165,6 +183,10 @@ async def _connect_socket(sock: socket.socket, address: Address) -> None:
     """Connect a non-blocking socket and wait for the result. Raises `OSError`."""
     with suppress(BlockingIOError):
         sock.connect(address)
+    await _wait_until_connected(sock)
+
+
+async def _wait_until_connected(sock: socket.socket) -> None:
     loop, writable = asyncio.get_running_loop(), asyncio.Event()
     loop.add_writer(sock, writable.set)
     try:

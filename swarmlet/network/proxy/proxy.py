@@ -36,6 +36,7 @@ from swarmlet.network.protocol.table import (
     RoutesByPort,
     route_for_port,
 )
+from swarmlet.network.proxy.port_checks import PortChecker
 from swarmlet.network.proxy.relay import OpenRelay
 from swarmlet.network.proxy.task_connector import TaskConnector
 from swarmlet.network.proxy.tcp_listener import ProxyCounters, ProxyListener, TcpPort
@@ -81,6 +82,7 @@ class Proxy:
         """
         self._listen_host = listen_host
         self.tasks = TaskConnector(open_relay)
+        self.port_checker = PortChecker(self._resolve_cluster_address, self.tasks)
         self.balancer_offset = zlib.crc32(local.encode())
         self._account = account
         self._scope = TaskScope("proxy")
@@ -132,6 +134,7 @@ class Proxy:
         }
         self._published = {published: route for published, route in routes.items() if published.port}
         self._reconcile(is_whole)
+        self.port_checker.on_routes_changed()
         for unused in self._inherited.values():
             unused.close()
         self._inherited.clear()

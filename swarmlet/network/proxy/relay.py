@@ -9,7 +9,7 @@ are checked again here.
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, cast
 from weakref import WeakSet
 
 import msgpack
@@ -19,12 +19,15 @@ from swarmlet.cluster.transport.time_limits import CoarseTimeouts
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address, NodeId, TaskId, is_ip_address
 from swarmlet.network.protocol.table import TCP, UDP, trim_default_fields
-from swarmlet.network.proxy.local_connector import LocalTaskConnector
+from swarmlet.network.proxy.local_connector import LocalTaskConnector, probe_port
 from swarmlet.network.proxy.pipe import Pipe
 from swarmlet.network.proxy.udp.relay import UdpRelayResources, UdpRelayServer
 
 CONNECT_TIMEOUT_S = 2.5
 """Shorter than the requesting node's timeout."""
+
+PROBE = "probe"
+"""The protocol of a relay that carries nothing. It is accepted if the task listens on the TCP port."""
 
 BAD_HEADER = "the relay's header is not a task and a port"
 NOT_ALLOWED = "the service's network policy denies this client"
@@ -99,10 +102,10 @@ def decode_header(header: bytes) -> RelayHeader:
             return RelayHeader(TaskId(task), target_port)
         case (str(task), int(target_port), "udp"):
             return RelayHeader(TaskId(task), target_port, UDP)
-        case (str(task), int(target_port), "tcp", str(client)) if is_ip_address(client):
-            return RelayHeader(TaskId(task), target_port, TCP, client)
-        case (str(task), int(target_port), "tcp", str(client), str(caller)) if is_ip_address(client):
-            return RelayHeader(TaskId(task), target_port, TCP, client, caller)
+        case (str(task), int(target_port), "tcp" | "probe" as kind, str(client)) if is_ip_address(client):
+            return RelayHeader(TaskId(task), target_port, kind, client)
+        case (str(task), int(target_port), "tcp" | "probe" as kind, str(client), str(caller)) if is_ip_address(client):
+            return RelayHeader(TaskId(task), target_port, kind, client, caller)
         case (str(), int(), "udp", "", str()) | (str(), int(), "udp", "", str(), float()):
             return RelayHeader(*fields)
     raise RelayRefused("?", BAD_HEADER)
@@ -123,6 +126,13 @@ def decode_forwarded_header(header: bytes) -> tuple[NodeId, bytes] | None:
         case (str(node), bytes(inner)):
             return NodeId(node), inner
     return None
+
+
+class _EmptyRelay(asyncio.Protocol):
+    """The end of a probe's relay. It finishes cleanly, so that the peer connection is reused."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        cast("asyncio.Transport", transport).write_eof()
 
 
 class RelayServer:
@@ -197,7 +207,7 @@ class RelayServer:
             return await self._forward_relay(sender, *onward)
         request = self._decode_and_authorize(sender, header)
         task, target_port, protocol, client = request[:4]
-        address = self._local_endpoint(task, target_port, protocol)
+        address = self._local_endpoint(task, target_port, TCP if protocol == PROBE else protocol)
         if address is None:
             raise RelayRefused(task, f"does not serve port {target_port} on this node")
         if self._closed:
@@ -212,6 +222,10 @@ class RelayServer:
             raise RelayRefused(task, NOT_ALLOWED)
         local = self._reserve_pipe(task)
         try:
+            if protocol == PROBE:
+                await self._limits.wait_for(CONNECT_TIMEOUT_S, probe_port(address))
+                self._lost(local)
+                return _EmptyRelay()
             await self._limits.wait_for(CONNECT_TIMEOUT_S, self._local_connector.connect(address, local, client))
         except BaseException as error:
             self._lost(local)

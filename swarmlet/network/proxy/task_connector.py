@@ -9,8 +9,8 @@ from swarmlet.cluster.transport.time_limits import CoarseTimeouts
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.network.protocol.table import TCP, UDP, RoutedEndpoint
 from swarmlet.network.proxy.call_log import Reason
-from swarmlet.network.proxy.local_connector import LocalTaskConnector
-from swarmlet.network.proxy.relay import NOT_LISTENING, OpenRelay, RelayHeader, encode_header
+from swarmlet.network.proxy.local_connector import LocalTaskConnector, probe_port
+from swarmlet.network.proxy.relay import BAD_HEADER, NOT_LISTENING, PROBE, OpenRelay, RelayHeader, encode_header
 
 
 class TaskConnector:
@@ -38,13 +38,29 @@ class TaskConnector:
         if endpoint.local_address is not None:
             await self._limits.wait_for(timeout_s, self.here.connect(endpoint.local_address, protocol, client))
         else:
-            request = RelayHeader(endpoint.task, endpoint.target_port, TCP, client, self._caller(endpoint, client))
-            try:
-                await self._open_relay(endpoint.node, encode_header(request), lambda: protocol, timeout_s)
-            except RemoteError as refused:
-                if NOT_LISTENING in refused.message:
-                    raise ConnectionRefusedError(errno.ECONNREFUSED, refused.message) from refused
+            await self._relay(endpoint, TCP, protocol, client, timeout_s)
+
+    async def probe(self, endpoint: RoutedEndpoint, client: str, timeout_s: float) -> None:
+        """Check that `connect` would succeed, without the task seeing a connection. Raises the same errors."""
+        if endpoint.local_address is not None:
+            await self._limits.wait_for(timeout_s, probe_port(endpoint.local_address))
+            return
+        try:
+            await self._relay(endpoint, PROBE, asyncio.Protocol(), client, timeout_s)
+        except RemoteError as refused:
+            if BAD_HEADER not in refused.message:  # a node that awaits its upgrade must stay reachable
                 raise
+
+    async def _relay(
+        self, endpoint: RoutedEndpoint, kind: str, protocol: asyncio.Protocol, client: str, timeout_s: float
+    ) -> None:
+        request = RelayHeader(endpoint.task, endpoint.target_port, kind, client, self._caller(endpoint, client))
+        try:
+            await self._open_relay(endpoint.node, encode_header(request), lambda: protocol, timeout_s)
+        except RemoteError as refused:
+            if NOT_LISTENING in refused.message:
+                raise ConnectionRefusedError(errno.ECONNREFUSED, refused.message) from refused
+            raise
 
     def udp_relay_header(self, endpoint: RoutedEndpoint, client: str, idle_s: float) -> RelayHeader:
         """Build the relay header for a UDP flow. Flows with equal headers share a relay."""

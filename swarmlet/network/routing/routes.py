@@ -29,6 +29,7 @@ from swarmlet.model.change_tracking import ChangeTracker
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId, service_id
 from swarmlet.model.objects import ADDRESSES, SUBNETS, DesiredTaskState, Task
 from swarmlet.model.observed import ZONE_LABEL, Health, Liveness, ObservedState, Phase, TaskStatus
+from swarmlet.model.placeholders import build_task_variables, expand_placeholders
 from swarmlet.model.revisions import NO_REVISION
 from swarmlet.model.service.balancing import Balancing, BalancingMethod, ConnectionLimits, Locality
 from swarmlet.model.service.container import NetworkMode
@@ -378,6 +379,10 @@ def _build_service_ip_route(
                 routed = RoutedEndpoint(task.node, task.id, port, here, is_doubtful, own, task.slot if own else 0)
                 expects, ready_at = task.template.proxy_protocol, int(status.changed_at) if status.ready else 0
                 routed = routed._replace(is_unready=not status.ready, proxy_protocol_ports=expects, ready_at=ready_at)
+                if "{{" in (hostname := task.template.options.hostname):
+                    node_name = observed.nodes[task.node].name
+                    variables = build_task_variables(task.id, service, task.slot, task.node, node_name)
+                    routed = routed._replace(hostname=expand_placeholders(hostname, variables).lower())
                 endpoints.append(routed)
     return Route(service, tuple(endpoints), tuple(unreported))
 
@@ -424,6 +429,7 @@ def _build_service_record(service: ServiceId, state: ClusterState) -> ServiceEnt
         spec.has_dns_round_robin,
         is_single,
         port_names=spec.port_names,
+        hostname=spec.template.options.hostname.rstrip(".").lower(),
     )
 
 

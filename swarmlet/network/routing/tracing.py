@@ -136,9 +136,7 @@ class _Trace:
         name = self._to.host.rstrip(".").lower()
         service, selector = self._directory.resolve_service(name, self._client), ""
         if service is None:
-            prefix, _, rest = name.partition(".")
-            if prefix == ALL_TASKS or prefix.isdecimal():
-                service, selector = self._directory.resolve_service(rest, self._client), prefix
+            selector, service = self._directory.resolve_tasks(name, self._client, self._table.routes)
         if service is None:
             yield from self._to_unresolved_name(name)
             return
@@ -262,7 +260,7 @@ class _Trace:
         return self._table.routes.get(PublishedAddress(service.address, ANY_PORT), NO_ROUTE)
 
     def _to_service(self, service: ServiceEntry, slot: str = "") -> Iterator[TraceStep]:
-        """Trace a connection to a service. `slot` selects one replica; empty means any."""
+        """Trace a connection to a service. `slot` selects one replica, by slot or task ID; empty means any."""
         if self._client is not None:
             shared = sorted({*self._client.networks} & {*service.networks})
             if not shared:
@@ -274,7 +272,7 @@ class _Trace:
         yield from self._check_allow_from(route_for_port(route, self._to.port) if self._to.port else route)
         if slot:
             route = route._replace(
-                endpoints=tuple(endpoint for endpoint in route.endpoints if str(endpoint.slot) == slot)
+                endpoints=tuple(endpoint for endpoint in route.endpoints if slot in (str(endpoint.slot), endpoint.task))
             )
         yield from self._tasks.trace_route(route, self._to.port)
         published = self._table.routes.get(PublishedAddress("", self._to.port), NO_ROUTE)

@@ -20,7 +20,7 @@ from swarmlet.network.host.return_routes import (
     render_bridge_redirect,
     render_transparent_proxy_rules,
 )
-from swarmlet.network.policy.egress import list_static_ips, render_egress_rules
+from swarmlet.network.policy.egress import list_static_ip_pairs, list_static_ips, render_egress_rules
 from swarmlet.network.policy.isolation import render_isolation_rules
 from swarmlet.network.protocol.directory import ServiceEntry
 from swarmlet.network.protocol.egress import EgressPolicy
@@ -32,6 +32,7 @@ from swarmlet.network.service_ips.kernel import (
     detect_firewall_problem,
     is_forwarding_blocked,
     read_ruleset_generation,
+    render_handshake_rules,
     render_redirect_rules,
 )
 
@@ -39,6 +40,7 @@ DISCOVERY_PROBLEM = "services can't be reached by name on this node"
 ISOLATION_PROBLEM = "tasks on this node can reach each other regardless of their networks"
 EGRESS_PROBLEM = "tasks on this node can reach all ports of nodes, and no fixed addresses"
 SOURCE_IP_PROBLEM = "tasks on this node see the node's address instead of the client's"
+HANDSHAKE_PROBLEM = "closed ports of services accept connections from tasks on this node"
 STALE_FLOWS_PROBLEM = "clients that connected to a service while its rules were missing may get no response"
 VERIFY_INTERVAL_S = 0.5
 
@@ -47,6 +49,7 @@ OUTBOUND, INBOUND = ("ip", "_direct"), ("ip", "_direct_in")
 TABLES = (
     ("ip", ""),
     ("ip", "_answers"),
+    ("ip", "_handshakes"),
     ("ip", "_foreign"),
     ("bridge", ""),
     ("ip", "_tasks"),
@@ -74,6 +77,8 @@ class DesiredRules(NamedTuple):
     """Whether `tasks` is complete. Until it is, the predecessor's isolation rules are kept."""
     egress: EgressPolicy | None = None
     """The egress policy, or None to keep the existing rules while it is unknown."""
+    holds_handshakes: bool = False
+    """Whether this process receives the SYNs that the rules hold."""
 
 
 _Table = tuple[str, str, str, str, frozenset[SetElementGroup]]
@@ -203,6 +208,11 @@ class NftablesReconciler:
             return  # keep the rules of the predecessor, which knew the subnet
         names = render_redirect_rules(self._virtual, port, wanted.datagrams, self._containers, subnet)
         yield DISCOVERY_PROBLEM, "ip", "", names, NO_PARTS
+        handshakes = ""
+        if wanted.holds_handshakes and subnet and port:
+            static = list_static_ip_pairs(wanted.egress, tasks) if wanted.egress is not None else []
+            handshakes = render_handshake_rules(self._virtual, port, self._containers, subnet, static)
+        yield HANDSHAKE_PROBLEM, "ip", "_handshakes", handshakes, NO_PARTS
         yield (
             SOURCE_IP_PROBLEM,
             "ip",

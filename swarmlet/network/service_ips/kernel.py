@@ -10,7 +10,7 @@ MB to the proxy.
 
 import re
 import socket
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from ipaddress import IPv4Network
 from typing import Protocol
 
@@ -28,6 +28,10 @@ GET_GENERATION, GENERATION_ID = 10 << 8 | 16, 1
 """NFT_MSG_GETGEN of NFNL_SUBSYS_NFTABLES, and NFTA_GEN_ID"""
 TASK_INTERFACES = ("lo", f"{TASK_BRIDGE_PREFIX}*", "podman*", "cni-podman*")
 """Traffic to the data plane's redirect ports is dropped unless it arrives on one of these interfaces."""
+ACCEPT_MARK, REFUSE_MARK = 0x537A, 0x537B
+"""The packet marks with which `handshakes` releases a held SYN."""
+ACCEPTED_MS = 1_500
+"""Longer than a client takes to retransmit its SYN, so that it also connects if a firewall drops the released SYN."""
 
 
 def dns_server_ip(virtual: str) -> str:
@@ -76,7 +80,39 @@ def render_redirect_rules(virtual: str, port: int, datagrams: int, containers: s
   }}
   chain own {{
     type nat hook output priority -110;
+    meta mark {{ {ACCEPT_MARK:#x}, {REFUSE_MARK:#x} }} drop comment "a task's SYN must not pass for the node's"
     ip daddr {virtual} jump redirected
+  }}
+"""
+
+
+def render_handshake_rules(virtual: str, port: int, containers: str, subnet: str, static: Collection[str] = ()) -> str:
+    """Render the nftables chains that hold tasks' SYNs for `handshakes`, and accept or refuse the released ones.
+
+    They run after the kernel path and before all redirects. `static` lists `TASK IP . STATIC IP` pairs.
+    """
+    connection = "ip saddr . ip daddr . tcp dport"
+    return f"""
+  set accepted {{
+    type ipv4_addr . ipv4_addr . inet_service; flags dynamic,timeout; timeout {ACCEPTED_MS}ms; size 65535;
+  }}
+  chain hold {{
+    tcp flags & (syn | ack) == syn {connection} != @accepted log group {port} queue-threshold 1 drop
+  }}
+  chain arriving {{
+    type nat hook prerouting priority -116;
+    ip saddr != {subnet} return
+    {f"ip saddr . ip daddr {{ {', '.join(static)} }} goto hold" if static else ""}
+    ip daddr {{ {subnet}, {dns_server_ip(virtual)} }} return
+    fib daddr type local return
+    ip daddr {virtual} goto hold
+    ip daddr {containers} goto hold
+  }}
+  chain released {{
+    type nat hook output priority -116;
+    meta mark {REFUSE_MARK:#x} meta l4proto tcp reject with tcp reset
+    meta mark {ACCEPT_MARK:#x} update @accepted {{ {connection} }}
+    meta mark {ACCEPT_MARK:#x} meta l4proto tcp meta mark set 0 dnat to {IPv4Network(subnet)[1]}:{port}
   }}
 """
 

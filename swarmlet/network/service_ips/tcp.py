@@ -71,15 +71,9 @@ class ServiceIpTcpListener:
 
     def _admit(self, destination: Address, accepted: socket.socket, source: str, client: ServiceEntry | None) -> None:
         """Pass a connection to the proxy or DNS server, or refuse it. `client` is None for the node."""
-        destination = self._discovery.translate_static_ip(destination, client)
-        service = self._discovery.service_at(destination.host)
-        if service is not None and self._discovery.is_connection_allowed(service, destination.port, source, client):
-            self._forward(destination, accepted)
-        elif client is not None and destination == (self._name_server, NAMES_PORT):
+        if client is not None and destination == (self._name_server, NAMES_PORT):
             self._scope.spawn(self._dns_server.serve_tcp(accepted, client, source))
+        elif (admitted := self._discovery.admit_connection(destination, source, client)) is not None:
+            self._forward(admitted, accepted)
         else:
-            if service is None:
-                self._discovery.notes.record_refusal(source, destination.host, destination.port, "no_service")
-            else:
-                self._discovery.notes.record_refusal(source, service.id, destination.port, "not_allowed")
             reject_connection(accepted)

@@ -9,8 +9,7 @@ the state. Meanwhile the last status stays published, with the error as its mess
 """
 
 import asyncio
-import re
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection
 from typing import Protocol, assert_never
 
 import structlog
@@ -19,6 +18,7 @@ from msgspec import Struct
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase, TaskStatus
+from swarmlet.model.placeholders import build_task_variables, expand_placeholders
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.coalesced_calls import SharedContainerLister, SharedImagePuller
 from swarmlet.node.devices import DeviceAllocator
@@ -38,15 +38,6 @@ from swarmlet.node.tasks.probes import run_probe
 from swarmlet.node.tasks.redaction import redact_event
 from swarmlet.node.tasks.state import LocalTaskState
 
-PLACEHOLDER = re.compile(r"\{\{ *\.([A-Z]\w+\.[A-Z]\w+) *\}\}")
-PLACEHOLDERS = {
-    "Node.Hostname": "SWARMLET_NODE_NAME",
-    "Node.ID": "SWARMLET_NODE",
-    "Service.ID": "SWARMLET_SERVICE",
-    "Service.Name": "SWARMLET_SERVICE",
-    "Task.ID": "SWARMLET_TASK",
-    "Task.Slot": "SWARMLET_SLOT",
-}
 REDACTED_TEXTS_MAX = 8
 
 log = structlog.get_logger()
@@ -306,20 +297,17 @@ class TaskRunner:
         described = await context.images.describe(image, task.revision, context.settings.call_timeout_s)
         uses_image_check = template.health_check is None and template.image_health_check.enabled
         check = described.health_check if uses_image_check else None
-        variables = {
-            "SWARMLET_TASK": task.id,
-            "SWARMLET_SERVICE": task.service,
-            "SWARMLET_SLOT": str(task.slot),
-            "SWARMLET_NODE": context.node_id,
-            "SWARMLET_NODE_NAME": context.node_name,
-            **({"SWARMLET_RUN": task.run} if task.run else {}),
-        }
-        environment = {name: _expand_placeholders(value, variables) for name, value in template.environment.items()}
+        variables = build_task_variables(task.id, task.service, task.slot, context.node_id, context.node_name)
+        variables |= {"SWARMLET_RUN": task.run} if task.run else {}
+        environment = {name: expand_placeholders(value, variables) for name, value in template.environment.items()}
+        options = template.options.model_copy(
+            update={"hostname": expand_placeholders(template.options.hostname, variables)}
+        )
         spec = ContainerSpec(
             task=task.id,
             service=task.service,
             name=f"swarmlet-{task.service}-{task.id}",
-            template=template.model_copy(update={"image": image, "environment": environment}),
+            template=template.model_copy(update={"image": image, "environment": environment, "options": options}),
             pod=_pod_name(task),
             environment=variables,
             image_check=check,
@@ -341,13 +329,6 @@ class TaskRunner:
                 return operation.grace_s + settings.call_timeout_s
             case _:
                 return settings.call_timeout_s
-
-
-def _expand_placeholders(value: str, variables: Mapping[str, str]) -> str:
-    """Expand Docker Swarm placeholders such as `{{.Task.Slot}}`. Unknown ones are left for the program."""
-    return PLACEHOLDER.sub(
-        lambda placeholder: variables.get(PLACEHOLDERS.get(placeholder[1], ""), placeholder[0]), value
-    )
 
 
 def _pod_name(task: Task) -> str:

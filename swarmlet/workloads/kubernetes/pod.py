@@ -54,7 +54,9 @@ def build_pod_template(
     labels, annotations = _metadata(template, notes)
     # A changed config or secret changes the revision, which replaces the pods as it does in swarmlet.
     annotations[REVISION_ANNOTATION] = template.revision()
-    hostname = to_dns_label(options.hostname) if options.hostname else None
+    is_template = "{{" in options.hostname
+    notes.add_if(is_template, "hostname", "is left out, since Kubernetes expands no templates: the pod's name is used")
+    hostname = to_dns_label(options.hostname) if options.hostname and not is_template else None
     notes.add_if(
         hostname not in (None, options.hostname),
         "hostname",

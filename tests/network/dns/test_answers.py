@@ -40,6 +40,10 @@ def test_service_name_resolves_to_its_service_ip() -> None:
         ("tasks.db", ["10.210.1.2", "10.210.2.2"]),
         ("tasks.db.shop.swarmlet.internal", ["10.210.1.2", "10.210.2.2"]),
         ("2.db", ["10.210.2.2"]),
+        ("tasks.shop_db", ["10.210.1.2", "10.210.2.2"]),
+        ("shop-db-2", ["10.210.2.2"]),
+        ("shop_db_1", ["10.210.1.2"]),
+        ("shop-db-2.shop_default", ["10.210.2.2"]),
         ("3.postgres", []),
         ("9.db", []),
         ("tasks.web", []),
@@ -50,6 +54,19 @@ def test_task_names_resolve_to_task_addresses(name: str, addresses: list[str]) -
 
     assert reply.header.rcode == RCODE.NOERROR
     assert sorted(str(record.rdata) for record in reply.rr) == addresses
+
+
+@pytest.mark.parametrize("name", ["5f2e90a1c4d7", "shop_db.2.5f2e90a1c4d7", "Rep-2", "rep-2.shop_default"])
+def test_task_resolves_by_its_own_names_only_in_its_networks(name: str) -> None:
+    stranger = WEB._replace(networks={"elsewhere": ()})
+    directory = ServiceDirectory([WEB, DB._replace(hostname="rep-{{.task.slot}}")])
+    named = TASKS[1]._replace(task=TaskId("5f2e90a1c4d7"), hostname="rep-2")
+    routes = {PublishedAddress(DB.address, ANY_PORT): Route(DB.id, (TASKS[0], named))}
+
+    found = resolve_query(DNSRecord.question(name).pack(), WEB, directory, routes)
+
+    assert [str(record.rdata) for record in DNSRecord.parse(found).rr] == [named.own_address]
+    assert resolve_query(DNSRecord.question(name).pack(), stranger, directory, routes) is QueryAction.FORWARD
 
 
 def test_node_names_resolve_under_the_node_subdomain() -> None:
@@ -112,7 +129,7 @@ def test_single_task_resolves_its_service_to_its_own_address() -> None:
 
 def test_srv_records_list_task_ports() -> None:
     found = [str(record.rdata) for record in asked("db", "SRV").rr]
-    assert found == ["0 0 5432 1.db.shop.swarmlet.internal.", "0 0 5432 2.db.shop.swarmlet.internal."]
+    assert found == ["0 1 5432 1.db.shop.swarmlet.internal.", "0 1 5432 2.db.shop.swarmlet.internal."]
     assert str(asked(found[1].split()[-1]).rr[0].rdata) == "10.210.2.2"
 
 

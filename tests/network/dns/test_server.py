@@ -37,6 +37,7 @@ class Elsewhere(asyncio.DatagramProtocol):
     def __init__(self) -> None:
         self.asked = 0
         self.is_silent = False
+        self.unanswered: list[tuple[bytes, tuple[str, int]]] = []
         self.code = RCODE.NOERROR
         self.ids: set[bytes] = set()
 
@@ -48,6 +49,8 @@ class Elsewhere(asyncio.DatagramProtocol):
         self.ids.add(data[:2])
         if not self.is_silent:
             self.transport.sendto(answered(data, self.code), source)
+        else:
+            self.unanswered.append((data, source))
 
 
 def answered(query: bytes, code: int = RCODE.NOERROR) -> bytes:
@@ -188,6 +191,32 @@ async def test_upstream_timeout_returns_servfail(tmp_path: Path, monkeypatch: py
         bench.elsewhere.is_silent = True
         assert (await bench.ask("example.org")).header.rcode == RCODE.SERVFAIL
         assert bench.elsewhere.asked == upstream.ROUNDS
+
+
+async def test_late_upstream_response_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upstream, "QUERY_TIMEOUT_S", 0.5)
+    async with a_bench(tmp_path) as bench:
+        bench.elsewhere.is_silent = True
+        asking = asyncio.create_task(bench.ask("example.org"))
+        await until(lambda: bench.elsewhere.asked == 2)
+
+        query, source = bench.elsewhere.unanswered[0]
+        bench.elsewhere.transport.sendto(answered(query), source)
+
+        assert (await asking).rr
+
+
+async def test_silent_upstream_is_tried_last(tmp_path: Path) -> None:
+    async with a_bench(tmp_path) as bench:
+        at = "127.0.0.2", bench.elsewhere.transport.get_extra_info("sockname")[1]
+        transport, dead = await asyncio.get_running_loop().create_datagram_endpoint(Elsewhere, local_addr=at)
+        dead.is_silent = True
+        (tmp_path / "resolv.conf").write_text(f"nameserver {at[0]}\nnameserver {HOME}\n")
+        with closing(transport):
+            assert (await bench.ask("one.example.org")).rr
+            assert (await bench.ask("two.example.org")).rr
+
+        assert {str(DNSRecord.parse(query).q.qname) for query, _ in dead.unanswered} == {"one.example.org."}
 
 
 async def test_failing_upstream_is_skipped_and_failures_are_not_cached(tmp_path: Path) -> None:

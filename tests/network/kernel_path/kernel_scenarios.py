@@ -131,6 +131,8 @@ class SceneHost:
             is_direct=is_direct,
             shared=(),
         )
+        self.proxy.tasks.on_refused = self.names.notes.record_refusal
+        self.names.hold_handshakes(self.proxy.port_checker.is_open, {})
         fenced = asyncio.Event()
         self.names.on_firewall_installed = fenced.set
         await self.names.open(None)

@@ -40,6 +40,16 @@ DIRECTORY = ServiceDirectory((WEB, DB, BLOG_WEB, BLOG_DB), {"10.88.0.2": WEB.id,
         ("db", None, None),
         ("db.blog", None, BLOG_DB),
         ("", WEB, None),
+        ("shop_db", WEB, DB),
+        ("blog_web", WEB, BLOG_WEB),
+        ("blog_db", WEB, None),
+        ("shop-db", WEB, None),
+        (f"db.{SHOP}", WEB, DB),
+        (f"postgres.{SHOP}", WEB, DB),
+        (f"shop_db.{SHOP}", WEB, DB),
+        (f"web.{BOTH}", WEB, WEB),
+        (f"db.{BOTH}", WEB, None),
+        (f"db.{BLOG}", WEB, None),
     ],
 )
 def test_name_resolves_only_to_a_service_the_client_may_reach(
@@ -73,3 +83,13 @@ def test_t4_21_neighbour_cannot_hijack_the_qualified_name_of_another_stack() -> 
     directory = ServiceDirectory((WEB, DB, BLOG_WEB, thief))
 
     assert [directory.resolve_service(name, WEB) for name in ("web.blog", f"db.shop.{DOMAIN}")] == [BLOG_WEB, DB]
+
+
+def test_host_name_resolves_in_shared_networks_but_hides_no_service() -> None:
+    rabbit = a_service("shop.mq1", "10.211.0.9", SHOP)._replace(hostname="rabbit1")
+    thieves = [a_service(f"a.{name}", "10.211.0.10", SHOP)._replace(hostname=name) for name in ("db", "blog_web")]
+    directory = ServiceDirectory((WEB, DB, BLOG_WEB, rabbit, *thieves))
+
+    assert directory.resolve_service("Rabbit1", WEB) == directory.resolve_service(f"rabbit1.{SHOP}", WEB) == rabbit
+    assert directory.resolve_service("rabbit1", BLOG_WEB) is None
+    assert [directory.resolve_service(name, WEB) for name in ("db", "blog_web")] == [DB, BLOG_WEB]

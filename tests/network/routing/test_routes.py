@@ -321,6 +321,18 @@ def test_service_ip_routes_any_port_to_ready_tasks() -> None:
     assert map_local_task_ips(state, here_too, BOB)[0] == {"10.210.7.2": WEB, "10.210.7.3": WEB}
 
 
+def test_host_name_template_is_expanded_for_each_endpoint() -> None:
+    template = TEMPLATE.model_copy(update={"options": ContainerOptions(hostname="Rep-{{.Task.Slot}}")})
+    task = a_task("t1", BOB, template)
+    state = a_state(a_service("web", template), task, ServiceIp(address="10.211.0.5", service=WEB))
+    observed = observed_nodes({BOB: [a_status(task).model_copy(update={"address": "10.210.7.2"})]})
+
+    table = RouteTable.from_state(state, observed, ALICE)
+
+    assert table.routes[PublishedAddress("10.211.0.5", ANY_PORT)].endpoints[0].hostname == "rep-1"
+    assert table.named[0].hostname == "rep-{{.task.slot}}"
+
+
 def test_unready_task_is_a_last_resort_for_service_ip_traffic() -> None:
     exclusive = TEMPLATE.model_copy(update={"exclusive": True})
     one, two, alone = (

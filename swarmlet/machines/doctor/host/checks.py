@@ -43,6 +43,7 @@ FEATURES = {
     "NAT": CheckProblem(
         "failure", "service discovery does not work", "nft_chain_nat nft_redir nft_fib_ipv4 nft_reject_ipv4"
     ),
+    "packet logs": CheckProblem("warning", "closed ports of services accept connections", "nft_log nfnetlink_log"),
     "bridge filters": CheckProblem("failure", "network policy does not isolate this host's tasks", "nft_meta_bridge"),
     "socket matches": CheckProblem("warning", "tasks do not see their clients' addresses", "nft_socket nft_ct nft_nat"),
     "VXLAN": CheckProblem("warning", "proxy.direct falls back to relays across routers", "vxlan"),

@@ -17,7 +17,12 @@ from swarmlet.machines.doctor.host.basics import nearest_existing_path, program_
 from swarmlet.machines.doctor.host.facts import FirewallFacts, KernelFacts
 from swarmlet.network.host.host_networks import TASK_BRIDGE_PREFIX
 from swarmlet.network.host.return_routes import render_bridge_redirect, render_transparent_proxy_rules
-from swarmlet.network.service_ips.kernel import detect_firewall_problem, is_forwarding_blocked, render_redirect_rules
+from swarmlet.network.service_ips.kernel import (
+    detect_firewall_problem,
+    is_forwarding_blocked,
+    render_handshake_rules,
+    render_redirect_rules,
+)
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.podman.networks import BRIDGE_NAME_PATTERN
 
@@ -31,6 +36,7 @@ NFT, IP = "nft --file -", "ip -batch -"
 FEATURE_PROBES = {
     "bridges": (IP, "link add t0 type bridge\nlink add t1 type veth peer name t2"),
     "NAT": (NFT, f"table ip t {{ {render_redirect_rules(SUBNET, 1, 2)} }}"),
+    "packet logs": (NFT, f"table ip t {{ {render_handshake_rules(SUBNET, 1, PODMAN_DEFAULT_RANGE, SUBNET)} }}"),
     "bridge filters": (NFT, f"table bridge t {{ {render_bridge_redirect(SUBNET, '02:00:00:00:00:01')} }}"),
     "socket matches": (NFT, f"table ip t {{ {render_transparent_proxy_rules(SUBNET, PODMAN_DEFAULT_RANGE)} }}"),
 }

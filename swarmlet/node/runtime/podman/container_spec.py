@@ -15,7 +15,7 @@ from typing import Any
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Endpoint
-from swarmlet.model.service.container import UNLIMITED, ContainerOptions, Device, NetworkMode, Ulimit
+from swarmlet.model.service.container import UNLIMITED, ContainerOptions, Device, Namespace, NetworkMode, Ulimit
 from swarmlet.model.spec import Mount, MountKind, Resources, TaskTemplate
 from swarmlet.node.runtime.interface import (
     LOG_BYTES_MAX,
@@ -82,6 +82,8 @@ def container_payload(
             else _non_bridge_settings(template)
         ),
     }
+    if template.options.network is NetworkMode.BRIDGE and Namespace.UTS not in template.options.host_namespaces:
+        payload.setdefault("hostname", spec.task)  # other nodes know this name, but not the container's ID
     if template.entrypoint is not None:
         payload["entrypoint"] = list(template.entrypoint)
     if template.command is not None:

@@ -17,6 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.errors import quote_for_message
+from swarmlet.model.placeholders import VARIABLES, expand_placeholders
 from swarmlet.model.service.container import HOST_GATEWAY, NetworkMode
 from swarmlet.model.spec import ExposedPort, PublishedPort
 from swarmlet.workloads.compose.ipam import read_static_address
@@ -266,8 +267,17 @@ def _host_name(node: Node, name: str) -> str:
     )
 
 
+def _hostname_template(node: Node) -> str:
+    _check_kernel_name(node, expand_placeholders(string(node), dict.fromkeys(VARIABLES.values(), "1")))
+    return string(node)
+
+
 def _kernel_name(node: Node) -> str:
-    name = _host_name(node, string(node))
+    return _check_kernel_name(node, string(node))
+
+
+def _check_kernel_name(node: Node, name: str) -> str:
+    _host_name(node, name)
     if len(name) > KERNEL_NAME_MAX:
         raise compose_error_at(
             node, f"{quote_for_message(name)} has more than {KERNEL_NAME_MAX} characters, write a shorter name"
@@ -344,8 +354,11 @@ class NetworkingFields(ComposeMapping):
     """`SERVICE:ALIAS`: a DNS alias for another service, visible only to this one."""
     external_links = ignored_key("have no effect, share an external network with the other stack")
     mac_address = ignored_key("has no effect, the engine assigns one to each container")
-    hostname = key(_kernel_name, "")
-    """The container's host name."""
+    hostname = key(_hostname_template, "")
+    """The container's host name, which other tasks in its networks resolve. Default: the task's ID.
+
+    Templates such as `{{.Task.Slot}}` are expanded, as in `environment`.
+    """
     domainname = key(_kernel_name, "")
     """The container's NIS domain."""
     extra_hosts = key(_extra_hosts, (), form=_as_hosts, unique=scalar_text)

@@ -22,6 +22,7 @@ READ = [
     # (keys of the service, the option, its value)
     ("init: true", "init", True),
     ("hostname: web-1", "hostname", "web-1"),
+    ("hostname: 'rep-{{.Task.Slot}}'", "hostname", "rep-{{.Task.Slot}}"),
     ("domainname: example.org", "domainname", "example.org"),
     ("extra_hosts: ['db:10.0.0.9', 'v6=::1', 'v6b=[::2]']", "extra_hosts", ("db:10.0.0.9", "v6:::1", "v6b:::2")),
     ("extra_hosts: {db: [10.0.0.9, 10.0.0.8], me: host-gateway}", "extra_hosts", None),
