@@ -12,16 +12,16 @@ again through a raw socket with a packet mark that tells nftables to redirect it
 import asyncio
 import socket
 import struct
-from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 
 import structlog
 
 from swarmlet._util.nftables import NETLINK_NETFILTER
+from swarmlet._util.shares import SharedLimit
 from swarmlet._util.task_scope import TaskScope
-from swarmlet.model.ids import Address
-from swarmlet.network.dns.server import DiscoveryState
+from swarmlet.model.ids import Address, stack_of
+from swarmlet.network.dns.server import UNKNOWN_STACK, DiscoveryState
 from swarmlet.network.host.conntrack import (
     ACKNOWLEDGED,
     ERROR,
@@ -37,7 +37,7 @@ from swarmlet.network.service_ips.kernel import ACCEPT_MARK, REFUSE_MARK
 
 RAW_SOCKET, LOG_SOCKET = Address("raw", 0), Address("nflog", 0)
 """The keys of the two sockets among the listeners that a successor inherits."""
-CHECKS_PER_STACK_MAX, SYNS_PER_CHECK_MAX = 512, 512
+CHECKS_MAX, SYNS_PER_CHECK_MAX = 1_024, 512
 READ_BATCH_SIZE = 64
 LOG_BUFFER_BYTES = 8 << 20
 """The kernel charges about 8 kB for each logged packet."""
@@ -73,7 +73,7 @@ class HandshakeGate:
         self._scope = TaskScope("handshakes")
         self._held: dict[tuple[str, Address], dict[bytes, bytes]] = {}
         """The SYNs that wait for a check, by client IP and destination, and then by client port."""
-        self._checks = Counter[str]()
+        self._checks = SharedLimit(CHECKS_MAX)
 
     def open(self) -> None:
         """Start receiving SYNs, if the host allows it. Otherwise the proxy accepts connections to closed ports."""
@@ -125,10 +125,10 @@ class HandshakeGate:
         destination = Address(socket.inet_ntoa(syn[16:20]), int.from_bytes(syn[22:24]))
         if (source, destination) not in self._held:
             client = self._discovery.directory.service_of_task_ip(source)
-            stack = client.names[0] if client is not None else ""
-            if self._checks[stack] >= CHECKS_PER_STACK_MAX:
+            stack = UNKNOWN_STACK if client is None else stack_of(client.id)
+            if not self._checks.has_room(stack):
                 return
-            self._checks[stack] += 1
+            self._checks.take(stack)
             self._held[source, destination] = {}
             self._scope.spawn(self._decide(source, destination, stack))
         if len(held := self._held[source, destination]) < SYNS_PER_CHECK_MAX:
@@ -141,7 +141,7 @@ class HandshakeGate:
             is_accepted = admitted is not None and await self._check_port(admitted, source)
         finally:
             held = self._held.pop((source, destination))
-            self._checks -= Counter([stack])
+            self._checks.give_back(stack)
         if self.is_open:
             self._release(held.values(), ACCEPT_MARK if is_accepted else REFUSE_MARK)
 
