@@ -202,6 +202,18 @@ def test_rolling_update_loses_no_request_by_name(three_hosts: Cluster) -> None:
     assert "lost" not in on(three_hosts, "rolling.web", "cat", "/dev/shm/answers")
 
 
+@pytest.mark.usefixtures("shop")
+def test_held_handshake_needs_no_retransmission(three_hosts: Cluster) -> None:
+    """A released SYN that the engine's rules dropped would cost each client a second."""
+    count = "busybox grep ^TcpExt /proc/net/netstat"
+    fetch = "for at in db:5432 tasks.db:5432 cache:6379; do wget -q -O /dev/null http://$at/ || exit; done"
+    output = on(three_hosts, "shop.web", "sh", "-c", f"busybox sleep 2; {count}; {fetch}; {count}")
+
+    names, before, _, after = (line.split() for line in output.splitlines())
+    column = names.index("TCPSynRetrans")
+    assert int(after[column]) - int(before[column]) < 3
+
+
 WITH_PYTHON = {"volumes": [f"{path}:{path}:ro" for path in ("/usr", "/lib", "/lib64")]}
 ECHO = """
 import os, socket
