@@ -13,6 +13,7 @@ from swarmlet.cli.failures import FAILURE_STATUS
 from swarmlet.cli.listing import show_table
 from swarmlet.cli.output import format_age, format_count, is_idle_scheduled_job, print_if_machine_readable
 from swarmlet.errors import escape_unprintable
+from swarmlet.model.images import UNBUILT_DIGEST
 from swarmlet.model.quantities import format_size
 
 ACTION_SYMBOLS = {"add": "+", "change": "~", "remove": "-", "unchanged": " "}
@@ -73,6 +74,7 @@ def _print_plan_table(view: PlanView) -> None:
         "_ service=id action tasks image ports where",
         _=lambda service: ACTION_SYMBOLS.get(service.action, "?"),
         tasks=_tasks_text,
+        image=lambda service: _mark_unbuilt(service.image),
         ports=lambda service: " ".join(map(str, service.ports)),
         where=lambda service: _format_node_changes(view.tasks, service),
     )
@@ -83,8 +85,12 @@ def _print_plan_table(view: PlanView) -> None:
         *_format_other_stack_changes(view),
         *_format_required_images(view),
     ):
-        print(line)
+        print(_mark_unbuilt(line))
     print(_format_summary(view))
+
+
+def _mark_unbuilt(text: str) -> str:
+    return text.replace(f"@{UNBUILT_DIGEST}", " (to be built)")
 
 
 def _tasks_text(service: ServicePlanView) -> str:

@@ -42,12 +42,13 @@ def wait_for_scan(client: ApiClient, image: str, *, may_request: bool = True) ->
         except ApiError as error:  # the scan's own reason explains these
             if error.problem.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
                 raise
-    shown = ""
+    shown = set[str]()
     for view in poll_until_timeout(lambda: client.latest.scans.get(image), SCAN_TIMEOUT_S, ProgressPrinter()):
         if view.status is not ScanStatus.PENDING:
             return view
-        if view.reason != shown:  # not on standard output, which may be an SBOM
-            print(f"{image.partition('@')[0]}: {(shown := view.reason)}", file=sys.stderr, flush=True)
+        if view.reason not in shown:  # not on standard output, which may be an SBOM
+            shown.add(view.reason)
+            print(f"{image.partition('@')[0]}: {view.reason}", file=sys.stderr, flush=True)
     raise ActionFailed("ScanPending", f"the scan of {image} continues: see 'swarmlet image db inspect'")
 
 

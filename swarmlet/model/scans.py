@@ -15,6 +15,9 @@ DATABASE_AGE_MAX_S = 5 * 86_400
 DATABASE_CHECK_INTERVAL_S = 6 * 3600
 SCAN_PENDING = "scan-pending"
 """The rule of an admission refusal that a scan may lift. Its object is the key of the `ImageScan`."""
+REASON_SEPARATOR = "; also, "
+"""Joins the reasons why an image is unknown: first the database's problem, then the scan's."""
+IMPORT_HINT = "import one with 'swarmlet image db import FILE'"
 
 
 class Severity(StrEnum):

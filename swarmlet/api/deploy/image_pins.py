@@ -23,6 +23,7 @@ from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import UNBUILT_DIGEST, is_pushed
 from swarmlet.model.objects import SERVICES
+from swarmlet.model.policy import VulnerabilityAction
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
@@ -31,6 +32,7 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission import AdmissionRefusal, Refused
 from swarmlet.workloads.admission.policies.enforcement import effective_policy
 from swarmlet.workloads.admission.policies.requirements import signers_for_image
+from swarmlet.workloads.admission.policies.vulnerabilities import get_vulnerability_policy
 from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.admission.tenancy import may_pull_image
 from swarmlet.workloads.controllers.stacks.commands import services_of_stack
@@ -60,6 +62,8 @@ class ImagePinner:
         self._outcomes: dict[_Lookup, _Outcome] = {}
         self.unverified: dict[str, str] = {}
         """By image: why its signature could not be verified."""
+        self.unbuilt: frozenset[str] = frozenset()
+        """In a plan: the images that the deploy would build."""
         self.warnings: list[str] = []
 
     @property
@@ -78,7 +82,9 @@ class ImagePinner:
             outcome = self._outcomes[lookup] if (lookup := lookups[name]) else _Outcome()
             services[name] = service.model_copy(update={"template": self._apply(service.template, outcome)})
             key = SERVICES + service_id(self._stack, service.name)
-            if not (is_dry_run and service.template.image.endswith(UNBUILT_DIGEST)):
+            if is_dry_run and service.template.image.endswith(UNBUILT_DIGEST):
+                self._note_unbuilt(service)
+            else:
                 problems = self._find_problems(service, outcome)
                 refusals += [AdmissionRefusal(rule, key, message, key="image") for rule, message in problems]
         if refusals:
@@ -99,6 +105,13 @@ class ImagePinner:
         if not uses:
             return deploy
         return reduce(lambda merged, use: merged.with_preconditions(*use.compares), uses[1:], deploy.merge(uses[0]))
+
+    def _note_unbuilt(self, service: ServiceSpec) -> None:
+        self.unbuilt |= {service.template.image}
+        self.unverified[service.template.image] = "it must first be built with 'swarmlet image build'"
+        if get_vulnerability_policy(self._state, self._stack).action is VulnerabilityAction.BLOCK:
+            id_ = service_id(self._stack, service.name)
+            self.warnings.append(f"{id_}: the deploy will scan its new image, and the policy may then reject it")
 
     def _plan_lookup(self, template: TaskTemplate) -> _Lookup | None:
         name, policy = template.image, effective_policy(self._state, self._stack)
@@ -180,7 +193,10 @@ class ImagePinner:
     def _find_problems(self, service: ServiceSpec, outcome: _Outcome) -> Iterator[tuple[str, str]]:
         name = service.template.image
         if isinstance(outcome.error, ImageNotFound) and _is_pushed_name(name):
-            yield "unknown-image", f"{name} is not in the cluster's registry: push it, or see 'swarmlet image ls'"
+            yield (
+                "unknown-image",
+                f"{name} is not in the cluster's registry: build or push it, or see 'swarmlet image ls'",
+            )
         if outcome.image is None:
             return
         snapshot, manifest = self._peer.take_snapshot(), outcome.image.manifest

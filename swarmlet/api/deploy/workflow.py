@@ -162,7 +162,8 @@ class Deployment:
     async def _admit(self, state: ClusterState, spec: StackSpec) -> Transaction:
         """Check the spec against the cluster's policies and the caller's permissions."""
         hosts = [name for certificate in self._certificates for name in certificate.chain.names]
-        context = replace(self._peer.admission_context(), unverified=self.images.unverified)
+        images = self.images
+        context = replace(self._peer.admission_context(), unverified=images.unverified, unbuilt=images.unbuilt)
         transaction = await admit_deploy(state, spec, context, self._salt)
         check_tenant_isolation(state, self._principal, transaction)
         check_certificate_hosts(state, self._principal, self.parsed.spec, hosts)

@@ -10,6 +10,7 @@ Sources: the OCI distribution specification, and Docker's token authentication.
 """
 
 import asyncio
+import os
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -187,7 +188,16 @@ def _translate_errors(registry: str) -> Iterator[None]:
         yield
     except aiohttp.ClientSSLError as error:
         where = f"/etc/containers/certs.d/{registry}/ca.crt"
-        raise UpstreamUnavailable(f"{registry} has an untrusted certificate (put its CA in {where})") from error
+        raise UpstreamUnavailable(
+            f"{registry} has an untrusted certificate (put its CA in {where} on the voters)"
+        ) from error
+    except aiohttp.ClientConnectorDNSError as error:
+        raise UpstreamUnavailable(f"{registry} can't be reached (its name cannot be resolved)") from error
+    except TimeoutError as error:
+        raise UpstreamUnavailable(f"{registry} can't be reached (timed out)") from error
+    except aiohttp.ClientConnectorError as error:
+        cause = os.strerror(error.errno).lower() if error.errno else "the connection failed"
+        raise UpstreamUnavailable(f"{registry} can't be reached ({cause})") from error
     except (aiohttp.ClientError, OSError, ValueError, msgspec.DecodeError, RecursionError) as error:
         raise UpstreamUnavailable(f"{registry} can't be reached ({type(error).__name__})") from error
 

@@ -79,6 +79,8 @@ class AdmissionContext(Struct, frozen=True):
     """The names of the nodes that must be upgraded before new features can be used."""
     unverified: Mapping[str, str] = field(default_factory=dict)
     """By image: why its signature could not be verified."""
+    unbuilt: frozenset[str] = frozenset()
+    """In a plan: the images that the deploy would build, and that cannot be scanned until then."""
     addresses: frozenset[str] = frozenset()
     """The nodes' IP addresses, including floating IPs."""
 

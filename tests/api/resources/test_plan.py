@@ -231,10 +231,11 @@ async def test_plan_of_a_real_stack_is_correct(api: TestClient[Any, Any], tmp_pa
     for name, service in declared.items():
         (line,) = (each for each in lines if each.startswith("+") and f" real.{name} " in each)
         assert f" {service.replicas if name in placed else 0}/{service.replicas} " in line
-        assert service.template.image.replace(UNBUILT_DIGEST, "sha256:000000000000") in line
+        assert service.template.image.replace(f"@{UNBUILT_DIGEST}", " (to be built)") in line
         assert line.endswith("+node1") is (name in placed)
     said = f"real: services: {len(declared)} to add; tasks: {len(plan['tasks'])} created"
     assert lines[-1] == (said if placed == declared else f"{said}; it would not converge to the desired state")
+    assert UNBUILT_DIGEST not in table.stdout
     assert "hush-hush" not in table.stdout and "aHVzaC1odXNo" not in json.dumps(plan)
 
 

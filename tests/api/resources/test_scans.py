@@ -1,11 +1,14 @@
 """Who may see scans, and what a cluster without a scanner reports."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
+from swarmlet.cli.main import app
 from tests.api.access.access_builders import GuardedApi, a_guarded_api
 from tests.api.api_builders import TOKEN
 from tests.api.registry.registry_builders import Registry
@@ -51,3 +54,12 @@ async def test_database_consists_only_of_parts_that_were_uploaded_for_it(api: Gu
 
     _, view = await send(api, TOKEN, "GET", "vulnerability-database")
     assert (view["candidate"], view["digest"]) == (imported["digest"], None)
+
+
+async def test_an_unknown_result_is_not_printed_as_an_empty_table(api: GuardedApi) -> None:
+    environment = {"SWARMLET_ADDR": str(api.address), "SWARMLET_TOKEN": TOKEN}
+
+    result = await asyncio.to_thread(CliRunner().invoke, app, ["image", "scan", "bank/web:1"], env=environment)
+
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert "bank/web:1: unknown: " in result.stderr

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from lab.ports import a_free_port
 from lab.registry import INSECURE, PASSWORD, USERNAME, registry
-from lab.signing import Repository
+from lab.signing import Repository, public_pem
 from swarmlet.api.deploy.image_pins import ImagePinner
 from swarmlet.api.sessions.policy import admit_debug_container
 from swarmlet.cli.main import app
@@ -22,7 +22,7 @@ from swarmlet.images.catalog.queries import find_image
 from swarmlet.images.upstream.errors import UpstreamUnavailable
 from swarmlet.model.access import AccessGrant, AccessRole, Principal
 from swarmlet.model.image_cache import image_name_hash
-from swarmlet.model.images import REGISTRY_LOGINS
+from swarmlet.model.images import REGISTRY_LOGINS, UNBUILT_DIGEST
 from swarmlet.model.objects import Task
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.transaction import Delete, Transaction
@@ -33,6 +33,7 @@ from tests.api.api_builders import TOKEN
 from tests.images.upstream.upstream_builders import Deployer
 
 PLAN = "POST /v1/stacks/shop/plan"
+UNBUILT = f"swarmlet.internal/shop/web:latest@{UNBUILT_DIGEST}"
 HUB = '[[registry]]\nprefix = "docker.io"\nlocation = "{address}"\ninsecure = true\n'
 DEPLOYER_OF_SHOP = Principal("token:ci", (AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),))
 
@@ -81,7 +82,7 @@ async def test_a_cached_image_is_deployed_and_read_while_the_registry_is_down(
 
     _, plan = await deployer.send(f"{repository.name}:1", PLAN)
     assert "using the cluster's cached image" in plan["warnings"][0]
-    assert (await deployer.deploy(f"{repository.name}:1", "can't be reached")).image == repository.pinned
+    assert (await deployer.deploy(f"{repository.name}:1", "be reached (connection refused)")).image == repository.pinned
     assert (await deployer.deploy(repository.pinned)).image == repository.pinned
     for digest in (repository.image["digest"], image, layer):
         assert compute_digest(await read(repository.name, digest)) == digest
@@ -191,6 +192,25 @@ async def test_a_pushed_image_must_exist_and_is_pinned_with_any_runtime(deployer
     pinned = await push(deployer, "shop/web")
 
     assert (await deployer.deploy("swarmlet.internal/shop/web:1", pull_policy="never")).image == pinned
+
+
+async def test_only_a_plan_defers_the_scan_of_an_unbuilt_image(deployer: Deployer) -> None:
+    await deployer.change("PATCH /v1/policies/shop", vulnerabilities={"action": "block"})
+
+    status, plan = await deployer.send(UNBUILT, PLAN)
+
+    assert status == 200, plan
+    assert plan["warnings"] == ["shop.web: the deploy will scan its new image, and the policy may then reject it"]
+    assert "build or push it" in await deployer.refusal(UNBUILT)
+    assert "rule vulnerabilities" in await deployer.refusal(f"localhost/web@{UNBUILT_DIGEST}")
+
+
+async def test_a_plan_says_that_an_image_must_be_built_before_it_is_signed(deployer: Deployer) -> None:
+    await deployer.change("PUT /v1/policies/shop/signers/ci", public_key=public_pem())
+
+    _, problem = await deployer.send(UNBUILT, PLAN)
+
+    assert "web:latest needs a signature of ci, but it must first be built" in problem["detail"]
 
 
 async def test_a_deploy_and_a_garbage_collection_invalidate_each_other(deployer: Deployer) -> None:

@@ -16,7 +16,7 @@ from swarmlet.cli.output import ProgressPrinter, format_age, format_time, is_mac
 from swarmlet.cli.scanning import SCAN_TIMEOUT_S, format_sarif, wait_for_scan
 from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.errors import ActionFailed, escape_unprintable
-from swarmlet.model.scans import ScanStatus, is_vulnerability_id
+from swarmlet.model.scans import IMPORT_HINT, REASON_SEPARATOR, ScanStatus, is_vulnerability_id
 
 database_app = typer.Typer(name="db", no_args_is_help=True, help="Manage the vulnerability database.")
 
@@ -52,7 +52,7 @@ def scan(
     view = wait_for_scan(client, target, may_request=not WATCHING.get())
     if sarif:
         print(json.dumps(format_sarif(view), indent=2))
-    else:
+    elif view.findings or is_machine_readable():
         columns = "vulnerability=id aliases severity package version fixed_in | type path platform url"
         show_table(view.findings, columns, whole=view)
     if not is_machine_readable():
@@ -70,7 +70,8 @@ def sbom(
     """Print an image's software bill of materials as CycloneDX JSON."""
     client = connect()
     if not client.latest.scans.get(image).platforms and not (view := wait_for_scan(client, image)).platforms:
-        raise ActionFailed("NoSbom", f"{image} has no SBOM, as {view.reason}")
+        reason = view.reason.split(REASON_SEPARATOR, 1)[-1]  # an SBOM needs no database
+        raise ActionFailed("NoSbom", f"{image} has no SBOM, as {reason}")
     sys.stdout.buffer.write(client.latest.scans.sbom(image, platform))
 
 
@@ -110,8 +111,9 @@ def _format_counts(summary: ScanSummary) -> str:
 
 def _format_database(view: DatabaseView) -> list[str]:
     stale = ", which is too old: all results are unknown" if view.is_stale else ""
+    hint = f": {IMPORT_HINT}" if view.database_problem and not view.candidate else ""
     lines = (
-        f"built {format_time(view.built_at)}{stale}" if view.digest else "there is no vulnerability database",
+        f"built {format_time(view.built_at)}{stale}" if view.digest else f"there is no vulnerability database{hint}",
         view.candidate and "a new database is waiting for the scanner",
         view.database_problem and f"the last update failed: {view.database_problem}",
         view.scanner_problem and f"scans cannot run: {view.scanner_problem}",

@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import textwrap
 from contextlib import suppress
 
 from swarmlet.images.scanning.tools import ScanFailed, ScannerUnavailable, ToolRun
@@ -33,7 +34,9 @@ async def pull_tool(runtime: Runtime, image: str) -> None:
         async with asyncio.timeout(RUN_TIMEOUT_S):
             await runtime.ensure_image(image)
     except (ContainerRuntimeError, TimeoutError) as error:
-        cause = str(error)[:300] or f"pulling {image} timed out"
+        # Every deploy repeats this in a warning, and a direct pull usually fails for the same reason.
+        cause = textwrap.shorten(str(error).partition("; directly: ")[0], 300, placeholder=" …")
+        cause = cause or f"pulling {image} timed out"
         raise ScannerUnavailable(
             f"the scanner is unavailable ({cause}): add its image with 'swarmlet image load', "
             "or change [scanning] in the voters' configuration"

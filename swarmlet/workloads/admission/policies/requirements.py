@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from swarmlet.errors import quote_for_message
 from swarmlet.model.image_reference import ImageReference
+from swarmlet.model.images import UNBUILT_DIGEST
 from swarmlet.model.policy import ImageSigner, PolicyRequirement
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import RestartCondition, ServiceSpec
@@ -45,7 +46,8 @@ def check_image_signature(
             why = unverified.get(template.image, "none was verified when it was deployed")
             names = format_name_list([each.name for each in wanted])
             instead = "sign it with 'cosign sign --key' and deploy again"
-            yield RuleViolation("image", f"{template.image} needs a signature of {names}, but {why}; {instead}")
+            shown = template.image.removesuffix(f"@{UNBUILT_DIGEST}")
+            yield RuleViolation("image", f"{shown} needs a signature of {names}, but {why}; {instead}")
         elif template.pull_policy is PullPolicy.NEVER:
             yield RuleViolation("pull_policy", "hosts verify a signature when they pull; remove 'pull_policy'")
 

@@ -16,6 +16,8 @@ from swarmlet.model.policy import SecurityPolicy, VulnerabilityAction, Vulnerabi
 from swarmlet.model.scans import (
     DATABASE_AGE_MAX_S,
     IMAGE_SCANS,
+    IMPORT_HINT,
+    REASON_SEPARATOR,
     SCAN_PENDING,
     SCANNER,
     ImageScan,
@@ -28,8 +30,6 @@ from swarmlet.workloads.admission.change import AdmissionReview, Initiator
 from swarmlet.workloads.admission.policies.enforcement import effective_policy
 from swarmlet.workloads.admission.policies.requirements import VULNERABILITIES
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind, format_name_list
-
-IMPORT_HINT = "import one with 'swarmlet image db import FILE'"
 
 
 class Assessment(Struct, frozen=True):
@@ -94,7 +94,7 @@ def assess_image(state: ClusterState, image: str, now: float) -> Assessment:
     if failure is not None and (is_stale or is_outdated or scan.is_requested or scan.failure):
         reasons.append(failure.reason)
     if reasons or scan.gap:
-        return Assessment(ScanStatus.UNKNOWN, "; also, ".join(reasons) or scan.gap, scan)
+        return Assessment(ScanStatus.UNKNOWN, REASON_SEPARATOR.join(reasons) or scan.gap, scan)
     return Assessment(ScanStatus.VULNERABLE if scan.groups else ScanStatus.CLEAN, "", scan)
 
 
@@ -125,7 +125,7 @@ def check_vulnerabilities(review: AdmissionReview) -> Iterator[AdmissionRefusal]
     state, now = review.state, review.now
     for id_, spec in review.change.services.items() if review.who is Initiator.PERSON else ():
         stack, image, stored = id_.partition(".")[0], spec.template.image, state.services.get(id_)
-        if stored is not None and stored.value.spec.template.image == image:
+        if image in review.context.unbuilt or (stored is not None and stored.value.spec.template.image == image):
             continue
         if get_vulnerability_policy(state, stack).action is not VulnerabilityAction.BLOCK:
             continue
