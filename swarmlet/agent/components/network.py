@@ -52,6 +52,7 @@ class NetworkComponent(AgentComponent):
                 config.ingress.trusted_proxies,
                 config.ingress.access_log,
                 has_envoy=config.ingress.engine == "envoy",
+                internal_networks=config.ingress.internal_networks,
             ),
             cluster.credentials,
             lambda: cluster.storage.lineage,

@@ -5,8 +5,12 @@ from typing import TYPE_CHECKING
 
 from swarmlet.network.ingress import cookies
 from swarmlet.network.ingress.basic_auth import BasicAuth
-from swarmlet.network.ingress.forwarding import ClientInfo, ForwardingInfo
-from swarmlet.network.ingress.heads import RequestHead, ResponseHead
+from swarmlet.network.ingress.compression import Compressor, start_compression
+from swarmlet.network.ingress.cpu_budget import StackBudgets
+from swarmlet.network.ingress.forward_auth import ForwardAuthClient
+from swarmlet.network.ingress.forwarding import ClientInfo, ForwardingInfo, Networks
+from swarmlet.network.ingress.heads import Fields, RequestHead, ResponseHead
+from swarmlet.network.ingress.patterns import rewrite_path
 from swarmlet.network.ingress.policies import HeaderEdits, RequestPolicies, order_backends_for_client
 from swarmlet.network.ingress.pools import UpstreamPool
 from swarmlet.network.ingress.route_metrics import RouteCounters
@@ -14,6 +18,7 @@ from swarmlet.network.ingress.rules import Rule
 from swarmlet.network.ingress.targets import strip_path_prefix
 from swarmlet.network.protocol.table import NO_ROUTE, Route
 from swarmlet.network.proxy.balancer import EndpointLoad
+from swarmlet.network.proxy.tcp_listener import ProxyListener
 
 if TYPE_CHECKING:
     from swarmlet.network.ingress.exchange import HttpExchange
@@ -22,13 +27,20 @@ if TYPE_CHECKING:
 class ActiveRule:
     """An active ingress rule with its policies, backend pools and metrics."""
 
-    def __init__(self, rule: Rule, pools: Sequence[UpstreamPool]) -> None:
-        """Activate a rule. `pools` has one pool per backend, and is empty only for a redirect."""
-        self.rule, self._pools = rule, pools
+    def __init__(self, rule: Rule, pools: Sequence[UpstreamPool], internal: Networks, budgets: StackBudgets) -> None:
+        """Activate a rule. `pools` has one pool for each of `rule.all_backends`."""
+        self.rule, self._pools, self._budgets = rule, pools[: len(rule.backends)], budgets
         self.name = rule.host + rule.path
         """The display name: host and path."""
-        self._policies = RequestPolicies(rule)
+        self._policies = RequestPolicies(rule, internal, budgets.patterns)
         self.basic_auth = BasicAuth(dict(rule.users), self.name) if rule.users else None
+        self.auth_clients = [
+            ForwardAuthClient(auth, ActiveRule(Rule(rule.host, rule.path, (backend,)), [pool], (), budgets))
+            for auth, backend, pool in zip(
+                rule.auth_services, rule.all_backends[len(rule.backends) :], pools[len(rule.backends) :], strict=True
+            )
+        ]
+        self._auth_headers = HeaderEdits((name, "") for auth in rule.auth_services for name in auth.response_headers)
         self._request_edits, self._response_edits = (
             HeaderEdits(rule.request_headers),
             HeaderEdits(rule.response_headers),
@@ -49,15 +61,31 @@ class ActiveRule:
         """Apply the rule's policies to a request. Raises `IngressGeneratedResponse` to stop it."""
         self._policies.enforce(client, request, now)
 
-    def edit_request(self, request: RequestHead, forwarded: ForwardingInfo) -> None:
-        """Add forwarding headers, strip the path prefix and apply header edits, in place."""
+    def edit_request(self, request: RequestHead, forwarded: ForwardingInfo, approved: Fields) -> None:
+        """Edit a request's path and headers in place. `approved` holds the headers from auth services.
+
+        Raises `IngressGeneratedResponse`.
+        """
         request.fields += forwarded.fields
         if self._prefix:
             request.path = strip_path_prefix(request.path, self._prefix)
             request.fields.append((b"X-Forwarded-Prefix", self._prefix))
+        if self.rule.rewrites:
+            request.path = rewrite_path(self.rule, request.path, self._budgets.patterns)
         if self._request_edits:
             request.fields = self._request_edits.apply(request.fields)
             request.authority = self._request_edits.host or request.authority
+        if self.auth_clients:
+            request.fields = self._auth_headers.apply(request.fields) + approved
+
+    def admit_passthrough(self, address: str) -> ProxyListener:
+        """Return the relay for a client's TLS connection. Raises `IngressGeneratedResponse` if it is not allowed."""
+        self._policies.check_client(address)
+        return self._pools[0].tcp_relay()
+
+    def has_usable_task(self, client: str) -> bool:
+        """Return whether a client's backend has a task that is not being avoided."""
+        return self._pool_for(client).has_usable_task
 
     def dispatch(self, exchange: "HttpExchange", tried: Collection[EndpointLoad]) -> None:
         """Send a request to the task in its sticky session cookie, or else to the client's backend."""
@@ -75,8 +103,8 @@ class ActiveRule:
         ordered = order_backends_for_client(self._pools, [backend.share for backend in self.rule.backends], client)
         return next((pool for pool in ordered if pool.route.endpoints), ordered[0])
 
-    def edit_response(self, exchange: "HttpExchange", head: ResponseHead, load: EndpointLoad) -> None:
-        """Apply response header edits and set the sticky session cookie, in place."""
+    def edit_response(self, exchange: "HttpExchange", head: ResponseHead, load: EndpointLoad) -> Compressor | None:
+        """Edit a response's headers in place, and return the encoder for its body if it is to be compressed."""
         if self._response_edits:
             head.fields = self._response_edits.apply(head.fields)
         task = load.endpoint.task
@@ -85,3 +113,4 @@ class ActiveRule:
         ):
             cookie = cookies.format_set_cookie(task, self.rule.path, is_secure=exchange.asker.is_secure)
             head.fields.append((b"Set-Cookie", cookie))
+        return start_compression(exchange.request, head, self._budgets.compression) if self.rule.compresses else None

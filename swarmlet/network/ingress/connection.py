@@ -11,7 +11,7 @@ from swarmlet.network.proxy.balancer import EndpointLoad
 from swarmlet.network.proxy.pipe import WatchedConnection
 
 if TYPE_CHECKING:
-    from swarmlet.network.ingress.exchange import Upstream
+    from swarmlet.network.ingress.exchange import Downstream, Upstream
     from swarmlet.network.ingress.pools import UpstreamPool
 
 
@@ -43,6 +43,13 @@ class TaskConnection(HttpConnection, ABC):
         self.load, self.idle_since = load, 0.0
         self._pool, self._proxy_header = pool, greeting
         self._grant: DescriptorReservation | None = grant
+        self.is_authenticated = False
+        """True once a client has logged in the connection itself. No other client may use it then."""
+        self.owner: Downstream | None = None
+        """The client connection that may reuse an authenticated connection."""
+
+    async def handshake(self, timeout_s: float) -> None:
+        """Prepare a new connection for its first request. Raises `OSError`."""
 
     @abstractmethod
     def upstream(self) -> "Upstream":
@@ -50,8 +57,8 @@ class TaskConnection(HttpConnection, ABC):
 
     @property
     def is_single_client(self) -> bool:
-        """True if the connection is tied to one client and must not be reused."""
-        return bool(self._proxy_header)
+        """True if the connection is tied to one client and must not be shared."""
+        return self.is_authenticated or bool(self._proxy_header)
 
     @property
     def is_open(self) -> bool:

@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from ipaddress import ip_network
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 import structlog
 
@@ -19,6 +20,7 @@ from swarmlet.network.ingress.active_rule import ActiveRule
 from swarmlet.network.ingress.canary_counter import CanaryCounter
 from swarmlet.network.ingress.certificates import Certificates
 from swarmlet.network.ingress.connection import TaskConnection
+from swarmlet.network.ingress.cpu_budget import StackBudgets
 from swarmlet.network.ingress.exchange import HttpExchange
 from swarmlet.network.ingress.forwarding import ClientInfo
 from swarmlet.network.ingress.heads import RequestHead
@@ -28,7 +30,7 @@ from swarmlet.network.ingress.pools import UpstreamPool
 from swarmlet.network.ingress.port import IngressPort
 from swarmlet.network.ingress.replies import IngressGeneratedResponse
 from swarmlet.network.ingress.route_metrics import RouteMetrics
-from swarmlet.network.ingress.rules import Backend, RateLimit, Rule
+from swarmlet.network.ingress.rules import AuthService, Backend, RateLimit, Rule
 from swarmlet.network.ingress.targets import normalize_path
 from swarmlet.network.protocol.messages import DataPlaneConfig
 from swarmlet.network.protocol.table import (
@@ -58,6 +60,10 @@ class Ingress:
         self.tasks = proxy.tasks
         self.account, self.counters, self.certificates = account, proxy.counters, Certificates(self._note_change)
         self.trusted = [ip_network(network) for network in setup.trusted_proxies]
+        self._internal = [ip_network(network) for network in setup.internal_networks]
+        self._budgets: WeakValueDictionary[str, StackBudgets] = WeakValueDictionary()
+        self._passthrough: dict[str, ActiveRule | None] = {}
+        """The TLS passthrough rule, if any, of every host. Empty if no host has one."""
         self.access_log = AccessLog(setup.access_log) if setup.access_log else None
         self.canaries = CanaryCounter()
         self.scope = TaskScope("ingress")
@@ -84,7 +90,9 @@ class Ingress:
         self._stamp, before = stamp, self._rules
         rules = [decode_rule(fields) for fields in told]
         wanted = {
-            backend_route_key(target.service, target.port): target.service for rule in rules for target in rule.backends
+            backend_route_key(target.service, target.port): target.service
+            for rule in rules
+            for target in rule.all_backends
         }
         for removed in self._pools.keys() - wanted.keys():
             self._pools.pop(removed).update(NO_ROUTE)  # in-flight requests continue
@@ -93,6 +101,8 @@ class Ingress:
             self._pools[published] = UpstreamPool(self, wanted[published], route, self._proxy.balancer_offset)
         self._rules = {rule: before.get(rule) or self._build_active_rule(rule) for rule in rules}
         self._index = RuleIndex(self._rules.values())
+        passthrough = {rule.host: active for rule, active in self._rules.items() if rule.is_passthrough}
+        self._passthrough = {rule.host: passthrough.get(rule.host) for rule in rules} if passthrough else {}
         self._proxy.set_ingress_ports(self._port_factories() if rules and not self._setup.has_envoy else {})
         self._note_change()
 
@@ -110,9 +120,8 @@ class Ingress:
         return (self._stamp, False, tuple(map(trim_default_fields, self._rules))) if self._stamp is not None else ()
 
     def _build_active_rule(self, rule: Rule) -> ActiveRule:
-        return ActiveRule(
-            rule, [self._pools[backend_route_key(target.service, target.port)] for target in rule.backends]
-        )
+        pools = [self._pools[backend_route_key(target.service, target.port)] for target in rule.all_backends]
+        return ActiveRule(rule, pools, self._internal, self._budgets.setdefault(rule.stack, StackBudgets()))
 
     def update_routes(self, routes: RoutesByPort) -> None:
         """Update the backend pools from the routing table, ignoring unrelated routes."""
@@ -146,6 +155,16 @@ class Ingress:
         if not client.is_secure and self._setup.https_port and self._redirects(served.rule.plain, request.host):
             raise redirect_to_https(request, self._setup.https_port)
         return served
+
+    @property
+    def has_passthrough(self) -> bool:
+        """True if TLS connections must be routed by their server name first. Envoy's are always terminated."""
+        return bool(self._passthrough) and not self._setup.has_envoy
+
+    def match_passthrough(self, server_name: str) -> ActiveRule | None:
+        """Return the TLS passthrough rule for a server name, or None if the ingress terminates TLS for it."""
+        host = server_name if server_name in self._passthrough else "*." + server_name.partition(".")[2]
+        return self._passthrough.get(host)
 
     def may_redirect(self, rule: Rule) -> bool:
         """Return whether a rule may redirect plain HTTP to HTTPS. Under a wildcard this varies by name."""
@@ -212,4 +231,6 @@ def decode_rule(fields: tuple[Any, ...]) -> Rule:
     """Decode an ingress rule from its wire format."""
     rule = Rule(*fields)
     backends = tuple(Backend(*packed) for packed in rule.backends)
-    return rule._replace(backends=backends, rate=None if rule.rate is None else RateLimit(*rule.rate))
+    auth_services = tuple(AuthService(*packed) for packed in rule.auth_services)
+    rate = None if rule.rate is None else RateLimit(*rule.rate)
+    return rule._replace(backends=backends, auth_services=auth_services, rate=rate)

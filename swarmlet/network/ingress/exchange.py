@@ -4,6 +4,8 @@
   in full.
 - If a connection ends without a response, an idempotent request (RFC 9110, 9.2.2) whose body has not been sent is
   retried on another task. Any request is retried if no connection could be made.
+- A task that responds to nothing until a request times out or is abandoned is avoided for a while. After a timeout, a
+  safe request is retried once on another task.
 - After a 101 response, raw bytes are relayed until both sides have closed.
 """
 
@@ -11,19 +13,29 @@ import time
 from typing import TYPE_CHECKING, Protocol
 
 from swarmlet._util.http_date import http_date
+from swarmlet.network.ingress.connection import InvalidUpstreamResponse
 from swarmlet.network.ingress.forwarding import ClientInfo, ForwardingInfo, resolve_forwarding
 from swarmlet.network.ingress.heads import Fields, RequestHead, ResponseHead, has_body
 from swarmlet.network.ingress.policies import body_too_large_reply
-from swarmlet.network.ingress.replies import NO_RESPONSE, RESPONSE_TIMED_OUT, IngressGeneratedResponse, render_reply
+from swarmlet.network.ingress.replies import (
+    INVALID_RESPONSE,
+    NO_RESPONSE,
+    RESPONSE_TIMED_OUT,
+    IngressGeneratedResponse,
+    render_reply,
+)
 
 if TYPE_CHECKING:
     from swarmlet.model.ids import TaskId
     from swarmlet.network.ingress.active_rule import ActiveRule
-    from swarmlet.network.ingress.basic_auth import BasicAuth
+    from swarmlet.network.ingress.compression import Compressor
     from swarmlet.network.ingress.engine import Ingress
     from swarmlet.network.proxy.balancer import EndpointLoad
 
-IDEMPOTENT_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS", b"PUT", b"DELETE", b"TRACE"})
+SAFE_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE"})
+IDEMPOTENT_METHODS = SAFE_METHODS | {b"PUT", b"DELETE"}
+ABANDONED_AFTER_S = 1.0
+"""A client that disconnects after waiting this long has probably given up on the task."""
 ATTEMPTS_MAX = 3
 """Attempts per request, so that a request that crashes tasks cannot crash all of them."""
 CLIENT_CLOSED_STATUS = 499
@@ -87,12 +99,15 @@ class HttpExchange:
     __slots__ = (
         "_body_bytes",
         "_buffered_body",
+        "_compressor",
         "_deadline",
         "_downstream",
         "_has_sent_body",
         "_ingress",
         "_is_complete",
         "_peer",
+        "_sent_at",
+        "_subrequest",
         "_trailers",
         "_tried",
         "_upstream",
@@ -134,7 +149,14 @@ class HttpExchange:
         """Sizes of the request body and the response body so far."""
         self.took_s = 0.0
         """Time until the response started."""
-        self.started_at, self._deadline = time.monotonic(), NEVER
+        self.started_at, self._deadline, self._sent_at = time.monotonic(), NEVER, NEVER
+        self._compressor: Compressor | None = None
+        self._subrequest: HttpExchange | None = None
+
+    @property
+    def client_connection(self) -> Downstream | None:
+        """The connection or stream of the client, or None if a proxy may share it among several clients."""
+        return self._downstream if self.asker is self._peer else None
 
     @property
     def wants_http2(self) -> bool:
@@ -153,13 +175,12 @@ class HttpExchange:
             rule.enforce_policies(request, forwarded.asker, self.started_at)
             if rule.exceeds_body_limit(self._body_bytes):
                 raise body_too_large_reply(rule.rule)
+            if rule.basic_auth is None and not rule.auth_clients:
+                self._forward(rule, forwarded, [])
+            else:
+                ingress.spawn_request_step(self, self._authenticate_and_forward(rule, forwarded))
         except IngressGeneratedResponse as reply:
             self.send_local_reply(reply)
-            return
-        if rule.basic_auth is None:
-            self._forward(rule, forwarded)
-        else:
-            ingress.spawn_request_step(self, self._authenticate_and_forward(rule, rule.basic_auth, forwarded))
 
     def on_request_body(self, data: bytes) -> None:
         """Forward a chunk of the request body, or buffer it until a task is connected."""
@@ -197,6 +218,11 @@ class HttpExchange:
         """Finish the exchange after the client has disconnected."""
         if self.is_finished:
             return
+        if self._subrequest is not None:
+            self._subrequest.send_local_reply(IngressGeneratedResponse(400, "the client has disconnected"))
+        # A long poll looks the same, and must not cost sticky clients their task.
+        if self.rule is not None and not (self.rule.rule.is_sticky or self.rule.route.choice.is_sticky):
+            self._avoid_silent_task(time.monotonic(), ABANDONED_AFTER_S)
         upstream, self._upstream = self._upstream, None
         self.status = self.status or CLIENT_CLOSED_STATUS
         self.took_s = self.took_s or time.monotonic() - self.started_at
@@ -205,12 +231,25 @@ class HttpExchange:
             _close_or_reset(upstream, is_proper=self.status == SWITCHING_PROTOCOLS and error is None)
 
     def tick(self, now: float) -> None:
-        """Respond with 504 if the response deadline has passed. Call about once a second."""
-        if now > self._deadline and self.rule is not None:
-            limit_s = self.rule.rule.response_timeout_s
-            self.send_local_reply(
-                IngressGeneratedResponse(504, RESPONSE_TIMED_OUT.format(service=self.service, limit=f"{limit_s:g}"))
-            )
+        """Retry the request or respond with 504 if the response deadline has passed. Call about once a second."""
+        if now <= self._deadline or self.rule is None:
+            return
+        upstream, is_silent = self._upstream, self._avoid_silent_task(now, 0.0)
+        is_repeatable = self.request.method in SAFE_METHODS and not (self._has_sent_body or self._tried)
+        if upstream is not None and is_silent and is_repeatable and self.rule.has_usable_task(self.asker.address):
+            self._ingress.canaries.count(self.task, 504, now - self._sent_at)
+            self._upstream, self.task, self._tried, self._deadline = None, None, (upstream.load,), NEVER
+            upstream.reset()
+            self.rule.dispatch(self, self._tried)
+            return
+        reason = RESPONSE_TIMED_OUT.format(service=self.service, limit=f"{self.rule.rule.response_timeout_s:g}")
+        self.send_local_reply(IngressGeneratedResponse(504, reason))
+
+    def _avoid_silent_task(self, now: float, wait_s: float) -> bool:
+        """Penalize the task if it has had this request for `wait_s` and has responded to no request meanwhile."""
+        if self._upstream is None or self.status or now < self._sent_at + wait_s:
+            return False
+        return self._upstream.load.penalize_silence(self._sent_at, now)
 
     # Events from the task
 
@@ -219,13 +258,17 @@ class HttpExchange:
         self.status = head.status
         head.date = head.date or http_date()
         if head.is_final:
-            self._deadline, self.took_s = NEVER, time.monotonic() - self.started_at
+            now = time.monotonic()
+            self._deadline, self.took_s = NEVER, now - self.started_at
             if self.rule is not None and self._upstream is not None:
-                self.rule.edit_response(self, head, self._upstream.load)
+                self._upstream.load.record_response(now)
+                self._compressor = self.rule.edit_response(self, head, self._upstream.load)
         self._downstream.respond(head)
 
     def on_response_body(self, data: bytes) -> None:
         """Forward a chunk of the response body to the client."""
+        if self._compressor is not None and data:
+            data = self._compressor.compress(data)
         self.sent_bytes += len(data)
         self._downstream.write(data)
 
@@ -238,6 +281,8 @@ class HttpExchange:
         if self.status == SWITCHING_PROTOCOLS:
             self._downstream.end([])  # the client may keep sending
             return
+        if self._compressor is not None:
+            self._downstream.write(self._compressor.finish())
         self._upstream = None
         self._finish()
         self._downstream.end(trailers)
@@ -272,24 +317,37 @@ class HttpExchange:
             self._finish()
             _close_or_reset(self._downstream, is_proper=error is None)
         elif self.status or not is_repeatable or len(self._tried) >= ATTEMPTS_MAX:
-            self.send_local_reply(IngressGeneratedResponse(502, NO_RESPONSE.format(service=self.service)))
+            reason = INVALID_RESPONSE if isinstance(error, InvalidUpstreamResponse) else NO_RESPONSE
+            self.send_local_reply(IngressGeneratedResponse(502, reason.format(service=self.service, problem=error)))
         else:
             self._buffered_body += unprocessed or b""
             self.rule.dispatch(self, self._tried)
 
     # Dispatch
 
-    async def _authenticate_and_forward(
-        self, rule: "ActiveRule", passwords: "BasicAuth", forwarded: ForwardingInfo
-    ) -> None:
-        """Check the client's password, then forward the request. Raises `IngressGeneratedResponse`."""
-        await passwords.check(self.request)
+    async def _authenticate_and_forward(self, rule: "ActiveRule", forwarded: ForwardingInfo) -> None:
+        """Check the password and the auth services, then forward the request. Raises `IngressGeneratedResponse`."""
+        if rule.basic_auth is not None:
+            await rule.basic_auth.check(self.request)
+        approved: Fields = []
+        for client in rule.auth_clients:
+            if not self.is_finished:
+                approved += await client.authorize(self, forwarded)
         if not self.is_finished:
-            self._forward(rule, forwarded)
+            self._forward(rule, forwarded, approved)
 
-    def _forward(self, rule: "ActiveRule", forwarded: ForwardingInfo) -> None:
-        rule.edit_request(self.request, forwarded)  # only after authentication, since the edits may remove the password
+    def _forward(self, rule: "ActiveRule", forwarded: ForwardingInfo, approved: Fields) -> None:
+        # Only after authentication, since the edits may remove the password.
+        rule.edit_request(self.request, forwarded, approved)
         rule.dispatch(self, ())
+
+    def start_subrequest(self, rule: "ActiveRule", request: RequestHead, receiver: Downstream) -> "HttpExchange":
+        """Send a request without a body on behalf of this one. It is aborted if the client disconnects."""
+        subrequest = self._subrequest = HttpExchange(self._ingress, receiver, self._peer, request)
+        subrequest.rule, subrequest.asker, subrequest.request_id = rule, self.asker, self.request_id
+        subrequest.end_request([])
+        rule.dispatch(subrequest, ())
+        return subrequest
 
     def send(self, upstream: Upstream, service: str) -> None:
         """Send the request to the selected task of `service`."""
@@ -308,7 +366,8 @@ class HttpExchange:
 
     def _end_upstream(self, upstream: Upstream) -> None:
         if self.rule is not None and self.status < FINAL_STATUS_MIN and self.status != SWITCHING_PROTOCOLS:
-            self._deadline = time.monotonic() + (self.rule.rule.response_timeout_s or NEVER)
+            self._sent_at = time.monotonic()
+            self._deadline = self._sent_at + (self.rule.rule.response_timeout_s or NEVER)
         upstream.end(self._trailers)
 
     def send_local_reply(self, reply: IngressGeneratedResponse) -> None:
@@ -316,17 +375,17 @@ class HttpExchange:
         if self.is_finished:
             return
         has_begun = self.status >= FINAL_STATUS_MIN or self.status == SWITCHING_PROTOCOLS
-        if not has_begun:
-            self.status, self.took_s = reply.status, time.monotonic() - self.started_at
-        self._abort_upstream()
         if has_begun:
+            self._abort_upstream()
             self._downstream.reset()
             return
         route = self.rule.name if self.rule is not None else ""
         head, body = render_reply(reply, route, self.request_id, self.request.get(b"accept"))
+        self.status, self.took_s = head.status, time.monotonic() - self.started_at
+        self._abort_upstream()
         head.date = http_date()
         self._downstream.respond(head)
-        if has_body(self.request.method, head.status):
+        if body and has_body(self.request.method, head.status):
             self._downstream.write(body)
         self._downstream.end([])
 

@@ -11,7 +11,7 @@ from ipaddress import IPv4Network, IPv6Network
 from itertools import count, takewhile
 from typing import NamedTuple
 
-from swarmlet.network.ingress.heads import ENVOY_CLIENT_HEADER, ControlHeaders, Fields
+from swarmlet.network.ingress.heads import ENVOY_CLIENT_HEADER, PROXY_ASSERTED_HEADERS, ControlHeaders, Fields
 from swarmlet.network.ingress.targets import AUTHORITY
 from swarmlet.network.protocol.callers import parse_client_ip, unmap_ipv4
 
@@ -19,6 +19,7 @@ Networks = Collection[IPv4Network | IPv6Network]
 
 _process, _requests = os.urandom(8).hex(), count()
 REQUEST_ID_MAX = 128
+CLIENT_ADDRESS_HEADERS = frozenset({b"forwarded", b"x-forwarded-for", b"x-real-ip"})
 
 
 class ClientInfo(NamedTuple):
@@ -29,6 +30,8 @@ class ClientInfo(NamedTuple):
     """True if the request reached the ingress or a trusted proxy over HTTPS."""
     port: int
     """The port that the client connected to."""
+    is_behind_untrusted_proxy: bool = False
+    """True if `address` is probably not the real client's, because the request names another."""
 
 
 ENVOY_PEER = ClientInfo("", is_secure=False, port=0)
@@ -56,6 +59,8 @@ def resolve_forwarding(peer: ClientInfo, authority: bytes, apart: ControlHeaders
         peer = ClientInfo(unmap_ipv4(address.partition("%")[0]), scheme == "https", int(port))
     if trusted and is_in_networks(trusted, peer.address):
         return _resolve_via_proxy(peer, authority, apart, trusted)
+    if apart and not CLIENT_ADDRESS_HEADERS.isdisjoint(apart):
+        peer = peer._replace(is_behind_untrusted_proxy=True)
     request_id = f"{_process}{next(_requests):08x}"
     return ForwardingInfo(
         peer, request_id, [*_forwarding_headers(peer, authority), (b"X-Request-Id", request_id.encode())]
@@ -89,7 +94,8 @@ def _format_node(address: bytes) -> bytes:
 def _resolve_via_proxy(proxy: ClientInfo, authority: bytes, apart: ControlHeaders, trusted: Networks) -> ForwardingInfo:
     """Extend the forwarding headers from a trusted proxy. Each proxy appends the address of its peer."""
     chain = _parse_forwarded_for(apart.get(b"x-forwarded-for", b"").decode("latin-1"))
-    client = proxy._replace(address=_original_client(chain, trusted) or proxy.address)
+    address = _original_client(chain, trusted) or proxy.address
+    client = proxy._replace(address=address, is_behind_untrusted_proxy=bool(chain) and address != chain[0])
     proto = apart.get(b"x-forwarded-proto", b"").lower()
     if proto in (b"http", b"https"):
         client = client._replace(is_secure=proto == b"https", port=443 if proto == b"https" else 80)
@@ -102,6 +108,7 @@ def _resolve_via_proxy(proxy: ClientInfo, authority: bytes, apart: ControlHeader
     if not request_id or len(request_id) > REQUEST_ID_MAX:
         request_id = f"{_process}{next(_requests):08x}"
     fields = dict(_forwarding_headers(client, host))
+    fields |= {name.title(): value for name, value in apart.items() if name in PROXY_ASSERTED_HEADERS}
     fields[b"X-Forwarded-For"] = ", ".join([*chain, proxy.address]).encode()
     before = apart.get(b"forwarded") or b", ".join([b"for=" + _format_node(address.encode()) for address in chain])
     own = _forwarded(proxy.address.encode(), authority, b"https" if proxy.is_secure else b"http")

@@ -4,6 +4,7 @@
 - Forwarding headers are removed as well, because the ingress sets them itself (see `forwarding`).
 """
 
+import re
 from itertools import product
 
 from msgspec import Struct
@@ -16,7 +17,17 @@ HOP_BY_HOP_HEADERS = frozenset(
 )
 """Hop-by-hop headers. `Trailer` is not included because trailers are forwarded."""
 FRAMING_HEADERS = frozenset({b"content-length"})
-FORWARDING_HEADERS = frozenset(
+PROXY_ASSERTED_HEADERS = frozenset(
+    {
+        b"x-forwarded-method",
+        b"x-forwarded-server",
+        b"x-forwarded-tls-client-cert",
+        b"x-forwarded-tls-client-cert-info",
+        b"x-forwarded-uri",
+    }
+)
+"""Headers that services trust because Traefik sets them. Only a trusted proxy's values are passed on."""
+FORWARDING_HEADERS = PROXY_ASSERTED_HEADERS | frozenset(
     {
         b"forwarded",
         b"x-forwarded-for",
@@ -36,6 +47,11 @@ def header_name_variants(names: frozenset[bytes]) -> frozenset[bytes]:
     return frozenset("".join(letters).encode() for variants in spellings for letters in variants)
 
 
+def normalize_header_name(name: bytes) -> bytes:
+    """Normalize a header name like CGI-style servers, which treat `X_User` as `X-User`."""
+    return name.lower().replace(b"_", b"-")
+
+
 ENVOY_CLIENT_HEADER = b"x-swarmlet-client"
 """The header in which Envoy passes the client's address, scheme and port."""
 STRIPPED_REQUEST_HEADERS = header_name_variants(FORWARDING_HEADERS) | {b"proxy", b"proxy-authorization"}
@@ -50,6 +66,8 @@ ControlHeaders = dict[bytes, bytes]
 
 GRPC = b"application/grpc"
 """Content type prefix of gRPC calls."""
+
+CONNECTION_AUTH = re.compile(rb"(?i)\s*(ntlm|negotiate|kerberos)")
 
 UNKNOWN_LENGTH = -1
 """The length of a body whose size is not known in advance."""
@@ -83,6 +101,14 @@ class RequestHead(Struct, gc=False):
     def get(self, name: bytes) -> bytes:
         """Return a header by lowercase name, or empty if absent. Repeated headers are joined with commas."""
         return b", ".join([value for field_name, value in self.fields if field_name.lower() == name])
+
+    @property
+    def authenticates_connection(self) -> bool:
+        """True if the request has NTLM or Negotiate credentials, which log in its whole connection (RFC 4559, 6)."""
+        for name, value in self.fields:
+            if len(name) == 13 and name.lower() == b"authorization" and CONNECTION_AUTH.match(value):
+                return True
+        return False
 
 
 class ResponseHead(Struct, gc=False):

@@ -8,8 +8,16 @@ from ipaddress import ip_network
 from typing import TypeVar
 from zlib import crc32
 
-from swarmlet.network.ingress.forwarding import ClientInfo, is_in_networks
-from swarmlet.network.ingress.heads import FRAMING_HEADERS, HOP_BY_HOP_HEADERS, Fields, RequestHead
+from swarmlet.network.ingress.cpu_budget import CpuBudget
+from swarmlet.network.ingress.forwarding import ClientInfo, Networks, is_in_networks
+from swarmlet.network.ingress.heads import (
+    FRAMING_HEADERS,
+    HOP_BY_HOP_HEADERS,
+    Fields,
+    RequestHead,
+    normalize_header_name,
+)
+from swarmlet.network.ingress.patterns import redirect_by_pattern
 from swarmlet.network.ingress.replies import IngressGeneratedResponse, permanent_redirect
 from swarmlet.network.ingress.rules import RateLimit, Rule
 from swarmlet.network.ingress.targets import strip_path_prefix
@@ -24,35 +32,38 @@ T = TypeVar("T")
 class RequestPolicies:
     """The checks that one ingress rule applies before it forwards a request."""
 
-    def __init__(self, rule: Rule) -> None:
-        self._rule = rule
+    def __init__(self, rule: Rule, internal: Networks, budget: CpuBudget) -> None:
+        """Create the checks. `internal` holds the internal networks, and `budget` pays for the rule's patterns."""
+        self._rule, self._internal, self._budget = rule, internal, budget
         self._allowed = [ip_network(network, strict=False) for network in rule.allow_from]
-        self._is_unsupported = (
-            rule.is_internal
-            or rule.auth_services
-            or rule.regex_redirects
-            or rule.rewrites
-            or rule.is_https
-            or rule.is_passthrough
-        )
         self._rates = RateLimiter(rule.rate) if rule.rate is not None else None
 
+    def check_client(self, address: str) -> None:
+        """Raise `IngressGeneratedResponse` unless the rule admits a client address."""
+        if self._rule.denial:
+            raise IngressGeneratedResponse(403, self._rule.denial)
+        if (self._allowed and not is_in_networks(self._allowed, address)) or (
+            self._rule.is_internal and not is_in_networks(self._internal, address)
+        ):
+            raise IngressGeneratedResponse(403, "client address not allowed")
+
     def enforce(self, client: ClientInfo, request: RequestHead, now: float) -> None:
-        """Apply the allowlist, rate limit, size limit and redirect.
+        """Apply the address checks, rate limit, size limit and redirects.
 
         Raises `IngressGeneratedResponse` to stop the request.
         """
         rule = self._rule
-        if rule.denial:
-            raise IngressGeneratedResponse(403, rule.denial)
-        if self._is_unsupported:
-            raise IngressGeneratedResponse(403, "this route uses a feature that this release lacks")
-        if self._allowed and not is_in_networks(self._allowed, client.address):
-            raise IngressGeneratedResponse(403, "client address not allowed")
+        self.check_client(client.address)
+        if rule.is_internal and client.is_behind_untrusted_proxy:
+            raise IngressGeneratedResponse(403, "the route is internal, and the proxy is not in trusted_proxies")
+        if rule.is_passthrough:
+            raise IngressGeneratedResponse(421, "TLS passthrough needs this host as SNI, and the embedded engine")
         if self._rates is not None and (wait_s := self._rates.acquire_or_get_delay_s(client.address, now)) > 0:
             raise IngressGeneratedResponse(429, "too many requests", (b"Retry-After", b"%d" % (wait_s + 1)))
         if 0 < rule.body_bytes_max < request.body_bytes:
             raise body_too_large_reply(rule)
+        if rule.regex_redirects:
+            redirect_by_pattern(rule, request, client, self._budget)
         if rule.redirect:
             rest = b"" if rule.is_exact else strip_path_prefix(request.path, rule.path.rstrip("/").encode())
             raise permanent_redirect(rule.redirect.rstrip("/").encode() + rest + request.query)
@@ -116,7 +127,7 @@ class HeaderEdits:
             edits.pop(protected, None)
         self.host = edits.pop(b"host", ("", ""))[1].encode("latin-1")
         """The replacement for a request's Host header."""
-        self._names = {_normalize_header_name(name) for name in edits}
+        self._names = {normalize_header_name(name) for name in edits}
         self._added = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in edits.values() if value]
 
     def __bool__(self) -> bool:
@@ -124,9 +135,4 @@ class HeaderEdits:
 
     def apply(self, fields: Fields) -> Fields:
         """Return the headers with the edits applied."""
-        return [*(field for field in fields if _normalize_header_name(field[0]) not in self._names), *self._added]
-
-
-def _normalize_header_name(name: bytes) -> bytes:
-    """Normalize a header name like CGI-style servers, which treat `X_User` as `X-User`."""
-    return name.lower().replace(b"_", b"-")
+        return [*(field for field in fields if normalize_header_name(field[0]) not in self._names), *self._added]

@@ -5,33 +5,42 @@
 - A task may close an idle connection just as a request is sent. Most servers wait at least five seconds, so idle
   connections expire sooner. Non-idempotent requests only use connections that were busy very recently and have no
   pending EOF in the kernel.
+- A connection that has carried NTLM or Negotiate credentials is reused only by the same client connection.
 """
 
 import asyncio
 import errno
 import os
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
+
+import structlog
 
 from swarmlet.cluster.transport.proxy_protocol import encode_proxy_header
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address, stack_of
 from swarmlet.network.ingress.connection import TaskConnection
 from swarmlet.network.ingress.cookies import sticky_token
-from swarmlet.network.ingress.exchange import IDEMPOTENT_METHODS, HttpExchange
+from swarmlet.network.ingress.exchange import IDEMPOTENT_METHODS, Downstream, HttpExchange
+from swarmlet.network.ingress.http1.tls_upstream import TlsUpstream
 from swarmlet.network.ingress.http1.upstream import Http1Upstream
 from swarmlet.network.ingress.http2.upstream import Http2Upstream
 from swarmlet.network.ingress.replies import NO_CONNECTION, IngressGeneratedResponse
 from swarmlet.network.protocol.table import Route
 from swarmlet.network.proxy.balancer import EndpointLoad
 from swarmlet.network.proxy.endpoints import EndpointConnector
+from swarmlet.network.proxy.tcp_listener import ProxyListener
 
 if TYPE_CHECKING:
     from swarmlet.network.ingress.engine import Ingress
 
 IDLE_CONNECTIONS_MAX = 64
 """Idle connections per task."""
+OWNED_CONNECTIONS_MAX = 256
+WARNING_INTERVAL_S = 10.0
 POOL_IDLE_TIMEOUT_S, NON_IDEMPOTENT_IDLE_MAX_S = 4.0, 1.0
+
+log = structlog.get_logger()
 
 
 class UpstreamPool:
@@ -43,6 +52,10 @@ class UpstreamPool:
         self._endpoints = EndpointConnector(route, first_turn, ingress.tasks)
         self._idle: dict[tuple[EndpointLoad, type[TaskConnection]], list[TaskConnection]] = {}
         """Idle connections by endpoint and protocol, most recently used last."""
+        self._owned: dict[Downstream | None, TaskConnection] = {}
+        """Idle authenticated connections by their owner."""
+        self._relay: ProxyListener | None = None
+        self._next_warning_at = 0.0
 
     @property
     def route(self) -> Route:
@@ -52,11 +65,27 @@ class UpstreamPool:
     @property
     def is_active(self) -> bool:
         """True if any request is in flight."""
-        return any(load.active for load in self._endpoints.balancer.endpoint_loads())
+        is_relaying = self._relay is not None and self._relay.client_count > 0
+        return is_relaying or any(load.active for load in self._endpoints.balancer.endpoint_loads())
+
+    @property
+    def has_usable_task(self) -> bool:
+        """True if some task is ready and not being avoided."""
+        return any(self._endpoints.balancer.usable_endpoints(asyncio.get_running_loop().time()))
+
+    def tcp_relay(self) -> ProxyListener:
+        """Return the TCP proxy to this service port, for TLS passthrough."""
+        if self._relay is None:
+            ingress = self._ingress
+            self._relay = ProxyListener(self.route, 0, ingress.tasks, ingress.scope, ingress.account, ingress.counters)
+        return self._relay
 
     def update(self, route: Route) -> None:
         """Apply a new route, and close idle connections to removed endpoints."""
         self._endpoints.update(route)
+        if self._relay is not None:
+            self._relay.update(route)
+        self._close_owned(lambda connection: connection.load not in self._endpoints.balancer)
         for key in [(load, kind) for load, kind in self._idle if load not in self._endpoints.balancer]:
             for connection in self._idle.pop(key):
                 connection.close()
@@ -66,6 +95,11 @@ class UpstreamPool:
         for kept in self._idle.values():
             while kept and kept[0].idle_since + POOL_IDLE_TIMEOUT_S < now:
                 kept.pop(0).close()
+        self._close_owned(lambda connection: connection.idle_since + POOL_IDLE_TIMEOUT_S < now)
+
+    def _close_owned(self, is_obsolete: Callable[[TaskConnection], bool]) -> None:
+        for owner in [owner for owner, connection in self._owned.items() if is_obsolete(connection)]:
+            self._owned.pop(owner).close()
 
     def find_sticky_endpoint(self, tokens: Collection[bytes]) -> EndpointLoad | None:
         """Return the usable endpoint that a sticky session cookie refers to, if any."""
@@ -79,6 +113,11 @@ class UpstreamPool:
 
         Endpoints in `tried` are avoided, and `load` is tried first.
         """
+        if self._owned and (owned := self._owned.pop(exchange.client_connection, None)) is not None:
+            if owned.is_open and type(owned) is _connection_class(exchange) and not owned.has_unread_input:
+                self._send(exchange, owned)
+                return
+            owned.close()
         now = asyncio.get_running_loop().time()
         if load is None:
             choose, client = self._endpoints.balancer.select_endpoint, exchange.asker.address
@@ -89,7 +128,12 @@ class UpstreamPool:
             return
         if self.route.scales_to_zero:
             self._ingress.tasks.on_use(self.route.service)
-        exchange.send(kept.upstream(), self.service)
+        self._send(exchange, kept)
+
+    def _send(self, exchange: HttpExchange, connection: TaskConnection) -> None:
+        if exchange.request.authenticates_connection:
+            connection.is_authenticated, connection.owner = True, exchange.client_connection
+        exchange.send(connection.upstream(), self.service)
 
     def _take_idle(self, load: EndpointLoad, exchange: HttpExchange, now: float) -> TaskConnection | None:
         is_repeatable = exchange.request.method in IDEMPOTENT_METHODS
@@ -121,7 +165,7 @@ class UpstreamPool:
             for unused in connections:
                 self.release_connection(unused)
         elif connections:
-            exchange.send(connections[0].upstream(), self.service)
+            self._send(exchange, connections[0])
         elif not is_served:
             has_tasks = bool(self.route.endpoints)
             reason = NO_CONNECTION.format(service=self.service) if has_tasks else f"no healthy task of {self.service}"
@@ -137,6 +181,7 @@ class UpstreamPool:
         load.active += 1  # count from the attempt on, so that concurrent requests spread out
         try:
             await self._ingress.tasks.connect(load.endpoint, upstream, "", timeout_s)
+            await upstream.handshake(timeout_s)
         except BaseException as error:
             upstream.release_descriptor()
             if isinstance(error, OSError | SwarmletError):
@@ -144,7 +189,7 @@ class UpstreamPool:
             raise
         finally:
             load.active -= 1
-        if upstream.transport is None:
+        if not upstream.is_open:
             return ConnectionResetError("it closed the connection immediately")
         self._ingress.upstreams.add(upstream)
         return upstream
@@ -154,15 +199,15 @@ class UpstreamPool:
     def release_connection(self, upstream: TaskConnection) -> None:
         """Return a connection to the pool for reuse, or close it if it cannot be pooled."""
         kept = self._idle.setdefault((upstream.load, type(upstream)), [])
-        if (
-            upstream.is_single_client
-            or len(kept) >= IDLE_CONNECTIONS_MAX
-            or upstream.load not in self._endpoints.balancer
-        ):
-            upstream.close()
-            return
         upstream.idle_since = asyncio.get_running_loop().time()
-        kept.append(upstream)
+        if upstream.load not in self._endpoints.balancer:
+            upstream.close()
+        elif upstream.owner is not None and len(self._owned) < OWNED_CONNECTIONS_MAX:
+            self._owned[upstream.owner] = upstream
+        elif upstream.is_single_client or len(kept) >= IDLE_CONNECTIONS_MAX:
+            upstream.close()
+        else:
+            kept.append(upstream)
 
     def remove_connection(self, upstream: TaskConnection) -> None:
         """Remove a closed connection from the pool."""
@@ -175,8 +220,18 @@ class UpstreamPool:
         """Penalize a task that closed a new connection without responding. Failing fast must not attract traffic."""
         self._endpoints.balancer.penalize(upstream.load, asyncio.get_running_loop().time())
 
+    def report_invalid_response(self, upstream: TaskConnection, problem: str) -> None:
+        """Log that a task's response could not be parsed, unless that was logged recently."""
+        if (now := asyncio.get_running_loop().time()) >= self._next_warning_at:
+            self._next_warning_at = now + WARNING_INTERVAL_S
+            log.warning(
+                "invalid_http_response", service=self.service, task=upstream.load.endpoint.task, problem=problem
+            )
+
 
 def _connection_class(exchange: HttpExchange) -> type[TaskConnection]:
+    if exchange.rule is not None and exchange.rule.rule.is_https:
+        return TlsUpstream
     return Http2Upstream if exchange.wants_http2 else Http1Upstream
 
 

@@ -17,11 +17,14 @@ from swarmlet.network.ingress import limits
 from swarmlet.network.ingress.forwarding import ClientInfo
 from swarmlet.network.ingress.http1.downstream import Http1Downstream
 from swarmlet.network.ingress.http2.downstream import Http2Downstream
+from swarmlet.network.ingress.passthrough import ServerNameReader
+from swarmlet.network.ingress.replies import IngressGeneratedResponse
 from swarmlet.network.protocol.callers import unmap_ipv4
 from swarmlet.network.protocol.port_stats import EndpointStats
 from swarmlet.network.protocol.table import Route
+from swarmlet.network.proxy.pipe import WatchedConnection
 from swarmlet.network.proxy.proxy import INGRESS_ROUTE
-from swarmlet.network.proxy.tcp_listener import TcpPort
+from swarmlet.network.proxy.tcp_listener import ProxyListener, TcpPort
 
 if TYPE_CHECKING:
     from swarmlet.network.ingress.engine import Ingress
@@ -45,6 +48,9 @@ class IngressPort(TcpPort):
         super().__init__(ingress.account, ingress.counters)
         self.ingress, self._context = ingress, context
         self._clients: dict[HttpClient, DescriptorReservation] = {}
+        self._server_names = ServerNameReader()
+        self._relays: set[ProxyListener] = set()
+        """The TCP proxies that serve this port's TLS passthrough clients."""
         self.is_draining = False
         """True while draining: connections close after their current response."""
         ingress.scope.spawn(self._tick())
@@ -52,7 +58,7 @@ class IngressPort(TcpPort):
     @property
     def client_count(self) -> int:
         """The number of connected clients."""
-        return len(self._clients)
+        return len(self._clients) + sum(relay.client_count for relay in self._relays)
 
     def serve_client(self, accepted: socket.socket) -> None:
         """Serve an accepted client, or reset it if the descriptor budget is exhausted."""
@@ -65,13 +71,29 @@ class IngressPort(TcpPort):
     async def _serve(self, client: Http1Downstream, accepted: socket.socket) -> None:
         """Set up a client connection, and clean up if that fails."""
         try:
-            await self._connect(client, accepted)
+            if self._context is None or not (self.ingress.has_passthrough and await self._pass_through(accepted)):
+                await self._connect(client, accepted)
         except OSError:  # failed TLS handshakes are routine with scanners and old clients
             self.ingress.counters.failed += 1
         finally:
             if client.transport is None:
                 accepted.close()
                 self.remove_client(client)
+
+    async def _pass_through(self, accepted: socket.socket) -> bool:
+        """Relay or refuse a connection for a TLS passthrough rule, or return False if it has none. Raises `OSError`."""
+        async with asyncio.timeout(limits.HANDSHAKE_TIMEOUT_S):
+            rule = self.ingress.match_passthrough(await self._server_names.peek(accepted))
+        if rule is None:
+            return False
+        try:
+            relay = rule.admit_passthrough(unmap_ipv4(accepted.getpeername()[0].partition("%")[0]))
+        except IngressGeneratedResponse:
+            self._counters.not_allowed += 1
+        else:
+            self._relays.add(relay)
+            relay.serve_client(socket.socket(fileno=accepted.detach()))
+        return True
 
     async def _connect(self, client: Http1Downstream, accepted: socket.socket) -> None:
         """Attach the socket to its protocol and perform the TLS handshake. Raises `OSError`."""
@@ -121,6 +143,7 @@ class IngressPort(TcpPort):
     async def _tick(self) -> None:
         while not self.is_draining or self._clients:
             await asyncio.sleep(TICK_S)
+            self._relays = {relay for relay in self._relays if relay.client_count}
             for number, client in enumerate(list(self._clients), 1):
                 try:
                     client.tick(time.monotonic())
@@ -139,12 +162,12 @@ class IngressPort(TcpPort):
     def abort(self) -> None:
         """Stop listening and reset all clients."""
         self.stop_accepting()
-        for client in list(self._clients):
-            client.reset()
+        for connection in self.connections():
+            connection.reset()
 
-    def connections(self) -> list[HttpClient]:
-        """Return the client connections."""
-        return list(self._clients)
+    def connections(self) -> list[WatchedConnection]:
+        """Return the client connections, and both sides of those that are passed through."""
+        return [*self._clients, *(pipe for relay in self._relays for pipe in relay.connections())]
 
     def update(self, route: Route) -> None:
         """Do nothing, because the ingress routes by rules and not by a single route."""

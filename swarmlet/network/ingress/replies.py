@@ -13,6 +13,7 @@ from swarmlet.network.ingress.heads import Fields, ResponseHead
 RETRY_AFTER_S = {HTTPStatus.TOO_MANY_REQUESTS: 1, HTTPStatus.SERVICE_UNAVAILABLE: 5}
 NO_CONNECTION = "no task of {service} accepts connections"
 NO_RESPONSE = "{service} closed the connection without a response"
+INVALID_RESPONSE = "{service} sent an invalid HTTP response: {problem}"
 RESPONSE_TIMED_OUT = "{service} did not respond within {limit} s"
 
 
@@ -25,6 +26,14 @@ class IngressGeneratedResponse(SwarmletError):
         self.status, self.reason, self.fields, self.body = HTTPStatus(status), reason, fields, body
 
 
+class RelayedResponse(IngressGeneratedResponse):
+    """An auth service's refusal, which is sent to the client unchanged."""
+
+    def __init__(self, head: ResponseHead, body: bytes) -> None:
+        super().__init__(HTTPStatus.FORBIDDEN, "refused by an auth service", body=body)
+        self.head = ResponseHead(head.status, head.fields, len(body))
+
+
 def permanent_redirect(location: bytes) -> IngressGeneratedResponse:
     """Build a 308 redirect, which preserves the method and body."""
     return IngressGeneratedResponse(HTTPStatus.PERMANENT_REDIRECT, "moved permanently", (b"Location", location))
@@ -34,6 +43,8 @@ def render_reply(
     reply: IngressGeneratedResponse, route: str, request_id: str, accept: bytes
 ) -> tuple[ResponseHead, bytes]:
     """Render a reply as text or JSON, depending on `accept`. `route` is the rule's host and path, or empty."""
+    if isinstance(reply, RelayedResponse):
+        return reply.head, reply.body
     status = reply.status
     if reply.body:
         return ResponseHead(status, [(b"Content-Type", b"application/octet-stream")], len(reply.body)), reply.body

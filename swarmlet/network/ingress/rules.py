@@ -96,6 +96,18 @@ class Rule(NamedTuple):
     """Relay the host's TLS connections to the tasks without decrypting them."""
     middlewares: tuple[str, ...] = ()
     """Names of shared middlewares. The agent merges their settings into the other fields."""
+    owner: str = ""
+    """The service that declares a rule without backends."""
+
+    @property
+    def stack(self) -> str:
+        """The stack that declares the rule."""
+        return (self.service or self.owner).partition(".")[0]
+
+    @property
+    def all_backends(self) -> tuple[Backend, ...]:
+        """The service ports that the rule connects to, including those of auth services."""
+        return (*self.backends, *(Backend(auth.service, auth.port) for auth in self.auth_services))
 
     @property
     def service(self) -> str:

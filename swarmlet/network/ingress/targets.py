@@ -22,6 +22,7 @@ AMBIGUOUS_PATH = re.compile(rb"[%;\\]|//|/\.")
 """Matches paths that services could interpret in different ways."""
 SLASH = re.compile(rb"[/\\]")
 """Browsers and many services accept both separators (https://url.spec.whatwg.org)."""
+NON_ASCII = re.compile(rb"[\x80-\xff]")
 INVALID_IN_TARGET = re.compile(rb"[^!-~]|#")
 """Fragments, which clients must not send, and characters that are invalid in a URI."""
 
@@ -50,7 +51,9 @@ def parse_request_target(method: bytes, target: bytes, host: bytes) -> tuple[byt
         if target[:1] != b"/":
             target = b"/" + target
     if INVALID_IN_TARGET.search(target):
-        raise IngressGeneratedResponse(400, "invalid path")
+        target = NON_ASCII.sub(lambda byte: b"%%%02X" % byte[0][0], target)  # curl sends UTF-8 unencoded
+        if INVALID_IN_TARGET.search(target):
+            raise IngressGeneratedResponse(400, "invalid path")
     path, mark, query = target.partition(b"?")
     return host, _collapse_leading_slashes(path), mark + query
 
@@ -75,8 +78,15 @@ def normalize_path(path: bytes) -> bytes:
 
 
 def strip_path_prefix(path: bytes, prefix: bytes) -> bytes:
-    """Strip a matched prefix from a path, leaving at least a slash."""
+    """Strip a matched prefix from a path, leaving at least a slash. Raises `IngressGeneratedResponse`."""
     rest = path[len(prefix) :]
     if not path.startswith(prefix) or rest[:1] not in (b"", b"/"):  # the client encoded the prefix differently
         rest = quote_from_bytes(normalize_path(path)[len(unquote_to_bytes(prefix)) :], safe=UNQUOTED).encode()
-    return _collapse_leading_slashes(rest) or b"/"
+    return check_derived_path(rest)
+
+
+def check_derived_path(path: bytes) -> bytes:
+    """Make an edited path absolute. Raises `IngressGeneratedResponse` if the edit has produced a `..` segment."""
+    path = _collapse_leading_slashes(path if path[:1] == b"/" else b"/" + path)
+    normalize_path(path)
+    return path

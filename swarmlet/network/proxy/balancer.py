@@ -22,6 +22,9 @@ from swarmlet.network.protocol.table import DEFAULT_BALANCING, BalancingOptions,
 FAILURE_BACKOFF = Backoff(initial_s=1.0, max_s=30.0)
 """Short at first, because it only avoids known-bad attempts. Health checks are the job of the task's own node."""
 
+SILENCE_BACKOFF = Backoff(initial_s=15.0, max_s=120.0)
+"""Longer, because the kernel accepts connections for a hung task, so each new attempt makes a client wait."""
+
 EWMA_WEIGHT = 0.1
 """Weight of the latest sample in the moving average of connect times."""
 
@@ -50,6 +53,8 @@ class EndpointLoad:
         "last_selected",
         "penalized_until",
         "refused_since",
+        "responded_at",
+        "silences",
         "took_s",
     )
 
@@ -70,6 +75,23 @@ class EndpointLoad:
         """Deficit counter: grows by the relative weight on each turn, and a connection costs 1."""
         self.last_selected = 0
         """Sequence number of the last selection."""
+        self.responded_at, self.silences = float("-inf"), 0
+        """When the last HTTP response began, and how often the endpoint has been penalized for silence since."""
+
+    def record_response(self, now: float) -> None:
+        """Record an HTTP response, which ends a penalty for silence."""
+        self.responded_at = now
+        if self.silences:
+            self.silences, self.penalized_until = 0, float("-inf")
+
+    def penalize_silence(self, since: float, now: float) -> bool:
+        """Avoid the endpoint if it has sent no HTTP response since a given time, and return whether that is so."""
+        if self.responded_at >= since:
+            return False
+        if self.penalized_until <= now:
+            self.silences += 1
+            self.penalized_until = now + SILENCE_BACKOFF.delay_s(self.silences)
+        return True
 
 
 class Balancer:

@@ -55,7 +55,7 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
         is_exact=policy.is_exact,
         strips_path=policy.strips_path,
         redirect=policy.redirect,
-        plain=policy.plain,
+        plain="redirect" if policy.is_passthrough else policy.plain,
         response_timeout_s=policy.response_timeout_s,
         is_sticky=policy.is_sticky,
         is_http2=policy.is_http2,
@@ -63,6 +63,7 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
         is_https=policy.is_https,
         is_passthrough=policy.is_passthrough,
         middlewares=policy.middlewares,
+        owner="" if policy.is_proxied else service,
     )
     if spec.allow_from is not None:
         callers = [caller.addresses for caller in spec.allow_from if not caller.ports or route.port in caller.ports]

@@ -153,12 +153,14 @@ async def an_ingress(
     to: tuple[Address, ...] | list[Address] = (),
     certificates: Mapping[str, tuple[bytes, bool]] = MappingProxyType({}),
     trusted: tuple[str, ...] = (),
+    internal: tuple[str, ...] = (),
     descriptors: int = 1_024,
     proxy: Proxy | None = None,
 ) -> AsyncIterator[RunningIngress]:
     http, https = a_free_port(), a_free_port() if certificates else 0
     setup = DataPlaneConfig("1", ALICE, "127.0.0.1", Address("127.0.0.1", 1), 60.0, 1_024)
     setup = setup._replace(http_port=http, https_port=https, trusted_proxies=trusted, has_envoy=has_envoy)
+    setup = setup._replace(internal_networks=internal)
     account = DescriptorQuota("published ports", descriptors)
     proxy = proxy or Proxy(ALICE, "127.0.0.1", no_relay, account)
     ingress = Ingress(setup, proxy, account)

@@ -25,7 +25,8 @@ def list_ingress_hosts(state: ClusterState) -> frozenset[str]:
     return frozenset(
         route.host or ANY_HOST_NAME
         for stored in state.services.values()
-        for route, _ in stored.value.spec.served_routes
+        for route, policy in stored.value.spec.served_routes
+        if not policy.is_passthrough
     )
 
 

@@ -114,6 +114,8 @@ class _RouteBuilder:
                 _matches(":path", CANONICAL_PATH + r"(\?[!\"$-~]*)?"),
                 _matches(":authority", _authority_regex(host)),
             ]
+            # Envoy shares connections to tasks, so it must not carry credentials that log in a connection.
+            plain.append({"not_matcher": _matches("authorization", "(?i).*(ntlm|negotiate|kerberos).*")})
             is_plain = {"predicate": {"and_matcher": {"predicate": plain}}, "on_match": {"matcher": by_path}}
             matcher["matcher_list"] = {"matchers": [is_plain]}
         return {"name": host, "domains": [host], "matcher": matcher}

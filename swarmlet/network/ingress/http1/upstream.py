@@ -1,5 +1,6 @@
 """An HTTP/1.1 connection to a task, reused for further requests as long as message framing is unambiguous."""
 
+import re
 from typing import TYPE_CHECKING
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 HEAD_BYTES_MAX = 256 << 10
 """Maximum size of a response head, the same as in browsers."""
+HEAD_END = re.compile(rb"\n\r?\n")
 METHODS_WITH_BODY = frozenset({b"POST", b"PUT", b"PATCH"})
 """Methods for which servers expect Content-Length even with an empty body (RFC 9110, 8.6)."""
 
@@ -43,6 +45,8 @@ class Http1Upstream(TaskConnection, Http1Connection):
         self._is_reusable = self._is_ended_by_close = False
         self._bytes_since_progress = 0
         """Bytes received since the parser last completed an element."""
+        self._unparsed_head, self._is_lenient = b"", False
+        """The bytes from the start of the current head, to be repaired if the strict parser rejects them."""
 
     def upstream(self) -> "Http1Upstream":
         """Return this connection, since HTTP/1 has no streams."""
@@ -111,25 +115,50 @@ class Http1Upstream(TaskConnection, Http1Connection):
 
     def _parse(self, exchange: "HttpExchange", data: bytes) -> None:
         self._bytes_since_progress += len(data)
+        if not self._is_final:
+            self._unparsed_head += data
+        try:
+            if self._is_lenient and not self._is_final:
+                self._feed_repaired_heads(exchange)
+            else:
+                self._feed(exchange, data)
+        except HttpParserError as error:
+            problem = reply_for_parser_error(error).reason  # also logs unexpected exceptions
+            if self._is_response_complete:
+                self._is_reusable = False  # extra data after the response
+            elif self._is_final or self._is_lenient or not self._unparsed_head.startswith(b"HTTP/1."):
+                self._fail(
+                    exchange,
+                    str(error.__context__) if isinstance(error.__context__, InvalidUpstreamResponse) else problem,
+                )
+            else:
+                self._is_lenient, self._parser = True, HttpResponseParser(self)
+                self._fields, self._control_headers = [], {}
+                self._parse(exchange, b"")
+        else:
+            if self._bytes_since_progress > HEAD_BYTES_MAX:
+                self._fail(exchange, f"its headers exceed {HEAD_BYTES_MAX} bytes")
+
+    def _feed(self, exchange: "HttpExchange", data: bytes) -> None:
         try:
             self._parser.feed_data(data)
         except HttpParserUpgrade as upgrade:
             if len(rest := data[upgrade.args[0] :]):
                 exchange.on_response_body(rest)
-        except HttpParserError as error:
-            reply_for_parser_error(error)  # called only to log unexpected exceptions
-            if self._is_response_complete:
-                self._is_reusable = False  # extra data after the response
-            else:
-                self._fail(exchange)
-        else:
-            if self._bytes_since_progress > HEAD_BYTES_MAX:
-                self._fail(exchange)
 
-    def _fail(self, exchange: "HttpExchange") -> None:
+    def _feed_repaired_heads(self, exchange: "HttpExchange") -> None:
+        while not self._is_final and len(parts := HEAD_END.split(self._unparsed_head, 1)) == 2:
+            self._feed(exchange, repair_response_head(parts[0]))
+            if self._is_upgraded and parts[1]:
+                exchange.on_response_body(parts[1])
+            elif self._is_final and parts[1]:
+                self._feed(exchange, parts[1])
+
+    def _fail(self, exchange: "HttpExchange", problem: str) -> None:
         if self._exchange is exchange:
+            self._pool.report_invalid_response(self, problem)
             self.reset()
-            exchange.upstream_lost(InvalidUpstreamResponse("its response is not valid HTTP/1.1"))
+            exchange.upstream_lost(InvalidUpstreamResponse(problem))
 
     def on_message_begin(self) -> None:
         """Reject a second response to the same request."""
@@ -156,7 +185,8 @@ class Http1Upstream(TaskConnection, Http1Connection):
         head = build_response_head(self._parser.get_status_code(), fields, apart)
         if head.status == 101 and not exchange.request.upgrade:
             raise InvalidUpstreamResponse("unrequested protocol upgrade")
-        self._is_reusable = self._parser.should_keep_alive()
+        self._is_reusable = self._parser.should_keep_alive() and not self._is_lenient
+        self._unparsed_head = b"" if head.is_final else HEAD_END.split(self._unparsed_head, 1)[-1]
         self._is_final, self._is_upgraded = head.is_final, head.status == 101
         self._is_ended_by_close = head.body_bytes == UNKNOWN_LENGTH and b"transfer-encoding" not in apart
         exchange.on_response_head(head)
@@ -216,6 +246,23 @@ class Http1Upstream(TaskConnection, Http1Connection):
         if not exchange.status and not self.idle_since:
             self._pool.report_failure(self)
         exchange.upstream_lost(exc)
+
+
+def repair_response_head(head: bytes) -> bytes:
+    """Mend the faults that other proxies tolerate in a response head, which is given without its empty line.
+
+    These are bare line feeds, folded lines, spaces before a colon, and redundant lengths (RFC 9112, 2.2, 5 and 6.3).
+    The strict parser still checks the result.
+    """
+    status, *lines = re.sub(rb"\r?\n[ \t]+", b" ", head).split(b"\n")
+    fields = [
+        (name.rstrip(b" \t"), colon, value.strip(b" \t\r"))
+        for name, colon, value in (line.partition(b":") for line in lines)
+    ]
+    is_chunked = any(name.lower() == b"transfer-encoding" for name, _, _ in fields)
+    lengths = {value for name, _, value in fields if name.lower() == b"content-length" and not is_chunked}
+    kept = [b"".join(field) for field in fields if field[0].lower() != b"content-length"]
+    return b"\r\n".join([status.rstrip(b"\r"), *kept, *(b"Content-Length: " + length for length in lengths), b"", b""])
 
 
 def build_response_head(status: int, fields: Fields, apart: ControlHeaders) -> ResponseHead:

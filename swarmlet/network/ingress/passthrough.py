@@ -1,0 +1,54 @@
+"""Reads the server name (SNI) of a TLS connection without consuming it, for routes that pass TLS through."""
+
+import asyncio
+import socket
+import ssl
+
+HELLO_BYTES_MAX = 32 << 10
+POLL_INTERVAL_S = 0.05
+"""Peeked bytes keep a socket readable, so the rest of a split ClientHello is polled for."""
+
+
+class ServerNameReader:
+    """A parser of ClientHello messages, which lets OpenSSL start a handshake and aborts it at the server name."""
+
+    def __init__(self) -> None:
+        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._context.sni_callback = self._record_name
+        self._name = ""
+
+    async def peek(self, accepted: socket.socket) -> str:
+        """Return a client's lowercase server name, or "" if it has none. The caller sets the timeout.
+
+        Raises `OSError`.
+        """
+        loop, readable = asyncio.get_running_loop(), asyncio.Event()
+        accepted.setblocking(False)
+        loop.add_reader(accepted.fileno(), readable.set)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(accepted.fileno())
+        hello = b""
+        while True:
+            before, hello = hello, accepted.recv(HELLO_BYTES_MAX, socket.MSG_PEEK)
+            if not 0 < len(hello) < HELLO_BYTES_MAX:
+                return self._parse(hello) or ""
+            if hello != before and (name := self._parse(hello)) is not None:
+                return name
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _parse(self, hello: bytes) -> str | None:
+        """Return the server name, or None if the message is incomplete."""
+        incoming, self._name = ssl.MemoryBIO(), ""
+        incoming.write(hello)
+        try:
+            self._context.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True).do_handshake()
+        except ssl.SSLError as error:
+            if isinstance(error, ssl.SSLWantReadError):
+                return None
+        return self._name
+
+    def _record_name(self, _connection: ssl.SSLObject, name: str | None, _context: ssl.SSLContext) -> int:
+        self._name = (name or "").lower().rstrip(".")
+        return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME

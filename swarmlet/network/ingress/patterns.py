@@ -1,0 +1,63 @@
+"""Redirects and path rewrites by regular expression, like Traefik's `redirectRegex` and `replacePathRegex`.
+
+A pattern that cannot be evaluated stops the request, because a redirect may be all that protects a path.
+"""
+
+import time
+from functools import lru_cache
+from urllib.parse import quote_from_bytes
+
+from swarmlet._util.linear_regex import Substitution
+from swarmlet.network.ingress.cpu_budget import CpuBudget
+from swarmlet.network.ingress.forwarding import ClientInfo
+from swarmlet.network.ingress.heads import RequestHead
+from swarmlet.network.ingress.replies import IngressGeneratedResponse
+from swarmlet.network.ingress.rules import Rule
+from swarmlet.network.ingress.targets import UNQUOTED, check_derived_path, normalize_path
+
+FREE_CPU_S = 0.0001
+"""Cheaper matches are not charged, so that ordinary patterns never exhaust the budget under load."""
+
+_compile = lru_cache(maxsize=256)(Substitution)
+"""Rules share this cache instead of keeping their patterns, which bounds the memory."""
+
+
+def redirect_by_pattern(rule: Rule, request: RequestHead, client: ClientInfo, budget: CpuBudget) -> None:
+    """Raise `IngressGeneratedResponse` for the rule's first redirect that changes the request's URL."""
+    scheme = b"https://" if client.is_secure else b"http://"
+    # The canonical form keeps `/%61dmin` or `HOST.:80` from evading a pattern.
+    canonical = request.host + quote_from_bytes(normalize_path(request.path), safe=UNQUOTED).encode()
+    urls = [scheme + place + request.query for place in dict.fromkeys((request.authority + request.path, canonical))]
+    for pattern, replacement, is_permanent in rule.regex_redirects:
+        for url in urls:
+            location = _substitute(pattern, replacement, url, budget)
+            if location is None:
+                continue
+            if location in (url, urls[0]):
+                break
+            statuses = (302, 301) if request.method == b"GET" else (307, 308)
+            raise IngressGeneratedResponse(statuses[is_permanent], "moved", (b"Location", location))
+
+
+def rewrite_path(rule: Rule, path: bytes, budget: CpuBudget) -> bytes:
+    """Return the path after the rule's rewrites. Raises `IngressGeneratedResponse`."""
+    for pattern, replacement in rule.rewrites:
+        if (rewritten := _substitute(pattern, replacement, path, budget)) is not None:
+            path = check_derived_path(rewritten.replace(b"?", b"%3F").replace(b"#", b"%23"))
+    return path
+
+
+def _substitute(pattern: str, replacement: str, text: bytes, budget: CpuBudget) -> bytes | None:
+    now, started_s = time.monotonic(), time.thread_time()
+    if budget.is_exhausted(now):
+        raise IngressGeneratedResponse(503, "the patterns of this stack's routes use too much CPU time")
+    try:
+        substitution = _compile(pattern, replacement)
+    except ValueError as error:
+        raise IngressGeneratedResponse(500, "the route has an unusable pattern") from error
+    try:
+        return substitution.apply(text)
+    except ValueError as error:
+        raise IngressGeneratedResponse(414, str(error)) from error
+    finally:
+        budget.charge(max(time.thread_time() - started_s - FREE_CPU_S, 0.0), now)

@@ -1,0 +1,140 @@
+"""Tests for tasks that speak TLS: HTTPS backends and TLS passthrough."""
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+
+from swarmlet.cluster.pki.peer_tls import load_chain_from_memory
+from swarmlet.model.ids import Address
+from swarmlet.network.proxy import endpoints
+from tests.network.ingress.ingress_builders import (
+    HOST,
+    OK,
+    OWN_CERTIFICATE,
+    PEM,
+    RunningIngress,
+    Service,
+    a_request,
+    a_rule,
+    a_service,
+    an_ingress,
+    both_engines,
+    trusting_ssl_context,
+)
+from tests.network.network_builders import DEADLINE_S, until
+
+CLOSE = "Connection: close"
+
+
+@asynccontextmanager
+async def a_tls_service(answer: bytes = OK, *, closes: bool = False) -> AsyncIterator[Service]:
+    service, context = Service(answer), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    load_chain_from_memory(context, PEM)
+    context.set_alpn_protocols(["own", "http/1.1"])
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(asyncio.IncompleteReadError, OSError):
+            if closes:
+                await reader.readuntil(b"\r\n\r\n")
+                writer.write(answer)
+            else:
+                await service.serve(reader, writer)
+        writer.close()
+
+    server = await asyncio.start_server(serve, "127.0.0.1", 0, ssl=context)
+    service.address = Address(*server.sockets[0].getsockname())
+    try:
+        yield service
+    finally:
+        server.close()
+        for writer in service.connections:
+            writer.transport.abort()
+        await asyncio.sleep(0)
+
+
+@both_engines
+async def test_https_backend_gets_large_bodies_on_a_reused_connection() -> None:
+    body = b"x" * 1_000_000
+    answer = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+    async with a_tls_service(answer) as web, an_ingress(a_rule(is_https=True), to=[web.address]) as served:
+        for _ in range(2):
+            request = a_request("/", "PUT", HOST, CLOSE, f"Content-Length: {len(body)}") + body
+            assert (await served.ask(request)).endswith(body)
+
+        assert len(web.connections) == 1 and web.asked[1].endswith(body)
+
+
+async def test_https_response_may_end_with_its_connection() -> None:
+    async with (
+        a_tls_service(b"HTTP/1.0 200 OK\r\n\r\nok", closes=True) as web,
+        an_ingress(a_rule(is_https=True), to=[web.address]) as served,
+    ):
+        assert (await served.ask(a_request("/", "GET", HOST, CLOSE))).endswith(b"ok\r\n0\r\n\r\n")
+
+
+async def test_https_backend_that_speaks_plain_http_gives_502(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(endpoints, "CONNECT_TIMEOUT_S", 0.3)
+    async with a_service() as web, an_ingress(a_rule(is_https=True), to=[web.address]) as served:
+        assert (await served.ask(a_request("/", "GET", HOST, CLOSE))).startswith(b"HTTP/1.1 502 ")
+        await until(lambda: served.ingress.account.used == 1)
+
+
+async def ask_over_tls(served: RunningIngress, server_name: str = HOST) -> tuple[str | None, bytes]:
+    """Return the negotiated protocol, which is `own` only if the task terminated TLS, and the status line."""
+    context = trusting_ssl_context("own", "http/1.1")
+    context.check_hostname = False
+    async with asyncio.timeout(DEADLINE_S):
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", served.https_port, ssl=context, server_hostname=server_name
+        )
+        try:
+            writer.write(a_request())
+            return writer.get_extra_info("ssl_object").selected_alpn_protocol(), (await reader.readline())[:12]
+        finally:
+            writer.transport.abort()
+            await asyncio.sleep(0)
+
+
+async def test_passthrough_is_selected_by_server_name() -> None:
+    rules = a_rule(host="*.example.org", is_passthrough=True), a_rule("/a", host="plain.example.org")
+    async with a_tls_service() as web, an_ingress(*rules, to=[web.address], certificates={"*": (PEM, False)}) as served:
+        assert await ask_over_tls(served) == ("own", b"HTTP/1.1 200")
+        assert await ask_over_tls(served, "plain.example.org") == ("http/1.1", b"HTTP/1.1 421")
+        assert len(web.asked) == 1
+        await until(lambda: served.proxy.counters.active == 0)
+
+
+async def test_passthrough_waits_for_a_split_client_hello() -> None:
+    hello = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        trusting_ssl_context("own").wrap_bio(ssl.MemoryBIO(), hello, server_hostname=HOST).do_handshake()
+    rule = a_rule(is_passthrough=True)
+    async with a_service() as web, an_ingress(rule, to=[web.address], certificates=OWN_CERTIFICATE) as served:
+        _, writer = await asyncio.open_connection("127.0.0.1", served.https_port)
+        writer.write(hello.read(20))
+        await until(lambda: served.proxy.counters.active == 1)
+        writer.write(hello.read())
+        await until(lambda: bool(web.connections))
+        writer.close()
+
+
+@pytest.mark.parametrize("restriction", [{"allow_from": ("192.0.2.0/24",)}, {"is_internal": True}, {"denial": "no"}])
+async def test_passthrough_refuses_clients_that_are_not_allowed(restriction: dict[str, object]) -> None:
+    rule = a_rule("/", HOST, is_passthrough=True, **restriction)
+    async with a_tls_service() as web, an_ingress(rule, to=[web.address], certificates=OWN_CERTIFICATE) as served:
+        with pytest.raises(ConnectionError):
+            await ask_over_tls(served)
+
+        assert not web.connections
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("engine", ["envoy"], indirect=True)
+async def test_envoy_refuses_passthrough(engine: str) -> None:
+    rule = a_rule(is_passthrough=True)
+    async with a_tls_service() as web, an_ingress(rule, to=[web.address], certificates=OWN_CERTIFICATE) as served:
+        assert await ask_over_tls(served) == ("http/1.1", b"HTTP/1.1 421")
+        assert not web.connections
