@@ -88,6 +88,7 @@ def _route_views(
             wanted=len(running),
             http=policy.plain,
             redirect=policy.redirect,
+            denied=policy.is_denied,
             canary=policy.canary.service if policy.canary else "",
             canary_percent=policy.canary.percent if policy.canary else 0,
             certificate=certificates[route.host].issuer if route.host in certificates else "",

@@ -22,6 +22,8 @@ class IngressRouteView(ApiModel):
     """How plain HTTP is handled: `redirect` to HTTPS, `serve`, or `auto`."""
     redirect: str = ""
     """The target to which clients are redirected, if any."""
+    denied: bool = False
+    """True if the route has `deny`."""
     canary: str = ""
     """The canary service that receives a share of the requests."""
     canary_percent: int = 0

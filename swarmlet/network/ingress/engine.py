@@ -48,6 +48,10 @@ from swarmlet.network.proxy.tcp_listener import TcpPort
 if TYPE_CHECKING:
     from swarmlet.network.ingress.envoy.supervisor import EnvoySupervisor
 
+PRIVATE_NETWORKS = (
+    "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "127.0.0.0/8", "fc00::/7", "::1/128",
+)  # fmt: skip
+
 log = structlog.get_logger()
 
 
@@ -60,7 +64,8 @@ class Ingress:
         self.tasks = proxy.tasks
         self.account, self.counters, self.certificates = account, proxy.counters, Certificates(self._note_change)
         self.trusted = [ip_network(network) for network in setup.trusted_proxies]
-        self._internal = [ip_network(network) for network in setup.internal_networks]
+        internal = PRIVATE_NETWORKS if setup.internal_networks is None else setup.internal_networks
+        self._internal = [ip_network(network) for network in internal]
         self._budgets: WeakValueDictionary[str, StackBudgets] = WeakValueDictionary()
         self._passthrough: dict[str, ActiveRule | None] = {}
         """The TLS passthrough rule, if any, of every host. Empty if no host has one."""

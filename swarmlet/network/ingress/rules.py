@@ -6,7 +6,7 @@ last, with a default that preserves the previous behavior (`table.trim_default_f
 
 from typing import NamedTuple
 
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.ids import ServiceId, stack_of
 
 ANY_HOST = "*"
 
@@ -102,7 +102,7 @@ class Rule(NamedTuple):
     @property
     def stack(self) -> str:
         """The stack that declares the rule."""
-        return (self.service or self.owner).partition(".")[0]
+        return stack_of(self.service or self.owner)
 
     @property
     def all_backends(self) -> tuple[Backend, ...]:

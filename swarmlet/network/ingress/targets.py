@@ -51,11 +51,16 @@ def parse_request_target(method: bytes, target: bytes, host: bytes) -> tuple[byt
         if target[:1] != b"/":
             target = b"/" + target
     if INVALID_IN_TARGET.search(target):
-        target = NON_ASCII.sub(lambda byte: b"%%%02X" % byte[0][0], target)  # curl sends UTF-8 unencoded
+        target = encode_non_ascii(target)
         if INVALID_IN_TARGET.search(target):
             raise IngressGeneratedResponse(400, "invalid path")
     path, mark, query = target.partition(b"?")
     return host, _collapse_leading_slashes(path), mark + query
+
+
+def encode_non_ascii(target: bytes) -> bytes:
+    """Percent-encode the bytes above ASCII, which curl sends unencoded."""
+    return NON_ASCII.sub(lambda byte: b"%%%02X" % byte[0][0], target)
 
 
 def _collapse_leading_slashes(path: bytes) -> bytes:

@@ -135,8 +135,8 @@ class DataPlaneConfig(NamedTuple):
     """The fraction of requests to write to the access log."""
     has_envoy: bool = False
     """Whether Envoy serves the ingress ports."""
-    internal_networks: tuple[str, ...] = ()
-    """Networks whose clients may use internal ingress routes."""
+    internal_networks: tuple[str, ...] | None = None
+    """Networks whose clients may use internal ingress routes. None means the private ranges."""
 
     @classmethod
     def from_wire(cls, plain: tuple[Any, ...]) -> "DataPlaneConfig":

@@ -194,15 +194,13 @@ class IngressSettings(ConfigSection):
 
     Any other sender is treated as the client.
     """
-    internal_networks: tuple[values.Network, ...] = Field(
-        default=(
-            "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "127.0.0.0/8", "fc00::/7", "::1/128",
-        ),
-        strict=False,
-        max_length=TRUSTED_MAX,
-        examples=[["192.168.1.0/24"]],
-    )  # fmt: skip
-    """Addresses of the clients that may use routes with `internal: true`."""
+    internal_networks: tuple[values.Network, ...] | None = Field(
+        default=None, strict=False, max_length=TRUSTED_MAX, examples=[["192.168.1.0/24"]]
+    )
+    """Addresses of the clients that may use routes with `internal: true`.
+
+    Default: loopback, the private ranges (RFC 1918 and 4193) and 100.64.0.0/10.
+    """
     access_log: float = Field(default=0.0, ge=0, le=1, allow_inf_nan=False)
     """Fraction of requests written to the agent's log: 0 for none, 0.01 for one in a hundred, 1 for all."""
     acme: AcmeSettings | None = Field(default=None, examples=[{"email": "ops@example.org"}])

@@ -153,7 +153,7 @@ async def an_ingress(
     to: tuple[Address, ...] | list[Address] = (),
     certificates: Mapping[str, tuple[bytes, bool]] = MappingProxyType({}),
     trusted: tuple[str, ...] = (),
-    internal: tuple[str, ...] = (),
+    internal: tuple[str, ...] | None = None,
     descriptors: int = 1_024,
     proxy: Proxy | None = None,
 ) -> AsyncIterator[RunningIngress]:

@@ -50,7 +50,8 @@ async def test_stripping_a_string_prefix_cannot_produce_a_parent_segment() -> No
 @pytest.mark.parametrize(
     ("internal", "trusted", "forwarded_for", "status"),
     [
-        ("127.0.0.0/8", (), "", 200),
+        ("", (), "", 200),
+        ("", ("127.0.0.1/32",), "192.0.2.1", 403),
         ("10.0.0.0/8", (), "", 403),
         ("10.0.0.0/8", (), "10.0.0.1", 403),
         ("127.0.0.0/8", (), "192.0.2.1", 403),
@@ -63,8 +64,8 @@ async def test_internal_route_admits_only_internal_clients(
     internal: str, trusted: tuple[str, ...], forwarded_for: str, status: int
 ) -> None:
     fields = [f"X-Forwarded-For: {forwarded_for}"] if forwarded_for else []
-    rule = a_rule(is_internal=True)
-    async with a_service() as web, an_ingress(rule, to=[web.address], internal=(internal,), trusted=trusted) as served:
+    rule, networks = a_rule(is_internal=True), (internal,) if internal else None
+    async with a_service() as web, an_ingress(rule, to=[web.address], internal=networks, trusted=trusted) as served:
         assert await status_at(served, "/", *fields) == status
 
 

@@ -2,12 +2,22 @@
 
 from typing import Any
 
+import pytest
+from msgspec.structs import replace
+
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import Address, ServiceId, TaskId
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import Health
 from swarmlet.model.service.callers import AllowedSource
-from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, RequestRateLimit
+from swarmlet.model.service.ingress import (
+    ForwardAuth,
+    HttpPolicy,
+    HttpRoute,
+    IngressCanary,
+    RequestRateLimit,
+    SharedMiddleware,
+)
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.network.ingress.rules import Backend, RateLimit, Rule
 from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, RoutedEndpoint, backend_route_key
@@ -131,3 +141,48 @@ def test_service_allow_from_restricts_ingress_clients() -> None:
     assert allowed((outside,), "192.0.2.64/26", "10.0.0.0/8") == [("192.0.2.64/26",)]
     assert allowed((inside,)) == [NO_CLIENT_ALLOWED]
     assert allowed((outside.model_copy(update={"ports": (9100,)}),)) == [NO_CLIENT_ALLOWED]
+
+
+def with_middlewares(own: HttpPolicy, **shared: SharedMiddleware) -> RouteTable:
+    web = answering(SHOP.model_copy(update={"policy": own}))
+    auth = answering(SHOP.model_copy(update={"host": "auth.example.org"}), name="auth", middlewares=shared)
+    table = RouteTable.from_state(a_state(web, auth), observed_nodes({}), ALICE)
+    return replace(table, rules=tuple(sorted(table.rules, key=lambda rule: rule.host, reverse=True)))
+
+
+def test_restrictions_of_a_route_and_its_middlewares_all_apply() -> None:
+    own = HttpPolicy(
+        middlewares=("named",), allow_from=("10.1.0.0/16",), body_bytes_max=9, response_headers={"A": "own"}
+    )
+    named = SharedMiddleware(allow_from=("10.0.0.0/8", "192.0.2.0/24"), body_bytes_max=5, is_internal=True)
+    default = SharedMiddleware(
+        is_default=True, forward_auth=(ForwardAuth(service="shop.auth", port=8080),), response_headers={"A": "all"}
+    )
+
+    web, auth = with_middlewares(own, named=named, default=default, unused=SharedMiddleware(is_denied=True)).rules
+
+    assert (web.denial, web.allow_from, web.body_bytes_max, web.is_internal) == ("", ("10.1.0.0/16",), 5, True)
+    assert [each.service for each in web.auth_services] == ["shop.auth"] and dict(web.response_headers) == {"A": "own"}
+    assert (auth.auth_services, auth.is_internal, dict(auth.response_headers)) == ((), False, {"A": "all"})
+
+
+@pytest.mark.parametrize(
+    ("own", "shared"),
+    [
+        ({"allow_from": ("10.0.0.0/8",)}, {"allow_from": ("192.0.2.0/24",)}),
+        ({"users": {"ann": "1"}}, {"users": {"ann": "2"}}),
+        ({"is_passthrough": True}, {"users": {"ann": "1"}}),
+        ({}, {"is_denied": True}),
+    ],
+)
+def test_route_denies_if_no_request_can_satisfy_its_middlewares(own: dict[str, Any], shared: dict[str, Any]) -> None:
+    assert with_middlewares(HttpPolicy(**own), all=SharedMiddleware(is_default=True, **shared)).rules[0].denial
+
+
+def test_undefined_middleware_denies_and_is_reported() -> None:
+    table = with_middlewares(HttpPolicy(middlewares=("sso",)))
+
+    assert table.rules[0].denial == "the middleware sso is not defined"
+    assert [str(each) for each in table.conflicts] == [
+        "the ingress of shop.web denies requests until x-swarmlet.middlewares defines 'sso'"
+    ]

@@ -4,11 +4,13 @@ from typing import Any
 
 import pytest
 
+from swarmlet.model.access import AccessGrant, AccessRole, Principal
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
-from swarmlet.model.service.ingress import HttpPolicy, HttpRoute
+from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, SharedMiddleware
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
 from swarmlet.model.spec import StackSpec
 from swarmlet.workloads.admission import AdmissionContext
+from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack, a_template, assert_refused
 
@@ -114,3 +116,24 @@ def test_legacy_route_without_a_policy_reserves_no_port() -> None:
     cluster = a_cluster(publishing(80), answering("a.example.org", policy=None))
 
     assert stacks.build_deploy(cluster.state, publishing(443, name="other"), 0.0).operations
+
+
+def defining(name: str, **settings: Any) -> StackSpec:
+    return a_stack(a_service().model_copy(update={"middlewares": {"sso": SharedMiddleware(**settings)}}), name=name)
+
+
+def test_middleware_name_belongs_to_one_service() -> None:
+    cluster = a_cluster(defining("auth"))
+
+    assert stacks.build_deploy(cluster.state, defining("auth", is_denied=True), 0.0).operations
+    with assert_refused("route-conflict", match="cannot define the middleware 'sso': 'auth.app' already does"):
+        stacks.build_deploy(cluster.state, defining("shop"), 0.0)
+
+
+@pytest.mark.parametrize("existing", [(), (defining("shop"),)])
+def test_tenant_cannot_define_or_change_a_shared_middleware(existing: tuple[StackSpec, ...]) -> None:
+    state = a_cluster(*existing).state
+    tenant = Principal(name="ci", grants=(AccessGrant(role=AccessRole.DEPLOYER, stacks=("shop",)),))
+
+    with assert_refused("other-stack", match="may not use the shared middleware 'sso'"):
+        check_tenant_isolation(state, tenant, stacks.build_deploy(state, defining("shop", is_default=True), 0.0))

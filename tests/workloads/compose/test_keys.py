@@ -37,6 +37,7 @@ NAMES = {
     "ulimits": "nofile",
     "configs": "conf",
     "secrets": "key",
+    "middlewares": "sso",
 }
 BESIDE: Mapping[str, Mapping[str, Any]] = {
     "services.*.x-swarmlet.ingress[].certificate": {"cert": "key", "key": "key"},
@@ -57,7 +58,16 @@ BESIDE: Mapping[str, Mapping[str, Any]] = {
     "services.*.healthcheck": {"test": "x"},
     "services.*.x-swarmlet.health.http": {"port": 1},
     "services.*.x-swarmlet.health.tcp": {"port": 1},
-    "services.*.x-swarmlet.ingress[].rate_limit": {"requests": 1},
+    **{
+        f"services.*.x-swarmlet.{holder}.{key}": siblings
+        for holder in ("ingress[]", "middlewares.*")
+        for key, siblings in {
+            "rate_limit": {"requests": 1},
+            "forward_auth[]": {"url": "http://db"},
+            "redirect_regex[]": {"pattern": "a", "replacement": "b"},
+            "rewrite[]": {"pattern": "a", "replacement": "b"},
+        }.items()
+    },
     "services.*.x-swarmlet.ingress[].canary": {"service": "db", "percent": 1},
     "services.*.x-swarmlet.placement.affinity[]": {"service": "db"},
     "services.*.x-swarmlet.placement.anti_affinity[]": {"service": "db"},

@@ -26,13 +26,15 @@ def list_ingress() -> None:
         path=lambda place: f"{place.path} (exact)" if place.exact else place.path,
         service=_format_route_target,
         certificate=lambda place: place.certificate or "internal CA",
-        tasks=lambda place: "" if place.redirect else f"{place.ready}/{place.wanted}",
+        tasks=lambda place: "" if place.redirect or place.denied else f"{place.ready}/{place.wanted}",
     )
     if not is_machine_readable():
         print("\n".join(["", *_format_ingress_nodes(found), *_format_floating_ips(found)]))
 
 
 def _format_route_target(place: schema.IngressRouteView) -> str:
+    if place.denied:
+        return "denied (403)"
     if place.redirect:
         return f"→ {place.redirect}"
     canary = f", {place.canary_percent} % {place.canary}" if place.canary else ""

@@ -13,7 +13,7 @@ from collections import deque
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
-from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
+from httptools import HttpParserError, HttpParserInvalidURLError, HttpParserUpgrade, HttpRequestParser
 
 from swarmlet.network.ingress import limits
 from swarmlet.network.ingress.exchange import SWITCHING_PROTOCOLS, HttpExchange
@@ -30,6 +30,7 @@ from swarmlet.network.ingress.heads import (
 from swarmlet.network.ingress.http1.connection import Http1Connection, reply_for_parser_error
 from swarmlet.network.ingress.replies import IngressGeneratedResponse
 from swarmlet.network.ingress.requests import HTTP_1_0, build_request_head, closes_connection
+from swarmlet.network.ingress.targets import encode_non_ascii
 
 if TYPE_CHECKING:
     from swarmlet.network.ingress.port import IngressPort
@@ -125,11 +126,22 @@ class Http1Downstream(Http1Connection):
         except HttpParserUpgrade as upgrade:
             rest = data[upgrade.args[0] :]
         except HttpParserError as error:
-            self._refuse(reply_for_parser_error(error))
+            if not (isinstance(error, HttpParserInvalidURLError) and self._parse_with_encoded_target(data)):
+                self._refuse(reply_for_parser_error(error))
         if rest is not None:
             self._after_upgrade(rest)
         elif self._bytes_since_progress > limits.HEAD_BYTES_MAX:
             self._refuse(IngressGeneratedResponse(431, f"the request headers exceed {limits.HEAD_BYTES_MAX} bytes"))
+
+    def _parse_with_encoded_target(self, data: bytes) -> bool:
+        """Parse `data` again if it starts a request whose target is not ASCII, and return whether it does."""
+        line, newline, rest = data.partition(b"\n")
+        starts_request = self._bytes_since_progress == len(data) and line.startswith(self._parser.get_method() + b" ")
+        if not starts_request or line.isascii() or len(line) > limits.TARGET_BYTES_MAX:
+            return False
+        self._parser, self._target, self._bytes_since_progress = HttpRequestParser(self), b"", 0
+        self._parse(encode_non_ascii(line) + newline + rest)
+        return True
 
     def _after_upgrade(self, rest: bytes) -> None:
         """Handle the bytes after an upgrade request (RFC 9110, 7.8).

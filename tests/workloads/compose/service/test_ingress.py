@@ -2,7 +2,17 @@
 
 import pytest
 
-from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, IngressCanary, PlainHttpMode, RequestRateLimit
+from swarmlet.model.service.ingress import (
+    ForwardAuth,
+    HttpPolicy,
+    HttpRoute,
+    IngressCanary,
+    PathRewrite,
+    PlainHttpMode,
+    RegexRedirect,
+    RequestRateLimit,
+    SharedMiddleware,
+)
 from tests.workloads.compose.compose_builders import a_file, a_service, parse, parse_error
 
 HASH = "$2y$10$N9qo8uLOickgx2ZMRZoMyeIjZAgcfl7p92ldGxad68LJZdL17lhWy"
@@ -154,3 +164,63 @@ def test_certificate_must_name_secrets_and_the_error_does_not_leak_the_key() -> 
     error = parse_error(a_file("x-swarmlet: {ingress: {certificate: {cert: MIGHAgEA, key: MIGHAgEA}}}"))
 
     assert "is not a declared secret" in error.message and "MIGHAgEA" not in error.message
+
+
+def test_middleware_keys_are_parsed() -> None:
+    found = policy(
+        "{path: {starts_with: /a/}, protocol: https, timeout: 0s, internal: true, compress: true, middlewares: [sso],"
+        " rewrite: {pattern: ^/a(.*), replacement: '/b$${1}'},"
+        " redirect_regex: [{pattern: x, replacement: y, permanent: true}]}"
+    )
+
+    assert found == HttpPolicy(
+        is_string_prefix=True,
+        is_https=True,
+        response_timeout_s=0,
+        is_internal=True,
+        compresses=True,
+        middlewares=("sso",),
+        rewrites=(PathRewrite(pattern="^/a(.*)", replacement="/b${1}"),),
+        regex_redirects=(RegexRedirect(pattern="x", replacement="y", is_permanent=True),),
+    )
+
+
+def test_denying_route_opens_no_port() -> None:
+    service = a_service("expose: [1, 2]\nx-swarmlet: {ingress: {path: /metrics, deny: true}}")
+
+    assert service.served_routes[0][1].is_denied and service.template.ingress_ports == ()
+
+
+def test_forward_auth_resolves_its_service_and_opens_its_port() -> None:
+    web = "x-swarmlet: {ingress: {forward_auth: {url: 'http://auth:9091/v?a', response_headers: [Remote-User]}}}"
+    auth = "  auth: {image: auth, x-swarmlet: {middlewares: {sso: {default: true, forward_auth: 'http://auth'}}}}\n"
+
+    services = parse(a_file(web) + auth).services
+
+    assert services["web"].served_routes[0][1].forward_auth == (
+        ForwardAuth(service="shop.auth", port=9091, target="/v?a", response_headers=("Remote-User",)),
+    )
+    assert services["auth"].middlewares == {
+        "sso": SharedMiddleware(is_default=True, forward_auth=(ForwardAuth(service="shop.auth", port=80),))
+    }
+    assert services["auth"].template.ingress_ports == (80, 9091)
+
+
+@pytest.mark.parametrize(
+    ("keys", "problem"),
+    [
+        ("ingress: {forward_auth: 'http://169.254.169.254/'}", "is not a service of this stack"),
+        ("middlewares: {a: {forward_auth: 'http://other.auth/'}}", "is not a service of this stack"),
+        ("ingress: {forward_auth: 'https://web/'}", "is not the URL of a service"),
+        ("ingress: {forward_auth: 'http://web:99999/'}", "is not the URL of a service"),
+        ("ingress: {rewrite: {pattern: '(?=a)', replacement: b}}", "is not a usable pattern"),
+        ("ingress: {rewrite: {pattern: a, replacement: 'b c'}}", "is not valid in a URL"),
+        ("ingress: {middlewares: [a, b, c, d, e, f, g, h, i, j, k]}", "has too many items"),
+        ("ingress: {host: a.test, protocol: tls, forward_auth: 'http://web'}", "needs decrypted requests"),
+        ("ingress: {protocol: tls}", "selects the route by its host name"),
+        ("ingress: {path: {exact: /a, starts_with: /a}}", "needs either"),
+        ("middlewares: {'a b': {deny: true}}", "is not a valid middleware name"),
+    ],
+)
+def test_invalid_middleware_settings_are_rejected(keys: str, problem: str) -> None:
+    assert problem in str(parse_error(a_file(f"x-swarmlet: {{{keys}}}")))
