@@ -20,7 +20,7 @@ def test_forwarding_headers_from_an_untrusted_client_are_replaced() -> None:
 
     asker, fields = told(client, x_forwarded_for=b"10.1.1.1", forwarded=b"for=10.1.1.1", x_request_id=b"mine")
 
-    assert asker == client
+    assert asker == client._replace(is_behind_untrusted_proxy=True)
     assert re.fullmatch(rb"[0-9a-f]{24}", fields.pop(b"X-Request-Id"))
     assert fields == {
         b"X-Forwarded-For": b"192.0.2.1",
@@ -39,7 +39,8 @@ def test_forwarding_headers_from_a_trusted_proxy_are_honoured() -> None:
         proxy, x_forwarded_for=b"1.1.1.1, 192.0.2.1, 10.0.0.8", x_forwarded_proto=b"https", x_request_id=b"theirs"
     )
 
-    assert asker == ClientInfo("192.0.2.1", is_secure=True, port=443), "who came before could have been made up by it"
+    client = ClientInfo("192.0.2.1", is_secure=True, port=443, is_behind_untrusted_proxy=True)
+    assert asker == client, "who came before could have been made up by it"
     assert fields[b"X-Forwarded-For"] == b"1.1.1.1, 192.0.2.1, 10.0.0.8, 10.0.0.9"
     assert (fields[b"X-Forwarded-Proto"], fields[b"X-Real-IP"]) == (b"https", b"192.0.2.1")
     assert fields[b"X-Request-Id"] == b"theirs"

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 from swarmlet.network.ingress.active_rule import ActiveRule
+from swarmlet.network.ingress.cpu_budget import StackBudgets
 from swarmlet.network.ingress.matching import RuleIndex
 from swarmlet.network.ingress.replies import IngressGeneratedResponse
 from swarmlet.network.ingress.rules import Rule
@@ -48,7 +49,9 @@ RULES = [
 def test_most_specific_rule_wins(host: str, path: str, place: str | None) -> None:
     for seed in range(5):
         rules = Random(seed).sample(RULES, len(RULES))
-        found = RuleIndex([ActiveRule(each, ()) for each in rules]).find(host.encode(), path.encode())
+        found = RuleIndex([ActiveRule(each, (), (), StackBudgets()) for each in rules]).find(
+            host.encode(), path.encode()
+        )
         assert (found.name if found else None) == place
 
 

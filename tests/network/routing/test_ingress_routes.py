@@ -106,7 +106,7 @@ def test_redirect_has_no_backend() -> None:
 
     table = RouteTable.from_state(a_state(service), observed_nodes({}), ALICE)
 
-    assert table.rules == (Rule("old.example.org", "/", (), redirect="https://new.example.org"),)
+    assert table.rules == (Rule("old.example.org", "/", (), redirect="https://new.example.org", owner=WEB),)
     assert not table.routes
 
 
