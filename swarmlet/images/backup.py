@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from swarmlet.cluster.recovery.backup_file import BadBackup
 from swarmlet.images.blob_errors import BlobUnavailable
-from swarmlet.images.catalog.queries import list_files, loaded_manifests
+from swarmlet.images.catalog.queries import list_files, walk_manifests
 from swarmlet.model.ids import NodeId
 from swarmlet.model.images import IMAGE_MANIFESTS, IMAGE_TAGS, is_pushed, owning_stack
 from swarmlet.model.state import ClusterState
@@ -27,7 +27,8 @@ LINE_BYTES_MAX = 128
 def select_files(state: ClusterState) -> dict[str, str]:
     """Return a repository that links each file to back up, by digest."""
     manifests = (stored.value for stored in state.tables[IMAGE_MANIFESTS].objects.values())
-    return list_files([*loaded_manifests(state), *(each for each in manifests if owning_stack(each.repository))])
+    roots = (manifest for manifest in manifests if manifest.was_loaded or owning_stack(manifest.repository))
+    return list_files(walk_manifests(state, roots, with_referrers=True))
 
 
 async def stream_files(

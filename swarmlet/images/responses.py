@@ -5,7 +5,7 @@ Callers decide whether a request may read a digest. A response starts only once 
 
 import asyncio
 import json
-from collections.abc import Mapping
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from http import HTTPStatus
 
@@ -63,10 +63,17 @@ async def blob_response(
             return error_response(ErrorCode.SIZE_INVALID, message, HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE, headers)
         response.set_status(HTTPStatus.PARTIAL_CONTENT)
         response.headers["Content-Range"] = f"bytes {start}-{end - 1}/{size_bytes}"
-    if request.method == "HEAD":
-        return response
+    if request.method != "HEAD":
+        await send_content(request, response, distributor.read(repository, digest, start, end))
+    return response
+
+
+async def send_content(
+    request: web.BaseRequest, response: web.StreamResponse, chunks: AsyncGenerator[bytes, None]
+) -> SwarmletError | TimeoutError | None:
+    """Send a response's body. A failure is raised before the response starts; later it aborts and is returned."""
     try:
-        async with aclosing(distributor.read(repository, digest, start, end)) as chunks:
+        async with aclosing(chunks):
             async for chunk in chunks:
                 await response.prepare(request)  # only now, so that a corrupt small blob gets an error response
                 async with asyncio.timeout(READER_STALL_S):
@@ -74,10 +81,11 @@ async def blob_response(
     except (SwarmletError, TimeoutError) as error:
         if not response.prepared:
             raise
-        log.warning("blob_response_interrupted", digest=digest, error=str(error) or "the client stopped reading")
+        log.warning("blob_response_interrupted", path=request.path, error=str(error) or "the client stopped reading")
         if request.transport is not None:
             request.transport.abort()
-    return response
+        return error
+    return None
 
 
 def content_headers(digest: str, size_bytes: int, media_type: str = "application/octet-stream") -> dict[str, str]:

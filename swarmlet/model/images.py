@@ -94,6 +94,8 @@ class ImageManifest(StoredModel, key=IMAGE_MANIFESTS + "{repository}@{digest}"):
     """Recorded only if it has a subject, because the referrers API lists them."""
     signatures: tuple[ImageSignature, ...] = ()
     """The signatures that admission has accepted. Each node verifies them again."""
+    was_loaded: bool = False
+    """It has an upstream name, but came from an archive. It is backed up even after its tag has moved."""
 
 
 class ImageTag(StoredModel, key=IMAGE_TAGS + "{repository}:{tag}"):

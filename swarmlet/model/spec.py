@@ -503,6 +503,13 @@ class ServiceSpec(FrozenModel):
     """Ingress middlewares that the service defines for the whole cluster, by name."""
     job: JobPolicy | None = None
     """Set if the service is a job, which has runs instead of replicas."""
+    written_image: str = ""
+    """The image as the Compose file names it, if a deploy has pinned `template.image`. Changing it replaces no task."""
+
+    @property
+    def image_as_written(self) -> str:
+        """The image's name before pinning, which is the name that policy rules judge."""
+        return self.written_image or self.template.image
 
     def with_mounts(self, mounts: Iterable[Mount]) -> "ServiceSpec":
         """Return a copy with the template's mounts replaced."""

@@ -40,7 +40,7 @@ class AlertsComponent(AgentComponent):
     ) -> None:
         consensus, membership, clocks = cluster.consensus, cluster.membership, cluster.clocks
         self._file = AlertReceiverCache(cluster.data.path, consensus)
-        disks, grace_s = (cluster.data.path, *config.alerts.disks), config.scheduling.agent_grace
+        disks, grace_s = (cluster.data.path, config.images.dir, *config.alerts.disks), config.scheduling.agent_grace
         self._gauges = NodeGauges(consensus, clocks, tasks.runtime, disks, config.alerts.disk_hours * 3600)
         self._watch = AlertEvaluator(
             consensus, self._file.state, membership, clocks, cluster.vault, verdict, config.cluster, grace_s

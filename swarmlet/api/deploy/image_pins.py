@@ -1,7 +1,8 @@
 """Before admission, pin the images of a deploy or a debug container to digests, and verify their signatures.
 
-An upstream image that cannot be resolved stays as it is, with a warning: nodes may still have it, or be able to pull
-it. If it needs a signature, admission then rejects it. Images that exist only on the nodes cause no registry request.
+An image is refused if its registry reports that it does not exist, and no node has it. After any other failure it stays
+as it is, with a warning: nodes may be able to pull it. Admission then rejects it if it needs a signature or a scan.
+Images that exist only on the nodes cause no registry request.
 """
 
 import asyncio
@@ -52,6 +53,8 @@ class _Outcome(Struct, frozen=True):
 
     image: ResolvedImage | None = None
     error: UpstreamError | ImageUnverified | None = None
+    is_missing: bool = False
+    """Its registry does not have it, and no node could start it without a pull."""
 
 
 class ImagePinner:
@@ -65,13 +68,15 @@ class ImagePinner:
         self.unbuilt: frozenset[str] = frozenset()
         """In a plan: the images that the deploy would build."""
         self.warnings: list[str] = []
+        self.refuses_missing = True
+        """Whether an upstream image must exist. A restore clears this, so that a deleted image cannot block it."""
 
     @property
     def _state(self) -> ClusterState:
         return self._peer.consensus.replica.state
 
     async def pin_stack(self, spec: StackSpec, *, is_dry_run: bool) -> StackSpec:
-        """Return the spec with pinned images. Raises `Refused` for a missing pushed image or a wrong architecture.
+        """Return the spec with pinned images. Raises `Refused` for a missing image or a wrong architecture.
 
         A plan does not require the images that the deploy would build.
         """
@@ -80,12 +85,14 @@ class ImagePinner:
         self.warnings, services, refusals = [], {}, list[AdmissionRefusal]()
         for name, service in spec.services.items():
             outcome = self._outcomes[lookup] if (lookup := lookups[name]) else _Outcome()
-            services[name] = service.model_copy(update={"template": self._apply(service.template, outcome)})
+            template, written = self._apply(service.template, outcome), service.image_as_written
+            update = {"template": template, "written_image": "" if written == template.image else written}
+            services[name] = service.model_copy(update=update)
             key = SERVICES + service_id(self._stack, service.name)
             if is_dry_run and service.template.image.endswith(UNBUILT_DIGEST):
                 self._note_unbuilt(service)
             else:
-                problems = self._find_problems(service, outcome)
+                problems = self._find_problems(service, outcome, is_pinned=template is not service.template)
                 refusals += [AdmissionRefusal(rule, key, message, key="image") for rule, message in problems]
         if refusals:
             raise Refused(*refusals)
@@ -137,7 +144,8 @@ class ImagePinner:
                 image = await resolve(lookup.name, lookup.keys, is_dry_run=is_dry_run, timeout_s=REGISTRY_TIMEOUT_S)
                 self._outcomes[lookup] = _Outcome(image)
             except (UpstreamError, ImageUnverified) as error:
-                self._outcomes[lookup] = _Outcome(error=error)
+                is_missing = isinstance(error, ImageNotFound) and not await self._is_preloaded(lookup)
+                self._outcomes[lookup] = _Outcome(error=error, is_missing=is_missing)
 
         async with asyncio.TaskGroup() as group:
             for lookup in lookups:
@@ -157,7 +165,13 @@ class ImagePinner:
         # Once the cluster has pulled a name, the nodes have it too. Then only a `localhost/` image takes precedence.
         if any(find_image(self._state, candidate) for candidate in await images.resolver.expand(image)):
             return await images.preloaded.is_on_any_node(LOCAL + lookup.name)
-        return images.preloaded.is_advertised(lookup.name) or await images.preloaded.is_on_any_node(lookup.name)
+        return await self._is_preloaded(lookup)
+
+    async def _is_preloaded(self, lookup: _Lookup) -> bool:
+        if lookup.pull_policy is PullPolicy.ALWAYS or _is_pushed_name(lookup.name):
+            return False
+        preloaded = self._peer.images.preloaded
+        return preloaded.is_advertised(lookup.name) or await preloaded.is_on_any_node(lookup.name)
 
     def _apply(self, template: TaskTemplate, outcome: _Outcome) -> TaskTemplate:
         name, resolved, warning = template.image, outcome.image, ""
@@ -170,9 +184,12 @@ class ImagePinner:
         elif outcome.error is not None:
             self.unverified[name] = str(outcome.error)
             kept = self._keep_deployed_pin(template) if isinstance(outcome.error, UpstreamError) else template
+            is_preloaded = self._peer.images.preloaded.is_advertised(name)
+            if isinstance(outcome.error, ImageNotFound):
+                is_preloaded = not outcome.is_missing  # the nodes were asked
             if kept is not template and not _is_pushed_name(name):
                 template, warning = kept, f"{name}: keeping the deployed image, because {outcome.error}"
-            elif not _is_pushed_name(name) and not self._peer.images.preloaded.is_advertised(name):
+            elif not _is_pushed_name(name) and not is_preloaded:
                 warning = f"{name} was not resolved, so each node will try to pull it: {outcome.error}"
         if warning and warning not in self.warnings:
             self.warnings.append(warning)
@@ -190,13 +207,13 @@ class ImagePinner:
                     return template.model_copy(update={"image": deployed.image, "signed_by": deployed.signed_by})
         return template
 
-    def _find_problems(self, service: ServiceSpec, outcome: _Outcome) -> Iterator[tuple[str, str]]:
+    def _find_problems(self, service: ServiceSpec, outcome: _Outcome, *, is_pinned: bool) -> Iterator[tuple[str, str]]:
         name = service.template.image
-        if isinstance(outcome.error, ImageNotFound) and _is_pushed_name(name):
-            yield (
-                "unknown-image",
-                f"{name} is not in the cluster's registry: build or push it, or see 'swarmlet image ls'",
-            )
+        if outcome.is_missing and _is_pushed_name(name):
+            advice = "build or push it, or see 'swarmlet image ls'"
+            yield "unknown-image", f"{name} is not in the cluster's registry: {advice}"
+        elif outcome.is_missing and self.refuses_missing and not is_pinned:
+            yield "unknown-image", f"{name}: {outcome.error}, and no node has it: correct the name, or push the image"
         if outcome.image is None:
             return
         snapshot, manifest = self._peer.take_snapshot(), outcome.image.manifest

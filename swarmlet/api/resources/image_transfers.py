@@ -122,8 +122,8 @@ async def record_images(request: web.Request, parts: Sequence[ImageManifest], ta
     peer, audit = request.app[PEER], partial(note_for_audit, request)
     for part in reversed(parts):
         for digest in list_files([part]):
-            await peer.images.distributor.commit(part.repository, digest)
-        record = part.model_copy(update={"created_at": time.time()})
+            await peer.images.distributor.commit(part.repository, digest, is_loaded=True)
+        record = part.model_copy(update={"created_at": time.time(), "was_loaded": not is_pushed(part.repository)})
         await commit_change(peer, partial(changes.build_manifest_record, manifest=record), audit)
 
     def bind_tags(state: ClusterState) -> Transaction:

@@ -107,6 +107,7 @@ async def restore_stack(request: web.Request, wanted: StackRestoreRequest) -> St
     envelopes = {id_: saved.load_envelope(file) for id_, file in files.items() if not file.is_external}
     deployment = _RestoringDeployment(peer, principal_of(request), ParsedStack(stack, specs, (), ()), envelopes, ())
     deployment.backups = {volume.name: backups[-1] for volume, backups in volumes if backups}
+    deployment.images.refuses_missing = False
     reply = await deployment.apply(partial(note_for_audit, request))
     missing = [volume.name for volume, _ in volumes if volume.node and volume.name not in deployment.backups]
     warnings = [
@@ -117,7 +118,7 @@ async def restore_stack(request: web.Request, wanted: StackRestoreRequest) -> St
         saved_at=saved.saved_at,
         volumes={name: backup.id for name, backup in deployment.backups.items()},
         revisions=reply.revisions,
-        warnings=warnings,
+        warnings=[*warnings, *deployment.images.warnings],
     )
 
 

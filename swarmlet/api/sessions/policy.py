@@ -62,7 +62,7 @@ async def admit_debug_container(
     }
     pinner = ImagePinner(peer, principal, stack)
     judged = await pinner.pin_template(own.model_copy(update=changes))
-    _refuse(await _findings(peer.consensus.replica.state, task, judged, pinner.unverified))
+    _refuse(await _findings(peer.consensus.replica.state, task, judged, pinner.unverified, wanted.image))
     options = ContainerOptions(
         security=own.options.security,
         group_add=own.options.group_add,
@@ -75,11 +75,12 @@ async def admit_debug_container(
 
 
 async def _findings(
-    state: ClusterState, task: Task, template: TaskTemplate, unverified: Mapping[str, str]
+    state: ClusterState, task: Task, template: TaskTemplate, unverified: Mapping[str, str], written_image: str = ""
 ) -> list[PolicyFinding]:
     if any(key.startswith(POLICIES) for key in state.unreadable):
         raise SessionFailed("a newer release wrote a security policy: upgrade this node, or use another one")
-    spec = require_service(state, task.service).value.spec.model_copy(update={"template": template})
+    spec = require_service(state, task.service).value.spec
+    spec = spec.model_copy(update={"template": template, "written_image": written_image or spec.written_image})
     # CEL rules are slow, and the live state keeps changing.
     checker = PolicyChecker(state.copy(), AdmissionContext(unverified=unverified))
     return await asyncio.to_thread(lambda: list(checker.findings(task.service, spec)))

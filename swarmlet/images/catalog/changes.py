@@ -41,7 +41,8 @@ def build_manifest_record(state: ClusterState, manifest: ImageManifest, tags: It
     if is_pushed(manifest.repository):
         compares.append(_require_blob(state, manifest.repository, manifest.digest, manifest.size_bytes))
     if before := state.image_manifests.get(manifest.repository, {}).get(manifest.digest):
-        manifest = manifest.model_copy(update={"signatures": manifest.signatures or before.value.signatures})
+        kept = {name: getattr(manifest, name) or getattr(before.value, name) for name in ("signatures", "was_loaded")}
+        manifest = manifest.model_copy(update=kept)
     bindings = [_bind(manifest, tag, manifest.created_at) for tag in tags]
     writes = tuple(put(record.key, record) for record in (manifest, *bindings))
     name = f"{manifest.repository}{''.join(f':{binding.tag}' for binding in bindings[:1])}@{manifest.digest}"

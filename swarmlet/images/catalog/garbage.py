@@ -104,6 +104,8 @@ def _find_roots(state: ClusterState, now: float, retention: Retention) -> Iterat
     for repository, manifests in state.image_manifests.items():
         pushed = is_pushed(repository)
         for name, tag in state.image_tags.get(repository, {}).items():
+            if name.endswith(".sig") and name.removesuffix(".sig").replace("-", ":") in manifests:
+                continue  # a signature lives as long as its image
             if pushed or tag.value.is_loaded or now - tag.value.updated_at < retention.cache_s:
                 yield from filter(None, [find_manifest(state, repository, name)])
         for digest, stored in manifests.items():

@@ -53,7 +53,11 @@ def count_file_copies(state: ClusterState, digest: str) -> ImageCopies:
 
 def find_irreplaceable_images(state: ClusterState) -> Iterator[tuple[str, ImageManifest]]:
     """Yield the name and manifest of each pushed or loaded image that has a tag or is in use."""
-    names = {key: "@".join(key) for key in images_in_use(state) if is_pushed(key[0])} if state.image_manifests else {}
+    names = {
+        (repository, digest): f"{repository}@{digest}"
+        for repository, digest in (images_in_use(state) if state.image_manifests else ())
+        if is_pushed(repository) or state.image_manifests[repository][digest].value.was_loaded
+    }
     for repository, tags in state.image_tags.items():
         for name, tag in sorted(tags.items()):
             if is_pushed(repository) or tag.value.is_loaded:

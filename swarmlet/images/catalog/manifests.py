@@ -2,7 +2,7 @@
 
 A document that an engine could read differently is rejected, since its unchecked reading might name another stack's
 layers: duplicate keys, keys in another case (Go's JSON decoder ignores case), or both `layers` and `manifests`
-(CVE-2021-41190).
+(CVE-2021-41190). So is a blob with `urls`, which an engine would fetch from any address that its host can reach.
 """
 
 import hashlib
@@ -30,7 +30,10 @@ ANNOTATION_CHARS_MAX = 16 * 1024
 """The limit on the annotations of a manifest with a subject, which are recorded in the cluster state."""
 
 _Word = Annotated[str, Meta(pattern=r"\A[!-~]*\Z", max_length=255)]
-_CHECKED_KEYS = {key.casefold(): key for key in ("mediaType", "config", "layers", "manifests", "digest", "platform")}
+_PLATFORM_KEYS = ("platform", "os", "architecture", "variant")
+_CHECKED_KEYS = {
+    key.casefold(): key for key in ("mediaType", "config", "layers", "manifests", "digest", "urls", *_PLATFORM_KEYS)
+}
 
 
 class _Platform(Struct):
@@ -137,7 +140,10 @@ def _decode(content: bytes) -> _Document:
         msgspec.json.encode(document.annotations)  # fails for lone surrogates, which the store cannot encode
     except (ValueError, msgspec.ValidationError, RecursionError) as error:
         raise _invalid(str(error)[:200]) from None
-    for part in (plain, plain.get("config") or {}, *(plain.get("layers") or ()), *(plain.get("manifests") or ())):
+    parts = (plain.get("config") or {}, *(plain.get("layers") or ()), *(plain.get("manifests") or ()))
+    if any(part.get("urls") for part in parts):
+        raise _invalid("foreign layers, which have 'urls', are not supported")
+    for part in (plain, *parts, *(part.get("platform") or {} for part in parts)):
         for key in part:
             if (expected := _CHECKED_KEYS.get(key.casefold(), key)) != key:
                 raise _invalid(f"the key {key!r} must be written {expected!r}")

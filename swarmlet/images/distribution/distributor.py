@@ -101,18 +101,18 @@ class Distributor:
         """Store and `commit` a small blob, such as a manifest."""
         return await self.commit(repository, await self.store.put(content))
 
-    async def commit(self, repository: str, digest: str) -> ImageBlob:
+    async def commit(self, repository: str, digest: str, *, is_loaded: bool = False) -> ImageBlob:
         """Make a blob durable and record it as an upload to a repository, which protects it from garbage collection.
 
         The blob must be in this node's store or, for a mount, have a record. For an upstream repository, the caller
-        vouches that its registry has delivered the content, and one copy is enough.
+        vouches that the content is not private, and one copy is enough unless it `is_loaded` from an archive.
 
         Raises:
             NotReplicated: If the cluster has other nodes, but too few of them can take a copy.
         """
         stored = self.calls.state.image_blobs.get(digest)
         size_bytes = stored.value.size_bytes if stored else await self.downloads.ensure("", digest)
-        copies = 1 if is_upstream(repository) else PUSHED_COPIES
+        copies = 1 if is_upstream(repository) and not is_loaded else PUSHED_COPIES
         if is_upstream(repository):
             self.downloads.mark_from_upstream(digest)
         required = placement.count_required_copies(self.calls.state, copies)

@@ -11,11 +11,12 @@ import asyncio
 import base64
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager
+from contextlib import asynccontextmanager
 
 from aiohttp import web
 
 from swarmlet.errors import SwarmletError
+from swarmlet.images.responses import content_headers, send_content
 from swarmlet.model.image_cache import LOOPBACK_REPOSITORY
 from swarmlet.model.images import ImageManifest
 
@@ -37,8 +38,10 @@ class PullEndpoint:
         self.password = secrets.token_urlsafe(24)
         self.failure: SwarmletError | OSError | None = None
         """Why a request last failed."""
+        self.blob_sizes: dict[str, int] = {}
+        """The blobs of the manifests that Podman has read, by digest."""
         self._find_manifest, self._read_blob = find_manifest, read_blob
-        self._manifests, self._blob_sizes = {root.digest}, dict[str, int]()
+        self._manifests = {root.digest}
 
     @asynccontextmanager
     async def listen(self) -> AsyncIterator["PullEndpoint"]:
@@ -61,29 +64,20 @@ class PullEndpoint:
             return web.Response(status=405)
         kind, _, name = request.path.removeprefix(f"/v2/{LOOPBACK_REPOSITORY}/").partition("/")
         digest = self.digest if name == TAG else name
-        response = web.StreamResponse()
         try:
             if kind == "manifests" and digest in self._manifests:
                 manifest = await self._find_manifest(digest)
                 self._manifests.update(child.digest for child in manifest.children)
-                self._blob_sizes.update((blob.digest, blob.size_bytes) for blob in manifest.blobs)
-                response.content_type, response.content_length = manifest.media_type, manifest.size_bytes
-            elif kind == "blobs" and digest in self._blob_sizes:
-                response.content_length = self._blob_sizes[digest]
+                self.blob_sizes.update((blob.digest, blob.size_bytes) for blob in manifest.blobs)
+                headers = content_headers(digest, manifest.size_bytes, manifest.media_type)
+            elif kind == "blobs" and digest in self.blob_sizes:
+                headers = content_headers(digest, self.blob_sizes[digest])
             else:
                 return web.Response(status=200 if request.path == "/v2/" else 404)
-            await self._send(request, response, digest)
+            response = web.StreamResponse(headers=headers)
+            self.failure = await send_content(request, response, self._read_blob(digest)) or self.failure
         except (SwarmletError, OSError) as error:
-            if request.transport is None or request.transport.is_closing():
-                return response  # Podman has disconnected, and reports its own reason
-            self.failure = error
-            if not response.prepared:
-                return web.Response(status=424)  # Podman would retry a 5xx, and the task has its own backoff
-            request.transport.abort()
+            if request.transport is not None and not request.transport.is_closing():  # else Podman has its own reason
+                self.failure = error
+            return web.Response(status=424)  # Podman would retry a 5xx, and the task has its own backoff
         return response
-
-    async def _send(self, request: web.BaseRequest, response: web.StreamResponse, digest: str) -> None:
-        async with aclosing(self._read_blob(digest)) as chunks:
-            async for chunk in chunks:
-                await response.prepare(request)
-                await response.write(chunk)

@@ -8,20 +8,24 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from swarmlet.images.upstream.host_settings import load_registries_conf
+from swarmlet.images.upstream.host_settings import has_credential_helper, load_registries_conf
+from swarmlet.model.image_cache import LOOPBACK_REPOSITORY
 from swarmlet.model.image_reference import ImageReference
 
 ACCEPT = "insecureAcceptAnything"
+_LOOPBACK_IMAGE = ImageReference("127.0.0.1:0", LOOPBACK_REPOSITORY, "", "")
+"""Stands for the agent's endpoint, which a policy that rejects by default may not accept."""
 
 
 def is_restricted(image: ImageReference) -> bool:
-    """Return whether the host blocks an image's registry or checks its signatures. True if unknown. Blocks."""
+    """Return whether the host blocks an image, checks its signatures or needs a helper to log in. True if unknown."""
     user_policy = Path.home() / ".config/containers/policy.json"
     try:
         policy = json.loads((user_policy if user_policy.exists() else Path("/etc/containers/policy.json")).read_bytes())
         entries = (entry for conf in load_registries_conf() for entry in conf.get("registry", ()))
         blocked = {entry.get("prefix") or entry.get("location") for entry in entries if entry.get("blocked")}
-        return not blocked.isdisjoint(_scopes(image)) or not accepts_anything(policy, image)
+        is_accepted = accepts_anything(policy, image) and accepts_anything(policy, _LOOPBACK_IMAGE)
+        return not blocked.isdisjoint(_scopes(image)) or not is_accepted or has_credential_helper(image.registry)
     except (OSError, ValueError, LookupError, TypeError, AttributeError):
         return True
 

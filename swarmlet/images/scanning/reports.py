@@ -18,6 +18,15 @@ SUMMARY_CHARS_MAX = 200_000
 OS_PACKAGE_TYPES = frozenset({"alpm", "apk", "deb", "portage", "rpm"})
 UNSUPPORTED_DISTRIBUTION_LOG = b"no OS found in the DB"
 """grype reports this only in its debug log."""
+UNSUPPORTED_INVENTORY = msgspec.json.encode(
+    {
+        "artifacts": [{"id": "1", "name": "libc6", "version": "1", "type": "deb"}],
+        "source": {"type": "directory", "metadata": {"path": "/"}},
+        "distro": {"id": "debian", "versionID": "9999"},
+        "schema": {"version": "16.0.0", "url": "https://raw.githubusercontent.com/anchore/syft/main/schema/json/"},
+    }
+)
+"""An SBOM that no database covers. A grype that does not log so for it cannot be trusted to log so for an image."""
 
 
 class _Location(Struct):
@@ -72,6 +81,8 @@ def parse_report(inventory: bytes, output: bytes, debug_log: bytes, platform: st
     gap = ""
     if not types:
         gap = "syft recognized no package in it: keep the package manager's metadata in the image"
+    elif not types & OS_PACKAGE_TYPES and parsed.distro.name not in ("", "busybox"):
+        gap = "syft recognized its distribution but none of its packages: keep the package manager's metadata"
     elif types & OS_PACKAGE_TYPES and not parsed.distro.name:
         gap = "its distribution is not recognized: keep /etc/os-release, or use another base image"
     elif types & OS_PACKAGE_TYPES and UNSUPPORTED_DISTRIBUTION_LOG in debug_log:

@@ -15,7 +15,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from swarmlet.errors import SwarmletError
-from swarmlet.images.scanning.reports import parse_report
+from swarmlet.images.scanning.reports import UNSUPPORTED_INVENTORY, parse_report
 from swarmlet.model.scans import ScanReport
 
 OUTPUT_BYTES_MAX = 128 << 20
@@ -61,6 +61,8 @@ class ScanTools:
         self._run_tool, self._syft_image, self._grype_image = run, syft_image, grype_image
         self._scratch, self._databases = directory / "scratch", directory / "databases"
         self.input, self._output, self._temporary = (self._scratch / name for name in ("input", "output", "tmp"))
+        self._tested_database = ""
+        """The last database with which grype has reported an unsupported distribution."""
 
     async def clean(self) -> None:
         """Delete the scratch directory."""
@@ -85,7 +87,19 @@ class ScanTools:
 
     async def match(self, inventory: bytes, database: str, platform: str) -> ScanReport:
         """Return the vulnerabilities of the packages in syft's JSON, according to an unpacked database."""
+        if self._tested_database != database:
+            if not (await self._match(UNSUPPORTED_INVENTORY, database, platform)).gap:
+                raise ScannerUnavailable(
+                    f"{self._grype_image} does not report an unsupported distribution, so such an image would seem "
+                    "clean: use the default scanning.grype_image"
+                )
+            self._tested_database = database
+        return await self._match(inventory, database, platform)
+
+    async def _match(self, inventory: bytes, database: str, platform: str) -> ScanReport:
         await asyncio.to_thread((self.input / "syft.json").write_bytes, inventory)
+        for name in ("grype.json", "log"):  # grype appends to its log
+            await asyncio.to_thread((self._output / name).unlink, missing_ok=True)
         environment = {**GRYPE_ENVIRONMENT, "GRYPE_LOG_LEVEL": "debug", "GRYPE_LOG_FILE": "/output/log"}
         arguments = ("sbom:/input/syft.json", "-o", "json=/output/grype.json")
         try:

@@ -79,6 +79,15 @@ class UpstreamCache:
         missing = [child for child in wanted if find_manifest(state, repository, child) is None]
         return FetchedImage(manifest, [await _download(client, repository, child, files) for child in missing], files)
 
+    async def fetch_unrecorded(self, image: ImageReference) -> ImageManifest:
+        """Download one manifest and its configuration to this node, without a voter. Raises `SwarmletError`."""
+        files: list[bytes] = []
+        async with self.open(image) as client:
+            manifest = await _download(client, image.repository, image.digest or image.effective_tag, files)
+        for content in files:
+            self._distributor.downloads.mark_from_upstream(await self._distributor.store.put(content))
+        return manifest
+
     async def record(self, image: ImageReference, fetched: FetchedImage) -> None:
         """Store a fetched image's files, and record its manifests and tag. Raises `SwarmletError`."""
         for content in fetched.files:

@@ -116,15 +116,24 @@ def _tls(registry: str) -> ssl.SSLContext:
     return context
 
 
-def _login(image: ImageReference) -> str:
+def has_credential_helper(registry: str) -> bool:
+    """Return whether the host names a credential helper for a registry. Blocks; raises `OSError` and `ValueError`."""
+    return any(registry in json.loads(file.read_text()).get("credHelpers", {}) for file in _list_auth_files())
+
+
+def _list_auth_files() -> list[Path]:
     runtime = os.environ.get("XDG_RUNTIME_DIR", f"/run/user/{os.geteuid()}")
-    for file in _readable(
+    return _readable(
         os.environ.get("REGISTRY_AUTH_FILE", ""),
         f"{runtime}/containers/auth.json",
         f"/run/containers/{os.geteuid()}/auth.json",
         Path.home() / ".config/containers/auth.json",
         Path.home() / ".docker/config.json",
-    ):
+    )
+
+
+def _login(image: ImageReference) -> str:
+    for file in _list_auth_files():
         auths = json.loads(file.read_text()).get("auths", {})
         logins = {DOCKER_HUB if scope == DOCKER_HUB_LOGIN else scope: entry for scope, entry in auths.items()}
         if scope := max(filter(image.is_within, logins), key=len, default=""):

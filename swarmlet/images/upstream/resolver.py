@@ -102,11 +102,14 @@ class ImageResolver:
         if is_pushed(image.repository):
             return await self._resolve_pushed(image, keys, is_dry_run, timeout_s)
         deadline = asyncio.get_running_loop().time() + timeout_s
-        *others, last = [image] if image.registry else await self.expand(image)
-        for candidate in others:
-            with suppress(ImageNotFound, UpstreamDenied):  # an outage must not hand the name to the next registry
+        failure: UpstreamError = ImageNotFound("no registry is searched for it")
+        for candidate in [image] if image.registry else await self.expand(image):
+            try:
                 return await self._resolve_upstream(candidate, keys, is_dry_run, deadline)
-        return await self._resolve_upstream(last, keys, is_dry_run, deadline)
+            except (ImageNotFound, UpstreamDenied) as error:  # an outage must not hand the name to the next registry
+                # A registry that denies access may have the image, so the name is then not known to be missing.
+                failure = failure if isinstance(failure, UpstreamDenied) else error
+        raise failure
 
     async def verify_signature(self, name: str, key_pem: str) -> None:
         """Verify on this node that a pinned image is signed with a key. Raises `ImageUnverified`."""

@@ -405,7 +405,7 @@ class AlertSettings(ConfigSection):
     disk_hours: float = Field(default=4.0, gt=0, le=720)
     """Alert when a disk is predicted to fill up within this many hours."""
     disks: tuple[values.FilePath, ...] = Field(default=(Path("/var/lib/containers"),), strict=False)
-    """Directories whose disks are monitored in addition to `data_dir`. Missing ones are ignored."""
+    """Directories whose disks are monitored in addition to `data_dir` and `images.dir`. Missing ones are ignored."""
 
 
 class LogSettings(ConfigSection):

@@ -5,15 +5,21 @@ import time
 
 import aiohttp
 import pytest
+from aiohttp.test_utils import make_mocked_request
 
+from swarmlet.api.resources.image_transfers import record_images
+from swarmlet.images.backup import select_files
 from swarmlet.images.catalog.garbage import Retention, find_garbage
-from swarmlet.images.catalog.manifests import DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST, compute_digest
+from swarmlet.images.catalog.health import find_irreplaceable_images
+from swarmlet.images.catalog.manifests import DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST, compute_digest, parse_manifest
 from swarmlet.images.catalog.queries import find_image
 from swarmlet.images.store import CHUNK_BYTES
 from swarmlet.model.images import MANIFEST_BYTES_MAX
+from swarmlet.model.transaction import build_write
 from tests.api.access.access_builders import GuardedApi
+from tests.api.api_builders import TOKEN
 from tests.api.registry.registry_builders import Registry
-from tests.images.oci_builders import CONFIG, LAYER_TYPE, WEB, a_manifest, an_index, describe
+from tests.images.oci_builders import CONFIG, LAYER_TYPE, NGINX, WEB, a_manifest, a_service, an_index, describe
 
 LAYER = b"0123456789"
 LAYER_PATH = f"shop/web/blobs/{compute_digest(LAYER)}"
@@ -144,6 +150,49 @@ async def test_invalid_names_and_unsupported_requests_have_error_codes(registry:
         assert (await registry.send("POST", f"{name}/blobs/uploads/")).error == (400, "NAME_INVALID")
     assert (await registry.send("POST", "shop/web/tags/list")).error == (405, "UNSUPPORTED")
     assert (await registry.send("GET", "shop/web/nothing")).error == (404, "UNSUPPORTED")
+
+
+async def test_image_can_be_pushed_again_after_it_was_collected(guarded: GuardedApi, registry: Registry) -> None:
+    """distribution#3254."""
+    digest = compute_digest(manifest := await registry.push_image("shop/web", LAYER, "1"))
+    await registry.send("DELETE", f"shop/web/manifests/{digest}")
+    await guarded.ask(TOKEN, "POST /v1/images/prune", json={"older_than_s": 0})
+    await guarded.peer.images.maintenance.sweep(0)
+    assert (await registry.send("HEAD", LAYER_PATH)).status == 404
+
+    await registry.push_image("shop/web", LAYER, "1")
+
+    assert [(await registry.send("GET", path)).body for path in ("shop/web/manifests/1", LAYER_PATH)] == [
+        manifest,
+        LAYER,
+    ]
+
+
+async def test_loaded_image_is_backed_up_and_watched_after_its_tag_has_moved(
+    guarded: GuardedApi, registry: Registry
+) -> None:
+    async def load(layer: bytes) -> str:
+        digest = compute_digest(await registry.push_image("swarmlet.system/load", layer))
+        body = {"repository": NGINX, "manifests": {digest: OCI_MANIFEST}, "tags": {"1": digest}}
+        assert (await guarded.ask(TOKEN, "POST /v1/images/load", json=body))[0] == 200
+        return digest
+
+    consensus, old = guarded.peer.consensus, await load(b"old")
+    await consensus.submit(build_write(a_service(f"{NGINX}:1@{old}"), None))
+
+    await load(b"new")
+
+    assert compute_digest(b"old") in select_files(consensus.replica.state)
+    assert old in [image.digest for _, image in find_irreplaceable_images(consensus.replica.state)]
+
+
+async def test_restored_upstream_image_needs_two_copies(guarded: GuardedApi) -> None:
+    for content in (CONFIG, LAYER, manifest := a_manifest(LAYER)):
+        await guarded.peer.images.store.put(content)
+
+    await record_images(make_mocked_request("POST", "/", app=guarded.app), [parse_manifest(NGINX, manifest, "", 0)], [])
+
+    assert [blob.value.copies for blob in guarded.peer.consensus.replica.state.image_blobs.values()] == [2, 2, 2]
 
 
 async def test_collection_spares_old_content_that_a_push_has_just_found(

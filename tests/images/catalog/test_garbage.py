@@ -229,3 +229,18 @@ def test_race_detects_a_collection_that_ignores_new_roots(monkeypatch: pytest.Mo
     with pytest.raises(AssertionError):
         for seed in range(200):
             run_race(seed)
+
+
+def test_signature_tag_goes_with_its_image_but_stays_in_a_repository_of_signatures() -> None:
+    """project-zot/zot#906."""
+    catalog = Catalog()
+    tag = catalog.push_image(WEB, b"old", "1").digest.replace(":", "-") + ".sig"
+    beside, apart = catalog.push_image(WEB, b"signature", tag), catalog.push_image(BANK, b"signature", tag)
+    collect(catalog)
+    assert is_complete(catalog, beside)
+
+    catalog.push_image(WEB, b"new", "1")
+    collect(catalog)
+
+    assert [*catalog.state.image_tags[WEB]] == ["1"] and not is_complete(catalog, beside)
+    assert is_complete(catalog, apart)

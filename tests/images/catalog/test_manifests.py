@@ -59,6 +59,8 @@ def test_artifact_type_defaults_to_the_type_of_the_configuration() -> None:
         a_manifest(layers=[describe(b"shown", DIGEST=compute_digest(b"hidden"))]),
         b'{"layers": [], ' + IMAGE[1:],
         a_manifest(layers=[describe(b"", digest="sha256:../../etc/passwd")]),
+        a_manifest(layers=[describe(b"", urls=["http://127.0.0.1/admin"])]),  # distribution#2795
+        a_manifest(layers=[describe(b"", URLs=["http://127.0.0.1/admin"])]),
         a_manifest(layers=[describe(b"", size=-1)]),
         a_manifest(*[b""] * (manifests.DESCRIPTORS_MAX + 1)),
         a_manifest(refers_to=IMAGE, annotations={"a": "x" * manifests.ANNOTATION_CHARS_MAX}),
@@ -94,3 +96,13 @@ def test_any_json_is_rejected_or_can_be_stored(key: str, value: object) -> None:
 def test_invalid_repository_name_is_rejected(name: str) -> None:
     with pytest.raises(CatalogError, match="STACK/NAME"):
         parse_repository(name)
+
+
+@pytest.mark.parametrize("hidden", [{"Architecture": "amd64"}, {"OS": "linux"}])
+def test_t4_24_platform_that_only_an_engine_would_read_is_rejected(hidden: dict[str, str]) -> None:
+    """The scanner would skip this image, and Podman would run it. moby/moby#16953 is of this kind."""
+    platform = {"os": "plan9", "architecture": "s390x"}
+    assert parse_manifest(WEB, an_index(manifests=[describe(b"", platform=platform)]), "", 0).children
+
+    with pytest.raises(CatalogError, match="must be written"):
+        parse_manifest(WEB, an_index(manifests=[describe(b"", platform=platform | hidden)]), "", 0)

@@ -24,7 +24,7 @@ def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.mark.parametrize("scope", [f"{IMAGE.repository}:1", f"{IMAGE.registry}/shop", IMAGE.registry, "*.org", ""])
 def test_most_specific_scope_decides(settings: Path, scope: str) -> None:
     for default, scoped in ((ACCEPT, REJECT), (REJECT, ACCEPT), (ACCEPT, [*ACCEPT, {"type": "signedBy"}])):
-        policy = {"default": default, "transports": {"docker": {scope: scoped}}}
+        policy = {"default": default, "transports": {"docker": {scope: scoped, "*.0.0.1": ACCEPT}}}
         (settings / "policy.json").write_text(json.dumps(policy))
 
         assert is_restricted(IMAGE) is (scoped != ACCEPT)
@@ -32,9 +32,14 @@ def test_most_specific_scope_decides(settings: Path, scope: str) -> None:
 
 @pytest.mark.parametrize(
     ("file", "content"),
-    [("policy.json", "{"), ("registries.conf", f'[[registry]]\nlocation = "{IMAGE.registry}"\nblocked = true')],
+    [
+        ("policy.json", "{"),
+        ("registries.conf", f'[[registry]]\nlocation = "{IMAGE.registry}"\nblocked = true'),
+        ("policy.json", json.dumps({"default": REJECT, "transports": {"docker": {IMAGE.registry: ACCEPT}}})),
+        ("auth.json", json.dumps({"credHelpers": {IMAGE.registry: "ecr-login"}})),
+    ],
 )
-def test_blocked_registry_and_invalid_policy_are_restrictions(settings: Path, file: str, content: str) -> None:
+def test_settings_that_only_podman_can_apply_are_restrictions(settings: Path, file: str, content: str) -> None:
     assert not is_restricted(IMAGE)
     (settings / file).write_text(content)
 

@@ -19,6 +19,8 @@ def parse(packages: list[dict[str, str]], distribution: str, log: bytes = b"", *
 def test_no_findings_mean_nothing_without_packages_or_a_covered_distribution() -> None:
     assert parse([PACKAGE], "debian").gap == parse([PACKAGE | {"type": "python"}], "").gap == ""
     assert "no package" in parse([], "debian").gap
+    assert "none of its packages" in parse([PACKAGE | {"type": "python"}], "debian").gap
+    assert parse([PACKAGE | {"type": "binary"}], "busybox").gap == ""
     assert "not recognized" in parse([PACKAGE], "").gap
     assert "'debian 9'" in parse([PACKAGE], "debian", b"DEBUG no OS found in the DB for the given criteria").gap
 

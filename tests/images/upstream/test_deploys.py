@@ -6,12 +6,14 @@ import time
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from typer.testing import CliRunner
 
 from lab.ports import a_free_port
 from lab.registry import INSECURE, PASSWORD, USERNAME, registry
 from lab.signing import Repository, public_pem
+from swarmlet.api.deploy import image_pins
 from swarmlet.api.deploy.image_pins import ImagePinner
 from swarmlet.api.sessions.policy import admit_debug_container
 from swarmlet.cli.main import app
@@ -29,6 +31,7 @@ from swarmlet.model.transaction import Delete, Transaction
 from swarmlet.node.exec.requests import DebugRequest
 from swarmlet.node.runtime.interface import ImageUnavailable
 from swarmlet.workloads.admission import Refused
+from swarmlet.workloads.controllers.stacks.commands import build_scale
 from tests.api.api_builders import TOKEN
 from tests.images.upstream.upstream_builders import Deployer
 
@@ -257,3 +260,75 @@ async def test_a_debug_container_is_pinned_and_cannot_use_another_stack_s_image(
     assert await debug("swarmlet.internal/shop/tools:1") == tools
     with pytest.raises(Refused, match="may not use"):
         await debug(foreign)
+
+
+async def test_rules_see_the_name_as_written(deployer: Deployer, repository: Repository) -> None:
+    repository.push("latest")
+    await deployer.change("PUT /v1/policies/shop/rules/stable", expression="!service.image.endsWith(':latest')")
+    await deployer.change("PUT /v1/policies/shop/rules/pinned", expression="service.resolved_image.contains('@')")
+
+    assert "rule stable" in await deployer.refusal(f"{repository.name}:latest")
+    await deployer.change("PUT /v1/policies/shop/rules/one", expression="service.image.endsWith(':1')")
+    task = Task.model_construct(id="a", service="shop.web", template=await deployer.deploy(f"{repository.name}:1"))
+    assert build_scale(deployer.state, "shop.web", 2).operations
+    debug = DebugRequest(image=f"{repository.name}:latest", command=["sh"])
+    with pytest.raises(Refused, match="rule one"):
+        await admit_debug_container(deployer.peer, DEPLOYER_OF_SHOP, task, debug)
+
+
+async def test_requirements_need_a_written_digest_or_version_and_accept_a_build(
+    deployer: Deployer, repository: Repository
+) -> None:
+    repository.push("latest")
+    await deployer.change("PATCH /v1/policies/shop", required=["no-latest"])
+    assert "names no version" in await deployer.refusal(repository.name)
+    await deployer.change("PATCH /v1/policies/shop", required=["digest", "no-latest"])
+
+    assert "has no digest" in await deployer.refusal(f"{repository.name}:1")
+    await deployer.deploy(repository.pinned)
+    await deployer.deploy((await push(deployer, "shop/web")).replace(":1@", ":latest@"))
+
+
+async def test_an_image_that_its_registry_lacks_is_refused_unless_a_node_has_it(
+    deployer: Deployer, repository: Repository
+) -> None:
+    """goharbor/harbor#20764."""
+    loaded = f"{repository.name}:loaded"
+
+    async def inspect(name: str) -> None:
+        if name != loaded:
+            raise ImageUnavailable(name, "it is not here")
+
+    deployer.peer.images.preloaded.inspect_local = inspect
+    revision = deployer.state.revision
+
+    for name in (f"{repository.name}:typo", f"{repository.name}@sha256:{'1' * 64}"):
+        assert "has no such image, and no node has it" in await deployer.refusal(name)
+    assert "has no such image" in await deployer.refusal(loaded, pull_policy="always")
+    assert deployer.state.revision == revision
+    assert (await deployer.deploy(loaded)).image == loaded
+
+
+async def test_a_blocking_scan_policy_refuses_every_unpinned_image(deployer: Deployer) -> None:
+    await deployer.change("PATCH /v1/policies/shop", vulnerabilities={"action": "block"})
+
+    for name in ("127.0.0.1:1/web:1", f"127.0.0.1:1/web@sha256:{'1' * 64}", "localhost/web:1"):
+        assert "vulnerabilities of its image are unknown" in await deployer.refusal(name)
+
+
+@pytest.mark.parametrize("status", [429, None], ids=["rate limit", "stall"])
+async def test_a_cached_tag_is_deployed_while_the_registry_limits_or_stalls(
+    deployer: Deployer, settings: Path, monkeypatch: pytest.MonkeyPatch, status: int | None
+) -> None:
+    """goharbor/harbor#19899 and #18270."""
+
+    async def respond(_request: web.BaseRequest) -> web.Response:
+        return web.Response(status=status) if status else await asyncio.Future()
+
+    with registry(settings, port=(port := a_free_port())) as (address, _):
+        repository = Repository(address)
+        await deployer.peer.images.resolver.resolve(f"{repository.name}:1")
+    monkeypatch.setattr(image_pins, "REGISTRY_TIMEOUT_S", 0.2)
+
+    async with RawTestServer(respond, port=port):
+        assert (await deployer.deploy(f"{repository.name}:1", "cached image")).image == repository.pinned

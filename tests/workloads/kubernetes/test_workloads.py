@@ -14,7 +14,7 @@ from swarmlet.workloads.kubernetes.names import config_map_keys, to_dns_label, u
 from tests.workloads.kubernetes.kubernetes_builders import export_web, exported, kinds, only_manifest, untranslated_keys
 
 MEANS_NOTHING_THERE = {
-    ServiceSpec: ["optional_dependencies", "has_dns_round_robin"],
+    ServiceSpec: ["optional_dependencies", "has_dns_round_robin", "written_image"],
     TaskTemplate: [
         *(each.ciphertext_field for each in SensitiveField),
         "scraped_ports",

@@ -1,7 +1,8 @@
 """Pull images into Podman, through the agent where possible. The caller deduplicates concurrent pulls.
 
 - A fully qualified name is pulled from the agent's loopback endpoint, and then renamed to its own repository.
-- If the cluster cannot supply an upstream image, as without a quorum, Podman pulls it from its registry.
+- If the agent cannot supply an upstream image, Podman pulls it from its registry, but only while it has no pushed
+  image: a registry can fail for the agent on purpose, and then name a cached private layer (see `pulling.source`).
 - An image that is present needs no request to anything but Podman.
 """
 
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from swarmlet.errors import SwarmletError
+from swarmlet.images.upstream.errors import ImageNotFound
 from swarmlet.images.upstream.short_names import LOCAL, is_short_name
 from swarmlet.model.image_cache import LOOPBACK_REPOSITORY, digest_tag_name
 from swarmlet.model.image_reference import DOCKER_HUB, ImageReference
@@ -28,6 +30,7 @@ from swarmlet.node.runtime.podman.signed_images import verify_once
 from swarmlet.node.runtime.podman.streams import read_json_lines
 
 if TYPE_CHECKING:
+    from swarmlet.images.pulling.endpoint import PullEndpoint
     from swarmlet.images.pulling.source import ImageSource
 
 NO_REGISTRY = "no unqualified-search registries"
@@ -86,6 +89,9 @@ class ImagePuller:
             reason = error.message if isinstance(error, ImageUnavailable) else str(error)
             if is_pushed(reference.repository):
                 raise ImageUnavailable(image, reason) from None
+            if await self._has_pushed_images():
+                kind = ImageNotInRegistry if isinstance(error, ImageNotFound) else ImageUnavailable
+                raise kind(image, reason) from None
             log.warning("pulling_image_directly", image=image, reason=reason)
             try:
                 return await self._pull_directly(image, is_present)
@@ -94,13 +100,15 @@ class ImagePuller:
         return await self._pull_directly(image, is_present)
 
     async def _pull_from_agent(self, source: "ImageSource", image: str, reference: ImageReference) -> str:
-        async with source.serve(reference) as endpoint:
-            try:
-                image_id = await self._run_pull(image, endpoint.name, endpoint.password)
-            except (ImageUnavailable, EngineRefused) as error:
-                if "Source image rejected" in str(error):
-                    raise ImageUnavailable(image, POLICY_HINT) from None
-                raise endpoint.failure or error from None
+        image_id = ""
+        try:
+            async with source.serve(reference) as endpoint:
+                image_id = await self._pull_from_endpoint(image, endpoint)
+        except SwarmletError:
+            if image_id:  # it may have borrowed a private layer
+                async with self._naming_lock:
+                    await self._engine.remove_image(endpoint.name)
+            raise
         names = {digest_tag_name(reference.repository, endpoint.digest)}
         names |= set() if reference.digest else {f"{reference.repository}:{reference.effective_tag}"}
         async with self._naming_lock:  # Podman 4 loses one of two concurrent changes to an image's names
@@ -112,6 +120,18 @@ class ImagePuller:
                 await self._engine.tag_image(image_id, name)
             await self._engine.untag_image(image_id, endpoint.name)
         return endpoint.digest
+
+    async def _pull_from_endpoint(self, image: str, endpoint: "PullEndpoint") -> str:
+        try:
+            return await self._run_pull(image, endpoint.name, endpoint.password)
+        except (ImageUnavailable, EngineRefused) as error:
+            if "Source image rejected" in str(error):
+                raise ImageUnavailable(image, POLICY_HINT) from None
+            raise endpoint.failure or error from None
+
+    async def _has_pushed_images(self) -> bool:
+        names = (name for listed in await self._engine.list_images() for name in listed.names)
+        return any(is_pushed(name) or f"/{LOOPBACK_REPOSITORY}:" in name for name in names)
 
     async def _pull_directly(self, image: str, is_present: bool) -> str:
         before = {listed.id: listed.names for listed in await self._engine.list_images()}

@@ -47,7 +47,8 @@ def _replicas_max(spec: ServiceSpec) -> int:
 
 _FIELDS = {
     "name": CelField("string", "", lambda spec: spec.name),
-    "image": CelField("string", "image", lambda spec: spec.template.image),
+    "image": CelField("string", "image", lambda spec: spec.image_as_written),
+    "resolved_image": CelField("string", "image", lambda spec: spec.template.image),
     "entrypoint": CelField(_TEXTS, "entrypoint", lambda spec: [*(spec.template.entrypoint or ())]),
     "command": CelField(_TEXTS, "command", lambda spec: [*(spec.template.command or ())]),
     "environment": CelField(_TEXTS, "environment", lambda spec: [*spec.template.environment]),

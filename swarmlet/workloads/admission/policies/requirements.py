@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from swarmlet.errors import quote_for_message
 from swarmlet.model.image_reference import ImageReference
-from swarmlet.model.images import UNBUILT_DIGEST
+from swarmlet.model.images import UNBUILT_DIGEST, is_pushed
 from swarmlet.model.policy import ImageSigner, PolicyRequirement
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import RestartCondition, ServiceSpec
@@ -53,16 +53,17 @@ def check_image_signature(
 
 
 def _digest(spec: ServiceSpec) -> Iterator[RuleViolation]:
-    image = ImageReference.parse(spec.template.image)
+    image = ImageReference.parse(spec.image_as_written)
     if image is None or not image.digest:
-        yield RuleViolation("image", f"{quote_for_message(spec.template.image)} has no digest; write NAME@sha256:…")
+        yield RuleViolation("image", f"{quote_for_message(spec.image_as_written)} has no digest; write NAME@sha256:…")
 
 
 def _no_latest(spec: ServiceSpec) -> Iterator[RuleViolation]:
-    image = ImageReference.parse(spec.template.image)
-    if image is None or image.effective_tag == "latest":
+    image = ImageReference.parse(spec.image_as_written)
+    is_built = image is not None and is_pushed(image.repository) and image.digest  # a build cannot choose its tag
+    if image is None or (image.effective_tag == "latest" and not is_built):
         yield RuleViolation(
-            "image", f"{quote_for_message(spec.template.image)} names no version; write a tag other than 'latest'"
+            "image", f"{quote_for_message(spec.image_as_written)} names no version; write a tag other than 'latest'"
         )
 
 

@@ -116,7 +116,9 @@ def diff_service_specs(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldChange,
         for each, text in after.items()
         if before.get(each, text) != text
     )
-    return tuple(map(_truncate, (*_diff_values("", _to_dict(old), _to_dict(new)), *unread)))
+    is_respelled = old.template.image == new.template.image and old.written_image != new.written_image
+    respelled = [FieldChange("image", old.image_as_written, new.image_as_written)] if is_respelled else []
+    return tuple(map(_truncate, (*respelled, *_diff_values("", _to_dict(old), _to_dict(new)), *unread)))
 
 
 def _truncate(change: FieldChange) -> FieldChange:
@@ -137,7 +139,7 @@ def _change(id_: ServiceId, before: Versioned[Service] | None, after: Versioned[
 
 def _to_dict(spec: ServiceSpec) -> dict[str, Any]:
     internal = {"salt", *(each.ciphertext_field for each in SensitiveField)}
-    plain = spec.model_dump(mode="json", exclude={"template": internal, "ingress": True})
+    plain = spec.model_dump(mode="json", exclude={"template": internal, "ingress": True, "written_image": True})
     return {**plain, "ingress": dict(map(_route, spec.ingress))}
 
 

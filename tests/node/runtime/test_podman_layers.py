@@ -1,0 +1,122 @@
+"""Real Podman reuses cached layers by digest. A deployer must not get another stack's layer that way."""
+
+import asyncio
+import io
+import json
+import tarfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from lab.ports import a_free_port
+from lab.registry import INSECURE
+from lab.scanners import pack_layer
+from swarmlet.images.catalog.manifests import OCI_MANIFEST, compute_digest
+from swarmlet.images.pulling.source import ImageSource
+from swarmlet.images.upstream.errors import UpstreamUnavailable
+from swarmlet.model.ids import NodeId
+from swarmlet.model.service.container import PullPolicy
+from swarmlet.node.runtime.interface import ImageNotInRegistry, ImageUnavailable
+from swarmlet.node.runtime.podman.runtime import PodmanRuntime
+from tests.api.api_builders import TOKEN
+from tests.api.registry.registry_builders import Registry
+from tests.images.oci_builders import a_manifest
+from tests.images.upstream.upstream_builders import Deployer, deployer, settings
+from tests.node.runtime import podman_service
+from tests.node.runtime.podman_service import PodmanService
+from tests.node.runtime.test_podman_registry import a_container_of
+
+__all__ = ["deployer", "settings"]
+pytestmark = pytest.mark.engine
+SECRET, PUBLIC = pack_layer({"secret": b"the bank's"}), pack_layer({"public": b""})
+
+
+def a_config(layer: bytes, author: str) -> bytes:
+    rootfs = {"type": "layers", "diff_ids": [compute_digest(layer)]}
+    return json.dumps({"architecture": "amd64", "os": "linux", "author": author, "rootfs": rootfs}).encode()
+
+
+class Node:
+    """A node that has pulled an image of the stack `bank`, and an upstream registry that serves any files."""
+
+    def __init__(self, deployer: Deployer, engine: PodmanService, runtime: PodmanRuntime, address: str) -> None:
+        self.deployer, self.engine, self.runtime, self.address = deployer, engine, runtime, address
+        self.files: dict[str, bytes] = {}
+        self.serves_only_podman = False
+
+    async def push(self, name: str, layer: bytes, config: bytes) -> str:
+        registry = Registry(self.deployer.api.session, TOKEN)
+        for blob in (layer, config):
+            await registry.push_blob(name, blob)
+        return f"swarmlet.internal/{name}@{await registry.push_manifest(name, a_manifest(layer, config=config))}"
+
+    def publish(self, tag: str, layer: bytes) -> str:
+        """Publish an image. The registry has its layer only if that is the public one."""
+        manifest = a_manifest(layer, config=(config := a_config(layer, tag)))
+        self.files |= {f"manifests/{name}": manifest for name in (tag, compute_digest(manifest))}
+        self.files |= {f"blobs/{compute_digest(blob)}": blob for blob in (config, PUBLIC)}
+        return f"{self.address}/web:{tag}"
+
+    async def respond(self, request: web.BaseRequest) -> web.Response:
+        if self.serves_only_podman and "aiohttp" in request.headers["User-Agent"]:
+            return web.Response(status=503)
+        content = b"" if request.path == "/v2/" else self.files.get(request.path.removeprefix("/v2/web/"))
+        return web.Response(status=404) if content is None else web.Response(body=content, content_type=OCI_MANIFEST)
+
+
+@pytest.fixture
+async def node(deployer: Deployer, settings: Path, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Node]:
+    if reason := podman_service.missing():
+        pytest.skip(reason)
+    port = a_free_port()
+    await asyncio.to_thread((settings / "registries.conf").write_text, INSECURE.format(address=f"127.0.0.1:{port}"))
+    with podman_service.podman_service(tmp_path_factory.mktemp("layers")) as service:
+        runtime = PodmanRuntime(service.url, "test", NodeId("00000000000000aa"), settings)
+        runtime.puller.source = ImageSource(deployer.peer.images)
+        node = Node(deployer, service, runtime, f"127.0.0.1:{port}")
+        async with RawTestServer(node.respond, port=port):
+            await runtime.ensure_image(await node.push("bank/api", SECRET, a_config(SECRET, "bank")))
+            yield node
+        await runtime.close()
+
+
+@pytest.mark.parametrize("serves_only_podman", [False, True])
+async def test_t8_8_upstream_manifest_cannot_borrow_a_cached_layer(node: Node, serves_only_podman: bool) -> None:
+    name, node.serves_only_podman = node.publish("thief", SECRET), serves_only_podman
+    before = await node.runtime.image_cache()
+
+    for policy in (PullPolicy.MISSING, PullPolicy.NEVER):
+        with pytest.raises(ImageUnavailable):
+            await node.runtime.ensure_image(name, policy)
+
+    assert await node.runtime.image_cache() == before
+
+
+async def test_t8_8_configuration_cannot_borrow_a_cached_layer_or_image(node: Node) -> None:
+    with pytest.raises(ImageUnavailable):
+        await node.runtime.ensure_image(await node.push("thief/copy", PUBLIC, a_config(SECRET, "bank")))
+    try:
+        await node.runtime.ensure_image(name := await node.push("thief/forged", PUBLIC, a_config(SECRET, "thief")))
+    except ImageUnavailable:
+        return  # a newer Podman compares the layers with the configuration
+    with node.engine.client() as client:
+        container = await node.runtime.create(a_container_of(name))
+        with tarfile.open(fileobj=io.BytesIO(client.api.get(f"/containers/{container}/export").content)) as root:
+            assert {"public", "secret"} & {*root.getnames()} == {"public"}
+
+
+async def test_node_fetches_for_podman_when_no_voter_resolves_the_name(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object) -> None:
+        raise UpstreamUnavailable("no voter could resolve it")
+
+    monkeypatch.setattr(node.deployer.peer.images.resolver, "resolve", fail)
+
+    for tag in ("first", "with-a-cached-layer"):
+        assert await node.runtime.ensure_image(node.publish(tag, PUBLIC))
+    with pytest.raises(ImageNotInRegistry, match="no voter"):
+        await node.runtime.ensure_image(f"{node.address}/web:none")
