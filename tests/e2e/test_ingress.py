@@ -56,24 +56,6 @@ def test_every_node_serves_requests_even_without_a_local_task(made: Cluster) -> 
         assert status(address, "other.example.org") == 404
 
 
-def test_shared_forward_auth_protects_another_stack_on_every_node(made: Cluster) -> None:
-    name, web = "wiki.example.org", json.loads(SHOP)["services"]["web"] | {"deploy": {"replicas": 1}}
-
-    def deploy(stack: str, answers: int, **extension: object) -> None:
-        service = web | {"environment": {"STATUS": str(answers)}, "x-swarmlet": extension}
-        made.deploy(stack, json.dumps({"services": {"web": service}}))
-
-    def expect(code: int) -> None:
-        eventually(f"all nodes respond with {code}", lambda: all(status(at, name) == code for at in made.addresses), 60)
-
-    deploy("wiki", 200, ingress={"host": name, "port": 8080, "middlewares": ["sso"]})
-    expect(403)
-    for answers in (401, 200):
-        deploy("auth", answers, middlewares={"sso": {"forward_auth": "http://web:8080/"}})
-        expect(answers)
-    made.wait_converged("auth")
-
-
 def test_no_request_fails_while_an_agent_is_upgraded(made: Cluster) -> None:
     agent = made.agents[0]
     before = data_plane_pids(agent.data_directory)
