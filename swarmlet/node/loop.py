@@ -11,7 +11,7 @@
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from types import MappingProxyType
 
 import structlog
@@ -37,7 +37,14 @@ from swarmlet.node.runtime.interface import (
     Runtime,
 )
 from swarmlet.node.settings import NodeSettings
-from swarmlet.node.tasks.events import ContainerListed, Event, LeaseExtended, RetryRequested, VolumesChanged
+from swarmlet.node.tasks.events import (
+    ContainerListed,
+    Event,
+    HostShuttingDown,
+    LeaseExtended,
+    RetryRequested,
+    VolumesChanged,
+)
 from swarmlet.node.tasks.redaction import redact_message
 from swarmlet.node.tasks.runner import RunnerContext, TaskRunner, TaskVolumes
 from swarmlet.node.tasks.state import LocalTaskState
@@ -45,6 +52,7 @@ from swarmlet.node.tasks.state import LocalTaskState
 log = structlog.get_logger()
 
 DEFAULTS = NodeSettings()
+SHUTDOWN_POLL_S = 0.1
 RETRYABLE_PHASES = (Phase.PENDING, Phase.BACKOFF)
 NO_DEVICES: DeviceCatalog = MappingProxyType({})
 NOTHING_UNREADABLE: Mapping[TaskId, str] = MappingProxyType({})
@@ -108,6 +116,7 @@ class NodeReconciler:
         self._desired_changed = asyncio.Event()
         self._listing_wanted = asyncio.Event()
         self._listed = False
+        self._is_host_stopping = False
         self._runners: dict[TaskId, TaskRunner] = {}
         self._statuses: dict[TaskId, TaskStatus] = {}
         self._leases: dict[TaskId, float] = {}
@@ -169,6 +178,24 @@ class NodeReconciler:
             raise NothingToRetry(task, status.phase.value)
         log.info("task_retry_requested", task=task, phase=status.phase.value, message=status.message)
         runner.handle_event(RetryRequested())
+
+    async def stop_tasks_for_shutdown(self) -> None:
+        """Drain and stop all tasks, each by its own rules, and wait until none runs or the time is up."""
+        self._is_host_stopping = True
+        templates = [task.template for task in self.local_tasks()]
+        drain_s, settings = self._settings.drain_s, self._settings
+        needed_s = max((max(each.drain_s, drain_s) + each.stop_grace_period_s for each in templates), default=0.0)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(needed_s + settings.query_timeout_s, settings.shutdown_timeout_s)):
+                while True:
+                    # Repeated, because a runner replaces its machine after a fault.
+                    for runner in list(self._runners.values()):
+                        if not runner.task_state.is_host_stopping:
+                            runner.handle_event(HostShuttingDown())
+                    if not any(runner.task_state.is_active for runner in self._runners.values()):
+                        return
+                    await asyncio.sleep(SHUTDOWN_POLL_S)
+        log.warning("tasks_left_running_at_shutdown")
 
     async def send_signal(self, task: TaskId, number: int) -> None:
         """Signal a task's container, if it has one. Raises `ContainerRuntimeError`, `TimeoutError`."""
@@ -268,6 +295,8 @@ class NodeReconciler:
         desired = self._desired
         assert desired is not None
         for task_id, task in desired.items():
+            if self._is_host_stopping and task_id not in self._runners:
+                continue
             # After the first listing every container has a runner, so a task without a runner has no container.
             existing = self._runners.get(task_id)
             runner = existing or self._spawn(task_id, absent=self._listed)

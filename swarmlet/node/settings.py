@@ -66,3 +66,5 @@ class NodeSettings(Struct, frozen=True):
     """Timeout of one create or start, including queueing behind hundreds of others."""
     query_timeout_s: float = 30.0
     """Timeout of one listing or removal. Also added to stop grace periods and command probe timeouts."""
+    shutdown_timeout_s: float = 280.0
+    """The longest wait for tasks to stop at the host's shutdown. Below `TimeoutStopSec` of the agent's units."""

@@ -622,3 +622,15 @@ async def test_partly_unreadable_task_keeps_its_container_but_gets_no_new_one() 
 
         assert {each.spec.task for each in engine.containers.values()} == {kept.id, unread.id}
         assert not node.calls("stop", "remove")
+
+
+async def test_host_shutdown_stops_tasks_and_starts_no_new_ones() -> None:
+    async with a_node() as node:
+        node.loop.set_desired_tasks([a_task()])
+        await node.until_phase(Phase.RUNNING)
+
+        node.loop.set_desired_tasks([a_task(), a_task("t2")])
+        await node.loop.stop_tasks_for_shutdown()
+
+        assert [container.state for container in await node.runtime.list()] == [ContainerState.EXITED]
+        assert node.status().phase is Phase.PENDING

@@ -8,6 +8,7 @@ from functools import partial
 import structlog
 from typing_extensions import override
 
+from swarmlet._util.systemd import is_shutting_down
 from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
 from swarmlet.agent.components.cluster import ClusterComponent
@@ -163,6 +164,14 @@ class TasksComponent(AgentComponent):
             self._secrets.run(changed, self.loop.send_signal),
             self._templates.run(cluster.node_id, lambda: cluster.state, changed),
         ]
+
+    @override
+    async def stop(self) -> None:
+        # Tasks outlive a restart of the agent, but not one of the host.
+        if self.loop.local_tasks() and await is_shutting_down():
+            log.info("host_shutting_down")
+            await self.loop.stop_tasks_for_shutdown()
+            await self.evidence.recorder.wait_for_records()
 
     @override
     def problems(self) -> list[str]:

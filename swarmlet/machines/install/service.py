@@ -15,6 +15,7 @@ from typing import NamedTuple
 from swarmlet.errors import SwarmletError
 from swarmlet.machines.install.config_file import default_config_path
 from swarmlet.node.config import Config
+from swarmlet.node.runtime.podman.host_config import TASK_PROFILE, TASK_PROFILE_SOURCE, needs_task_profile
 from swarmlet.volumes.storage import helper
 
 SYSTEMCTL_TIMEOUT_S = 30.0
@@ -48,6 +49,9 @@ def start_agent(config: Config) -> StartedAgent:
         return _start_detached(argv, config.data_dir / LOG_FILE)
     if is_root:
         install_volume_helper(config.volumes.dir, SYSTEM_UNITS)
+        if needs_task_profile():  # even without crun, which Podman prefers as soon as it is installed
+            TASK_PROFILE.write_text(TASK_PROFILE_SOURCE.read_text())
+            _run_setup_command(["apparmor_parser", "--replace", str(TASK_PROFILE)])
         return _start_systemd_service(argv, "swarmlet.service", SYSTEM_UNITS)
     return _start_systemd_service(argv, "swarmlet-user.service", Path.home() / ".config/systemd/user", "--user")
 
@@ -60,11 +64,13 @@ def install_volume_helper(directory: Path, units: Path) -> None:
     _write_unit(units / "swarmlet-volumes.service", "swarmlet-volumes.service", "ExecStart", command)
 
 
-def _write_unit(unit: Path, template: str, key: str, value: str) -> None:
+def _write_unit(unit: Path, template: str, key: str = "", value: str = "") -> None:
     if not unit.exists():
         text = (files("swarmlet.node.config") / "systemd" / template).read_text()
+        if key:
+            text = re.sub(rf"(?m)^{key}=.*$", lambda _: f"{key}={value.replace('%', '%%')}", text)
         unit.parent.mkdir(parents=True, exist_ok=True)
-        unit.write_text(re.sub(rf"(?m)^{key}=.*$", lambda _: f"{key}={value.replace('%', '%%')}", text))
+        unit.write_text(text)
 
 
 def _quote_command(argv: list[str]) -> str:
@@ -73,12 +79,16 @@ def _quote_command(argv: list[str]) -> str:
 
 def _start_systemd_service(argv: list[str], template: str, units: Path, *scope: str) -> StartedAgent:
     _write_unit(units / "swarmlet.service", template, "ExecStart", _quote_command(argv))
-    enable = ["systemctl", *scope, "enable", "--now", "swarmlet"]  # this also reloads the unit files
-    try:
-        subprocess.run(enable, check=True, capture_output=True, text=True, timeout=SYSTEMCTL_TIMEOUT_S)
-    except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
-        raise AgentNotStarted(f"this host is a member, but `{' '.join(enable)}` failed: {error.stderr!s}") from error
+    _write_unit(units / "libpod-.scope.d/swarmlet.conf", "libpod-scope.conf")
+    _run_setup_command(["systemctl", *scope, "enable", "--now", "swarmlet"])  # this also reloads the unit files
     return StartedAgent(" ".join(("journalctl", *scope, "-u", "swarmlet")))
+
+
+def _run_setup_command(argv: list[str]) -> None:
+    try:
+        subprocess.run(argv, check=True, capture_output=True, text=True, timeout=SYSTEMCTL_TIMEOUT_S)
+    except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
+        raise AgentNotStarted(f"this host is a member, but `{' '.join(argv)}` failed: {error.stderr!s}") from error
 
 
 def _start_detached(argv: list[str], log: Path) -> StartedAgent:

@@ -6,6 +6,7 @@ affect neither a template's size nor its revision.
 
 import base64
 from enum import StrEnum
+from posixpath import normpath
 from typing import Annotated, Literal
 
 from pydantic import Field
@@ -177,3 +178,10 @@ class ContainerOptions(FrozenModel):
     stdin_open: bool = False
     annotations: dict[str, str] = Field(default_factory=dict)
     logging: Logging = Logging()
+
+
+def is_kernel_mount_target(target: str) -> bool:
+    """Return whether a mount would replace files that the OCI runtime trusts while it sets a container up."""
+    path = normpath("/" + target.lstrip("/"))
+    is_device = path in ("/dev", "/dev/null", "/dev/console", "/dev/ptmx")
+    return is_device or f"{path}/".startswith(("/dev/pts/", "/proc/"))

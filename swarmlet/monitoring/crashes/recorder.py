@@ -68,6 +68,11 @@ class CrashRecorder:
         finally:
             await self._scope.close()
 
+    async def wait_for_records(self) -> None:
+        """Wait a limited time for the records in progress to be written."""
+        if recordings := [watched.recording for watched in self._watched.values() if watched.recording is not None]:
+            await asyncio.wait(recordings, timeout=2 * RECORD_TIMEOUT_S)
+
     # Events from the node loop
 
     def on_task_step(self, knowledge: LocalTaskState, event: events.Event) -> None:

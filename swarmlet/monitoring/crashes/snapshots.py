@@ -194,10 +194,13 @@ class TaskSnapshotCollector:
             "memory_limit_bytes": journal.gauges.memory_limit_bytes or template.limits.memory_bytes or None,
             "pids_limit": journal.gauges.pids_limit or template.limits.pids or None,
         }
+        end = self._with_sender(journal.describe_termination(self._end, mask), mask) if self._end else None
+        if end is not None and end.by is TerminationCause.OUT_OF_MEMORY and vitals.gauges.memory_peak_bytes is None:
+            limits["memory_peak_bytes"] = None  # the last sample predates the real peak
         command = vitals.command or (*(template.entrypoint or ()), *(template.command or ()))
         return TaskSnapshot(
             at=(vitals.finished_at if self._is_unseen else None) or self._at,
-            end=self._with_sender(journal.describe_termination(self._end, mask), mask) if self._end else None,
+            end=end,
             started_at=vitals.started_at,
             was_ready=journal.was_ready,
             command=tuple(map(mask, command[:ITEMS_MAX])),

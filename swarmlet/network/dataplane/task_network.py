@@ -36,10 +36,6 @@ from swarmlet.network.service_ips.udp import ForwardDatagram, ServiceIpUdpListen
 ALL_ADDRESSES = "0.0.0.0"
 FIREWALL_CHECK_INTERVAL_S = 60.0
 AGENT_ABSENCE_MAX_S = 5.0
-FORWARDING_BLOCKED_MESSAGE = (
-    "a firewall on this node blocks forwarding between tasks, so they can't reach each other's "
-    "IP addresses: allow it, for example with 'ufw route allow from {containers}'"
-)
 
 log = structlog.get_logger()
 
@@ -66,7 +62,7 @@ class TaskNetwork:
         without this process. For `shared`, see `ServiceIpUdpListener`.
         """
         self.at = Address(ALL_ADDRESSES, port)
-        self._known, self._containers = DiscoveryState(table), containers
+        self._known = DiscoveryState(table)
         self.notes = self._known.notes
         ranges = tuple(IPv4Network(cidr) for cidr in (virtual, containers) if cidr)
         self._received = ReceivedServiceDirectory(self._known.directory, ranges)
@@ -197,9 +193,7 @@ class TaskNetwork:
     def _update_kernel_path(self) -> None:
         if self._kernel_path is not None:
             # Without an agent, dead tasks stay in the table. Fall back to the proxy, which tries several.
-            is_on = (
-                not self._rules.is_forwarding_blocked and time.monotonic() < self._agent_seen_at + AGENT_ABSENCE_MAX_S
-            )
+            is_on = not self._rules.forwarding_problem and time.monotonic() < self._agent_seen_at + AGENT_ABSENCE_MAX_S
             self._kernel_path.update_tasks(
                 self._known.directory if self._received.has_all_clients else None, self._received.subnet, is_on=is_on
             )
@@ -216,12 +210,12 @@ class TaskNetwork:
     @property
     def problems(self) -> list[str]:
         """The current problems with listeners, firewall and kernel path."""
-        blocked = (
-            FORWARDING_BLOCKED_MESSAGE.format(containers=self._containers) if self._rules.is_forwarding_blocked else ""
-        )
         unavailable = (f"{feature}: {reason}" for feature, reason in self._unavailable.items())
         path_problem = self._kernel_path.problem if self._kernel_path is not None else ""
-        return [*unavailable, *filter(None, [self._rules.firewall_problem, blocked, path_problem])]
+        return [
+            *unavailable,
+            *filter(None, [self._rules.firewall_problem, self._rules.forwarding_problem, path_problem]),
+        ]
 
     @property
     def counters(self) -> dict[str, int]:

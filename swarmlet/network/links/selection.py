@@ -124,4 +124,5 @@ def explain_failed_probes(kinds: Iterable[LinkKind], peer: LinkEndpoint) -> str:
         LinkKind.VXLAN: f"vxlan (UDP {peer.vxlan_port})",
         LinkKind.WIREGUARD: f"wireguard (UDP {peer.wireguard_port})",
     }
-    return f"no probe gets through over {' or '.join(needs[kind] for kind in kinds)}"
+    tried = " or ".join(needs[kind] for kind in kinds)
+    return f"no probe gets through over {tried}; both firewalls must also accept all task addresses"

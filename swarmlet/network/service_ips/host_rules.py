@@ -26,9 +26,11 @@ from swarmlet.network.protocol.directory import ServiceEntry
 from swarmlet.network.protocol.egress import EgressPolicy
 from swarmlet.network.protocol.table import TCP, UDP, AllowedCaller
 from swarmlet.network.service_ips.kernel import (
+    FORWARDING_BLOCKED,
     NO_PARTS,
     NftablesTable,
     SetElementGroup,
+    describe_forwarding_fix,
     detect_firewall_problem,
     is_forwarding_blocked,
     read_ruleset_generation,
@@ -114,8 +116,8 @@ class NftablesReconciler:
         """The features that do not work on this host, with the reasons."""
         self.firewall_problem = ""
         """How a host firewall interferes with service discovery, or why that is unknown."""
-        self.is_forwarding_blocked = False
-        """True if the host blocks forwarding, so that tasks reach each other only through the proxy."""
+        self.forwarding_problem = ""
+        """Set if the host blocks forwarding, so that tasks reach only what the proxy serves."""
 
     def reconcile(self, wanted: DesiredRules) -> bool:
         """Reconcile the kernel's rules, and return whether another program had changed them."""
@@ -182,7 +184,7 @@ class NftablesReconciler:
         return was_changed
 
     def check_firewall(self) -> None:
-        """Inspect the host's ruleset and update `detect_firewall_problem` and `is_forwarding_blocked`."""
+        """Inspect the host's ruleset and update `firewall_problem` and `forwarding_problem`."""
         try:
             ruleset = self._nftables.list_ruleset()
         except NftablesError as error:
@@ -191,7 +193,9 @@ class NftablesReconciler:
         subnet = (self._wanted.subnet if self._wanted is not None else "") or "10.88.0.0/16"
         self.firewall_problem = detect_firewall_problem(ruleset, self._port, subnet)
         # The container engine only adds its exceptions when the first container starts.
-        self.is_forwarding_blocked = bool(self._bridge) and is_forwarding_blocked(ruleset, subnet)
+        is_blocked = bool(self._bridge) and is_forwarding_blocked(ruleset, subnet)
+        fix = describe_forwarding_fix(ruleset, self._containers or subnet)
+        self.forwarding_problem = f"{FORWARDING_BLOCKED}: {fix}" if is_blocked else ""
 
     def table(self, family: str, name: str) -> NftablesTable:
         """Return the handle for an nftables table, by family and name suffix."""

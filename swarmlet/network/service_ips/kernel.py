@@ -34,6 +34,11 @@ ACCEPTED_MS = 1_500
 """Longer than a client takes to retransmit its SYN, so that it also connects if a firewall drops the released SYN."""
 
 
+FORWARDING_BLOCKED = (
+    "a firewall drops packets that this host forwards, so its tasks can't reach the outside or each other"
+)
+
+
 def dns_server_ip(virtual: str) -> str:
     """Return the DNS server's IP: the first address of the service IP range, served locally on each node."""
     return str(IPv4Network(virtual)[1])
@@ -154,6 +159,18 @@ def is_forwarding_blocked(ruleset: str, subnet: str) -> bool:
     """
     tables = re.split(r"^table (?=\w)", ruleset, flags=re.MULTILINE)
     return any(_blocks_forwarding(table, subnet) for table in tables if table.startswith(("ip ", "inet ")))
+
+
+def describe_forwarding_fix(ruleset: str, containers: str) -> str:
+    """Return how to let the host's firewall forward the packets of containers."""
+    if "chain ufw-user-forward " in ruleset:
+        return f"run 'ufw route allow from {containers}'"
+    if "chain DOCKER-USER " in ruleset:
+        return (
+            f"Docker has set that policy; run 'iptables -I DOCKER-USER -s {containers} -j ACCEPT' and 'iptables -I "
+            f"DOCKER-USER -d {containers} -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT' whenever Docker starts"
+        )
+    return f"add 'ip saddr {containers} accept' and 'ct state established,related accept' to its forward chain"
 
 
 def _blocks_forwarding(table: str, subnet: str) -> bool:

@@ -49,6 +49,9 @@ LOG_LINE_CHARS_MAX = 64 * 1024
 EXEC_OUTPUT_BYTES_MAX = 64 * 1024
 """`execute` truncates a command's output to this size."""
 
+STOPPED_WITH_HOST = "stopped when its host shut down"
+"""The exit reason of a run whose exit code does not tell whether it finished its work."""
+
 LEASE_EXPIRED_EXIT_CODE = 75
 """Exit code of an exclusive task's container when its lease has expired (EX_TEMPFAIL)."""
 

@@ -99,6 +99,10 @@ class RetryRequested(Struct, frozen=True):
     """Event: a user asked to skip the backoff and retry now."""
 
 
+class HostShuttingDown(Struct, frozen=True):
+    """Event: the host is shutting down, so the task must stop although it stays assigned."""
+
+
 class TimerFired(Struct, frozen=True):
     """Event: the timer of the task's state machine (`wake_at`) fired."""
 
@@ -117,6 +121,7 @@ Event = (
     | HostPortBlocked
     | VolumesChanged
     | RetryRequested
+    | HostShuttingDown
     | TimerFired
 )
 

@@ -19,6 +19,8 @@ could otherwise reach the old one.
 8. A task that needs a lease starts only while it has one, and is stopped before it expires and the guard kills the task
 (see `model.exclusive`).
 9. A task whose volumes cannot be mounted stays pending. That uses no attempt of its restart policy.
+10. While the host shuts down, a task is drained and stopped, and nothing starts. It is then pending, not exited, since
+its exit code does not tell whether it finished its work.
 """
 
 from swarmlet.model.exclusive import EXPIRY_GRACE_S, STOP_AHEAD_S
@@ -85,7 +87,7 @@ class TaskStateMachine:
         is_running = state.state is ContainerState.RUNNING
         if state.needs_inspection and not (is_running and not state.wants_to_run and not state.stop_returned):
             self._begin(events.InspectContainer())
-        elif is_running and (not state.wants_to_run or self._lease_expiring or self._must_be_restarted()):
+        elif is_running and (not state.wants_to_run or self._must_pause() or self._must_be_restarted()):
             self._stop_after_drain(now)
         elif state.wants_to_run and not is_running:
             self._advance_start(now)
@@ -97,7 +99,7 @@ class TaskStateMachine:
     def _advance_start(self, now: float) -> None:
         state, task = self.known, self.known.task
         assert task is not None
-        if state.restarts.given_up or self._waits_until(state.restarts.due_at, now):
+        if state.is_host_stopping or state.restarts.given_up or self._waits_until(state.restarts.due_at, now):
             return
         if state.state is not None and (self._lease_expiring or state.blocked_by is not None):
             return
@@ -122,6 +124,9 @@ class TaskStateMachine:
             return False
         return not self._waits_until(state.lease.until - STOP_AHEAD_S, now)
 
+    def _must_pause(self) -> bool:
+        return self._lease_expiring or self.known.is_host_stopping
+
     def _must_be_restarted(self) -> bool:
         state = self.known
         assert state.task is not None
@@ -132,12 +137,14 @@ class TaskStateMachine:
     def _stop_after_drain(self, now: float) -> None:
         state = self.known
         since = now if self._serving else self._withdrawn_at
-        own_s = state.task.template.drain_s if state.task and state.wanted is DesiredLocalTask.STOP else 0.0
+        is_planned = state.wanted is DesiredLocalTask.STOP or (state.is_host_stopping and not self._lease_expiring)
+        own_s = state.task.template.drain_s if state.task and is_planned else 0.0
         if since is not None and self._waits_until(since + (own_s or self._settings.drain_s), now):
             return
         assert state.container is not None
         state.lease.is_stopping_task = self._lease_expiring
-        state.run.is_stopping_unhealthy = state.wants_to_run and not self._lease_expiring
+        state.run.is_stopping_unhealthy = state.wants_to_run and not self._must_pause()
+        state.run.is_stopping_with_host = state.wants_to_run and state.is_host_stopping
         grace_s = state.task.template.stop_grace_period_s if state.task else self._settings.orphan_grace_s
         grace_s = min(grace_s, EXPIRY_GRACE_S) if self._lease_expiring else grace_s
         self._begin(events.StopContainer(state.container, grace_s))
@@ -217,7 +224,7 @@ class TaskStateMachine:
         if state.task is None:
             return None
         phase = self._phase()
-        reports_health = phase is Phase.RUNNING and not self._lease_expiring
+        reports_health = phase is Phase.RUNNING and not self._must_pause()
         health = state.run.health.health if reports_health and state.run.health else Health.UNKNOWN
         readiness = state.run.readiness.health if state.run.readiness else Health.HEALTHY
         unready = phase is Phase.RUNNING and readiness is not Health.HEALTHY
@@ -266,6 +273,8 @@ class TaskStateMachine:
         state = self.known
         if state.retries.reason:
             return state.retries.reason
+        if state.is_host_stopping and phase in (Phase.PENDING, Phase.RUNNING):
+            return "its host is shutting down"
         if self._lease_expiring and phase in (Phase.PENDING, Phase.RUNNING):
             return "waiting for its lease: no leader has confirmed that it may run here"
         if state.blocked_by is not None and phase is Phase.PENDING:

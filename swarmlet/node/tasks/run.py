@@ -18,6 +18,8 @@ class CurrentRun:
         """None between runs, and for a task without a readiness probe."""
         self.is_stopping_unhealthy = False
         """The container is being stopped because its health check failed."""
+        self.is_stopping_with_host = False
+        """The container is being stopped because the host is shutting down."""
         self.is_proven = False
         """The previous run, or another task's, lasted long enough for the next one to be trusted from its start."""
         self._settings = settings
@@ -37,5 +39,5 @@ class CurrentRun:
         healthy_for_s = self.health.healthy_for_s(now) if self.health else 0.0
         self.is_proven = self.health is not None and now - self.started_at >= self._settings.steady_s
         self.health = self.readiness = None
-        self.is_stopping_unhealthy = False
+        self.is_stopping_unhealthy = self.is_stopping_with_host = False
         return healthy_for_s

@@ -22,6 +22,7 @@ from swarmlet.model.spec import CommandProbe, HealthCheck
 from swarmlet.node.runtime.interface import (
     LEASE_EXPIRED_EXIT_CODE,
     LOOPBACK,
+    STOPPED_WITH_HOST,
     Container,
     ContainerEvent,
     ContainerFailed,
@@ -111,6 +112,7 @@ class LocalTaskState:
         self.stop_returned = False
         """A stop call succeeded but the exit has not been observed yet."""
         self.lease = TaskLease()
+        self.is_host_stopping = False
         self.blocked_by: TaskId | None = None
         """The task whose container must exit before this one may start."""
 
@@ -150,6 +152,8 @@ class LocalTaskState:
         match event:
             case events.TaskAssigned() | events.LeaseExtended() | events.HostPortBlocked() | events.RetryRequested():
                 self._apply_control_event(event, now)
+            case events.HostShuttingDown():
+                self.is_host_stopping = True
             case events.VolumesChanged():
                 self.retries.record_volume_change()
             case events.ContainerListed():
@@ -371,18 +375,22 @@ class LocalTaskState:
         self.start_uncertain = False
         if exit_code == LEASE_EXPIRED_EXIT_CODE and self.lease.may_have_expired(now):
             self.lease.is_stopping_task = self.task is not None and self.task.template.needs_lease
+        if self.run.is_stopping_with_host:
+            reason = STOPPED_WITH_HOST
         why = (
             self.run.health.message
             if self.run.is_stopping_unhealthy and self.run.health is not None
             else describe_exit(exit_code, reason)
         )
-        self.last_end = RunOutcome(now, why, self._stop_cause(), exit_code)
+        self.last_end = RunOutcome(now, why, self._stop_cause(reason), exit_code)
         cant_be_run = exit_code in UNRUNNABLE_EXIT_CODES
         self._record_run_end(
             failed=self.run.is_stopping_unhealthy or exit_code != 0, why=why, now=now, unrunnable=cant_be_run
         )
 
-    def _stop_cause(self) -> TerminationCause | None:
+    def _stop_cause(self, reason: str = "") -> TerminationCause | None:
+        if reason == STOPPED_WITH_HOST:
+            return TerminationCause.STOP
         if self.lease.is_stopping_task:
             return TerminationCause.LEASE
         if self.run.is_stopping_unhealthy:
@@ -405,11 +413,12 @@ class LocalTaskState:
     def _record_run_end(
         self, failed: bool, why: str, now: float, *, unrunnable: bool = False, refused: bool = False
     ) -> None:
+        is_with_host = self.run.is_stopping_with_host
         healthy_for_s = self.run.end(now)
         lapsed, self.lease.is_stopping_task = self.lease.is_stopping_task, False
         self.stop_returned = False
         self.endpoints, self.address = (), ""
         # Losing a lease is not a failure. The task resumes when it has one again, whatever its restart policy.
-        if self.wants_to_run and self.task is not None and not lapsed:
+        if self.wants_to_run and self.task is not None and not lapsed and not is_with_host:
             policy = self.task.template.restart
             self.restarts.record_exit(policy, failed, healthy_for_s, why, now, unrunnable=unrunnable, refused=refused)

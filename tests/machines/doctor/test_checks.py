@@ -11,13 +11,21 @@ from swarmlet.machines.doctor.host.checks import (
     GIB,
     check_clock,
     check_disk_speed,
+    check_firewall,
     check_host_prerequisites,
     check_kernel,
     check_volumes,
 )
-from swarmlet.machines.doctor.host.facts import BasicHostFacts, DiskFacts, KernelFacts, PodmanFacts, VolumeFacts
+from swarmlet.machines.doctor.host.facts import (
+    BasicHostFacts,
+    DiskFacts,
+    FirewallFacts,
+    KernelFacts,
+    PodmanFacts,
+    VolumeFacts,
+)
 from swarmlet.machines.doctor.host.podman import parse_idle_timeout_s
-from swarmlet.machines.doctor.host.podman_checks import check_podman
+from swarmlet.machines.doctor.host.podman_checks import check_known_escapes, check_podman
 from swarmlet.machines.doctor.results import CheckResult
 
 Results = list[CheckResult]
@@ -37,6 +45,10 @@ def volumes(**changed: Any) -> Results:
 
 def podman(version: str = "5.4.2", **changed: Any) -> Results:
     return check_podman(PodmanFacts(version, **changed))
+
+
+def escapes(version: str, runc: str, default: str = "runc") -> Results:
+    return check_known_escapes(PodmanFacts(version, oci_runtime=default, runc_version=runc))
 
 
 def cluster(names: str = "abc", leader: str | None = "a", ingress: tuple[str, ...] = (), **changed: Any) -> Results:
@@ -62,6 +74,9 @@ FINE = {
     "a clock": check_clock(True),
     "crun on one hierarchy": podman(oci_runtime="crun"),
     "Podman 5 is told to copy no hosts file": podman(copies_hosts_file=True),
+    "runc stacks no AppArmor profiles": podman(oci_runtime="runc", lacks_task_profile=True),
+    "fixed releases": escapes("5.7.1", "1.2.8") + escapes("6.0.0", "1.3.3") + escapes("5.10.0", "1.4.0"),
+    "an old runc that is not used": escapes("5.7.1", "1.1.5", "crun"),
     "a cluster": cluster(),
     "a late answer is no wrong clock": cluster(b=surveyed(2.0, uncertainty_s=2.0)),
     "a link to a stranger": cluster(b=surveyed(links={"z": ConnectivityResult(hears=False)})),
@@ -94,6 +109,13 @@ FLAWED = {
     "warning: Podman 4.5.1 may hang": podman("4.5.1"),
     "note: Podman 4.3.1 copies": podman("4.3.1", copies_hosts_file=True),
     "failure: crun can't start": podman(oci_runtime="crun", has_hybrid_cgroups=True),
+    "failure: under crun, Podman's AppArmor": podman(oci_runtime="crun", lacks_task_profile=True),
+    "note: with Podman 5.4.2, an image can create directories on the host (CVE-2026-55686)": escapes("5.4.2", "1.3.3"),
+    "note: with runc 1.1.5+ds1, an image can reach": escapes("5.7.1", "1.1.5+ds1"),
+    "note: with runc 1.3.2, a task can write": escapes("5.7.1", "1.3.2"),
+    "failure: a firewall drops packets that this host forwards, so its tasks can't reach the outside": check_firewall(
+        FirewallFacts("10.210.1.0/24", 8423, forwarding_fix="allow it")
+    ),
     "warning: this rootless": podman(has_limits=False),
     "warning: Podman uses CNI": podman(network_backend="cni"),
     "failure: Podman has locks for 0": podman(free_locks=0),

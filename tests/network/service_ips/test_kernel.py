@@ -3,7 +3,12 @@
 import pytest
 
 from swarmlet.network.host.host_networks import find_overlapping_network
-from swarmlet.network.service_ips.kernel import detect_firewall_problem, dns_server_ip, is_forwarding_blocked
+from swarmlet.network.service_ips.kernel import (
+    describe_forwarding_fix,
+    detect_firewall_problem,
+    dns_server_ip,
+    is_forwarding_blocked,
+)
 from tests.network.network_namespace import run_in_network_namespace
 
 UFW = """
@@ -178,3 +183,11 @@ assert rules.table("ip", "_foreign").exists(), "it has not been told its subnet 
 
 def test_partial_task_list_does_not_overwrite_existing_isolation_rules() -> None:
     assert run_in_network_namespace(BEFORE_ALL_IS_KNOWN) == "True\nFalse\n"
+
+
+@pytest.mark.parametrize(
+    ("chain", "fix"),
+    [("ufw-user-forward", "ufw route allow from"), ("DOCKER-USER", "iptables -I DOCKER-USER -s"), ("own", "ip saddr")],
+)
+def test_fix_for_blocked_forwarding_suits_the_firewall(chain: str, fix: str) -> None:
+    assert f"{fix} 10.210.0.0/16" in describe_forwarding_fix(DOCKER.replace("PODMAN", chain), "10.210.0.0/16")

@@ -1,6 +1,7 @@
 """Tests from inside a container for the security defaults in docs/guides/hardening.md."""
 
 import os
+import re
 import resource
 from typing import Any
 
@@ -144,3 +145,20 @@ def test_default_limit_covers_the_reservation_and_needs_host_support() -> None:
         memory_bytes=GIB
     )
     assert apply_container_defaults(template, DefaultLimits.for_host(GIB, [], 1024, 1024)).limits == Resources()
+
+
+async def test_t9_14_a_task_creates_no_user_namespace(podman: RuntimeHarness) -> None:
+    attempt = "busybox unshare -Urn echo created 2>&1"
+
+    assert "not permitted" in await said(podman, attempt)
+    assert await said(podman, attempt, cap_add=("SYS_ADMIN", "SETFCAP")) == "created"
+
+
+async def test_t9_15_a_command_named_systemd_gets_no_writable_cgroups(
+    podman: RuntimeHarness, with_files: WithFiles
+) -> None:
+    program = {a_file("/opt/systemd", mode=0o755): b"#!/bin/sh\nbusybox grep ' /sys/fs/cgroup' /proc/mounts\n"}
+
+    mounts = await output_of(podman, with_files(a_spec(podman, command=("/opt/systemd",)), program))
+
+    assert " cgroup" in mounts and not re.search(r" cgroup2? rw", mounts)

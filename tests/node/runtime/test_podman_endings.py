@@ -4,12 +4,16 @@ import asyncio
 import os
 from pathlib import Path
 
+import pytest
+
 from swarmlet.model.ids import TaskId
 from swarmlet.node.runtime.cgroups import CgroupReader
 from swarmlet.node.runtime.interface import ContainerId, ContainerState
+from swarmlet.node.runtime.podman import observer
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.exit_reasons import ExitReasonTracker
 from swarmlet.node.runtime.podman.state_cache import ContainerObservation
+from tests.node.runtime.runtime_builders import RuntimeHarness, a_spec, all_lines, create_and_start, eventually
 
 ID = ContainerId("7d1f" * 16)
 
@@ -34,3 +38,20 @@ async def test_opening_a_cgroup_file_does_not_block_the_event_loop(tmp_path: Pat
     await asyncio.to_thread((group / "memory.events").write_text, "oom 1\noom_kill 1\n")
 
     assert (await explained).exit_reason == "ran out of memory"
+
+
+async def test_after_a_reboot_only_a_program_that_exited_by_itself_has_an_exit_code(
+    podman: RuntimeHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    finished = await create_and_start(podman, a_spec(podman, "exit 0"))
+    interrupted = await create_and_start(podman, a_spec(podman, "trap 'exit 0' TERM; echo up; sleep 600 & wait"))
+    await eventually(lambda: all_lines(podman.runtime, interrupted))
+    await podman.runtime.stop(interrupted, grace_s=30)
+    assert {each.exit_code for each in await podman.runtime.list()} == {0}
+
+    monkeypatch.setattr(observer, "boot_clock_s", lambda: 0.0)
+    after_reboot = podman.another()
+    exit_codes = {each.id: each.exit_code for each in await after_reboot.list()}
+    await after_reboot.close()
+
+    assert exit_codes == {finished: 0, interrupted: None}

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from swarmlet.model.ids import TaskId
-from swarmlet.node.runtime.interface import ContainerEvent, ContainerId, ContainerState, EventKind
+from swarmlet.node.runtime.interface import STOPPED_WITH_HOST, ContainerEvent, ContainerId, ContainerState, EventKind
 from swarmlet.node.runtime.podman.responses import ContainerInspection
 from swarmlet.node.runtime.podman.state_cache import (
     ContainerObservation,
@@ -142,14 +142,15 @@ def test_exit_code_is_valid_only_if_the_finish_follows_the_start(
     assert (seen.state, seen.exit_code) == (ContainerState.EXITED, exit_code)
 
 
-@pytest.mark.parametrize(
-    ("exit_code", "finished", "told"),
-    [(143, 150.0, None), (137, 150.0, None), (1, 150.0, 1), (0, 150.0, 0), (143, 250.0, 143)],
-)
-def test_signal_exit_before_a_reboot_has_no_exit_code(exit_code: int, finished: float, told: int | None) -> None:
-    inspection = an_inspection("exited", started=100.0, finished=finished, exit_code=exit_code)
+@pytest.mark.parametrize("exit_code", [0, 1, 137, 143])
+def test_exit_code_from_before_a_reboot_counts_only_if_it_was_witnessed(exit_code: int) -> None:
+    inspection = an_inspection("exited", started=100.0, finished=150.0, exit_code=exit_code)
+    unseen = observation_from_inspection(inspection, booted_at=200.0)
 
-    assert observation_from_inspection(inspection, booted_at=200.0).exit_code == told
+    assert (unseen.exit_code, unseen.exit_reason) == (None, STOPPED_WITH_HOST)
+    assert observation_from_inspection(inspection, unseen, booted_at=200.0) == unseen
+    assert observation_from_inspection(inspection, booted_at=200.0, is_witnessed=True).exit_code == exit_code
+    assert observation_from_inspection(inspection, booted_at=50.0).exit_code == exit_code
 
 
 def test_new_exit_is_accepted_after_the_clock_was_set_back() -> None:
@@ -177,3 +178,11 @@ def test_instant_exit_is_accepted_although_its_start_is_recorded_later() -> None
         == 0
     )
     assert observation_from_inspection(an_inspection("exited", started=100.3, finished=0.0), made).exit_code is None
+
+
+def test_exit_code_of_a_very_short_run_stays_known() -> None:
+    ended_before_its_start = an_inspection("exited", started=100.3, finished=100.0, exit_code=0)
+    first = observation_from_inspection(ended_before_its_start, created())
+
+    assert observation_from_inspection(ended_before_its_start, first).exit_code == first.exit_code == 0
+    assert observation_from_inspection(ended_before_its_start, is_witnessed=True).exit_code == 0

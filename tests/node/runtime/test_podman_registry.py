@@ -1,6 +1,8 @@
 """Tests for pulling from a registry, including pinning by digest so that all nodes get the same image."""
 
+import hashlib
 import io
+import json
 import secrets
 import shutil
 import tarfile
@@ -207,3 +209,32 @@ async def test_t7_11_image_annotations_cannot_configure_the_oci_runtime(
         await runtime.start(made)
 
     assert (f"annotation {name!r}" in str(refused.value)) is is_copied
+
+
+@pytest.mark.engine
+@pytest.mark.parametrize(
+    ("config", "problem"),
+    [({"Env": ["HOME"]}, "variable 'HOME' has no value"), ({"Volumes": {"/dev/": {}}}, "a volume at '/dev/'")],
+)
+async def test_t9_16_an_image_reads_no_variable_of_the_engine_and_replaces_no_device(
+    engine: PodmanService, runtime: PodmanRuntime, config: dict[str, object], problem: str
+) -> None:
+    name, layer, archive = f"localhost/odd:{secrets.token_hex(4)}", bytes(10_240), io.BytesIO()
+    layers = {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]}
+    files = {
+        "layer.tar": layer,
+        "config.json": json.dumps(
+            {"architecture": "amd64", "os": "linux", "config": config, "rootfs": layers}
+        ).encode(),
+        "manifest.json": json.dumps([{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]).encode(),
+    }
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        for path, content in files.items():
+            entry = tarfile.TarInfo(path)
+            entry.size = len(content)
+            tar.addfile(entry, io.BytesIO(content))
+    with engine.client() as client:
+        client.api.post("/images/load", data=archive.getvalue(), timeout=60).raise_for_status()
+
+    with pytest.raises(ContainerFailed, match=problem):
+        await runtime.start(await runtime.create(a_container_of(name)))

@@ -12,6 +12,7 @@ from swarmlet.machines.doctor.host.facts import (
     VolumeFacts,
 )
 from swarmlet.machines.doctor.results import CheckProblem, CheckResult, build_check_results
+from swarmlet.network.service_ips.kernel import FORWARDING_BLOCKED
 
 MIB, GIB = 1 << 20, 1 << 30
 FULL_BYTES, LOW_BYTES, AMPLE_BYTES, LOW_SHARE = 64 * MIB, GIB, 20 * GIB, 0.05
@@ -142,7 +143,7 @@ def check_kernel(facts: KernelFacts) -> list[CheckResult]:
 
 
 def check_firewall(facts: FirewallFacts) -> list[CheckResult]:
-    """Report firewall rules that drop task traffic. These are warnings, since the analysis is heuristic."""
+    """Report firewall rules that drop task traffic."""
     problems, port = [], facts.dns_port
     if facts.drops_dns:
         fix = f"ufw allow from {facts.containers} to any port {port}, and the same for {port + 1}"
@@ -151,9 +152,8 @@ def check_firewall(facts: FirewallFacts) -> list[CheckResult]:
                 "warning", "a firewall drops packets from tasks to this host, so service discovery does not work", fix
             )
         )
-    if facts.drops_forwarded:
-        fix = f"accept forwarded packets from {facts.containers}, as `ufw route allow from {facts.containers}` does"
-        problems.append(CheckProblem("warning", "a firewall drops packets that this host forwards for its tasks", fix))
+    if facts.forwarding_fix:
+        problems.append(CheckProblem("failure", FORWARDING_BLOCKED, facts.forwarding_fix))
     return build_check_results("firewall", problems, "no default policy drops the packets of tasks")
 
 

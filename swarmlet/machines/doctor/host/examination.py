@@ -8,7 +8,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.machines.doctor.host import checks, kernel
 from swarmlet.machines.doctor.host.basics import configured_ip_ranges, run_basic_host_checks
 from swarmlet.machines.doctor.host.podman import collect_podman_facts
-from swarmlet.machines.doctor.host.podman_checks import check_podman
+from swarmlet.machines.doctor.host.podman_checks import check_known_escapes, check_podman
 from swarmlet.machines.doctor.host.ports import probe_required_ports
 from swarmlet.machines.doctor.host.volumes import collect_volume_facts
 from swarmlet.machines.doctor.results import CheckResult
@@ -70,4 +70,5 @@ def _check_agent(config: Config) -> list[CheckResult]:
 
 def _podman(config: Config) -> list[CheckResult]:
     check_engine(config)
-    return check_podman(collect_podman_facts(config))
+    facts = collect_podman_facts(config)
+    return [*check_podman(facts), *check_known_escapes(facts)]

@@ -71,7 +71,8 @@ class FirewallFacts(Struct, frozen=True):
     """The containers' IP range."""
     dns_port: int
     drops_dns: bool = False
-    drops_forwarded: bool = False
+    forwarding_fix: str = ""
+    """Empty unless the firewall drops forwarded packets."""
 
 
 class VolumeFacts(Struct, frozen=True):
@@ -97,6 +98,10 @@ class PodmanFacts(Struct, frozen=True):
     version: str
     is_tested_version: bool = True
     oci_runtime: str = ""
+    lacks_task_profile: bool = False
+    """Whether containers would need swarmlet's AppArmor profile under crun, and it is not installed."""
+    runc_version: str = ""
+    """Empty if runc is not installed."""
     has_hybrid_cgroups: bool = False
     """Whether controllers are split between cgroup v1 and v2."""
     has_limits: bool = True

@@ -4,18 +4,18 @@ import os
 import re
 import socket
 import struct
+import subprocess
 import time
-import tomllib
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Any
 
-from swarmlet.machines.doctor.host.basics import configured_ip_ranges, measure_disk_space
+from swarmlet.machines.doctor.host.basics import configured_ip_ranges, measure_disk_space, program_search_path
 from swarmlet.machines.doctor.host.facts import IpRangeOverlap, PodmanFacts
 from swarmlet.network.host.host_networks import TASK_BRIDGE_PREFIX
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.cgroups import CGROUPS
 from swarmlet.node.runtime.podman.engine_check import RESPONSE_TIMEOUT_S, is_tested_version, query_podman
+from swarmlet.node.runtime.podman.host_config import TASK_PROFILE, needs_task_profile, read_engine_settings
 
 CREDENTIALS = struct.Struct("3i")
 """SO_PEERCRED: process, user, group."""
@@ -33,12 +33,14 @@ def collect_podman_facts(config: Config) -> PodmanFacts:
     networks = query_podman(url, lambda client: [network.attrs for network in client.networks.list()])
     host, store, version = info["host"], info["store"], info["version"]["Version"]
     command, environment = _inspect_socket_owner(url)
-    settings, unified = _read_settings(environment), CGROUPS / "unified/cgroup.controllers"
+    settings, unified = read_engine_settings(environment), CGROUPS / "unified/cgroup.controllers"
     is_delegated = host["cgroupManager"] == "systemd" and {"memory", "pids"} <= {*(host["cgroupControllers"] or ())}
     return PodmanFacts(
         version=version,
         is_tested_version=is_tested_version(version),
         oci_runtime=Path(host["ociRuntime"]["name"]).name,
+        lacks_task_profile=needs_task_profile() and not TASK_PROFILE.exists(),
+        runc_version=_read_runc_version(),
         has_hybrid_cgroups=unified.exists() and bool(unified.read_text().strip()),
         has_limits=not host["security"]["rootless"] or (host["cgroupVersion"] == "v2" and is_delegated),
         network_backend=host.get("networkBackend", ""),
@@ -81,17 +83,17 @@ def _inspect_socket_owner(url: str) -> tuple[str, list[str]]:
     return command.replace("\0", " "), environment.split("\0")
 
 
-def _read_settings(environment: list[str]) -> dict[str, Any]:
-    """Merge the [containers] and [engine] keys of the containers.conf(5) files in order of precedence."""
-    files = [Path("/usr/share/containers/containers.conf")]
-    for folder in (Path("/etc/containers"), *([Path.home() / ".config/containers"] if os.geteuid() else [])):
-        files += [folder / "containers.conf", *sorted(folder.glob("containers.conf.d/*.conf"))]
-    named = [Path(variable.partition("=")[2]) for variable in environment if variable.startswith("CONTAINERS_CONF=")]
-    merged: dict[str, Any] = {}
-    for file in filter(Path.is_file, named or files):
-        try:
-            sections = tomllib.loads(file.read_text(errors="replace"))
-        except tomllib.TOMLDecodeError as error:
-            raise OSError(f"{file}: {error}") from error
-        merged |= sections.get("containers", {}) | sections.get("engine", {})
-    return merged
+def _read_runc_version() -> str:
+    """Return the installed runc's version, or "" if there is none."""
+    try:
+        done = subprocess.run(
+            ["runc", "--version"],
+            env={"PATH": program_search_path()},
+            capture_output=True,
+            text=True,
+            timeout=RESPONSE_TIMEOUT_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return done.stdout.partition("\n")[0].removeprefix("runc version ")

@@ -1,15 +1,23 @@
 """Pure checks of Podman: known version bugs, settings, timeouts, disk and networks."""
 
+import re
 from collections.abc import Iterator
 
 from swarmlet.machines.doctor.host.checks import check_disk_space, describe_range_overlap
 from swarmlet.machines.doctor.host.facts import PodmanFacts
 from swarmlet.machines.doctor.results import CheckProblem, CheckResult, build_check_results
+from swarmlet.node.runtime.podman.host_config import SIGNALS_DENIED, SIGNALS_DENIED_FIX
 
 SLOW_LISTING_S = 2.0
 """Listing containers normally takes milliseconds."""
 LOCKS_MIN = 100
 """Each container, pod and volume uses one lock."""
+KNOWN_ESCAPES = (
+    ("Podman", "CVE-2026-55686", "an image can create directories on the host", ("5.7.1",)),
+    ("runc", "CVE-2024-21626", "an image can reach the host's files", ("1.1.12",)),
+    ("runc", "CVE-2025-31133, -52565 and -52881", "a task can write to the kernel's files", ("1.2.8", "1.3.3")),
+)
+"""Flaws that swarmlet cannot fully prevent: program, advisory, harm, and each branch's first fixed release."""
 
 
 def check_podman(facts: PodmanFacts) -> list[CheckResult]:
@@ -29,6 +37,27 @@ def check_podman(facts: PodmanFacts) -> list[CheckResult]:
     ]
 
 
+def check_known_escapes(facts: PodmanFacts) -> list[CheckResult]:
+    """Name the known container escapes of these versions. They are notes, since distributions backport fixes."""
+    versions = {"Podman": facts.version, "runc": facts.runc_version if facts.oci_runtime == "runc" else ""}
+    problems = (
+        CheckProblem(
+            "note",
+            f"with {program} {versions[program]}, {harm} ({advisory})",
+            f"before you run untrusted stacks, install {program} {' or '.join(fixed)} or later, "
+            "or check that your distribution has backported the fix",
+        )
+        for program, advisory, harm, fixed in KNOWN_ESCAPES
+        if versions[program] and _is_affected(versions[program], fixed)
+    )
+    return build_check_results("escapes", problems, "none that swarmlet knows of affects these versions")
+
+
+def _is_affected(version: str, fixed: tuple[str, ...]) -> bool:
+    installed, *fixes = (tuple(map(int, re.findall(r"\d+", text)[:3])) for text in (version, *fixed))
+    return installed < fixes[0] or any(installed[:2] == fix[:2] and installed < fix for fix in fixes)
+
+
 def _check_version(facts: PodmanFacts) -> Iterator[CheckProblem]:
     podman = f"Podman {facts.version}"
     if not facts.is_tested_version:
@@ -46,6 +75,8 @@ def _check_settings(facts: PodmanFacts) -> Iterator[CheckProblem]:
     if facts.oci_runtime == "crun" and facts.has_hybrid_cgroups:
         fix = "apt-get install runc, and " + _setting_hint('runtime = "runc"')
         yield CheckProblem("failure", "crun can't start containers with this host's hybrid cgroups", fix)
+    if facts.oci_runtime == "crun" and facts.lacks_task_profile:
+        yield CheckProblem("failure", SIGNALS_DENIED, f"`swarmlet init` and `join` fix this, or {SIGNALS_DENIED_FIX}")
     if not facts.has_limits:
         fix = "use cgroups v2, with Delegate=cpu memory pids in user@.service"
         yield CheckProblem("warning", "this rootless Podman can't limit memory and processes", fix)

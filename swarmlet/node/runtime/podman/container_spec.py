@@ -24,7 +24,7 @@ from swarmlet.node.runtime.interface import (
     identity_labels,
     target_ports,
 )
-from swarmlet.node.runtime.podman.annotations import declared_annotations_label
+from swarmlet.node.runtime.podman.image_checks import declared_annotations_label
 from swarmlet.node.runtime.podman.rootless import FORWARDS_LABEL
 
 PORTS_LABEL = "io.swarmlet.ports"

@@ -3,7 +3,7 @@
 - The node adds them at container creation. They are not in the template, so changing them replaces no container.
 - The service's own settings win. A privileged container gets the limits but not the restrictions.
 - A default that the host cannot enforce is omitted, since the engine would refuse to start the container.
-- The seccomp profile is the engine's default.
+- `host_config` adds the seccomp profile.
 """
 
 import os

@@ -21,10 +21,17 @@ from podman.domain.containers import Container
 from podman.domain.manager import PodmanResource
 from podman.domain.pods import Pod as PodHandle
 
-from swarmlet.node.runtime.interface import ContainerId, RuntimeUnavailable
+from swarmlet.node.runtime.interface import ContainerFailed, ContainerId, HostResourcesExhausted, RuntimeUnavailable
 from swarmlet.node.runtime.podman.client import socket_path_of
 from swarmlet.node.runtime.podman.client_pool import PodmanClientPool, RequestConcurrencyClass
 from swarmlet.node.runtime.podman.errors import RUNTIME_NAME
+from swarmlet.node.runtime.podman.host_config import (
+    SIGNALS_DENIED,
+    TASK_PROFILE,
+    SpecOverrides,
+    needs_task_profile,
+    write_seccomp_profile,
+)
 from swarmlet.node.runtime.podman.responses import (
     ContainerInspection,
     ContainerSummary,
@@ -57,8 +64,14 @@ class PodmanEngine:
     `NoSuchContainer` if it does not exist. An operation continues when its caller is cancelled.
     """
 
-    def __init__(self, socket_url: str, workers: int) -> None:
-        """`workers` is the number of containers that are created, started or removed at the same time."""
+    def __init__(self, socket_url: str, workers: int, state_dir: Path | None = None) -> None:
+        """`workers` is the number of containers that are created, started or removed at the same time.
+
+        `state_dir` holds the containers' seccomp profile. Without it they get the engine's.
+        """
+        self._state_dir = state_dir
+        self._overrides: SpecOverrides | None = None
+        self._overrides_lock = asyncio.Lock()
         self.socket_path = socket_path_of(socket_url)
         self.streams = EngineStreams(self.socket_path)
         self._pool = PodmanClientPool(self.socket_path, workers)
@@ -117,6 +130,9 @@ class PodmanEngine:
 
     async def create_container(self, spec: Mapping[str, Any]) -> ContainerId:
         """Create a container from a libpod SpecGenerator, and return its id."""
+        async with self._overrides_lock:
+            self._overrides = self._overrides or await self._detect_overrides()
+        spec = self._overrides.apply(spec)
         # `containers.create` silently drops `entrypoint=[]` and mount options such as `noexec`, rejects fields
         # such as `base_hosts_file`, and inspects the new container.
         created = await self._write(
@@ -124,6 +140,18 @@ class PodmanEngine:
             lambda client: parse_response(CreatedObjectId, _post(client, "/containers/create", spec).content),
         )
         return ContainerId(created.id)
+
+    async def _detect_overrides(self) -> SpecOverrides:
+        try:
+            seccomp = await asyncio.to_thread(write_seccomp_profile, self._state_dir) if self._state_dir else ""
+            needs_profile = await asyncio.to_thread(needs_task_profile)
+        except OSError as error:
+            raise HostResourcesExhausted(f"the containers' security profiles can't be prepared: {error}") from None
+        if needs_profile and await asyncio.to_thread(TASK_PROFILE.exists):
+            return SpecOverrides(seccomp, TASK_PROFILE.name)
+        if needs_profile and Path((await self.info()).oci_runtime).name == "crun":
+            raise ContainerFailed(f"{SIGNALS_DENIED}: run `swarmlet doctor host` on this node for the fix")
+        return SpecOverrides(seccomp)
 
     async def init_container(self, container: str) -> None:
         """Prepare a container so that a client can attach before its program starts."""

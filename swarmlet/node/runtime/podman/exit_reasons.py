@@ -1,7 +1,8 @@
 """Determine why a container exited when its exit code does not tell.
 
 - OOM kills are counted in the container's cgroup, which the engine removes right after the exit. The count is read as
-  soon as the main process exits, since Podman 4.3 does not report it.
+  soon as the main process exits, since Podman 4.3 does not report it. With cgroup v2, systemd usually removes the
+  cgroup even sooner, but it logs the kill first.
 - cgroup files are read in a worker thread: opening one can block for 100 ms while the kernel adds or removes cgroups.
 - If the program cannot be executed, runc has already started and the engine reports an ordinary exit with code 1. The
   reason is the only line in the log. Such an exit gets the code that a shell would give it.
@@ -11,6 +12,7 @@
 import asyncio
 import platform
 import re
+import signal
 import time
 from contextlib import aclosing, suppress
 from pathlib import Path
@@ -18,8 +20,9 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmlet._util.systemd import has_logged_oom_kill
 from swarmlet.model.evidence import TaskGauges
-from swarmlet.node.runtime.cgroups import CgroupReader
+from swarmlet.node.runtime.cgroups import OUT_OF_MEMORY, CgroupReader
 from swarmlet.node.runtime.gauges import describe_oom_kill, read_container_gauges, read_exit_gauges
 from swarmlet.node.runtime.interface import (
     ContainerId,
@@ -38,7 +41,7 @@ EXEC_FAILURE_WINDOW_S = 3.0
 EXEC_FAILURE_CHARS_MAX = 4096
 """The search takes quadratic time, and the task controls its log."""
 LOG_READ_TIMEOUT_S = 5.0
-RUNC_FAILED = 1
+RUNC_FAILED, KILLED = 1, 137
 CANT_BE_EXECUTED, NOT_FOUND = 126, 127
 
 _EXEC_FAILED = re.compile(r"exec:? [\"'`]?(?P<program>[^\"'`:]+)[\"'`]?: (?P<why>.+)", re.IGNORECASE)
@@ -84,6 +87,8 @@ class ExitReasonTracker:
         """Per exited container: its start time, final cgroup metrics and main process."""
         self._kill_reasons: dict[ContainerId, str] = {}
         """Exit reasons recorded before the engine has reported the exit."""
+        self._told_to_stop: dict[ContainerId, int] = {}
+        """The last signal with which the agent has tried to stop each container's current run."""
 
     async def on_container_started(self, observation: ContainerObservation) -> None:
         """Locate the cgroups of a container that has just started."""
@@ -124,11 +129,24 @@ class ExitReasonTracker:
         """Record the reason for which a container is about to be killed."""
         self._kill_reasons[container_id] = reason
 
+    def record_stop_signal(self, container_id: ContainerId, number: int) -> None:
+        """Record that the agent is about to stop a container with a signal."""
+        self._told_to_stop[container_id] = number
+
+    def was_told_to_stop(self, container_id: ContainerId) -> bool:
+        """Return whether the agent has tried to stop a container's current or last run."""
+        return container_id in self._told_to_stop
+
+    def record_start_request(self, container_id: ContainerId) -> None:
+        """Forget how the previous run was stopped. A very short run is never observed running."""
+        self._told_to_stop.pop(container_id, None)
+
     def forget(self, container_id: ContainerId) -> None:
         """Drop all data on a removed container."""
         self._live.pop(container_id, None)
         self._final.pop(container_id, None)
         self._kill_reasons.pop(container_id, None)
+        self._told_to_stop.pop(container_id, None)
 
     async def add_exit_reason(
         self, observation: ContainerObservation, before: ContainerObservation | None
@@ -139,13 +157,24 @@ class ExitReasonTracker:
         if before is not None and before.exit_reason and before.started_at == observation.started_at:
             return replace(observation, exit_code=before.exit_code, exit_reason=before.exit_reason)
         blamed = self._kill_reasons.pop(observation.id, "")
-        if reason := describe_oom_kill((await self.read_diagnostics(observation)).gauges) or blamed:
+        gauges = (await self.read_diagnostics(observation)).gauges
+        if reason := describe_oom_kill(gauges) or blamed:
             return replace(observation, exit_reason=reason)
+        if not gauges.memory_events and await self._is_oom_kill_logged(observation, before):
+            return replace(observation, exit_reason=OUT_OF_MEMORY)
         lasted_s = (observation.finished_at or 0.0) - (observation.started_at or 0.0)
         if observation.exit_code != RUNC_FAILED or lasted_s > EXEC_FAILURE_WINDOW_S:
             return observation
         failure = parse_exec_failure(await self._last_log_line(observation.id))
         return replace(observation, exit_code=failure[0], exit_reason=failure[1]) if failure else observation
+
+    async def _is_oom_kill_logged(self, observation: ContainerObservation, before: ContainerObservation | None) -> bool:
+        """Search the journal, once per run, for the cause of a SIGKILL that nothing else explains."""
+        is_repeated = before is not None and not before.running and before.started_at == observation.started_at
+        is_explained = observation.exit_reason or self._told_to_stop.get(observation.id) == signal.SIGKILL
+        if observation.exit_code != KILLED or is_repeated or is_explained:
+            return False
+        return await has_logged_oom_kill(f"libpod-{observation.id}.scope", observation.started_at or 0.0)
 
     async def _last_log_line(self, container_id: ContainerId) -> str:
         """Return the container's last log line, or "" if there is none."""

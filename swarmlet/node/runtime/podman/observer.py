@@ -39,6 +39,7 @@ from swarmlet.node.runtime.podman.state_cache import (
     observation_from_inspection,
 )
 from swarmlet.node.runtime.podman.streams import read_json_lines
+from swarmlet.node.runtime.podman.witnessed_exits import WitnessedExits
 from swarmlet.node.runtime.processes import ProcessExitWatcher, is_container_process
 
 LOG = structlog.get_logger()
@@ -66,12 +67,13 @@ class ContainerObserver:
         is_ours: Callable[[Mapping[str, str]], bool],
         cluster: str,
         began: Callable[[ContainerObservation], None],
+        witnessed: WitnessedExits,
     ) -> None:
         """`began` is called for each new run, including one that was already running when first seen."""
         self.ledger = ContainerStateCache()
         self.fanout = EventFanout(connected=False)
         self._engine = engine
-        self._endings = endings
+        self._endings, self._witnessed = endings, witnessed
         self._is_ours = is_ours
         self._cluster, self._on_started = cluster, began
         self._exits = ProcessExitWatcher(self._process_ended)
@@ -95,6 +97,7 @@ class ContainerObserver:
         except NoSuchContainer:
             self._broadcast(self.ledger.record_removal(container_id))
             self._forget(container_id)
+            await asyncio.to_thread(self._witnessed.remove, container_id)
             raise
         observation = await self._endings.add_exit_reason(observation, before)
         events = self.ledger.observe(observation)
@@ -106,12 +109,18 @@ class ContainerObserver:
             if is_new and not await asyncio.to_thread(is_container_process, container_id, observation.pid):
                 self._exits.drop(container_id)
         self._broadcast(events)
+        is_new_exit = observation.exit_code is not None and (before is None or bool(events))
+        if is_new_exit and not self._endings.was_told_to_stop(container_id):
+            run = observation.started_at, observation.finished_at
+            await asyncio.to_thread(self._witnessed.add, container_id, run)
         return observation
 
     async def _inspect(self, container_id: ContainerId, before: ContainerObservation | None) -> ContainerObservation:
         inspected = await self._inspect_with_retry(container_id)
         booted_at = time.time() - boot_clock_s()
-        observation = observation_from_inspection(inspected, before, booted_at)
+        run = inspected.state.started_at, inspected.state.finished_at
+        is_witnessed = before is None and await asyncio.to_thread(self._witnessed.has, container_id, run)
+        observation = observation_from_inspection(inspected, before, booted_at, is_witnessed)
         if observation.running and await asyncio.to_thread(self._is_abandoned, inspected):
             # Inspect again: both processes may have just exited normally.
             observation = observation_from_inspection(await self._inspect_with_retry(container_id), before, booted_at)

@@ -200,6 +200,7 @@ class ImageDetails(PodmanResponse):
 
     id: str = ""
     entrypoint: Sequence[str] = Field((), validation_alias=AliasPath("Config", "Entrypoint"))
+    environment: Sequence[str] = Field((), validation_alias=AliasPath("Config", "Env"), repr=False)
     volumes: Mapping[str, object] = Field({}, validation_alias=AliasPath("Config", "Volumes"))
     """Keyed by mount target."""
     repo_tags: Sequence[str] = ()
@@ -265,4 +266,5 @@ class EngineInfo(PodmanResponse):
     manager: str = Field(default="", validation_alias=AliasPath("host", "cgroupManager"))
     controllers: tuple[str, ...] = Field(default=(), validation_alias=AliasPath("host", "cgroupControllers"))
     is_rootless: bool = Field(default=True, validation_alias=AliasPath("host", "security", "rootless"))
+    oci_runtime: str = Field(default="", validation_alias=AliasPath("host", "ociRuntime", "name"))
     storage_dir: str = Field(default="", validation_alias=AliasPath("store", "graphRoot"))

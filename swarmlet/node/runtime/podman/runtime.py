@@ -1,6 +1,6 @@
 """The `Runtime` implementation for Podman, using as few round trips as possible.
 
-A start, the most latency-sensitive operation, takes three calls (inspect, start, inspect). A stop holds no worker
+A start, the most latency-sensitive operation, takes at most four calls. A stop holds no worker
 during the grace period: it signals, waits for the exit event and kills on timeout. Where an HTTP status is ambiguous,
 the engine's message decides.
 """
@@ -49,7 +49,6 @@ from swarmlet.node.runtime.interface import (
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.node.runtime.listeners import is_listening
 from swarmlet.node.runtime.podman import host_paths, images, rootless, short_names
-from swarmlet.node.runtime.podman.annotations import check_annotations
 from swarmlet.node.runtime.podman.container_spec import (
     add_to_pod,
     bridge_settings,
@@ -65,6 +64,7 @@ from swarmlet.node.runtime.podman.execs import ExecRunner
 from swarmlet.node.runtime.podman.exit_reasons import ExitReasonTracker, parse_exec_failure
 from swarmlet.node.runtime.podman.files import file_mounts
 from swarmlet.node.runtime.podman.guard import LeaseGuard
+from swarmlet.node.runtime.podman.image_checks import check_created_container
 from swarmlet.node.runtime.podman.listing import ContainerLister
 from swarmlet.node.runtime.podman.logs import container_log
 from swarmlet.node.runtime.podman.network_rules import FirewallRuleRepairer
@@ -75,6 +75,7 @@ from swarmlet.node.runtime.podman.pulls import ImagePuller
 from swarmlet.node.runtime.podman.responses import ContainerSummary
 from swarmlet.node.runtime.podman.state_cache import ContainerObservation, parse_container_state
 from swarmlet.node.runtime.podman.volumes import DirectorySetup, EngineVolumes
+from swarmlet.node.runtime.podman.witnessed_exits import WitnessedExits
 from swarmlet.node.runtime.processes import is_container_process
 
 if TYPE_CHECKING:
@@ -109,7 +110,7 @@ class PodmanRuntime:
         """`state_dir` holds leases, guards and mounted files, and belongs to this node alone."""
         self._cluster = cluster
         self._node_id = node_id
-        self._engine = PodmanEngine(socket_url, workers)
+        self._engine = PodmanEngine(socket_url, workers, state_dir)
         self._full_names = short_names.ImageNameCache(self._engine)
         self.puller = ImagePuller(self._engine, state_dir)
         self._execs = ExecRunner(self._engine)
@@ -126,7 +127,12 @@ class PodmanRuntime:
         self._exit_reasons = ExitReasonTracker(self._engine, self._cgroups)
         self._dns_redirect = DockerDnsRedirect()
         self._observer = ContainerObserver(
-            self._engine, self._exit_reasons, self._is_ours, cluster, self._dns_redirect.on_container_started
+            self._engine,
+            self._exit_reasons,
+            self._is_ours,
+            cluster,
+            self._dns_redirect.on_container_started,
+            WitnessedExits(state_dir / "exits"),
         )
         self._networks = BridgeNetworks(self._engine)
         self._network_rules = FirewallRuleRepairer(self._engine, self._pods, self._addresses)
@@ -257,7 +263,7 @@ class PodmanRuntime:
         return self._is_ours(labels) and labels.get(TASK_LABEL) == task
 
     async def start(self, container_id: ContainerId) -> None:
-        """Start a container, checking its annotations before the first run."""
+        """Start a container, checking its image before the first run."""
         observation = self._observer.ledger.last_observation(container_id) or await self._observer.refresh(container_id)
         if observation.abandoned:
             # The engine believes it is running and will never start it again.
@@ -265,7 +271,8 @@ class PodmanRuntime:
             raise NoSuchContainer(container_id)
         try:
             if observation.started_at is None:
-                check_annotations(await self._engine.inspect_container(container_id))
+                await check_created_container(self._engine, container_id)
+            self._exit_reasons.record_start_request(container_id)
             await self._engine.start_container(container_id)
         except ContainerFailed as refused:
             raise_if_resources_exhausted(str(refused))
@@ -285,9 +292,11 @@ class PodmanRuntime:
         if not observation.running:
             return
         if grace_s > 0:
+            self._exit_reasons.record_stop_signal(container_id, observation.stop_signal)
             await self.send_signal(container_id, observation.stop_signal)
             if await self._observer.wait_for_exit(container_id, grace_s):
                 return
+        self._exit_reasons.record_stop_signal(container_id, signal.SIGKILL)
         await self.send_signal(container_id, signal.SIGKILL)
         if not await self._observer.wait_for_exit(container_id, KILL_TIMEOUT_S):
             raise ContainerFailed(f"container {container_id[:12]} did not exit within {KILL_TIMEOUT_S:g} s of SIGKILL")

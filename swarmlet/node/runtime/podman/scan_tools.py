@@ -17,10 +17,10 @@ from swarmlet.node.runtime.interface import (
     NoSuchContainer,
     Runtime,
 )
-from swarmlet.node.runtime.podman.annotations import check_annotations, declared_annotations_label
 from swarmlet.node.runtime.podman.container_spec import container_payload
 from swarmlet.node.runtime.podman.defaults import EngineHost, apply_container_defaults
 from swarmlet.node.runtime.podman.engine import PodmanEngine
+from swarmlet.node.runtime.podman.image_checks import check_created_container, declared_annotations_label
 from swarmlet.node.runtime.podman.streams import log_lines
 
 RUN_TIMEOUT_S = 900
@@ -52,7 +52,7 @@ async def run_tool(engine: PodmanEngine, node: NodeId, run: ToolRun, local_image
         payload = _build_payload(name, run, local_image, memory_bytes, await EngineHost.detect(engine))
         try:
             container = await engine.create_container(payload)
-            check_annotations(await engine.inspect_container(container))
+            await check_created_container(engine, container)
             await engine.start_container(container)
             async with asyncio.timeout(RUN_TIMEOUT_S):
                 exit_code = await engine.streams.wait(container)

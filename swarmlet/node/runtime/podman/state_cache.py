@@ -16,6 +16,7 @@ from swarmlet.node.runtime.cgroups import OUT_OF_MEMORY
 from swarmlet.node.runtime.interface import (
     LOOPBACK,
     NAME_SERVER_LABEL,
+    STOPPED_WITH_HOST,
     TASK_LABEL,
     ContainerEvent,
     ContainerId,
@@ -26,8 +27,6 @@ from swarmlet.node.runtime.podman.responses import ContainerInspection, Containe
 
 EXIT_CODES = range(256)
 """Valid exit codes. The engine reports -1 for an exit that it did not see."""
-SHUTDOWN_EXIT_CODES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
-"""Exit codes of containers stopped by an orderly host shutdown."""
 FILE_TICK_S = 0.02
 """Exit times are file timestamps, which lag the clock used for start times by up to one kernel tick."""
 
@@ -79,13 +78,22 @@ def parse_container_state(status: str, is_there: bool = False) -> ContainerState
 
 
 def observation_from_inspection(
-    inspected: ContainerInspection, before: ContainerObservation | None = None, booted_at: float = 0.0
+    inspected: ContainerInspection,
+    before: ContainerObservation | None = None,
+    booted_at: float = 0.0,
+    is_witnessed: bool = False,
 ) -> ContainerObservation:
-    """Convert an inspection to an `ContainerObservation`, given the previous one and the host's boot time."""
+    """Convert an inspection to a `ContainerObservation`, given the previous one and the host's boot time.
+
+    `is_witnessed` means that an earlier agent saw the program make the exit that the engine reports.
+    """
     run = inspected.state
     state = parse_container_state(run.status, is_there=run.pid > 0)
     if state is ContainerState.CREATED and run.started_at is not None:
         state = ContainerState.EXITED  # after a reboot Podman 4 resets every container to "created"
+    exit_code, reason = (
+        _read_exit(run, before, booted_at, is_witnessed) if state is ContainerState.EXITED else (None, "")
+    )
     addresses = [network.address for network in inspected.networks.values() if network.address]
     if not addresses and inspected.network_mode == "host":
         addresses = [LOOPBACK]  # host network
@@ -93,9 +101,7 @@ def observation_from_inspection(
         id=ContainerId(inspected.id),
         task=TaskId(inspected.labels.get(TASK_LABEL, "")),
         state=state,
-        exit_code=run.exit_code
-        if state is ContainerState.EXITED and _has_meaningful_exit_code(run, before, booted_at)
-        else None,
+        exit_code=exit_code,
         started_at=run.started_at,
         finished_at=run.finished_at,
         pid=run.pid,
@@ -107,17 +113,25 @@ def observation_from_inspection(
         log_path=inspected.log_path,
         paths=(("/", inspected.static_dir), *((mount.destination, mount.source) for mount in inspected.mounts)),
         name_server=inspected.labels.get(NAME_SERVER_LABEL, ""),
-        exit_reason=OUT_OF_MEMORY if run.oom_killed else "",
+        exit_reason=OUT_OF_MEMORY if run.oom_killed else reason,
     )
 
 
-def _has_meaningful_exit_code(run: ContainerRunState, before: ContainerObservation | None, booted_at: float) -> bool:
-    """Return whether the exit code reflects the program's outcome rather than a host shutdown."""
-    with_its_host = run.exit_code in SHUTDOWN_EXIT_CODES and not run.oom_killed and (run.finished_at or 0.0) < booted_at
-    return _exit_belongs_to_run(run, before) and not with_its_host
+def _read_exit(
+    run: ContainerRunState, before: ContainerObservation | None, booted_at: float, is_witnessed: bool
+) -> tuple[int | None, str]:
+    """Return an ended run's exit code, if that reflects the program's outcome, and the reason for the exit."""
+    if before is not None and before.exit_code is not None and before.started_at == run.started_at:
+        return before.exit_code, before.exit_reason  # a code that is known stays known
+    if not _exit_belongs_to_run(run, before, is_witnessed):
+        return None, ""
+    was_seen_running = before is not None and before.running
+    if (run.finished_at or 0.0) < booted_at and not (is_witnessed or was_seen_running or run.oom_killed):
+        return None, STOPPED_WITH_HOST
+    return run.exit_code, ""
 
 
-def _exit_belongs_to_run(run: ContainerRunState, before: ContainerObservation | None) -> bool:
+def _exit_belongs_to_run(run: ContainerRunState, before: ContainerObservation | None, is_witnessed: bool) -> bool:
     """Return whether the exit code belongs to this run.
 
     For a container that died with its host, the engine keeps an older code or 0. An exit that is new since the last
@@ -130,7 +144,7 @@ def _exit_belongs_to_run(run: ContainerRunState, before: ContainerObservation | 
         is_news = before.finished_at != run.finished_at
     else:
         is_news = False
-    return is_news or run.finished_at > run.started_at - FILE_TICK_S
+    return is_witnessed or is_news or run.finished_at > run.started_at - FILE_TICK_S
 
 
 class ContainerStateCache:

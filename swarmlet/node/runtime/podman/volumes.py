@@ -30,11 +30,11 @@ from swarmlet.node.runtime.interface import (
     NoSuchContainer,
     VolumeUnavailable,
 )
-from swarmlet.node.runtime.podman.annotations import check_annotations, declared_annotations_label
 from swarmlet.node.runtime.podman.container_spec import container_payload
 from swarmlet.node.runtime.podman.defaults import DefaultLimits, apply_container_defaults
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
+from swarmlet.node.runtime.podman.image_checks import check_created_container, declared_annotations_label
 
 DISPOSABLE_LABEL = "io.swarmlet.disposable"
 SETUP_LABEL = "io.swarmlet.volume-setup"
@@ -156,7 +156,7 @@ class DirectorySetup:
         try:
             container = await self._engine.create_container(payload | mounts)
             try:
-                check_annotations(await self._engine.inspect_container(container))
+                await check_created_container(self._engine, container)
                 yield container
             finally:
                 await self._engine.remove_container(container)

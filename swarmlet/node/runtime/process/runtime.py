@@ -162,6 +162,8 @@ class ProcessRuntime:
         held = self._find(container_id)
         if held.starting is not None:
             await asyncio.wait([held.starting])
+        if held.running and held.run is not None:
+            await asyncio.to_thread(held.folder.record_stop, held.run)
         if not held.running:
             return
         if grace_s > 0:

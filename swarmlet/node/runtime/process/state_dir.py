@@ -1,13 +1,14 @@
 """On-disk state of a process "container" in `STATE/containers/ID`, from which a restarted agent adopts it.
 
-The agent writes `spec` (JSON) at creation. The supervisor writes `run` and `exit` (one line each), `log` and `log.1`.
-`work` is the working directory for the image `scratch`.
+The agent writes `spec` (JSON) at creation, and `stop` when it stops a run. The supervisor writes `run` and `exit` (one
+line each), `log` and `log.1`. `work` is the working directory for the image `scratch`.
 """
 
 import json
 import os
 import shutil
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec import Struct, ValidationError, convert
@@ -16,6 +17,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.releases.tolerant_decoding import validate_tolerantly
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.interface import ContainerId, ContainerSpec
+from swarmlet.node.runtime.lease_files import BOOT_ID
 from swarmlet.node.runtime.process.supervisor import process_start_ticks
 
 
@@ -102,12 +104,21 @@ class ContainerStateDir(Struct, frozen=True):
             return None
 
     def read_exit_code(self, run: ProcessRun) -> int | None:
-        """Return a run's exit code, or None if none was recorded."""
+        """Return a run's exit code, or None if none was recorded or a shutdown may have interrupted the run."""
+        with suppress(OSError, ValueError):
+            number, boot_id = self._words("stop")
+            if int(number) == run.number and boot_id != BOOT_ID.read_text().strip():
+                return None
         try:
             number, exit_code, _ = self._words("exit")
             return int(exit_code) if int(number) == run.number else None
         except (OSError, ValueError):
             return None
+
+    def record_stop(self, run: ProcessRun) -> None:
+        """Record that a run is being told to stop, so that its exit code does not count after a reboot."""
+        with suppress(OSError):
+            (self.path / "stop").write_text(f"{run.number} {BOOT_ID.read_text()}")
 
     def ensure_working_dir(self, account: tuple[int, int] | None) -> Path:
         """Return the scratch working directory, creating it for `account` if needed."""

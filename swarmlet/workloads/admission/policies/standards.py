@@ -14,7 +14,7 @@ from typing import NamedTuple
 from swarmlet.errors import quote_for_message
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.policy import SecurityLevel
-from swarmlet.model.service.container import HOST_GATEWAY, Namespace, NetworkMode
+from swarmlet.model.service.container import HOST_GATEWAY, Namespace, NetworkMode, is_kernel_mount_target
 from swarmlet.model.spec import Mount, MountKind, ServiceSpec
 from swarmlet.workloads.admission.policies.host_paths import CLOCK_FILES, HOST_PATHS, bound_path_of
 
@@ -163,6 +163,11 @@ def _selinux(spec: ServiceSpec) -> Iterator[RuleViolation]:
 def _proc_mount(spec: ServiceSpec) -> Iterator[RuleViolation]:
     if spec.template.options.security.unmask:
         yield RuleViolation("security_opt", "it unmasks kernel paths; remove 'unmask' and 'systempaths'")
+    for mount in spec.template.mounts:
+        # A task cannot plant links in a new tmpfs, and the host's own /dev is a matter for `host-paths`.
+        is_harmless = mount.kind is MountKind.TMPFS or (mount.kind is MountKind.BIND and mount.source == mount.target)
+        if is_kernel_mount_target(mount.target) and not is_harmless:
+            yield RuleViolation(f"volumes.{mount.target}", "it mounts over the kernel's files; write another target")
 
 
 def _sysctls(spec: ServiceSpec) -> Iterator[RuleViolation]:

@@ -29,11 +29,11 @@ from swarmlet.node.runtime.interface import (
     NoSuchContainer,
 )
 from swarmlet.node.runtime.podman import short_names
-from swarmlet.node.runtime.podman.annotations import check_annotations, declared_annotations_label
 from swarmlet.node.runtime.podman.container_spec import container_payload
 from swarmlet.node.runtime.podman.defaults import EngineHost, apply_container_defaults
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import EngineRefused
+from swarmlet.node.runtime.podman.image_checks import check_created_container, declared_annotations_label
 from swarmlet.node.runtime.podman.responses import ContainerInspection
 from swarmlet.node.runtime.podman.sessions.cleanup import SessionCleaner, SessionRecord
 from swarmlet.node.runtime.podman.sessions.connection import EngineConnection
@@ -131,7 +131,7 @@ class InteractiveSessions:
         with closing(EngineConnection(self._engine)) as connection:
             async with self._leftovers.track_session(trace):
                 await trace.run_shielded(self._engine.create_container(payload))
-                check_annotations(await self._engine.inspect_container(trace.container))
+                await check_created_container(self._engine, trace.container)
                 await trace.run_shielded(self._engine.init_container(trace.container))
                 await connection.attach(trace.container, terminal.stdin)
                 if terminal.tty:

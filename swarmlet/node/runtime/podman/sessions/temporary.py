@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NodeId
 from swarmlet.node.runtime.interface import CLUSTER_LABEL, NODE_LABEL, ContainerId, ContainerRuntimeError, ContainerSpec
 from swarmlet.node.runtime.podman import short_names
-from swarmlet.node.runtime.podman.annotations import check_annotations, declared_annotations_label
 from swarmlet.node.runtime.podman.container_spec import container_payload
 from swarmlet.node.runtime.podman.defaults import EngineHost, apply_container_defaults
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.files import file_mounts
+from swarmlet.node.runtime.podman.image_checks import check_created_container, declared_annotations_label
 from swarmlet.node.runtime.podman.sessions.cleanup import SessionCleaner, SessionRecord
 from swarmlet.node.runtime.podman.volumes import DirectorySetup
 
@@ -40,7 +40,7 @@ async def run_temporary_container(
     async with cleaner.track_session(trace):
         container = await trace.run_shielded(engine.create_container(payload))
         try:
-            check_annotations(inspected := await engine.inspect_container(container))
+            inspected = await check_created_container(engine, container)
             await trace.run_shielded(engine.start_container(container))
             yield container
             await engine.kill_container(container, inspected.stop_signal)

@@ -1,17 +1,25 @@
-"""Prevent an image's annotations from controlling the OCI runtime, which runs as root on the host.
+"""Prevent an image from controlling the engine or the OCI runtime, which run as root on the host.
 
 Podman 4 copies manifest annotations to containers. Some make crun load a library or a different seccomp filter, or make
 runc set systemd unit properties (CVE-2024-3154). Admission policies see only the Compose file.
 
 A container therefore starts only if each such annotation comes from its service or the engine. A label records the
 service's annotations. The container is inspected rather than the image, since a tag can move in between.
+
+An image's variable without a value would get the value that Podman's service has (CVE-2026-57231), and its volume at
+/dev would let it choose what masks the kernel's files (CVE-2025-31133).
 """
 
 import json
+from typing import TYPE_CHECKING
 
+from swarmlet.model.service.container import is_kernel_mount_target
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.interface import ContainerFailed
-from swarmlet.node.runtime.podman.responses import ContainerInspection
+from swarmlet.node.runtime.podman.responses import ContainerInspection, ImageDetails
+
+if TYPE_CHECKING:
+    from swarmlet.node.runtime.podman.engine import PodmanEngine
 
 DECLARED_LABEL = "io.swarmlet.annotations"
 OCI_RUNTIME_PREFIXES = (
@@ -34,7 +42,25 @@ def declared_annotations_label(template: TaskTemplate) -> dict[str, str]:
     return {DECLARED_LABEL: json.dumps(sorted(template.options.annotations))}
 
 
-def check_annotations(container: ContainerInspection) -> None:
+async def check_created_container(engine: "PodmanEngine", container: str) -> ContainerInspection:
+    """Inspect a container before its first start. Raises `ContainerFailed` if its image makes it unsafe."""
+    inspected = await engine.inspect_container(container)
+    _check_annotations(inspected)
+    _check_image(await engine.inspect_image(inspected.image))
+    return inspected
+
+
+def _check_image(image: ImageDetails) -> None:
+    for variable in image.environment:
+        if "=" not in variable:
+            raise ContainerFailed(
+                f"its image's variable {variable!r:.100} has no value, and would get the host's: rebuild the image"
+            )
+    for target in filter(is_kernel_mount_target, image.volumes):
+        raise ContainerFailed(f"its image has a volume at {target!r:.100}, over the kernel's files: rebuild the image")
+
+
+def _check_annotations(container: ContainerInspection) -> None:
     """Raise `ContainerFailed` for a runtime annotation that the service did not declare."""
     allowed = {*ENGINE_ANNOTATIONS, *json.loads(container.labels.get(DECLARED_LABEL, "[]"))}
     for name in sorted(container.annotations.keys() - allowed):

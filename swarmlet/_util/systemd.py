@@ -1,0 +1,50 @@
+"""Queries to the systemd that manages this process: the system's for root, and otherwise the user's.
+
+On a host without systemd, or if it does not respond in time, each query returns False.
+"""
+
+import asyncio
+import os
+from asyncio.subprocess import DEVNULL, PIPE
+from pathlib import Path
+
+QUERY_TIMEOUT_S = 5.0
+BOOTED_WITH_SYSTEMD, JOURNAL_SOCKET = Path("/run/systemd/system"), Path("/run/systemd/journal/socket")
+UNIT_OUT_OF_MEMORY = "MESSAGE_ID=fe6faa94e7774663a0da52717891d8ef"
+"""SD_MESSAGE_UNIT_OUT_OF_MEMORY in sd-messages.h."""
+
+
+async def is_shutting_down() -> bool:
+    """Return whether systemd is stopping all units, for a reboot or poweroff."""
+    if not await asyncio.to_thread(BOOTED_WITH_SYSTEMD.is_dir):
+        return False
+    return await _output_of("systemctl", "is-system-running", "--user" if os.geteuid() else "--system") == "stopping"
+
+
+async def has_logged_oom_kill(unit: str, since: float) -> bool:
+    """Return whether systemd has logged an OOM kill in a unit since a Unix time."""
+    if not await asyncio.to_thread(JOURNAL_SOCKET.exists):
+        return False
+    match = f"{'USER_UNIT' if os.geteuid() else 'UNIT'}={unit}"
+    query = ("journalctl", "--quiet", "--output=cat", f"--since=@{since:.6f}", UNIT_OUT_OF_MEMORY, match)
+    if await _output_of(*query):
+        return True
+    await _output_of("journalctl", "--sync")  # journald may not have written the entry yet
+    return bool(await _output_of(*query))
+
+
+async def _output_of(*argv: str) -> str:
+    try:
+        process = await asyncio.create_subprocess_exec(*argv, stdin=DEVNULL, stdout=PIPE, stderr=DEVNULL)
+    except OSError:
+        return ""
+    try:
+        async with asyncio.timeout(QUERY_TIMEOUT_S):
+            output, _ = await process.communicate()
+    except TimeoutError:
+        return ""
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    return output.decode(errors="replace").strip()

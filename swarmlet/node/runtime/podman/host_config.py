@@ -1,0 +1,112 @@
+"""Podman's configuration on this host, and the settings that correct its unsafe or broken defaults.
+
+- A command named `systemd` or `init` would get the host's cgroups mounted read-write, so that mode is turned off.
+- The seccomp profile is the host's, except that creating a user namespace needs CAP_SYS_ADMIN, as in Docker. Its
+  creator has all capabilities in it, which exposes much more of the kernel.
+- If AppArmor has a profile for crun, crun stacks it on that of a container without new privileges, whose processes
+  then cannot signal each other (container-libs issue 805). Such containers get a profile that allows it.
+"""
+
+import json
+import os
+import tomllib
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+
+from swarmlet.node.runtime.lease_files import replace_file
+
+APPARMOR_ENABLED, CRUN_PROFILE = Path("/sys/module/apparmor/parameters/enabled"), Path("/etc/apparmor.d/crun")
+TASK_PROFILE = Path("/etc/apparmor.d/swarmlet-task")
+TASK_PROFILE_SOURCE = Path(__file__).parents[2] / "config/swarmlet-task.apparmor"
+SIGNALS_DENIED = "under crun, Podman's AppArmor profile stops a container's processes from signalling each other"
+SIGNALS_DENIED_FIX = f"cp {TASK_PROFILE_SOURCE} {TASK_PROFILE} && apparmor_parser -r {TASK_PROFILE}"
+SECCOMP_PROFILES = (Path("/etc/containers/seccomp.json"), Path("/usr/share/containers/seccomp.json"))
+CLONE_NEWUSER = 0x10000000
+NAMESPACE_CALLS = ("clone", "clone3", "unshare")
+EPERM, ENOSYS = 1, 38
+
+
+class SpecOverrides(Struct, frozen=True):
+    """The settings that this host adds to every request to create a container."""
+
+    seccomp_profile: str = ""
+    apparmor_profile: str = ""
+    """Both are empty to keep the engine's."""
+
+    def apply(self, spec: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a libpod SpecGenerator with these settings. Its own settings win."""
+        added = {"systemd": "false"}
+        if self.seccomp_profile and not spec.get("privileged"):
+            added["seccomp_profile_path"] = self.seccomp_profile
+        if self.apparmor_profile and spec.get("no_new_privileges") and not spec.get("privileged"):
+            added["apparmor_profile"] = self.apparmor_profile
+        return {**added, **spec}
+
+
+def needs_task_profile() -> bool:
+    """Return whether crun would be stacked on Podman's default profile, as on Debian 13. Raises `OSError`."""
+    is_on = APPARMOR_ENABLED.exists() and APPARMOR_ENABLED.read_text().startswith("Y")
+    # Rootless containers have no profile.
+    return is_on and os.geteuid() == 0 and CRUN_PROFILE.exists() and "apparmor_profile" not in read_engine_settings()
+
+
+def write_seccomp_profile(state_dir: Path) -> str:
+    """Write the restricted profile and return its path, or "" if the host has none to start from. Raises `OSError`."""
+    configured = read_engine_settings().get("seccomp_profile")
+    source = next(filter(Path.is_file, [Path(configured)] if configured else SECCOMP_PROFILES), None)
+    if source is None:
+        return ""
+    try:
+        profile = deny_user_namespaces(json.loads(source.read_bytes()))
+    except (ValueError, KeyError, TypeError) as error:
+        raise OSError(f"{source} is not a seccomp profile: {error!r}") from error
+    state_dir.mkdir(parents=True, exist_ok=True)
+    target = state_dir.absolute() / "seccomp.json"
+    replace_file(target, json.dumps(profile).encode(), 0o600)
+    return str(target)
+
+
+def deny_user_namespaces(profile: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a seccomp profile in which the calls that it always allowed need CAP_SYS_ADMIN for a user namespace."""
+    rules, calls = [], set[str]()
+    for rule in profile.get("syscalls") or ():
+        is_always_allowed = rule["action"] == "SCMP_ACT_ALLOW" and not any(
+            rule.get(condition) for condition in ("args", "includes", "excludes")
+        )
+        taken = {*rule["names"]} & {*NAMESPACE_CALLS} if is_always_allowed else set()
+        calls |= taken
+        if names := [name for name in rule["names"] if name not in taken]:
+            rules.append({**rule, "names": names})
+    admin = {"caps": ["CAP_SYS_ADMIN"]}
+    allow, deny = {"action": "SCMP_ACT_ALLOW"}, {"action": "SCMP_ACT_ERRNO", "errnoRet": EPERM}
+    for call in sorted(calls):
+        rules.append({"names": [call], **allow, "includes": admin})
+        if call == "clone3":  # seccomp cannot read its flags; on ENOSYS the C library uses clone
+            rules.append({"names": [call], **deny, "errnoRet": ENOSYS, "excludes": admin})
+            continue
+        for flag, verdict in ((0, allow), (CLONE_NEWUSER, deny)):
+            flags = {"index": 0, "op": "SCMP_CMP_MASKED_EQ", "value": CLONE_NEWUSER, "valueTwo": flag}
+            rules.append({"names": [call], **verdict, "args": [flags], "excludes": admin})
+    return {**profile, "syscalls": rules}
+
+
+def read_engine_settings(environment: Sequence[str] = ()) -> dict[str, Any]:
+    """Merge the [containers] and [engine] keys of the containers.conf(5) files. Raises `OSError`.
+
+    `environment` is that of Podman's service, if it is known.
+    """
+    files = [Path("/usr/share/containers/containers.conf")]
+    for folder in (Path("/etc/containers"), *([Path.home() / ".config/containers"] if os.geteuid() else [])):
+        files += [folder / "containers.conf", *sorted(folder.glob("containers.conf.d/*.conf"))]
+    named = [Path(variable.partition("=")[2]) for variable in environment if variable.startswith("CONTAINERS_CONF=")]
+    merged: dict[str, Any] = {}
+    for file in filter(Path.is_file, named or files):
+        try:
+            sections = tomllib.loads(file.read_text(errors="replace"))
+        except tomllib.TOMLDecodeError as error:
+            raise OSError(f"{file}: {error}") from error
+        merged |= sections.get("containers", {}) | sections.get("engine", {})
+    return merged

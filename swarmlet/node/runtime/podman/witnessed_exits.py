@@ -1,0 +1,36 @@
+"""The exits that an agent saw a program make by itself, kept across reboots. All methods block.
+
+At shutdown a program is told to stop, and a tidy one exits with 0 although its work is unfinished. So an exit code
+from an earlier boot counts only if it is recorded here. A lost record makes the code unknown, which is safe.
+"""
+
+from contextlib import suppress
+from pathlib import Path
+
+RunTimes = tuple[float | None, float | None]
+"""The start and end of a run, according to the engine."""
+
+
+class WitnessedExits:
+    """One small file per container, which identifies the run of its last witnessed exit."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    def add(self, container_id: str, run: RunTimes) -> None:
+        """Record an exit."""
+        with suppress(OSError):
+            self._directory.mkdir(parents=True, exist_ok=True)
+            (self._directory / container_id).write_text(repr(run))
+
+    def has(self, container_id: str, run: RunTimes) -> bool:
+        """Return whether this exit was recorded."""
+        try:
+            return (self._directory / container_id).read_bytes() == repr(run).encode()
+        except OSError:
+            return False
+
+    def remove(self, container_id: str) -> None:
+        """Drop the record of a removed container."""
+        with suppress(OSError):
+            (self._directory / container_id).unlink()
