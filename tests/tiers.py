@@ -1,6 +1,6 @@
 """The pytest plugin behind `scripts/test`: tiers, areas, work units for pytest-xdist, and unexpected skips.
 
-A test is in the fast tier unless it is marked `cluster` or `full`. A marker on a test overrides the one on its module.
+A test is in the fast tier unless it is marked `cluster`, `full` or `vm`. A test's marker overrides its module's.
 Tests outside the selected tiers are deselected, so a skip always means that the machine lacks something.
 """
 
@@ -18,6 +18,8 @@ from hypothesis import HealthCheck, is_hypothesis_test, settings
 
 TESTS = Path(__file__).parent
 TIERS = ("fast", "cluster", "full")
+VM_TIER = "vm"
+"""Runs only on request."""
 Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 EXPECTED_SKIPS = (
@@ -33,6 +35,7 @@ EXPECTED_SKIPS = (
     # Behaviour that one runtime or one Podman version does not have.
     "processes have their host's network, all of them",
     "Podman 4 gives its host's names to all containers",
+    "only the Debian 13 guest has firewalld and Docker",
 )
 
 AREAS = {
@@ -66,7 +69,7 @@ def tier_of(item: pytest.Item) -> str:
     """Return the lowest tier that runs the test."""
     for node in reversed(item.listchain()):
         names = {marker.name for marker in node.own_markers}
-        for tier in ("full", "cluster"):
+        for tier in (VM_TIER, "full", "cluster"):
             if tier in names:
                 return tier
     return "cluster" if _uses_engine(item) else "fast"
@@ -83,7 +86,9 @@ def areas_of(path: Path) -> set[str]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("swarmlet")
-    group.addoption("--tier", action="append", choices=TIERS, help="run this tier (repeatable; default: all tiers)")
+    group.addoption(
+        "--tier", action="append", choices=(*TIERS, VM_TIER), help="run this tier (repeatable; default: all but vm)"
+    )
     group.addoption("--area", action="append", help="run this area: a directory in tests/ (repeatable)")
     group.addoption("--strict-skips", action="store_true", help="fail on a skip that is not in EXPECTED_SKIPS")
 

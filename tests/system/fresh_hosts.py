@@ -114,13 +114,16 @@ def blocks(page: Path) -> list[tuple[str, str]]:
     return BLOCK.findall(page.read_text())
 
 
+def installed_root(release: str, install: str) -> Path:
+    """Return a cached root directory in which the page's install commands have been run verbatim."""
+    lock = "".join((ROOT / each).read_text() for each in LOCKS)
+    return distribution.prepared(release, "installed", install + lock + SYSTEMCTL, lambda root: _install(root, install))
+
+
 @contextmanager
 def fresh_hosts(release: str, count: int, install: str) -> Iterator[list[FreshHost]]:
-    """Yield hosts from a cached root directory in which the page's install commands have been run verbatim."""
-    lock = "".join((ROOT / each).read_text() for each in LOCKS)
-    installed = distribution.prepared(
-        release, "installed", install + lock + SYSTEMCTL, lambda root: _install(root, install)
-    )
+    """Yield hosts on which the page's install commands have been run."""
+    installed = installed_root(release, install)
     workspace = Workspace.create()
     hosts: list[FreshHost] = []
     try:

@@ -1,0 +1,1 @@
+"""Tests on virtual machines (`scripts/test --vm`)."""

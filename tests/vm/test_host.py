@@ -1,0 +1,257 @@
+"""One host's life on a real kernel with systemd, cgroup v2 and AppArmor: Debian 13 with crun, and Debian 12 with runc.
+
+A boot takes minutes, so each release has one guest, which boots three times. The tests run in order, and each leaves
+the guest as the next expects it.
+"""
+
+import re
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from lab import image
+from lab.cluster import ROOT
+from lab.vm import OUTSIDE_URL, VirtualMachine, virtual_machine
+from lab.vm_disk import ADDRESS
+from tests.system.fresh_hosts import blocks, installed_root
+
+pytestmark = pytest.mark.vm
+
+GETTING_STARTED = blocks(ROOT / "docs/getting-started.md")
+FIREWALL_RULES = dict(blocks(ROOT / "docs/guides/host-firewalls.md"))
+STACK = f"""
+x-task: &task
+  image: localhost/{image.NAME}
+  pull_policy: never
+  entrypoint: [sh, -c]
+  deploy: {{placement: &here {{constraints: [node.hostname==node1]}}}}
+services:
+  web:  # needs the network after its stop signal, and then outstays its grace period
+    <<: *task
+    stop_signal: SIGUSR1
+    stop_grace_period: 8s
+    command:
+      - |
+        httpd -p 8080 -h /etc
+        (trap 'echo its child was signalled' TERM USR1; sleep 9999 & wait) &
+        trap 'echo got SIGTERM' TERM
+        trap 'sleep 3; echo reached $$(wget -qO- {OUTSIDE_URL})' USR1
+        while :; do sleep 9999 & wait $$!; done
+  signals:
+    <<: *task
+    restart: "no"
+    command: ["cat /proc/self/attr/current; sleep 99 & kill $$! && echo signalled"]
+  hungry:
+    <<: *task
+    restart: "no"
+    mem_limit: 16m
+    command: ["sleep 3; exec busybox dd if=/dev/zero of=/dev/null bs=64M count=1"]
+  job:
+    <<: *task
+    deploy: {{mode: replicated-job, placement: *here}}
+    command: ["trap 'echo interrupted; exit 0' TERM; sleep 9999 & wait"]
+"""
+# Further voters on the same host, so that one power cut hits all nodes at the same instant.
+VOTER = """
+mkdir -p /srv/voters; umask 077
+cat >/srv/voters/{name}.toml <<END
+name = "{name}"
+address = "{address}:{port}"
+data_dir = "/srv/voters/{name}"
+join = ["{address}:8421"]
+join_token = "$(cat /var/lib/swarmlet/join-token)"
+api.listen = "127.0.0.1:{api_port}"
+runtime.kind = "process"
+{timing}
+END
+cat >/etc/systemd/system/{name}.service <<END
+[Unit]
+After=network-online.target
+[Service]
+ExecStart=/usr/local/bin/swarmlet agent --config /srv/voters/{name}.toml
+Restart=always
+[Install]
+WantedBy=multi-user.target
+END
+"""
+TIMING = ("raft.heartbeat_s=1", "raft.election_min_s=5", "raft.election_max_s=10")
+"""Three agents share one slow CPU."""
+PROFILES = {
+    "trixie": r"crun//&swarmlet-task .*",
+    "bookworm": r"containers-default.* \(enforce\)",
+}
+LATE_STACK = "services: {idle: {image: idle, deploy: {replicas: 0}}}"
+
+
+@pytest.fixture(scope="module", params=["trixie", "bookworm"])
+def release(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture(scope="module")
+def host(release: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[VirtualMachine]:
+    """A single-node cluster that runs `STACK`."""
+    (_, install), *_ = GETTING_STARTED
+    archive = tmp_path_factory.mktemp("image") / "image.tar"
+    image.build_archive(archive)
+    with virtual_machine(release, lambda: installed_root(release, install)) as machine:
+        machine.run(f"podman import - {image.NAME}", archive.read_bytes())
+        machine.run("swarmlet init " + " ".join(f"--set {setting}" for setting in TIMING))
+        machine.run("cat >stack.yaml; swarmlet deploy shop -f stack.yaml --detach", STACK.encode())
+        machine.wait_until("web and the job run", lambda: running(machine) >= {"shop.web", "shop.job"})
+        yield machine
+
+
+@pytest.fixture(autouse=True)
+def show_logs_on_failure(host: VirtualMachine, request: pytest.FixtureRequest) -> Iterator[None]:
+    failures = request.session.testsfailed
+    yield
+    if request.session.testsfailed > failures:
+        sys.stdout.write(host.run("journalctl --lines=80 --unit=swarmlet --output=cat", check=False))
+
+
+def running(host: VirtualMachine) -> set[str]:
+    return {task["service"] for task in host.get("/v1/tasks")["items"] if task["phase"] == "running"}
+
+
+def first_exit(host: VirtualMachine, service: str) -> tuple[dict[str, Any], list[str]]:
+    """Return the record of a service's first exit, and its log lines."""
+    reports = host.wait_until(
+        f"{service} exits", lambda: host.get(f"/v1/crashes?all=1&service=shop.{service}")["items"]
+    )
+    record = reports[-1]["record"]
+    return record, [line["text"] for line in record["lines"]]
+
+
+def can_fetch(host: VirtualMachine, url: str) -> bool:
+    """Return whether the task `web` gets a response. Entering its namespaces is far cheaper than `exec`."""
+    fetch = f"nsenter --target $(pgrep --oldest -f '^httpd -p') --net --mount /bin/wget -qO- {url}"
+    return host.run(f"timeout 5 {fetch} >/dev/null 2>&1 && echo fetched", check=False) == "fetched"
+
+
+def is_connected(host: VirtualMachine) -> bool:
+    return can_fetch(host, OUTSIDE_URL) and can_fetch(host, "http://web:8080/passwd")
+
+
+def test_processes_of_a_task_signal_each_other_under_apparmor(host: VirtualMachine, release: str) -> None:
+    record, (profile, *rest) = first_exit(host, "signals")
+
+    assert re.fullmatch(PROFILES[release], profile)
+    assert rest == ["signalled"]
+    assert (record["end"]["by"], record["end"]["exit_code"]) == ("exit", 0)
+
+
+def test_oom_kill_is_recognised_with_cgroup_v2(host: VirtualMachine) -> None:
+    record, _ = first_exit(host, "hungry")
+
+    assert host.run("stat -fc %T /sys/fs/cgroup") == "cgroup2fs"
+    assert record["end"]["by"] == "out_of_memory"
+    assert record["gauges"]["memory_peak_bytes"] is None or record["gauges"]["memory_peak_bytes"] > 15 << 20
+
+
+def test_documented_rules_let_tasks_through_ufw(host: VirtualMachine, release: str) -> None:
+    host.run("ufw allow 22/tcp; ufw --force enable")
+    try:
+        if release == "trixie":  # Podman 4 writes its own exceptions into ufw's table
+            assert not can_fetch(host, OUTSIDE_URL)
+            assert "ufw route allow from 10.210.0.0/16" in host.run("! swarmlet doctor host")
+
+        host.run(FIREWALL_RULES["ufw"])
+
+        host.wait_until("the task is connected", lambda: is_connected(host))
+    finally:
+        host.run("ufw disable")
+
+
+def test_documented_rules_let_tasks_through_firewalld(host: VirtualMachine, release: str) -> None:
+    if release != "trixie":
+        pytest.skip("only the Debian 13 guest has firewalld and Docker")
+    host.run("systemctl start firewalld")
+    try:
+        host.run(FIREWALL_RULES["firewalld"])
+
+        host.wait_until("the task is connected", lambda: is_connected(host))
+    finally:
+        host.run("systemctl stop firewalld")
+
+
+def test_documented_rules_let_tasks_past_docker(host: VirtualMachine, release: str) -> None:
+    if release != "trixie":
+        pytest.skip("only the Debian 13 guest has firewalld and Docker")
+    host.run("echo 0 >/proc/sys/net/ipv4/ip_forward; systemctl start docker")  # as Docker finds it at boot
+    assert not can_fetch(host, OUTSIDE_URL)
+    assert "DOCKER-USER" in host.run("! swarmlet doctor host")
+
+    host.run(FIREWALL_RULES["docker"])
+
+    host.wait_until("the task is connected", lambda: is_connected(host))
+
+
+@pytest.fixture(scope="module")
+def rebooted(host: VirtualMachine) -> VirtualMachine:
+    host.shut_down()
+    host.boot()
+    host.wait_until("web runs again", lambda: "shop.web" in running(host))
+    return host
+
+
+def test_shutdown_stops_a_task_by_its_own_rules_while_the_network_is_up(rebooted: VirtualMachine) -> None:
+    record, lines = first_exit(rebooted, "web")
+
+    assert lines == ["reached outside"]
+    assert (record["end"]["by"], record["end"]["ignored_stop_signal"]) == ("stop", True)
+    assert {report["service"] for report in rebooted.get("/v1/crashes")["items"]} == {"shop.hungry"}
+
+
+def test_job_that_a_shutdown_interrupts_runs_again_although_it_exits_with_0(rebooted: VirtualMachine) -> None:
+    record, lines = first_exit(rebooted, "job")
+    assert (lines, record["end"]["exit_code"]) == (["interrupted"], 0)
+
+    rebooted.wait_until("the job runs again", lambda: "shop.job" in running(rebooted))
+
+    (run,) = rebooted.get("/v1/jobs/shop.job")["runs"]
+    assert (run["succeeded"], run["failed"]) == (0, 0)
+    (finished,) = (task for task in rebooted.get("/v1/tasks")["items"] if task["service"] == "shop.signals")
+    assert finished["exit_code"] == 0, "a task that had finished by itself keeps its result"
+
+
+def test_cluster_keeps_its_last_write_and_recovers_when_all_nodes_lose_power(rebooted: VirtualMachine) -> None:
+    host, timing = rebooted, "\n".join(TIMING)
+
+    def has_three_voters() -> bool:
+        status = host.get("/v1/status")
+        return bool(status["leader"]) and status["nodes_alive"] == len(status["voters"]) == 3
+
+    for name, port in (("node2", 9421), ("node3", 9431)):
+        host.run(VOTER.format(name=name, address=ADDRESS, port=port, api_port=port - 1, timing=timing))
+    host.run("systemctl enable node2 node3; sync; systemctl start node2 node3")
+    host.wait_until("three nodes vote", has_three_voters)
+    host.run("cat >late.yaml; swarmlet deploy late -f late.yaml --detach", LATE_STACK.encode())
+
+    host.cut_power()
+    host.boot()
+
+    host.wait_until("three nodes vote again", has_three_voters)
+    stacks = host.wait_until("a leader confirms the state", lambda: host.get("/v1/stacks?consistency=linearizable"))
+    assert {stack["name"] for stack in stacks["items"]} == {"shop", "late"}
+    host.wait_until("web and the job run", lambda: running(host) >= {"shop.web", "shop.job"})
+    host.wait_until("the task is connected", lambda: is_connected(host))
+    assert host.get("/v1/jobs/shop.job")["runs"][0]["succeeded"] == 0
+
+
+def test_documented_uninstall_leaves_no_process_container_or_unit(host: VirtualMachine) -> None:
+    (uninstall,) = (commands for where, commands in GETTING_STARTED if where == "last")
+    host.run("swarmlet stack rm shop --yes; systemctl stop node2 node3 || true")
+
+    host.run(uninstall.replace("swarmlet node drain node3\n", ""))  # as the page says for a cluster's last host
+
+    host.wait_until("the data plane has ended", lambda: not host.run("pgrep -af '[s]warmlet[. ]'", check=False))
+    assert host.run("podman ps --all --quiet") == ""
+    assert (
+        host.run(
+            "find /etc/systemd /etc/apparmor.d /opt /usr/local/bin -name 'swarmlet*' ! -path '*/docker.service.d/*'"
+        )
+        == ""
+    )
