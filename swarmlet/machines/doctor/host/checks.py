@@ -12,7 +12,6 @@ from swarmlet.machines.doctor.host.facts import (
     VolumeFacts,
 )
 from swarmlet.machines.doctor.results import CheckProblem, CheckResult, build_check_results
-from swarmlet.network.service_ips.kernel import FORWARDING_BLOCKED
 
 MIB, GIB = 1 << 20, 1 << 30
 FULL_BYTES, LOW_BYTES, AMPLE_BYTES, LOW_SHARE = 64 * MIB, GIB, 20 * GIB, 0.05
@@ -153,7 +152,8 @@ def check_firewall(facts: FirewallFacts) -> list[CheckResult]:
             )
         )
     if facts.forwarding_fix:
-        problems.append(CheckProblem("failure", FORWARDING_BLOCKED, facts.forwarding_fix))
+        message = "a firewall drops packets that this host forwards, so its tasks can't reach the outside"
+        problems.append(CheckProblem("failure", message, facts.forwarding_fix))
     return build_check_results("firewall", problems, "no default policy drops the packets of tasks")
 
 

@@ -98,8 +98,8 @@ class PodmanFacts(Struct, frozen=True):
     version: str
     is_tested_version: bool = True
     oci_runtime: str = ""
-    lacks_task_profile: bool = False
-    """Whether containers would need swarmlet's AppArmor profile under crun, and it is not installed."""
+    task_profile_fix: str = ""
+    """The command that installs swarmlet's AppArmor profile, if it is missing and crun would need it."""
     runc_version: str = ""
     """Empty if runc is not installed."""
     has_hybrid_cgroups: bool = False

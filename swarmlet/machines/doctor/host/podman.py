@@ -15,7 +15,12 @@ from swarmlet.network.host.host_networks import TASK_BRIDGE_PREFIX
 from swarmlet.node.config import Config
 from swarmlet.node.runtime.cgroups import CGROUPS
 from swarmlet.node.runtime.podman.engine_check import RESPONSE_TIMEOUT_S, is_tested_version, query_podman
-from swarmlet.node.runtime.podman.host_config import TASK_PROFILE, needs_task_profile, read_engine_settings
+from swarmlet.node.runtime.podman.host_config import (
+    INSTALL_TASK_PROFILE,
+    TASK_PROFILE,
+    needs_task_profile,
+    read_engine_settings,
+)
 
 CREDENTIALS = struct.Struct("3i")
 """SO_PEERCRED: process, user, group."""
@@ -39,7 +44,7 @@ def collect_podman_facts(config: Config) -> PodmanFacts:
         version=version,
         is_tested_version=is_tested_version(version),
         oci_runtime=Path(host["ociRuntime"]["name"]).name,
-        lacks_task_profile=needs_task_profile() and not TASK_PROFILE.exists(),
+        task_profile_fix=INSTALL_TASK_PROFILE if needs_task_profile() and not TASK_PROFILE.exists() else "",
         runc_version=_read_runc_version(),
         has_hybrid_cgroups=unified.exists() and bool(unified.read_text().strip()),
         has_limits=not host["security"]["rootless"] or (host["cgroupVersion"] == "v2" and is_delegated),

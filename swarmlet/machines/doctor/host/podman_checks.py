@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from swarmlet.machines.doctor.host.checks import check_disk_space, describe_range_overlap
 from swarmlet.machines.doctor.host.facts import PodmanFacts
 from swarmlet.machines.doctor.results import CheckProblem, CheckResult, build_check_results
-from swarmlet.node.runtime.podman.host_config import SIGNALS_DENIED, SIGNALS_DENIED_FIX
 
 SLOW_LISTING_S = 2.0
 """Listing containers normally takes milliseconds."""
@@ -75,8 +74,9 @@ def _check_settings(facts: PodmanFacts) -> Iterator[CheckProblem]:
     if facts.oci_runtime == "crun" and facts.has_hybrid_cgroups:
         fix = "apt-get install runc, and " + _setting_hint('runtime = "runc"')
         yield CheckProblem("failure", "crun can't start containers with this host's hybrid cgroups", fix)
-    if facts.oci_runtime == "crun" and facts.lacks_task_profile:
-        yield CheckProblem("failure", SIGNALS_DENIED, f"`swarmlet init` and `join` fix this, or {SIGNALS_DENIED_FIX}")
+    if facts.oci_runtime == "crun" and facts.task_profile_fix:
+        message = "under crun, Podman's AppArmor profile stops a container's processes from signalling each other"
+        yield CheckProblem("failure", message, f"`swarmlet init` and `join` fix this, or {facts.task_profile_fix}")
     if not facts.has_limits:
         fix = "use cgroups v2, with Delegate=cpu memory pids in user@.service"
         yield CheckProblem("warning", "this rootless Podman can't limit memory and processes", fix)
