@@ -149,7 +149,8 @@ class TaskNetwork:
             self._datagrams.open()
         except (CannotListen, OSError) as error:
             unavailable["services can't be reached by name over UDP on this node"] = str(error)
-        if self._handshakes is not None and self._listener is not None and self._received.subnet:
+        has_tasks = self._received.subnet or self._received.clients
+        if self._handshakes is not None and self._listener is not None and has_tasks:
             self._handshakes.open()
         had_tasks, self._applied_rules = (
             self._applied_rules is not None and bool(self._applied_rules.tasks),

@@ -6,8 +6,9 @@ SUCCEEDED = """
 import asyncio, os, sys, tempfile
 from contextlib import suppress
 from pathlib import Path
+from subprocess import DEVNULL, PIPE
 from lab.ports import a_free_port
-from lab.bridge import join
+from lab.bridge import inside, join
 from tests.network.network_builders import a_backend, a_table, an_endpoint, send_and_receive, until
 from tests.network.dataplane_host import DataPlaneHost, wait_for_message
 from swarmlet.model.ids import Address
@@ -39,6 +40,9 @@ async def succeed(host, backend):
         with suppress(ConnectionResetError):  # it listens, and sends away whoever is no task, maybe at once
             _, names = await asyncio.open_connection("127.0.0.1", host.setup.relays.port + 1)
             names.close()
+        words = *inside(2), "busybox", "nc", "10.211.0.9", "80"
+        call = await asyncio.create_subprocess_exec(*words, stdin=DEVNULL, stderr=PIPE)
+        assert b"Connection refused" in (await call.communicate())[1], "it has inherited the sockets for handshakes"
 
 async def main():
     join("10.210.7", 24, [2])
