@@ -40,7 +40,7 @@ class GossipAgent:
         key, trust = NodeKey.load_or_create(directory), TrustStore(directory)
         self.network = PeerNetwork(node_id, NodeCredentials(key, trust.bundle), address, self._address_of)
         signers = GossipSigners(node_id, key, trust, time.time)
-        self.datagrams = DatagramEndpoint(address, PairwiseCipher(signers, asyncio.get_running_loop().time()))
+        self.datagrams = DatagramEndpoint(address, PairwiseCipher(signers))
         local = Member(node_id, name, address, generation=int(time.time() * 1000))
         gossip = Gossip(local, CLUSTER, GossipSettings(), SystemRandom(), time.monotonic(), signers)
         self.membership = Memberlist(gossip, self.datagrams, self.network)

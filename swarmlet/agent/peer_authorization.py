@@ -13,7 +13,7 @@ from swarmlet.agent.crashes import EVIDENCE_METHOD
 from swarmlet.api.access.forwarding import API_REQUEST, API_SESSION, API_TRANSFER
 from swarmlet.cluster.audit import gathering
 from swarmlet.cluster.audit.log import AuditLog
-from swarmlet.cluster.gossip import duplicate_nodes, memberlist, stream_probes
+from swarmlet.cluster.gossip import duplicate_nodes, key_exchange, memberlist, stream_probes
 from swarmlet.cluster.identity import ca_controller, catch_up
 from swarmlet.cluster.identity.api_certificates import API_CERTIFICATE
 from swarmlet.cluster.identity.trust_store import TrustStore
@@ -50,6 +50,7 @@ class PeerTrustLevel(Flag):
 
 RPC_PERMISSIONS = {
     memberlist.EXCHANGE: PeerTrustLevel.CERTIFIED,  # this is how a node becomes known
+    key_exchange.KEYS: PeerTrustLevel.CERTIFIED,
     stream_probes.PROBE: PeerTrustLevel.CERTIFIED,
     duplicate_nodes.IDENTITY: PeerTrustLevel.CERTIFIED,
     consensus.RAFT: PeerTrustLevel.CERTIFIED,  # only responses, unless `PeerAuthorizer.may_lead`

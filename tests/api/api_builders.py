@@ -85,7 +85,7 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
     vault, signers = Vault(key), GossipSigners(NODE, key, trust, time.time)
     network = PeerNetwork(NODE, NodeCredentials(key, trust.bundle), ANY_PORT, lambda _: None)
     now = asyncio.get_running_loop().time()
-    datagrams = DatagramEndpoint(ANY_PORT, PairwiseCipher(signers, now))
+    datagrams = DatagramEndpoint(ANY_PORT, PairwiseCipher(signers))
     gossip = Gossip(Member(NODE, "node1", ANY_PORT, 1), "test", GossipSettings(), Random(1), now, signers)
     with closing(RaftStorage.open(directory / "raft.db")) as storage:
         consensus = Consensus(NODE, RaftSettings(), storage, network, Random(1), snapshot_every=1_000)

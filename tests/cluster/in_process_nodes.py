@@ -88,7 +88,7 @@ class Node:
         self.network = PeerNetwork(self.id, CA.credentials(self.id), address, addresses.get)
         now = asyncio.get_running_loop().time()
         signers = CA.signers(self.id)
-        self.datagrams = DatagramEndpoint(address, PairwiseCipher(signers, now))
+        self.datagrams = DatagramEndpoint(address, PairwiseCipher(signers))
         local = Member(self.id, name, address, generation=time.time_ns())
         settings = GossipSettings(probe_interval_s=0.1)
         gossip = Gossip(local, "test", settings, random.Random(name), now, signers)

@@ -178,7 +178,7 @@ def _create_gossip(
 ) -> tuple[Member, DatagramEndpoint, Memberlist]:
     now = asyncio.get_running_loop().time()
     signers = GossipSigners(data.node_id, key, trust, time.time)
-    datagrams = DatagramEndpoint(config.address, PairwiseCipher(signers, now))
+    datagrams = DatagramEndpoint(config.address, PairwiseCipher(signers))
     # Peers reject any name other than the one in this node's identity.
     name = signers.name_of(data.node_id) or config.name
     local = Member(data.node_id, name, advertised_address(config), data.next_generation())

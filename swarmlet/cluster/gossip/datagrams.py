@@ -15,11 +15,11 @@ import select
 import socket
 import struct
 from collections.abc import Callable
-from typing import Final, Protocol, Self
+from typing import Final, Self
 
 from msgspec import Struct
 
-from swarmlet.cluster.gossip.encryption.pairwise_cipher import OVERHEAD_BYTES
+from swarmlet.cluster.gossip.encryption.pairwise_cipher import OVERHEAD_BYTES, PairwiseCipher
 from swarmlet.cluster.pki.datagram_security import DatagramDecryptResult
 from swarmlet.cluster.transport.errors import CannotListen
 from swarmlet.model.ids import Address, NodeId
@@ -41,16 +41,6 @@ EXTENDED_ERROR = struct.Struct("=IBBBxII")
 ANCILLARY_SIZE_BYTES = 512
 
 
-class DatagramCipher(Protocol):
-    """The encryption layer of a datagram endpoint."""
-
-    def encrypt(self, payload: bytes, address: Address, now: float) -> tuple[bytes, ...]:
-        """Return the packets to send for a payload: its ciphertext, a handshake message or nothing."""
-
-    def decrypt(self, sealed: bytes, address: Address, now: float) -> DatagramDecryptResult:
-        """Authenticate and decrypt a received packet."""
-
-
 class DatagramCounters(Struct):
     """UDP packet counts by outcome. Each packet is counted exactly once."""
 
@@ -65,15 +55,15 @@ class DatagramCounters(Struct):
     dropped_foreign: int = 0
     """Packets that failed authentication: from outside the cluster, or corrupted."""
     dropped_replayed: int = 0
-    """Replayed packets and unsolicited handshake responses."""
+    """Replayed packets and unsolicited resets."""
     dropped_unproven: int = 0
-    """Packets whose sender must first complete a new handshake, after which it resends them."""
+    """Packets whose sender must first get new keys, after which it resends them."""
     dropped_removed: int = 0
     """Packets from a node that was removed from the cluster."""
-    dropped_throttled: int = 0
-    """Handshakes ignored because too many have failed recently."""
-    handshakes: int = 0
-    """Handshake messages, which carry no payload."""
+    resets: int = 0
+    """Reports that a peer has lost its keys."""
+    key_exchanges: int = 0
+    """Keys that this node has fetched. These are not packets."""
     dropped_send_refused: int = 0
     """Sends that the kernel rejected: full buffer, no route or a firewall."""
     dropped_send_oversized: int = 0
@@ -84,8 +74,8 @@ class DatagramCounters(Struct):
 class DatagramEndpoint:
     """An encrypted UDP socket with non-blocking `on_datagram` and `on_unreachable` callbacks."""
 
-    def __init__(self, listen: Address, sealer: DatagramCipher) -> None:
-        self._listen, self._cipher = listen, sealer
+    def __init__(self, listen: Address, cipher: PairwiseCipher) -> None:
+        self._listen, self.cipher = listen, cipher
         self.on_datagram: Callable[[Address, bytes, NodeId | None], object] = lambda *_: None
         """Called with the source address, the payload and the authenticated sender, if any."""
         self.on_unreachable: Callable[[Address], object] = lambda _address: None
@@ -124,15 +114,16 @@ class DatagramEndpoint:
         if len(payload) > PAYLOAD_SIZE_BYTES_MAX:
             self.counters.dropped_send_oversized += 1
             return False
-        packets = self._cipher.encrypt(payload, address, asyncio.get_running_loop().time())
-        sent = [self._send(self._socket, address, packet) for packet in packets]
-        return all(sent)
+        packet = self.cipher.encrypt(payload, address, asyncio.get_running_loop().time())
+        return packet is None or self.send_packet(address, packet)
 
-    def _send(self, udp: socket.socket, address: Address, packet: bytes) -> bool:
-        """Send a packet, retrying once because the error may belong to an earlier packet."""
+    def send_packet(self, address: Address, packet: bytes) -> bool:
+        """Send a packet as it is, retrying once because the error may belong to an earlier packet."""
+        if self._socket is None:
+            return False
         for _ in range(2):
             try:
-                udp.sendto(packet, address)
+                self._socket.sendto(packet, address)
             except OSError:
                 continue
             self.counters.sent += 1
@@ -157,10 +148,10 @@ class DatagramEndpoint:
             self.counters.dropped_oversized += 1
             return True
         sender = Address(source[0], source[1])
-        result = self._cipher.decrypt(packet, sender, asyncio.get_running_loop().time())
+        result = self.cipher.decrypt(packet, sender, asyncio.get_running_loop().time())
         self._count(result)
-        for response in result.answers:
-            self._send(udp, result.reply_address or sender, response)
+        if result.reply is not None:
+            self.send_packet(sender, result.reply)
         if result.payload is not None:
             self.on_datagram(sender, result.payload, result.sender)
         return True
@@ -170,7 +161,7 @@ class DatagramEndpoint:
         if opened.refusal is not None:
             counter = f"dropped_{opened.refusal}"
         else:
-            counter = "handshakes" if opened.payload is None else "received"
+            counter = "resets" if opened.payload is None else "received"
         setattr(self.counters, counter, getattr(self.counters, counter) + 1)
 
     def _read_error_queue(self, udp: socket.socket) -> bool:

@@ -18,6 +18,7 @@ from swarmlet.cluster.gossip.core.gossip import Gossip
 from swarmlet.cluster.gossip.core.messages import Member
 from swarmlet.cluster.gossip.core.shared import GossipCounters
 from swarmlet.cluster.gossip.datagrams import DatagramEndpoint
+from swarmlet.cluster.gossip.key_exchange import KeyExchange
 from swarmlet.cluster.gossip.record_validation import find_invalid_field
 from swarmlet.cluster.gossip.stream_probes import TcpProbeRunner
 from swarmlet.cluster.transport import CallFailed, PeerNetwork
@@ -73,6 +74,7 @@ class Memberlist:
         self._exchanges = TaskScope("gossip")
         self._exchanging_with: set[Address] = set()
         self._stream_probes = TcpProbeRunner(network, self._step)
+        self._keys = KeyExchange(datagrams, network)
         self._alarm = DeadlineTimer()
         datagrams.on_datagram = lambda *received: self._step(events.DatagramReceived(*received))
         datagrams.on_unreachable = lambda address: self._step(events.PortUnreachable(address))
@@ -182,7 +184,7 @@ class Memberlist:
                 await self._alarm.wait()
         finally:
             self._delayed_statuses.clear()
-            await asyncio.gather(self._exchanges.close(), self._stream_probes.tasks.close())
+            await asyncio.gather(self._exchanges.close(), self._stream_probes.tasks.close(), self._keys.tasks.close())
 
     async def watch_trust_changes(self, trust_changed: ChangeSignal) -> None:
         """Notify the gossip core of every trust store change, until cancelled."""

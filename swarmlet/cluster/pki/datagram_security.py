@@ -1,10 +1,10 @@
-"""Limits, result types and replay protection for encrypted gossip datagrams (`gossip.pair_seal`)."""
+"""Limits, result types and replay protection for encrypted gossip datagrams (`gossip.encryption`)."""
 
 from enum import StrEnum
 
 from msgspec import Struct
 
-from swarmlet.model.ids import Address, NodeId
+from swarmlet.model.ids import NodeId
 
 NONCE_SIZE_BYTES = 12
 TAG_SIZE_BYTES = 16
@@ -32,9 +32,8 @@ class DropReason(StrEnum):
     """Authentication failed: it is from another cluster or corrupt."""
     REPLAYED = "replayed"
     UNPROVEN = "unproven"
-    """The sender has not yet passed a liveness challenge; one was sent."""
+    """The session is unknown or the datagram is too old. The sender is told to get new keys."""
     REMOVED = "removed"
-    THROTTLED = "throttled"
 
 
 class ReplayWindow:
@@ -65,12 +64,10 @@ class ReplayWindow:
 
 
 class DatagramDecryptResult(Struct, frozen=True):
-    """The result of decrypting a datagram: a payload or a drop reason, plus encrypted replies to send."""
+    """The result of decrypting a datagram: a payload or a drop reason, and a reply to send."""
 
     payload: bytes | None = None
     refusal: DropReason | None = None
-    answers: tuple[bytes, ...] = ()
-    reply_address: Address | None = None
-    """Destination of the replies, if it is not the datagram's source."""
+    reply: bytes | None = None
     sender: NodeId | None = None
     """The node that sent the payload."""

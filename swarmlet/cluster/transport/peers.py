@@ -287,14 +287,22 @@ class PeerNetwork:
         )
         return {proof.role for proof in proofs if proof and proof.protocol == ALPN_RPC}
 
-    async def call_address(self, address: Address, method: str, body: bytes, timeout_s: float) -> tuple[NodeId, bytes]:
-        """Call a method at an address, and return the responder's authenticated node ID and the response."""
-        client = self._link(address).client()
+    async def call_address(
+        self, address: Address, method: str, body: bytes, timeout_s: float, *, keep_open: bool = True
+    ) -> tuple[NodeId, bytes]:
+        """Call a method at an address, and return the responder's authenticated node ID and the response.
+
+        Without `keep_open`, a connection that was opened for this call is closed unless another call uses it.
+        """
+        is_temporary, link = not keep_open and address not in self._links, self._link(address)
+        client = link.client()
         try:
             async with asyncio.timeout(timeout_s):
                 response = await client.call(method, body)
         except TimeoutError as error:
             raise PeerTimeout(address, method, timeout_s) from error
+        if is_temporary and self._links.get(address) is link and not link.is_busy:
+            self._drop_link(address)
         assert client.proof is not None, "nothing is asked before the handshake"
         return client.proof.node, response
 

@@ -33,8 +33,8 @@ GOSSIP_VERSIONS: Final = (1, 1)
 """Lowest and highest supported gossip version. Nodes send one that all members support (`gossip.messages`)."""
 PEER_STREAM_VERSIONS: Final = (3, 3)
 """Lowest and highest supported version of the peer stream protocol (`mux.frames`)."""
-GOSSIP_ENCRYPTION_VERSION: Final = 3
-"""Version of the gossip encryption envelope (`security.gossip.pair_seal`)."""
+GOSSIP_ENCRYPTION_VERSION: Final = 4
+"""Version of the gossip encryption envelope (`gossip.encryption.pairwise_cipher`)."""
 DATA_DIRECTORY_FORMAT: Final = 2
 """Layout version of the data directory, recorded in its identity file (`storage.identity`)."""
 BACKUP_FORMAT: Final = 3

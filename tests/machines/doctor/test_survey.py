@@ -35,7 +35,7 @@ async def surveyed(answers: dict[str, bytes]) -> NodeProbeResult:
     for method, answer in answers.items():
         other.on_call(method, partial(give, answer))
     gossip = Gossip(Member(VOTER, "voter", at[VOTER], 1), "test", GossipSettings(), Random(1), now)
-    membership = Memberlist(gossip, DatagramEndpoint(at[VOTER], PairwiseCipher(CA.signers(VOTER), now)), voter)
+    membership = Memberlist(gossip, DatagramEndpoint(at[VOTER], PairwiseCipher(CA.signers(VOTER))), voter)
     async with voter, other:
         return (await ClusterProber(voter, membership).probe_nodes(NODES))[OTHER]
 

@@ -1,1 +1,1 @@
-"""Gossip security: message signatures, the pairwise key handshake and datagram encryption."""
+"""Gossip security: message signatures and pairwise datagram encryption."""

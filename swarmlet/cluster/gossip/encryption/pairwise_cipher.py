@@ -2,64 +2,71 @@
 
 Layout: version (1) | kind (1) | session (8) | counter (4) | ciphertext of send time (4) and payload | tag (16)
 
-- The first payload for an address starts a `handshake` and waits for it. A session has an AES-256-GCM key per
-  direction, with the counter as nonce.
-- Each counter is accepted once, and not if it arrives `LATE_S` late. Clocks need not be synchronized.
+- Keys are random, and one node hands them to the other over mTLS (`gossip.key_exchange`). The first payload for an
+  address waits for that. A session has an AES-256-GCM key per direction, with the counter as nonce.
+- The node that issued the keys learns the peer's address from its first datagram, never from a claim.
+- Each counter is accepted once, and not if it arrives `DATAGRAM_AGE_MAX_S` late. Clocks need not be synchronized.
 - A receiver that lacks the session (after a restart) sends RESET. A RESET is unauthenticated, so it ends nothing: the
-  sender creates a new session and resends its last payloads.
+  sender gets new keys and resends its last payloads.
 - Nothing is sent to or accepted from a node once it is known to be removed.
-- Failed handshakes are rate-limited per host, and in total for all hosts that this node does not send to.
-- All keys are discarded after `SESSION_S`, which gives forward secrecy.
+- A session is replaced after `SESSION_S`. It works for `RENEWAL_GRACE_S` longer, so that renewal loses nothing.
 """
 
 import os
 import struct
-from collections import Counter, OrderedDict, deque
-from math import inf
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from typing import Annotated
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from msgspec import Struct, field
+from msgspec import Meta, Struct, field
 
-from swarmlet.cluster.gossip.encryption import handshake
-from swarmlet.cluster.gossip.encryption.handshake import FIELD_BYTES, GossipHandshake, PacketType, SessionKeys
 from swarmlet.cluster.gossip.encryption.signers import GossipSigners
 from swarmlet.cluster.pki import datagram_security
 from swarmlet.cluster.pki.datagram_security import DatagramDecryptResult, DropReason, ReplayWindow
 from swarmlet.model.ids import Address, NodeId
+from swarmlet.model.releases.versions import GOSSIP_ENCRYPTION_VERSION
 
-HEADER = struct.Struct(f"!{handshake.PREFIX_BYTES}s{handshake.SESSION_ID_BYTES}sI")
-SENT_BYTES = 4
+DATA, RESET = bytes([GOSSIP_ENCRYPTION_VERSION, 0]), bytes([GOSSIP_ENCRYPTION_VERSION, 1])
+"""The prefixes of the two kinds of packet. A RESET's body is the ID of a session that its sender does not know."""
+SESSION_ID_BYTES, KEY_BYTES, SENT_BYTES = 8, 32, 4
+HEADER = struct.Struct(f"!{len(DATA)}s{SESSION_ID_BYTES}sI")
 OVERHEAD_BYTES = HEADER.size + SENT_BYTES + datagram_security.TAG_SIZE_BYTES
-DATA = PacketType.DATA.prefix
+RENEWAL_GRACE_S = 3600.0
 SESSIONS_PER_NODE_MAX = 6
 """Sessions kept per peer. Both ends may start one at once, and a host may send from a second address."""
 ROUTES_MAX = 16_384
 """Size of the LRU table of destination addresses. A cluster has at most 10,000 nodes."""
-HELLO_GAP_S = 0.05
-"""Minimum interval between HELLOs to an address; shorter than a probe's wait before its second ping."""
-FAILURES_OF_A_HOST_MAX, FAILURES_MAX = 10, 100
-"""Failed handshakes allowed per second. Each costs up to half a millisecond."""
+
+Key = Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+
+
+class SessionKeys(Struct, frozen=True, array_like=True):
+    """One side's keys for a session."""
+
+    session_id: Annotated[bytes, Meta(min_length=SESSION_ID_BYTES, max_length=SESSION_ID_BYTES)]
+    sending: Key
+    receiving: Key
 
 
 class EncryptionSession(Struct):
     """An established encryption session with one peer."""
 
+    peer: NodeId
     keys: SessionKeys
-    address: Address
     began_at: float
+    address: Address | None = None
+    """Where its last datagram was sent."""
     window: ReplayWindow = field(default_factory=lambda: ReplayWindow(0))
     counter: int = 0
 
 
 class DestinationState(Struct):
-    """The sending state for one address: current session, recent payloads and pending handshake."""
+    """The sending state for one address: its current session and its recent payloads."""
 
     session_id: bytes = b""
     recent: list[tuple[float, bytes]] = []
-    nonce: bytes = b""
-    """Nonce of the handshake in progress."""
-    hello_at: float = -inf
 
 
 class PairwiseCipher:
@@ -68,84 +75,94 @@ class PairwiseCipher:
     Pure except for randomness. `now` is any monotonic clock, in seconds.
     """
 
-    def __init__(self, signers: GossipSigners, now: float) -> None:
-        self._signers = signers
+    def __init__(self, signers: GossipSigners) -> None:
+        self.signers = signers
+        self.on_keys_needed: Callable[[Address], object] = lambda _address: None
+        """Asks for a later call of `accept_keys`. It must not block."""
         self._sessions: dict[bytes, EncryptionSession] = {}
+        """Oldest first."""
         self._sessions_of: dict[NodeId, deque[bytes]] = {}
         self._routes: OrderedDict[Address, DestinationState] = OrderedDict()
-        self._pending_hellos: dict[bytes, Address] = {}
-        """Destinations of pending handshakes by nonce, since the response may come from another address."""
-        self._failures: Counter[str] = Counter()
-        self._failures_since = now
-        self._handshake, self._began_at = GossipHandshake(signers), now
+
+    # Keys
+
+    def issue_keys(self, peer: NodeId, now: float) -> SessionKeys:
+        """Begin a session with an authenticated peer, and return the peer's keys."""
+        keys = SessionKeys(os.urandom(SESSION_ID_BYTES), os.urandom(KEY_BYTES), os.urandom(KEY_BYTES))
+        self._begin(EncryptionSession(peer, keys, now))
+        return SessionKeys(keys.session_id, keys.receiving, keys.sending)
+
+    def accept_keys(self, peer: NodeId, address: Address, keys: SessionKeys, now: float) -> list[bytes]:
+        """Begin the session that the authenticated peer at an address has issued. Return the packets to resend."""
+        # Session IDs are visible on the wire, and a peer must not replace another peer's session.
+        if keys.session_id in self._sessions or not self.signers.name_of(peer):
+            return []
+        route, session = self._route(address), EncryptionSession(peer, keys, now, address)
+        self._begin(session)
+        route.session_id = keys.session_id
+        return [_encrypt(session, payload, now) for _, payload in _recent_payloads(route, now)]
+
+    def _begin(self, session: EncryptionSession) -> None:
+        of_peer = self._sessions_of.setdefault(session.peer, deque())
+        self._sessions[session.keys.session_id] = session
+        of_peer.append(session.keys.session_id)
+        if len(of_peer) > SESSIONS_PER_NODE_MAX:
+            self._sessions.pop(of_peer.popleft(), None)
+
+    def _session(self, session_id: bytes, now: float) -> EncryptionSession | None:
+        """Discard expired sessions, then look one up."""
+        expired_before = now - datagram_security.SESSION_S - RENEWAL_GRACE_S
+        while self._sessions and (oldest := next(iter(self._sessions.values()))).began_at < expired_before:
+            del self._sessions[oldest.keys.session_id]
+        return self._sessions.get(session_id)
 
     # Sending
 
-    def encrypt(self, payload: bytes, address: Address, now: float) -> tuple[bytes, ...]:
-        """Return the packets to send for a payload: its ciphertext, a HELLO or nothing."""
-        if now - self._began_at >= datagram_security.SESSION_S:
-            self._handshake, self._began_at = GossipHandshake(self._signers), now
-            self._sessions.clear()
-            self._sessions_of.clear()
+    def encrypt(self, payload: bytes, address: Address, now: float) -> bytes | None:
+        """Return the packet for a payload, or None if the payload must wait for keys."""
         route = self._route(address)
         route.recent = [*_recent_payloads(route, now)[1 - datagram_security.RESEND_PAYLOADS_MAX :], (now, payload)]
-        session = self._sessions.get(route.session_id)
+        session = self._session(route.session_id, now)
         if (
             session is None
             or session.counter >= datagram_security.COUNTER_MAX
-            or not self._signers.name_of(session.keys.peer)
+            or not self.signers.name_of(session.peer)
         ):
-            return self._start_handshake(address, now)
-        return (_encrypt(session, payload, now),)
+            self.on_keys_needed(address)
+            return None
+        if now - session.began_at >= datagram_security.SESSION_S:
+            self.on_keys_needed(address)
+        session.address = address
+        return _encrypt(session, payload, now)
 
     def _route(self, address: Address) -> DestinationState:
         if address not in self._routes:
             self._routes[address] = DestinationState()
             if len(self._routes) > ROUTES_MAX:
-                self._pending_hellos.pop(self._routes.popitem(last=False)[1].nonce, None)
+                self._routes.popitem(last=False)
         self._routes.move_to_end(address)
         return self._routes[address]
 
-    def _start_handshake(self, address: Address, now: float) -> tuple[bytes, ...]:
-        route = self._route(address)
-        if now - route.hello_at < HELLO_GAP_S:
-            return ()
-        route.nonce, route.hello_at = route.nonce or os.urandom(FIELD_BYTES), now
-        self._pending_hellos[route.nonce] = address
-        return (handshake.build_hello(route.nonce),)
-
     # Receiving
 
-    def decrypt(self, sealed: bytes, address: Address, now: float) -> DatagramDecryptResult:
-        """Decrypt a data packet or process a handshake packet. Never raises, whatever the input."""
-        if sealed[:1] != DATA[:1]:
-            return DatagramDecryptResult(refusal=DropReason.FOREIGN_VERSION if sealed else DropReason.MALFORMED)
-        body = sealed[handshake.PREFIX_BYTES :]
-        match sealed[1] if body else None:
-            case PacketType.DATA if len(sealed) >= OVERHEAD_BYTES:
-                return self._on_data(sealed, now)
-            case PacketType.HELLO if len(sealed) >= handshake.HELLO_BYTES:
-                return DatagramDecryptResult(answers=(self._handshake.build_offer(body[:FIELD_BYTES], address, now),))
-            case PacketType.OFFER:
-                return self._on_offer(body, now)
-            case PacketType.FINISH:
-                return self._on_finish(body, address, now)
-            case PacketType.RESET:
-                return self._on_reset(body, now)
-            case _:
-                return DatagramDecryptResult(refusal=DropReason.MALFORMED)
+    def decrypt(self, packet: bytes, source: Address, now: float) -> DatagramDecryptResult:
+        """Decrypt a data packet or process a RESET. Never raises, whatever the input."""
+        if packet.startswith(DATA) and len(packet) >= OVERHEAD_BYTES:
+            return self._on_data(packet, source, now)
+        if packet.startswith(RESET):
+            return self._on_reset(packet.removeprefix(RESET), now)
+        return DatagramDecryptResult(
+            refusal=DropReason.MALFORMED if DATA.startswith(packet[:1]) else DropReason.FOREIGN_VERSION
+        )
 
-    def _on_data(self, packet: bytes, now: float) -> DatagramDecryptResult:
+    def _on_data(self, packet: bytes, source: Address, now: float) -> DatagramDecryptResult:
         _, session_id, counter = HEADER.unpack_from(packet)
-        session = self._sessions.get(session_id)
+        unproven = DatagramDecryptResult(refusal=DropReason.UNPROVEN, reply=RESET + session_id)
+        session = self._session(session_id, now)
         if session is None:
-            return _reset(session_id)
-        if not self._signers.name_of(peer := session.keys.peer):
-            return (
-                DatagramDecryptResult(refusal=DropReason.REMOVED)
-                if self._signers.is_removed(peer)
-                else _reset(session_id)
-            )
+            return unproven
+        if not self.signers.name_of(peer := session.peer):
+            return DatagramDecryptResult(refusal=DropReason.REMOVED) if self.signers.is_removed(peer) else unproven
         header, ciphertext = packet[: HEADER.size], packet[HEADER.size :]
         try:
             plaintext = AESGCM(session.keys.receiving).decrypt(
@@ -155,72 +172,25 @@ class PairwiseCipher:
             return DatagramDecryptResult(refusal=DropReason.FOREIGN)
         if not session.window.accept_if_new(counter):
             return DatagramDecryptResult(refusal=DropReason.REPLAYED)
-        if (
-            abs(now - session.began_at - int.from_bytes(plaintext[:SENT_BYTES]) / 1000)
-            > datagram_security.DATAGRAM_AGE_MAX_S
-        ):
-            return _reset(session_id)
+        sent_at = session.began_at + int.from_bytes(plaintext[:SENT_BYTES]) / 1000
+        if abs(now - sent_at) > datagram_security.DATAGRAM_AGE_MAX_S:
+            return unproven
+        # A source address can be forged, so it never displaces another peer's session.
+        current = self._sessions.get((route := self._route(source)).session_id)
+        if current is None or (current.peer == peer and current.began_at < session.began_at):
+            route.session_id = session_id
         return DatagramDecryptResult(payload=plaintext[SENT_BYTES:], sender=peer)
 
-    def _on_offer(self, offer: bytes, now: float) -> DatagramDecryptResult:
-        address = self._pending_hellos.get(offer[:FIELD_BYTES])
-        if address is None:
-            return DatagramDecryptResult(refusal=DropReason.REPLAYED)
-        if self._is_throttled(address, now):
-            return DatagramDecryptResult(refusal=DropReason.THROTTLED)
-        finished = self._handshake.process_offer(offer)
-        if finished is None:
-            return self._failed(address)
-        keys, finish = finished
-        route, session = self._route(address), self._begin(EncryptionSession(keys, address, now))
-        del self._pending_hellos[route.nonce]
-        route.nonce = b""
-        repeated = [_encrypt(session, payload, now) for _, payload in _recent_payloads(route, now)]
-        return DatagramDecryptResult(answers=(finish, *repeated), reply_address=address)
-
-    def _on_finish(self, finish: bytes, source: Address, now: float) -> DatagramDecryptResult:
-        if not self._handshake.has_valid_cookie(finish, source, now):
-            return DatagramDecryptResult(refusal=DropReason.REPLAYED)
-        if self._is_throttled(source, now):
-            return DatagramDecryptResult(refusal=DropReason.THROTTLED)
-        keys = self._handshake.accept(finish, now)
-        if keys is None:
-            return self._failed(source)
-        self._begin(EncryptionSession(keys, source, now))
-        return DatagramDecryptResult()
-
     def _on_reset(self, session_id: bytes, now: float) -> DatagramDecryptResult:
-        session = self._sessions.get(session_id)
-        if session is None or self._route(session.address).session_id != session_id:
+        session = self._session(session_id, now)
+        if session is None or session.address is None:
             return DatagramDecryptResult(refusal=DropReason.REPLAYED)
-        # React only if something was sent since the last HELLO, so RESETs cause no more HELLOs than there are payloads.
         route = self._route(session.address)
-        if not route.recent or route.recent[-1][0] < route.hello_at:
-            return DatagramDecryptResult()
-        return DatagramDecryptResult(answers=self._start_handshake(session.address, now), reply_address=session.address)
-
-    def _begin(self, session: EncryptionSession) -> EncryptionSession:
-        session_id, of_peer = session.keys.session_id, self._sessions_of.setdefault(session.keys.peer, deque())
-        self._sessions[session_id] = session
-        self._route(session.address).session_id = session_id
-        of_peer.append(session_id)
-        if len(of_peer) > SESSIONS_PER_NODE_MAX:
-            self._sessions.pop(of_peer.popleft(), None)
-        return session
-
-    def _is_throttled(self, address: Address, now: float) -> bool:
-        if now - self._failures_since >= 1.0:
-            self._failures, self._failures_since = Counter(), now
-        is_crowded = address not in self._routes and self._failures.total() >= FAILURES_MAX
-        return is_crowded or self._failures[self._rate_limit_key(address)] >= FAILURES_OF_A_HOST_MAX
-
-    def _failed(self, address: Address) -> DatagramDecryptResult:
-        self._failures[self._rate_limit_key(address)] += 1
-        return DatagramDecryptResult(refusal=DropReason.FOREIGN)
-
-    def _rate_limit_key(self, address: Address) -> str:
-        """Return the rate-limit key. A peer's port has its own, which containers on its host can't exhaust."""
-        return str(address) if address in self._routes else address.host
+        if route.session_id != session_id:
+            return DatagramDecryptResult(refusal=DropReason.REPLAYED)
+        if _recent_payloads(route, now):
+            self.on_keys_needed(session.address)
+        return DatagramDecryptResult()
 
 
 def _recent_payloads(route: DestinationState, now: float) -> list[tuple[float, bytes]]:
@@ -234,7 +204,3 @@ def _encrypt(session: EncryptionSession, payload: bytes, now: float) -> bytes:
     return header + AESGCM(session.keys.sending).encrypt(
         session.counter.to_bytes(datagram_security.NONCE_SIZE_BYTES), plaintext, header
     )
-
-
-def _reset(session_id: bytes) -> DatagramDecryptResult:
-    return DatagramDecryptResult(refusal=DropReason.UNPROVEN, answers=(PacketType.RESET.prefix + session_id,))

@@ -42,7 +42,7 @@ class GossipSigners:
 
     @property
     def certificate(self) -> str:
-        """This node's leaf certificate, since a datagram has no space for the chain."""
+        """This node's leaf certificate."""
         return "".join(self._trust.certificate.partition(END_OF_CERTIFICATE)[:2])
 
     def add_peer_certificate(self, node: NodeId, certificate: str) -> None:

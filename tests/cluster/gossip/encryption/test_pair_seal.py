@@ -1,19 +1,17 @@
 """Pairwise encryption of gossip datagrams. Threat numbers: docs/internals/gossip-security.md."""
 
-from collections import deque
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from swarmlet.cluster.gossip.core.settings import DATAGRAM_SIZE_BYTES_MAX
 from swarmlet.cluster.gossip.encryption import pairwise_cipher
-from swarmlet.cluster.gossip.encryption.handshake import FIELD_BYTES, PREFIX_BYTES, PacketType, build_hello
-from swarmlet.cluster.gossip.encryption.pairwise_cipher import PairwiseCipher
-from swarmlet.cluster.gossip.encryption.signers import GossipSigners
+from swarmlet.cluster.gossip.encryption.pairwise_cipher import DATA, HEADER, RENEWAL_GRACE_S, RESET, PairwiseCipher
 from swarmlet.cluster.pki import datagram_security
 from swarmlet.cluster.pki.authority import CERTIFICATE_LIFETIME_S, ClusterCa
 from swarmlet.cluster.pki.datagram_security import DatagramDecryptResult, DropReason
-from swarmlet.model.ids import Address
+from swarmlet.model.ids import Address, NodeId
 from tests.cluster.gossip.encryption.certified_nodes import TODAY, CertifiedNode, certified_nodes
 
 
@@ -22,35 +20,49 @@ def at(name: str) -> Address:
 
 
 class Wire:
-    """An in-memory network that delivers datagrams between ciphers instantly and records them."""
+    """An in-memory network that delivers datagrams and keys between ciphers instantly."""
 
     def __init__(self, nodes: dict[str, CertifiedNode]) -> None:
         self.nodes, self.now = nodes, 100.0
         self.sealers: dict[str, PairwiseCipher] = {}
-        self.recorded: list[tuple[str, str, bytes]] = []
+        self.wanted: list[Address] = []
+        self.exchanges = 0
+        self.last = b""
         self.refusals: list[DropReason] = []
-        for name, node in nodes.items():
-            self.start(name, node.signers)
+        for name in nodes:
+            self.start(name)
 
-    def start(self, name: str, signers: GossipSigners) -> None:
-        self.sealers[name] = PairwiseCipher(signers, self.now)
+    def start(self, name: str) -> None:
+        self.sealers[name] = PairwiseCipher(self.nodes[name].signers)
+        self.sealers[name].on_keys_needed = self.wanted.append
 
-    def sealed(self, sender: str, receiver: str, payload: bytes = b"news") -> tuple[bytes, ...]:
-        return self.sealers[sender].encrypt(payload, at(receiver), self.now)
+    def sealed(self, sender: str, receiver: str) -> bytes:
+        return self.sealers[sender].encrypt(b"news", at(receiver), self.now) or b""
 
     def bring(self, source: str, receiver: str, datagram: bytes) -> DatagramDecryptResult:
         return self.sealers[receiver].decrypt(datagram, at(source), self.now)
 
-    def say(self, sender: str, receiver: str, lost: int = -1, after_s: float = 1.0) -> list[str | None]:
-        """Send a payload and return the authenticated sender of each delivery. `lost` indexes a datagram to drop."""
+    def exchange(self, client: str, server: str) -> list[bytes]:
+        self.exchanges += 1
+        for one, other in ((client, server), (server, client)):
+            self.nodes[one].signers.add_peer_certificate(NodeId(f"id-{other}"), self.nodes[other].signers.certificate)
+        keys = self.sealers[server].issue_keys(NodeId(f"id-{client}"), self.now)
+        return self.sealers[client].accept_keys(NodeId(f"id-{server}"), at(server), keys, self.now)
+
+    def say(self, sender: str, receiver: str, after_s: float = 1.0) -> list[str | None]:
+        """Send a payload, exchange keys at most once, and return the authenticated sender of each delivery."""
         self.now += after_s
-        self.recorded, self.refusals, senders = [], [], list[str | None]()
-        flying = deque((sender, receiver, each) for each in self.sealed(sender, receiver))
-        while flying:
-            self.recorded.append(flying.popleft())
-            source, target, datagram = self.recorded[-1]
-            opened = DatagramDecryptResult() if len(self.recorded) - 1 == lost else self.bring(source, target, datagram)
-            flying.extend((target, source, each) for each in opened.answers)
+        self.wanted.clear()
+        self.refusals, self.exchanges = [], 0
+        senders = self._deliver(sender, receiver, [self.sealed(sender, receiver)])
+        return senders + self._deliver(sender, receiver, self.exchange(sender, receiver) if self.wanted else [])
+
+    def _deliver(self, sender: str, receiver: str, packets: list[bytes]) -> list[str | None]:
+        senders: list[str | None] = []
+        for packet in filter(None, packets):
+            self.last, opened = packet, self.bring(sender, receiver, packet)
+            if opened.reply:
+                self.bring(receiver, sender, opened.reply)
             self.refusals += [opened.refusal] if opened.refusal else []
             senders += [opened.sender] if opened.payload == b"news" else []
         return senders
@@ -58,16 +70,16 @@ class Wire:
 
 @pytest.fixture
 def wire() -> Wire:
-    """Return a network in which voters a and b have just completed a handshake; w is a worker."""
+    """Return a network in which voters a and b have just exchanged keys; w is a worker."""
     found = Wire(certified_nodes("ab", "w"))
     assert found.say("a", "b") == ["id-a"]
     return found
 
 
-def test_one_handshake_serves_both_directions(wire: Wire) -> None:
+def test_one_exchange_serves_both_directions(wire: Wire) -> None:
     for sender, receiver in ("ba", "ab"):
         assert wire.say(sender, receiver) == [f"id-{sender}"]
-        assert len(wire.recorded) == 1
+        assert wire.exchanges == 0
 
 
 def test_a_full_datagram_fits_an_mtu_of_1400() -> None:
@@ -76,111 +88,100 @@ def test_a_full_datagram_fits_an_mtu_of_1400() -> None:
 
 @pytest.mark.parametrize("restarted", "ab")
 def test_a_restart_loses_nothing(wire: Wire, restarted: str) -> None:
-    wire.start(restarted, wire.nodes[restarted].signers)
+    wire.start(restarted)
 
     assert wire.say("a", "b") == ["id-a"]
     assert wire.say("b", "a") == ["id-b"]
+    assert wire.exchanges == 0
 
 
-@pytest.mark.parametrize("lost", range(4))
-def test_the_next_payload_recovers_from_any_lost_handshake_datagram(wire: Wire, lost: int) -> None:
-    wire.say("w", "a", lost)
-
-    assert wire.say("w", "a") == ["id-w"]
-
-
-def test_simultaneous_handshakes_succeed(wire: Wire) -> None:
-    flying = [(one, other, each) for one, other in ("aw", "wa") for each in wire.sealed(one, other)]
-    while flying:
-        flying = [(to, by, answer) for by, to, each in flying for answer in wire.bring(by, to, each).answers]
+def test_simultaneous_exchanges_succeed(wire: Wire) -> None:
+    wire.exchange("a", "w")
+    wire.exchange("w", "a")
 
     assert wire.say("a", "w") + wire.say("w", "a") == ["id-a", "id-w"]
+    assert wire.exchanges == 0
 
 
 def test_a_host_may_answer_from_another_address(wire: Wire) -> None:
-    (offer,) = wire.bring("w", "a", *wire.sealed("w", "a")).answers
+    assert wire.bring("another", "b", wire.sealed("a", "b")).sender == "id-a"
 
-    assert wire.bring("another", "w", offer).reply_address == at("a")
+    assert wire.bring("b", "a", wire.sealed("b", "another")).sender == "id-b"
 
 
-def test_keys_are_renewed_each_day(wire: Wire) -> None:
-    assert wire.say("a", "b", after_s=datagram_security.SESSION_S) == ["id-a"]
-    assert wire.recorded[0][2].startswith(PacketType.HELLO.prefix)
+def test_keys_are_renewed_each_day_and_work_until_then(wire: Wire) -> None:
+    assert wire.say("a", "b", after_s=datagram_security.SESSION_S) == ["id-a", "id-a"]
+    assert wire.exchanges == 1
     assert wire.say("b", "a") == ["id-b"]
+    assert wire.exchanges == 0
 
 
-@pytest.mark.parametrize("way", ["aw", "wa"])
-def test_a_certificate_authenticates_a_node_that_is_not_yet_in_the_local_log(wire: Wire, way: str) -> None:
-    wire.nodes["w"].has_not_heard_of(wire.nodes["a"])
+def test_keys_that_are_not_renewed_expire(wire: Wire) -> None:
+    wire.now += datagram_security.SESSION_S + RENEWAL_GRACE_S - 1
+    last = wire.sealed("a", "b")
+    wire.now += 2
 
-    assert wire.say(way[0], way[1]) == [f"id-{way[0]}"]
-    assert not wire.nodes["w"].signers.is_voter(wire.nodes["a"].identity.node)
-
-
-@pytest.mark.parametrize("name", ["b", "x"], ids=["a member's id", "an id of its own"])
-@pytest.mark.parametrize("way", ["xa", "ax"])
-def test_t3_1_a_node_of_another_ca_can_neither_send_nor_receive(wire: Wire, name: str, way: str) -> None:
-    stranger = certified_nodes(name)[name]
-    stranger.current = wire.nodes["a"].current
-    wire.start("x", stranger.signers)
-
-    assert wire.say(way[0], way[1]) == []
-    assert DropReason.FOREIGN in wire.refusals
+    assert wire.bring("a", "b", last).refusal is DropReason.UNPROVEN
+    assert not wire.sealed("a", "b")
 
 
 def test_t3_1_an_expired_certificate_is_rejected() -> None:
     wire = Wire(certified_nodes("a", "w", signed_at=TODAY - CERTIFICATE_LIFETIME_S - 1))
     wire.nodes["a"].has_not_heard_of(wire.nodes["w"])
 
-    assert wire.say("w", "a") == []
-    assert DropReason.FOREIGN in wire.refusals
+    assert wire.say("w", "a") + wire.say("a", "w") == []
 
 
 def test_t3_1_modified_truncated_and_random_datagrams_are_rejected(wire: Wire) -> None:
-    rng, (data,) = Random(1), wire.sealed("a", "b")
+    rng, data = Random(1), wire.sealed("a", "b")
     changed = [data[:n] + bytes([data[n] ^ 1]) + data[n + 1 :] for n in range(len(data))]
-    cut = [whole[:n] for _, _, whole in wire.recorded for n in range(60)]
-    noise = [kind.prefix + rng.randbytes(rng.randrange(1000)) for kind in PacketType for _ in range(50)]
+    cut = [data[:n] for n in range(len(data))]
+    noise = [prefix + rng.randbytes(rng.randrange(1000)) for prefix in (DATA, RESET, DATA[:1]) for _ in range(50)]
 
     assert all(wire.bring("a", "b", each).refusal for each in changed + cut + noise)
     assert wire.bring("a", "b", data).payload == b"news"
 
 
-@pytest.mark.parametrize("shown", "aw", ids=["the victim's certificate", "its own certificate"])
-@pytest.mark.parametrize("is_known", [True, False])
-def test_t3_2_a_worker_cannot_impersonate_another_node_in_a_handshake(wire: Wire, shown: str, is_known: bool) -> None:
-    if not is_known:
-        wire.nodes["b"].has_not_heard_of(wire.nodes["a"])
-    wire.start("w", GossipSigners(wire.nodes["a"].identity.node, wire.nodes["w"].key, wire.nodes[shown], lambda: TODAY))
+def test_t3_2_a_worker_cannot_replace_another_nodes_session(wire: Wire) -> None:
+    keys = replace(wire.sealers["w"].issue_keys(NodeId("id-a"), wire.now), session_id=HEADER.unpack_from(wire.last)[1])
 
-    assert wire.say("w", "b") == []
-    assert DropReason.FOREIGN in wire.refusals
+    wire.sealers["a"].accept_keys(NodeId("id-w"), at("w"), keys, wire.now)
+
+    assert wire.say("b", "a") == ["id-b"]
+    assert wire.exchanges == 0
 
 
-def test_t3_2_a_replayed_handshake_finish_with_a_fresh_cookie_is_rejected(wire: Wire) -> None:
-    finish, end = wire.recorded[2][2], PREFIX_BYTES + 2 * FIELD_BYTES
-    (offer,) = wire.bring("w", "b", build_hello(bytes(FIELD_BYTES))).answers
+def test_t3_2_a_forged_source_address_diverts_nothing(wire: Wire) -> None:
+    wire.say("w", "a")
 
-    forged = PacketType.FINISH.prefix + offer[PREFIX_BYTES:end] + finish[end:]
+    assert wire.bring("b", "a", wire.sealed("w", "a")).sender == "id-w"
+    assert wire.say("a", "b") == ["id-a"]
+    assert wire.exchanges == 0
 
-    assert wire.bring("w", "b", forged).refusal is DropReason.FOREIGN
+
+def test_t3_2_a_forged_source_address_before_the_first_exchange_loses_nothing(wire: Wire) -> None:
+    wire.start("a")
+    wire.say("w", "a")
+    wire.bring("b", "a", wire.sealed("w", "a"))
+
+    assert wire.say("a", "b") == ["id-a"]
 
 
 @pytest.mark.parametrize("after_s", [0, 3, 60])
 def test_t3_3_replayed_datagrams_are_rejected(wire: Wire, after_s: float) -> None:
     wire.now += after_s
 
-    assert [wire.bring(*each).refusal for each in wire.recorded[1:]] == [DropReason.REPLAYED] * 3
+    assert wire.bring("a", "b", wire.last).refusal is DropReason.REPLAYED
 
 
 def test_t3_3_replayed_datagrams_are_rejected_after_a_restart(wire: Wire) -> None:
-    wire.start("b", wire.nodes["b"].signers)
+    wire.start("b")
 
-    assert [wire.bring(*each).refusal for each in wire.recorded[2:]] == [DropReason.REPLAYED, DropReason.UNPROVEN]
+    assert wire.bring("a", "b", wire.last).refusal is DropReason.UNPROVEN
 
 
 def test_t3_3_a_delayed_datagram_is_rejected(wire: Wire) -> None:
-    (held,) = wire.sealed("a", "b")
+    held = wire.sealed("a", "b")
     wire.now += datagram_security.DATAGRAM_AGE_MAX_S + 1
 
     assert wire.bring("a", "b", held).refusal is DropReason.UNPROVEN
@@ -188,33 +189,29 @@ def test_t3_3_a_delayed_datagram_is_rejected(wire: Wire) -> None:
 
 def test_t3_3_a_reflected_or_redirected_datagram_is_rejected(wire: Wire) -> None:
     wire.say("a", "w")
-    (data,) = wire.sealed("a", "b")
+    data = wire.sealed("a", "b")
 
     assert wire.bring("b", "a", data).refusal is DropReason.FOREIGN
     assert wire.bring("a", "w", data).refusal is DropReason.UNPROVEN
 
 
-def test_t3_3_a_reflected_handshake_fails(wire: Wire) -> None:
+def test_t3_3_a_node_has_no_session_with_itself(wire: Wire) -> None:
     assert wire.say("a", "a") == []
-    assert wire.refusals == [DropReason.FOREIGN]
 
 
 def test_t3_4_a_forged_reset_does_not_end_the_session(wire: Wire) -> None:
-    wire.bring("b", "a", PacketType.RESET.prefix + pairwise_cipher.HEADER.unpack_from(wire.recorded[-1][2])[1])
+    wire.bring("b", "a", RESET + HEADER.unpack_from(wire.last)[1])
 
     assert wire.say("a", "b") == ["id-a"]
-    assert len(wire.recorded) == 1
+    assert wire.exchanges == 0
 
 
-def test_t3_5_a_removed_node_cannot_send_receive_or_reconnect(wire: Wire) -> None:
+def test_t3_5_a_removed_node_cannot_send_or_receive(wire: Wire) -> None:
     wire.nodes["a"].learns_of_removal(wire.nodes["b"])
 
     assert wire.say("b", "a") == []
     assert wire.refusals == [DropReason.REMOVED]
     assert wire.say("a", "b") == []
-    wire.start("b", wire.nodes["b"].signers)
-    assert wire.say("b", "a") == []
-    assert DropReason.FOREIGN in wire.refusals
 
 
 def test_t3_5_a_node_certified_only_by_a_retired_root_is_rejected(wire: Wire) -> None:
@@ -226,21 +223,9 @@ def test_t3_5_a_node_certified_only_by_a_retired_root_is_rejected(wire: Wire) ->
     assert wire.say("w", "a") + wire.say("a", "w") == []
 
 
-def test_t3_6_responses_to_unauthenticated_senders_are_not_amplified(wire: Wire) -> None:
-    for datagram in (kind.prefix + bytes(size) for kind in PacketType for size in range(1400)):
-        assert sum(map(len, wire.bring("x", "a", datagram).answers)) <= len(datagram)
+def test_t3_6_unauthenticated_datagrams_cause_no_amplification_and_no_key_exchange(wire: Wire) -> None:
+    wire.wanted.clear()
 
-
-@pytest.mark.parametrize(
-    ("hosts", "checked"), [(1, pairwise_cipher.FAILURES_OF_A_HOST_MAX), (300, pairwise_cipher.FAILURES_MAX)]
-)
-def test_t3_6_a_handshake_flood_is_throttled_without_blocking_peers(wire: Wire, hosts: int, checked: int) -> None:
-    wire.now += 5
-    refusals = []
-    for source in (f"x{n % hosts}" for n in range(300)):
-        (offer,) = wire.bring(source, "a", build_hello(bytes(FIELD_BYTES))).answers
-        refusals.append(wire.bring(source, "a", PacketType.FINISH.prefix + offer[PREFIX_BYTES:]).refusal)
-    wire.start("b", wire.nodes["b"].signers)
-
-    assert refusals == [DropReason.FOREIGN] * checked + [DropReason.THROTTLED] * (300 - checked)
-    assert wire.say("b", "a", after_s=0) == ["id-b"]
+    for datagram in (prefix + bytes(size) for prefix in (DATA, RESET) for size in range(1400)):
+        assert len(wire.bring("x", "a", datagram).reply or b"") < len(datagram)
+    assert not wire.wanted
