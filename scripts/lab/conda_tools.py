@@ -18,6 +18,7 @@ VERSIONS = {
     "oras": "1.2.3",
     "rclone": "1.73.3",
     "syft": "1.44.0",
+    "traefik": "3.7.1",
 }
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "swarmlet-lab"
 INSTALL_TIMEOUT_S = 900.0

@@ -31,7 +31,7 @@ from swarmlet.network.ingress.port import IngressPort
 from swarmlet.network.ingress.replies import IngressGeneratedResponse
 from swarmlet.network.ingress.route_metrics import RouteMetrics
 from swarmlet.network.ingress.rules import AuthService, Backend, RateLimit, Rule
-from swarmlet.network.ingress.targets import normalize_path
+from swarmlet.network.ingress.targets import decode_path, normalize_path
 from swarmlet.network.protocol.messages import DataPlaneConfig
 from swarmlet.network.protocol.table import (
     NO_ROUTE,
@@ -150,13 +150,20 @@ class Ingress:
     def match_rule(self, request: RequestHead, client: ClientInfo) -> ActiveRule:
         """Return the ingress rule that matches a request.
 
-        Raises `IngressGeneratedResponse` for an ACME challenge, a redirect to HTTPS, or if no rule matches.
+        Raises `IngressGeneratedResponse` for an ACME challenge, a redirect to HTTPS, or unless one rule matches.
         """
         if (answer := self.certificates.challenges.http01_response(request.path, request.host)) is not None:
             raise IngressGeneratedResponse(200, "", body=answer)
-        served = self._index.find(request.host, normalize_path(request.path))
+        path = normalize_path(request.path)
+        served = self._index.find(request.host, path)
         if served is None:
             raise IngressGeneratedResponse(404, "no route matches this host and path")
+        if path != request.path:
+            # A service that takes `/;x/public` literally must not get it through the rule for `/public`.
+            literal = self._index.find(request.host, decode_path(request.path))
+            is_strict = served.rule.is_exact or served.rule.is_string_prefix
+            if literal is not served and (is_strict if literal is None else literal.rule.restricts_access):
+                raise IngressGeneratedResponse(400, "the path is ambiguous, and its readings match different routes")
         if not client.is_secure and self._setup.https_port and self._redirects(served.rule.plain, request.host):
             raise redirect_to_https(request, self._setup.https_port)
         return served

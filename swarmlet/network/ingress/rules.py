@@ -105,6 +105,12 @@ class Rule(NamedTuple):
         return stack_of(self.service or self.owner)
 
     @property
+    def restricts_access(self) -> bool:
+        """Whether the rule keeps some requests from its service."""
+        checks = self.denial, self.allow_from, self.is_internal, self.users, self.auth_services
+        return any((*checks, self.redirect, self.regex_redirects))
+
+    @property
     def all_backends(self) -> tuple[Backend, ...]:
         """The service ports that the rule connects to, including those of auth services."""
         return (*self.backends, *(Backend(auth.service, auth.port) for auth in self.auth_services))

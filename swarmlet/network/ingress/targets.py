@@ -82,6 +82,11 @@ def normalize_path(path: bytes) -> bytes:
     return b"/" + b"/".join(segments) + (b"/" if is_directory and segments else b"")
 
 
+def decode_path(path: bytes) -> bytes:
+    """Return the most literal reading of a path, in which only `/` separates segments."""
+    return b"/".join(unquote_to_bytes(segment).replace(b"/", b"%2F") for segment in path.split(b"/"))
+
+
 def strip_path_prefix(path: bytes, prefix: bytes) -> bytes:
     """Strip a matched prefix from a path, leaving at least a slash. Raises `IngressGeneratedResponse`."""
     rest = path[len(prefix) :]

@@ -1,22 +1,23 @@
 """Derive a stack's HTTP ingress routes from `x-swarmlet: ingress` or else from Traefik and Caddy labels.
 
 Problems in `x-swarmlet: ingress` are errors. Problems in labels (`proxy_labels`) are only warnings, because the labels
-were written for another program.
+were written for another program; the routes that they affect deny all requests.
 """
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
 from msgspec.structs import replace
 
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.service.ingress import HttpMiddleware, HttpRoute, SharedMiddleware
-from swarmlet.model.spec import HttpProbe, ServiceSpec, TcpProbe
+from swarmlet.model.spec import HealthCheck, HttpProbe, ServiceSpec, TcpProbe
 from swarmlet.workloads.compose.parse_context import ParseContext, compose_error_at, suggest_closest
 from swarmlet.workloads.compose.proxy_labels import caddy, traefik
 from swarmlet.workloads.compose.proxy_labels.common import HostAndPath, Label, LabelledRoute
+from swarmlet.workloads.compose.proxy_labels.precedence import resolve_precedence
 from swarmlet.workloads.compose.scalars import name_value_pairs
 from swarmlet.workloads.compose.service.ingress import HTTP_PORT, ROUTES_MAX, choose_http_port, is_proxy_label
 from swarmlet.workloads.compose.service.service import ParsedService
@@ -26,21 +27,26 @@ M = TypeVar("M", bound=HttpMiddleware)
 Services = Mapping[str, ParsedService]
 _PROXY_IMAGE = re.compile(r"(^|/)(traefik|caddy-docker-proxy)([:@]|$)")
 _HTTP_PORTS = frozenset({80, 443})
+PROXY_CONFIGURATION_WARNING = (
+    "routes come from labels, but the proxy's own configuration (traefik.yml, a Caddyfile) is not read: "
+    "repeat its access rules in 'x-swarmlet: middlewares'"
+)
 
 
-def add_ingress_routes(services: Services, declared: Services, reading: ParseContext) -> Services:
+def add_ingress_routes(
+    services: Services, declared: Services, documents: Sequence[Node], reading: ParseContext
+) -> Services:
     """Return the services with their ingress routes and ingress ports filled in.
 
     `declared` also includes the services that are not deployed, because their labels may define middlewares.
+    `documents` are the Compose files before merging.
     """
-    stack = _RouteCollector(services, declared, reading)
+    stack = _RouteCollector(services, reading)
     for name, service in services.items():
         stack.add_shared_middlewares(name, service)
         if service.keys.ours.has_key("ingress"):
             stack.add_declared_routes(name, service)
-    for name, service in services.items():
-        if not service.keys.ours.has_key("ingress"):
-            stack.add_label_routes(name, service)
+    stack.add_label_routes(declared, documents)
     for name, service in services.items():
         stack.check_canary_analysis(name, service)
     return {name: stack.apply_routes(name, service) for name, service in services.items()}
@@ -49,21 +55,24 @@ def add_ingress_routes(services: Services, declared: Services, reading: ParseCon
 class _RouteCollector:
     """Collects a stack's ingress routes and detects conflicts between them."""
 
-    def __init__(self, services: Services, declared: Services, reading: ParseContext) -> None:
+    def __init__(self, services: Services, reading: ParseContext) -> None:
         self._services, self._reading = services, reading
         self._owners: dict[HostAndPath, str] = {}
         self._routes: dict[str, list[HttpRoute]] = defaultdict(list)
         self._ports: dict[str, set[int]] = defaultdict(set)
         """Ports to which the ingress forwards, by service. Guessed ports are excluded."""
         self._shared: dict[str, dict[str, SharedMiddleware]] = defaultdict(dict)
-        all_labels = (label for service in declared.values() for label in _proxy_labels(service))
-        self._middlewares = traefik.group_labels_by_name(all_labels, "middlewares")
+        self._readiness: dict[str, HealthCheck] = {}
         self._proxy = reading.given.proxy or next((name for name in services if _is_proxy(services[name])), "")
 
     def apply_routes(self, name: str, service: ParsedService) -> ParsedService:
         if not (self._routes[name] or self._ports[name] or self._shared[name]):
             return service
-        template = service.spec.template.model_copy(update={"ingress_ports": tuple(sorted(self._ports[name]))})
+        ports, readiness = (
+            tuple(sorted(self._ports[name])),
+            service.spec.template.readiness or self._readiness.get(name),
+        )
+        template = service.spec.template.model_copy(update={"ingress_ports": ports, "readiness": readiness})
         update = {"ingress": tuple(self._routes[name]), "middlewares": self._shared[name], "template": template}
         return replace(service, spec=service.spec.model_copy(update=update))
 
@@ -145,30 +154,46 @@ class _RouteCollector:
 
     # Routes from proxy labels
 
-    def add_label_routes(self, name: str, service: ParsedService) -> None:
-        labels, warn = _proxy_labels(service), self._reading.warn
-        if not labels or _is_switched_off(labels):
-            return
+    def add_label_routes(self, declared: Services, documents: Sequence[Node]) -> None:
+        services, warn = self._services, self._reading.warn
+        labels = {
+            name: found
+            for name, service in services.items()
+            if not service.keys.ours.has_key("ingress") and (found := _proxy_labels(service))
+        }
         if self._proxy:
             explanation = "which publishes the HTTP ports: without it, every node serves ingress itself"
-            warn(labels[0].node, f"labels for Traefik and Caddy are left to {self._proxy}, {explanation}")
+            for found in labels.values():
+                if any((label.name, label.value) != ("traefik.enable", "false") for label in found):
+                    warn(found[0].node, f"labels for Traefik and Caddy are left to {self._proxy}, {explanation}")
+        if self._proxy or not labels:
             return
-        routes = [*traefik.routes_from_labels(labels, self._middlewares, warn), *caddy.routes_from_labels(labels, warn)]
-        if routes and (
-            reason := _ingress_blocker(service.spec) or (len(routes) > ROUTES_MAX and "has too many hosts and paths")
-        ):
-            warn(labels[0].node, f"these labels create no route: the service {reason}")
-            return
+        blockers = {name: _ingress_blocker(service.spec) for name, service in services.items()}
+        reachable = {name for name in services if not blockers[name]}
+        translator = traefik.TraefikTranslator(map(_proxy_labels, declared.values()), documents, reachable)
+        candidates = [
+            route if route.service in reachable else replace(route, problem=f"the service {blockers[route.service]}")
+            for route in (*translator.translate(labels, warn), *caddy.translate_sites(labels, reachable))
+        ]
+        routes = resolve_precedence(candidates, warn)
+        if served := next((route for route in routes if route.policy.is_proxied), None):
+            warn(served.node, PROXY_CONFIGURATION_WARNING)
         for route in routes:
-            self._add_labelled(route, name, service)
+            self._add_labelled(route, route.service, services[route.service])
+        for name, found in labels.items():
+            if len(self._routes[name]) > ROUTES_MAX:  # dropping some could open their paths
+                self._reading.report_error(found[0].node, f"has more than {ROUTES_MAX} hosts and paths, write fewer")
 
     def _add_labelled(self, labelled_route: LabelledRoute, name: str, service: ParsedService) -> None:
         known_ports = _declared_ports(service) or _probed_ports(service.spec)
-        route = labelled_route.to_http_route(choose_http_port(known_ports) or HTTP_PORT)
+        place, port = labelled_route.place, labelled_route.port or choose_http_port(known_ports) or HTTP_PORT
+        route = HttpRoute(host=place.host, path=place.path, port=port, policy=labelled_route.policy)
         if owner := self._claim_route(route, name):
             message = f"services.{owner} already serves {labelled_route.place}, write another host or path"
             self._reading.warn(labelled_route.node, message)
             return
+        if labelled_route.readiness is not None:
+            self._readiness.setdefault(name, labelled_route.readiness)
         is_certain = labelled_route.port is not None or bool(known_ports)
         if not is_certain and labelled_route.policy.is_proxied:
             remedy = "if it listens on another port, write 'expose: [\"8080\"]'"
@@ -235,7 +260,3 @@ def _proxy_labels(service: ParsedService) -> list[Label]:
     if labels_node is not None:
         labels |= {pair.name: Label(pair.name, pair.value or "", pair.node) for pair in name_value_pairs(labels_node)}
     return [label for label in labels.values() if is_proxy_label(label.name)]
-
-
-def _is_switched_off(labels: Iterable[Label]) -> bool:
-    return any(label.name.lower() == traefik.ENABLE and label.value.strip().lower() == "false" for label in labels)

@@ -196,7 +196,7 @@ def _parse_stack_services(reading: ParseContext) -> tuple[Services, dict[str, Se
     check_port_conflicts(published, reading)
     check_fixed_addresses(active, reading)
     active = resolve_allowed_callers(active, [*names, *parsed], reading)
-    active = add_ingress_routes(active, parsed, reading)
+    active = add_ingress_routes(active, parsed, assembly.documents, reading)
     depends_on = resolve_dependencies(active, names, left_out, reading)
     conditions = [dependency for dependencies in depends_on.values() for dependency in dependencies.items()]
     specs = {

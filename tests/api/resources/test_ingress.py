@@ -9,7 +9,7 @@ LABELLED = """
 services:
   web:
     image: web
-    labels: ["traefik.http.routers.a.rule=Host(`shop.example.org`)"]
+    labels: ["traefik.enable=true", "traefik.http.routers.a.rule=Host(`shop.example.org`)"]
     expose: [80]
 """
 PROXY = "services: {edge: {image: edge, ports: ['80:80']}}"
@@ -48,7 +48,8 @@ async def test_duplicate_host_is_rejected_with_line_and_column(tmp_path: Path) -
 async def test_proxy_labels_apply_unless_a_service_publishes_the_http_ports(tmp_path: Path) -> None:
     async with a_single_node_agent(tmp_path) as peer, an_api(peer) as api:
         reply = await (await api.put("/v1/stacks/shop", json={"compose": LABELLED})).json()
-        assert reply["warnings"] == []
+        (warning,) = reply["warnings"]
+        assert "the proxy's own configuration (traefik.yml, a Caddyfile) is not read" in warning
         assert len((await (await api.get("/v1/ingress")).json())["routes"]) == 1
         assert (await api.delete("/v1/stacks/shop")).status == 200
 

@@ -52,6 +52,16 @@ async def test_obfuscated_path_cannot_bypass_a_rule() -> None:
             assert status_of(await served.ask(a_request("/administrator", "GET", HOST, CLOSE))) == 200
 
 
+async def test_obfuscated_path_cannot_borrow_an_open_rule() -> None:
+    async with a_service() as web:
+        rules = a_rule("/app", allow_from=("192.0.2.0/24",)), a_rule("/app/public"), a_rule("/up", is_exact=True)
+        async with an_ingress(*rules, to=[web.address]) as served:
+            for path in ("/app/;x/public", "/app/%2Fpublic", "/app/\\public", "/;x/up"):
+                assert status_of(await served.ask(a_request(path, "GET", HOST, CLOSE))) == 400, path
+            for path in ("/app/public/a%2Fb;c", "/app/%70ublic"):
+                assert status_of(await served.ask(a_request(path, "GET", HOST, CLOSE))) == 200, path
+
+
 async def test_a_redirect_keeps_the_rest_of_the_path() -> None:
     moved = Rule(HOST, "/old", (), redirect="https://new.example.org/shop/")
     async with an_ingress(moved) as served:

@@ -1,11 +1,21 @@
-"""Traefik and Caddy labels from public Compose files become ingress routes where an exact equivalent exists."""
+"""Traefik and Caddy labels from public Compose files become ingress routes, which deny if in doubt."""
 
 from textwrap import indent
+from typing import Any
 
 import pytest
 
-from swarmlet.model.service.ingress import HttpPolicy, PlainHttpMode, RequestRateLimit
-from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.service.ingress import (
+    ForwardAuth,
+    HttpPolicy,
+    PathRewrite,
+    PlainHttpMode,
+    RegexRedirect,
+    RequestRateLimit,
+)
+from swarmlet.model.spec import HealthCheck, HttpProbe, ServiceSpec
+from swarmlet.workloads.compose import ComposeSource, ParsedStack
+from swarmlet.workloads.compose.ingress import PROXY_CONFIGURATION_WARNING
 from tests.workloads.compose.compose_builders import a_file, parse
 
 HASH = "$2y$10$N9qo8uLOickgx2ZMRZoMyeIjZAgcfl7p92ldGxad68LJZdL17lhWy"
@@ -14,9 +24,24 @@ SECURE = PlainHttpMode.REDIRECT
 
 def labelled(labels: str, beside: str = "", rest: str = "") -> tuple[ServiceSpec, list[str]]:
     """Parse a service with `labels`, one `NAME=value` per line, and return its spec and the warnings."""
+    if "traefik." in labels and "traefik.enable" not in labels:
+        labels = f"{labels.strip()}\ntraefik.enable=true"
     lines = "\n".join(f"- {line.strip()}" for line in labels.strip().splitlines())
     parsed = parse(a_file(f"labels:\n{indent(lines, '  ')}\n{beside}", rest))
-    return parsed.services["web"], [warning.message for warning in parsed.warnings]
+    return parsed.services["web"], specific_warnings(parsed)
+
+
+def specific_warnings(parsed: ParsedStack) -> list[str]:
+    return [warning.message for warning in parsed.warnings if warning.message != PROXY_CONFIGURATION_WARNING]
+
+
+def a_policy(**settings: Any) -> HttpPolicy:
+    """Return a policy without a response timeout, like those of Traefik and Caddy."""
+    return HttpPolicy(response_timeout_s=0, **settings)
+
+
+def open_places(spec: ServiceSpec) -> list[str]:
+    return [route.host + route.path for route, policy in spec.served_routes if not policy.is_denied]
 
 
 def places(spec: ServiceSpec) -> list[tuple[str, str, int]]:
@@ -27,8 +52,8 @@ def the_policy(labels: str) -> HttpPolicy:
     spec, warnings = labelled(labels)
     assert warnings == []
     (route,) = spec.ingress
-    assert route.policy is not None
-    return route.policy
+    assert route.policy is not None and route.policy.is_string_prefix
+    return route.policy.model_copy(update={"is_string_prefix": False})
 
 
 def test_traefik_host_tls_and_port_labels_become_a_route() -> None:
@@ -42,7 +67,7 @@ def test_traefik_host_tls_and_port_labels_become_a_route() -> None:
     """)
 
     assert (places(spec), warnings) == ([("notes.example.org", "/", 3000)], [])
-    assert spec.ingress[0].policy == HttpPolicy(plain=SECURE)
+    assert spec.ingress[0].policy == a_policy(plain=SECURE)
     assert spec.template.ingress_ports == (3000,)
 
 
@@ -58,7 +83,7 @@ def test_https_redirect_router_is_merged_into_the_tls_router() -> None:
     """)
 
     assert (places(spec), warnings) == ([("app.example.org", "/", 8000)], [])
-    assert spec.ingress[0].policy == HttpPolicy(plain=SECURE)
+    assert spec.ingress[0].policy == a_policy(plain=SECURE)
 
 
 @pytest.mark.parametrize(
@@ -77,14 +102,14 @@ def test_tls_router_redirects_plain_http_to_https(also: str, plain: PlainHttpMod
 
     spec, _ = labelled(f"traefik.http.routers.a.rule=Host(`a.example.org`)\n{more or 'x=y'}")
 
-    assert spec.ingress[0].policy == HttpPolicy(plain=plain)
+    assert spec.ingress[0].policy == a_policy(plain=plain)
 
 
 @pytest.mark.parametrize(
     ("rule", "found"),
     [
         ("Host(`a.org`) || Host(`www.a.org`)", ["a.org/", "www.a.org/"]),
-        ("Host(`a.org`, `b.org`) && PathPrefix(`/api/`)", ["a.org/api", "b.org/api"]),
+        ("Host(`a.org`, `b.org`) && PathPrefix(`/api/`)", ["a.org/api/", "b.org/api/"]),
         (
             "(Host(`A.org`)||Host(`b.org`)) && (PathPrefix(`/x`) || Path(`/y`))",
             ["a.org/x", "a.org/y", "b.org/x", "b.org/y"],
@@ -92,7 +117,7 @@ def test_tls_router_redirects_plain_http_to_https(also: str, plain: PlainHttpMod
         ("PathPrefix(`/v1`) && PathPrefix(`/v1/realtime`)", ["/v1/realtime"]),
         ('Host("a.org") && Path("/")', ["a.org/"]),
         ("HostRegexp(`{any:.+}`)", ["/"]),
-        ("HostRegexp(`{sub:[a-z0-9-]+}.a.org`) || HostRegexp(`^.+\\.b\\.org$$`)", ["*.a.org/", "*.b.org/"]),
+        ("HostRegexp(`{sub:[^.]+}.a.org`) || HostRegexp(`^.+\\.b\\.org$$`)", ["*.a.org/", "*.b.org/"]),
     ],
 )
 def test_host_and_path_rules_become_routes(rule: str, found: list[str]) -> None:
@@ -104,13 +129,14 @@ def test_host_and_path_rules_become_routes(rule: str, found: list[str]) -> None:
 @pytest.mark.parametrize(
     ("rule", "says"),
     [
-        ("Host(`a.org`) && !PathPrefix(`/v1`)", "negation in a rule is not supported (yet)"),
-        ("HostRegexp(`^(a|b)\\.org`)", "write 'host: \"*.example.org\"' to match all subdomains"),
-        ("Host(`a.org`) && Headers(`X`, `y`)", "'Headers' in a rule is not supported (yet)"),
-        ("Host(``)", "a host is empty (a variable that is not set?)"),
+        ("Host(`a.org`) && !PathPrefix(`/v1`)", "negation in a rule is not supported"),
+        ("HostRegexp(`^(a|b)\\.org`)", "cannot match exactly the hosts"),
+        ("HostRegexp(`^[a-z]+\\.a\\.org$$`)", "cannot match exactly the hosts"),
+        ("Host(`a.org`) && Headers(`X`, `y`)", "'Headers' in a rule is not supported"),
+        ("Host(``)", "is not a valid host name (a variable that is not set?)"),
         ("Host(`a.org`) && Host(`b.org`)", "no request matches"),
         ("Host(`a.org`", "can't be read at its end"),
-        ("Path(`/{id:[0-9]+}`)", "path patterns like '/{id:[0-9]+}' are not supported"),
+        ("Path(`/{id:[0-9]+}`)", "'/{id:[0-9]+}' is not a plain path"),
         ("(" * 30 + "Host(`a.org`)" + ")" * 30, "too many nested brackets"),
         (
             " && ".join(["(Host(`a.org`) || Host(`b.org`))"] * 1 + ["(Path(`/a`) || PathPrefix(`/`))"] * 12),
@@ -118,13 +144,11 @@ def test_host_and_path_rules_become_routes(rule: str, found: list[str]) -> None:
         ),
     ],
 )
-def test_unsupported_rule_creates_no_route_and_warns(rule: str, says: str) -> None:
+def test_unsupported_rule_opens_no_route_and_warns(rule: str, says: str) -> None:
     spec, (warning,) = labelled(f"traefik.http.routers.a.rule={rule}")
 
-    assert spec.ingress == ()
-    assert warning.startswith("these labels create no route, since Traefik's router 'a' is not supported: ")
-    assert says in warning
-    assert warning.endswith("write 'x-swarmlet: ingress' to define the routes")
+    assert open_places(spec) == []
+    assert "Traefik's router 'a'" in warning and says in warning
 
 
 def with_middleware(*options: str, rule: str = "Host(`a.example.org`) && PathPrefix(`/api`)") -> str:
@@ -136,19 +160,35 @@ def with_middleware(*options: str, rule: str = "Host(`a.example.org`) && PathPre
 @pytest.mark.parametrize(
     ("options", "policy"),
     [
-        (["stripprefix.prefixes=/api"], HttpPolicy(strips_path=True)),
-        (["redirectScheme.scheme=https", "redirectscheme.permanent=true"], HttpPolicy(plain=SECURE)),
-        ([f"basicauth.users=ann:{HASH.replace('$', '$$')}"], HttpPolicy(users={"ann": HASH})),
-        (["ipallowlist.sourcerange=10.0.0.0/8, 192.0.2.7"], HttpPolicy(allow_from=("10.0.0.0/8", "192.0.2.7/32"))),
-        (["ipwhitelist.sourcerange=10.0.0.1/8"], HttpPolicy(allow_from=("10.0.0.0/8",))),
+        (["stripprefix.prefixes=/api"], a_policy(strips_path=True)),
+        (["redirectScheme.scheme=https", "redirectscheme.permanent=true"], a_policy(plain=SECURE)),
+        ([f"basicauth.users=ann:{HASH.replace('$', '$$')}"], a_policy(users={"ann": HASH})),
+        (["ipallowlist.sourcerange=10.0.0.0/8, 192.0.2.7"], a_policy(allow_from=("10.0.0.0/8", "192.0.2.7/32"))),
+        (["ipwhitelist.sourcerange=10.0.0.1/8"], a_policy(allow_from=("10.0.0.0/8",))),
         (
             ["ratelimit.average=100", "ratelimit.burst=50", "ratelimit.period=10s"],
-            HttpPolicy(rate=RequestRateLimit(requests_per_s=10, burst=50)),
+            a_policy(rate=RequestRateLimit(requests_per_s=10, burst=50)),
         ),
-        (["buffering.maxRequestBodyBytes=1000"], HttpPolicy(body_bytes_max=1000)),
+        (["stripprefix.prefixes=/api/v1"], a_policy(rewrites=[PathRewrite(pattern="^(?:/api/v1)", replacement="")])),
+        (["addprefix.prefix=/x"], a_policy(rewrites=[PathRewrite(pattern="^/", replacement="/x/")])),
+        (["replacepath.path=/x"], a_policy(rewrites=[PathRewrite(pattern="^.*", replacement="/x")])),
+        (
+            ["redirectregex.regex=^https?://www.(.*)", "redirectregex.replacement=https://$$1"],
+            a_policy(regex_redirects=[RegexRedirect(pattern="^https?://www.(.*)", replacement="https://$1")]),
+        ),
+        (["compress=true"], a_policy(compresses=True)),
+        (
+            ["forwardauth.address=http://web:9091/verify", "forwardauth.authResponseHeaders=Remote-User"],
+            a_policy(
+                forward_auth=[
+                    ForwardAuth(service="shop.web", port=9091, target="/verify", response_headers=("Remote-User",))
+                ]
+            ),
+        ),
+        (["buffering.maxRequestBodyBytes=1000"], a_policy(body_bytes_max=1000)),
         (
             ["headers.customrequestheaders.X-Env=prod", "headers.framedeny=true", "headers.stsSeconds=60"],
-            HttpPolicy(
+            a_policy(
                 request_headers={"X-Env": "prod"},
                 response_headers={"X-Frame-Options": "DENY", "Strict-Transport-Security": "max-age=60"},
             ),
@@ -157,29 +197,6 @@ def with_middleware(*options: str, rule: str = "Host(`a.example.org`) && PathPre
 )
 def test_common_middlewares_become_route_policies(options: list[str], policy: HttpPolicy) -> None:
     assert the_policy(with_middleware(*options)) == policy
-
-
-@pytest.mark.parametrize(
-    ("regex", "replacement", "sent"),
-    [
-        (r"^https?://www\.(.*)", "https://$${1}", {"www.a.org": "https://a.org"}),
-        (r"^https://www\\.(.+)", "https://$$1", {"www.a.org": "https://a.org"}),
-        (r"^https?://(?:www\.)?(.+)", "https://www.$${1}", {"a.org": "https://www.a.org"}),
-        (r"^https?://a.org/(.*)", "https://www.a.org/$${1}", {"a.org": "https://www.a.org"}),
-    ],
-)
-def test_www_redirectregex_becomes_a_redirect_route(regex: str, replacement: str, sent: dict[str, str]) -> None:
-    spec, warnings = labelled(
-        with_middleware(
-            f"redirectregex.regex={regex}",
-            f"redirectregex.replacement={replacement}",
-            rule="Host(`a.org`) || Host(`www.a.org`)",
-        )
-    )
-
-    assert warnings == []
-    assert {each.host: each.policy.redirect for each in spec.ingress if each.policy and each.policy.redirect} == sent
-    assert len(spec.ingress) == 2
 
 
 @pytest.mark.parametrize(
@@ -192,33 +209,33 @@ def test_www_redirectregex_becomes_a_redirect_route(regex: str, replacement: str
         "basicauth.usersfile=/users",
         "ipallowlist.ipstrategy.depth=1",
         "ipallowlist.sourcerange=",
-        "stripprefix.prefixes=/other",
-        "replacepath.path=/x",
+        "headers.allowedhosts=b.example.org",
+        "ratelimit.sourcecriterion.requesthost=true",
+        "redirectregex.regex=(",
+        "redirectscheme.scheme=http",
         "headers.customresponseheaders.Upgrade=x",
     ],
 )
 def test_unsupported_middleware_that_may_restrict_access_fails_closed(option: str) -> None:
     spec, (warning,) = labelled(with_middleware(option))
 
-    assert spec.ingress == ()
-    assert warning.startswith("these labels create no route, since Traefik's router 'a' is not supported: ")
+    assert open_places(spec) == []
+    assert "are denied because of Traefik's router 'a': " in warning
 
 
 def test_cosmetic_middleware_is_ignored_with_a_warning() -> None:
     spec, warnings = labelled("""
         traefik.http.routers.a.rule=Host(`a.example.org`)
-        traefik.http.routers.a.middlewares=small,open,root
+        traefik.http.routers.a.middlewares=small,open
         traefik.http.services.a.loadbalancer.server.port=80
-        traefik.http.middlewares.small.compress=true
+        traefik.http.middlewares.small.retry.attempts=2
         traefik.http.middlewares.open.headers.accesscontrolalloworiginlist=*
         traefik.http.middlewares.open.headers.customresponseheaders.X-Robots-Tag=none
-        traefik.http.middlewares.root.redirectregex.regex=^https://a.example.org/$$
     """)
 
-    assert spec.ingress[0].policy == HttpPolicy(response_headers={"X-Robots-Tag": "none"})
-    assert [warning.partition(" has no effect: ")[0] for warning in warnings] == [
-        f"Traefik's middleware '{name}'" for name in ("small", "open", "root")
-    ]
+    assert spec.ingress[0].policy == a_policy(response_headers={"X-Robots-Tag": "none"})
+    small, cors = warnings
+    assert "runs without its middleware 'small'" in small and "without the CORS options of 'open'" in cors
 
 
 def test_two_allowlists_are_not_merged_into_a_broader_one() -> None:
@@ -229,25 +246,20 @@ def test_two_allowlists_are_not_merged_into_a_broader_one() -> None:
         traefik.http.middlewares.other.ipallowlist.sourcerange=10.1.0.0/16
     """)
 
-    assert spec.ingress == ()
+    assert open_places(spec) == []
     assert "write one that combines both" in warning
 
 
-def test_external_middleware_fails_closed_unless_named_as_a_redirect() -> None:
-    def answered(name: str) -> tuple[int, list[str]]:
-        spec, warnings = labelled(f"""
-            traefik.http.routers.a.rule=Host(`a.example.org`)
-            traefik.http.routers.a.middlewares={name}
-            traefik.http.services.a.loadbalancer.server.port=80
-        """)
-        return len(spec.ingress), warnings
+@pytest.mark.parametrize("name", ["sso@file", "www-redirect@file", "authelia@docker"])
+def test_middleware_from_elsewhere_must_be_a_shared_middleware(name: str) -> None:
+    spec, (warning,) = labelled(f"""
+        traefik.http.routers.a.rule=Host(`a.example.org`)
+        traefik.http.routers.a.middlewares={name}
+        traefik.http.services.a.loadbalancer.server.port=80
+    """)
 
-    assert answered("sso@file")[0] == answered("auth-redirect@file")[0] == 0
-    assert "its middleware 'sso@file' is not in this file" in answered("sso@file")[1][0]
-    assert answered("www-redirect@file") == (
-        1,
-        ["Traefik's middleware 'www-redirect@file' has no effect: it is not in this file"],
-    )
+    assert spec.ingress[0].policy == a_policy(middlewares=(name.partition("@")[0],))
+    assert "denies all requests unless a stack defines" in warning
 
 
 def test_other_router_cannot_bypass_an_unsupported_guarded_router() -> None:
@@ -258,14 +270,17 @@ def test_other_router_cannot_bypass_an_unsupported_guarded_router() -> None:
             traefik.http.routers.plain.entrypoints=web
             traefik.http.routers.guarded.rule={other}
             traefik.http.routers.guarded.entrypoints=websecure
-            traefik.http.routers.guarded.middlewares=authelia@docker
+            traefik.http.routers.guarded.middlewares=gate
+            traefik.http.middlewares.gate.plugin.gate.x=y
+            traefik.http.services.a.loadbalancer.server.port=80
         """)
 
-        assert spec.ingress == ()
-        assert "since Traefik's router 'guarded' is not supported" in warning
+        assert spec.served_routes[-1][1].is_denied
+        assert open_places(spec) == (["a.example.org/"] if "admin" in other else [])
+        assert "are denied because of Traefik's router 'guarded'" in warning
 
 
-def test_router_on_a_possibly_private_entrypoint_is_skipped() -> None:
+def test_router_on_a_possibly_private_entrypoint_denies() -> None:
     spec, (warning,) = labelled("""
         traefik.http.routers.a.rule=Host(`a.example.org`)
         traefik.http.routers.a.entrypoints=websecure
@@ -274,8 +289,11 @@ def test_router_on_a_possibly_private_entrypoint_is_skipped() -> None:
         traefik.http.services.a.loadbalancer.server.port=80
     """)
 
-    assert places(spec) == [("a.example.org", "/", 80)]
-    assert warning == "Traefik's router 'b' has no effect: its entry point 'internal-https' may not be public"
+    assert open_places(spec) == ["a.example.org/"]
+    assert warning == (
+        "requests for b.example.org/ are denied because of Traefik's router 'b': it is only on 'internal-https', "
+        "which may not be public; write 'x-swarmlet: ingress' to define the routes"
+    )
 
 
 def test_middleware_chain_can_be_declared_on_another_service() -> None:
@@ -295,10 +313,11 @@ def test_middleware_chain_can_be_declared_on_another_service() -> None:
             labels:
               traefik.http.routers.a.rule: Host(`a.example.org`)
               traefik.http.routers.a.middlewares: all
+              traefik.enable: true
               traefik.http.services.a.loadbalancer.server.port: 80
     """)
 
-    assert parsed.services["web"].ingress[0].policy == HttpPolicy(
+    assert parsed.services["web"].ingress[0].policy == a_policy(
         response_headers={"X-Content-Type-Options": "nosniff"}, body_bytes_max=9
     )
 
@@ -316,20 +335,135 @@ def test_each_router_targets_the_traefik_service_it_names() -> None:
         traefik.http.services.s3.loadbalancer.sticky.cookie=true
     """)
 
-    assert places(spec) == [("a.example.org", "/", 9001), ("s3.example.org", "/", 9000)]
-    assert spec.ingress[1].policy == HttpPolicy(is_sticky=True)
-    assert ["it routes to Traefik's dashboard or API" in warning for warning in warnings] == [True]
+    assert places(spec)[:2] == [("a.example.org", "/", 9001), ("s3.example.org", "/", 9000)]
+    assert "d.example.org/" not in open_places(spec)
+    assert spec.ingress[1].policy == a_policy(is_sticky=True)
+    assert ["its service 'api@internal' is not defined" in warning for warning in warnings] == [True]
 
 
-@pytest.mark.parametrize(("scheme", "answers"), [("http", 1), ("h2c", 1), ("https", 0)])
-def test_https_backends_are_not_supported(scheme: str, answers: int) -> None:
-    spec, warnings = labelled(f"""
+@pytest.mark.parametrize("scheme", ["http", "h2c", "https"])
+def test_backend_scheme_is_translated(scheme: str) -> None:
+    policy = the_policy(
+        with_middleware("compress=false") + f"\ntraefik.http.services.a.loadbalancer.server.scheme={scheme}"
+    )
+
+    assert policy == a_policy(is_http2=scheme == "h2c", is_https=scheme == "https")
+
+
+def test_health_check_labels_become_a_readiness_probe() -> None:
+    spec, warnings = labelled("""
         traefik.http.routers.a.rule=Host(`a.example.org`)
-        traefik.http.services.a.loadbalancer.server.port=50051
-        traefik.http.services.a.loadbalancer.server.scheme={scheme}
+        traefik.http.services.a.loadbalancer.server.port=80
+        traefik.http.services.a.loadbalancer.healthcheck.path=/health
+        traefik.http.services.a.loadbalancer.healthcheck.interval=2s
     """)
 
-    assert (len(spec.ingress), len(warnings)) == (answers, 1 - answers)
+    probe = HttpProbe(port=80, path="/health")
+    assert (spec.template.readiness, warnings) == (HealthCheck(probe=probe, interval_s=2, timeout_s=5, retries=1), [])
+
+
+@pytest.mark.parametrize(
+    ("label", "says"),
+    [
+        ("http.services.a.loadbalancer.passhostheader=false", "despite 'passhostheader'"),
+        ("http.services.a.loadbalancer.healthcheck.mode=grpc", "runs without its health check"),
+        ("tcp.routers.ssh.rule=HostSNI(`*`)", "publish the port by 'ports'"),
+        ("udp.routers.dns.entrypoints=dns", "publish the port by 'ports'"),
+    ],
+)
+def test_label_without_effect_beside_a_router_warns(label: str, says: str) -> None:
+    spec, (warning,) = labelled(f"traefik.http.routers.a.rule=Host(`a.org`)\ntraefik.{label}", "expose: [80]")
+
+    assert open_places(spec) == ["a.org/"] and says in warning
+
+
+@pytest.mark.parametrize(("also", "is_open"), [("priority=1", False), ("middlewares=lan", False), ("tls=true", True)])
+def test_tls_passthrough_router_is_translated_unless_it_has_other_options(also: str, is_open: bool) -> None:
+    spec, _ = labelled(f"""
+        traefik.tcp.routers.a.rule=HostSNI(`a.org`)
+        traefik.tcp.routers.a.tls.passthrough=true
+        traefik.tcp.routers.a.{also}
+        traefik.tcp.services.a.loadbalancer.server.port=8200
+    """)
+
+    assert spec.ingress[0].policy == (
+        a_policy(is_passthrough=True, plain=SECURE) if is_open else HttpPolicy(is_denied=True)
+    )
+
+
+@pytest.mark.parametrize(
+    ("setting", "policy"),
+    [
+        ("command: [--entryPoints.web.http.middlewares=sso@file]", a_policy(middlewares=("sso",))),
+        ("command: --entrypoints.web.http.middlewares sso@docker --api", a_policy(middlewares=("sso",))),
+        ("environment: {TRAEFIK_ENTRYPOINTS_WEB_HTTP_MIDDLEWARES: 'a, b'}", a_policy(middlewares=("a", "b"))),
+        ("command: [--entrypoints.web.http.tls.options=mtls@file]", HttpPolicy(is_denied=True)),
+        ("command: ['--entrypoints.web.address=10.0.0.1:80']", HttpPolicy(is_denied=True)),
+        ("command: ['--entrypoints.web.address=:80', --entrypoints.lan.http.middlewares=x]", a_policy()),
+    ],
+)
+def test_entry_point_restrictions_of_a_removed_traefik_still_apply(setting: str, policy: HttpPolicy) -> None:
+    labels = (
+        "{traefik.enable: 'true', traefik.http.routers.a.rule: Host(`a.org`), traefik.http.routers.a.entrypoints: web}"
+    )
+    text = a_file(f"labels: {labels}") + f"  traefik:\n    image: traefik\n    {setting}"
+
+    parsed = parse(text, overrides=(ComposeSource("override.yaml", "services: {traefik: !reset null}"),))
+
+    assert parsed.services["web"].ingress[0].policy == policy
+
+
+@pytest.mark.parametrize(
+    ("labels", "says"),
+    [
+        ("traefik.enable=yes", "write the label 'traefik.enable=true'"),
+        ("traefik.http.routers.a.service=noop@internal", "'noop@internal' is not defined"),
+        ("traefik.http.routers.a.tls.options=mtls@file", "'a.tls.options'"),
+        ("traefik.http.routers.a.middlewares=strip,moved", "follows a middleware that edits the request"),
+        ("traefik.http.routers.a.entrypoints=web\ntraefik.http.routers.a.middlewares=moved", "redirects plain HTTP"),
+        (
+            "traefik.http.routers.b.rule=Host(`a.org`)\ntraefik.http.routers.b.entrypoints=web-external\n"
+            "traefik.http.routers.b.middlewares=moved\ntraefik.http.routers.a.entrypoints=web",
+            "gives the same requests other restrictions",
+        ),
+    ],
+)
+def test_router_that_may_be_closed_in_traefik_denies(labels: str, says: str) -> None:
+    spec, (warning,) = labelled(f"""
+        traefik.http.routers.a.rule=Host(`a.org`)
+        traefik.http.middlewares.strip.stripprefix.prefixes=/x
+        traefik.http.middlewares.moved.redirectregex.regex=^http://a.org/admin
+        {labels}
+    """)
+
+    assert [policy.is_denied for _, policy in spec.served_routes] == [True] and says in warning
+
+
+def test_router_with_a_higher_priority_wins_over_a_more_specific_one() -> None:
+    spec, _ = labelled("""
+        traefik.http.routers.a.rule=Host(`a.org`) || (Host(`a.org`) && Path(`/admin/x`))
+        traefik.http.routers.admin.rule=PathPrefix(`/admin`)
+        traefik.http.routers.admin.priority=1000
+        traefik.http.routers.admin.middlewares=sso@file
+    """)
+
+    guarded = [route.host + route.path for route, policy in spec.served_routes if policy.middlewares]
+    assert guarded == ["a.org/admin", "a.org/admin/x", "/admin"]
+
+
+def test_unsupported_rule_that_only_opens_the_same_service_is_left_out() -> None:
+    spec, warnings = labelled(
+        """
+        traefik.http.routers.a.rule=Host(`a.org`)
+        traefik.http.routers.a.middlewares=lan
+        traefik.http.routers.key.rule=Host(`a.org`) && Header(`X-Key`, `1`)
+        traefik.http.middlewares.lan.ipallowlist.sourcerange=10.0.0.0/8
+    """,
+        "expose: [80]",
+    )
+
+    assert spec.ingress[0].policy == a_policy(allow_from=("10.0.0.0/8",))
+    assert warnings == ["Traefik's router 'key' has no effect: 'Header' in a rule is not supported"]
 
 
 def test_unknown_backend_port_defaults_to_80_and_is_not_awaited() -> None:
@@ -360,12 +494,14 @@ def test_swarm_deploy_labels_are_translated_too() -> None:
         a_file("""
             deploy:
               labels:
+                traefik.enable: "true"
                 traefik.http.routers.a.rule: Host(`a.example.org`)
                 traefik.http.services.a.loadbalancer.server.port: 80
         """)
     )
 
-    assert (places(parsed.services["web"]), parsed.warnings) == ([("a.example.org", "/", 80)], ())
+    assert places(parsed.services["web"]) == [("a.example.org", "/", 80)]
+    assert [warning.message for warning in parsed.warnings] == [PROXY_CONFIGURATION_WARNING]
 
 
 def test_labels_are_ignored_when_disabled_or_ingress_is_explicit() -> None:
@@ -404,12 +540,13 @@ def test_labels_are_left_to_a_proxy_in_another_stack() -> None:
 
 
 def test_second_service_with_the_same_route_gets_a_warning_and_no_route() -> None:
-    labels = "['traefik.http.routers.a.rule=PathPrefix(`/`)', 'traefik.http.services.a.loadbalancer.server.port=80']"
+    labels = "[traefik.enable=true, 'traefik.http.routers.a.rule=PathPrefix(`/`)',"
+    labels += " 'traefik.http.services.a.loadbalancer.server.port=80']"
 
     parsed = parse(f"services: {{a: {{image: x, labels: {labels}}}, b: {{image: x, labels: {labels}}}}}")
 
     assert [bool(parsed.services[name].ingress) for name in "ab"] == [True, False]
-    assert "services.a already serves any host/, write another" in parsed.warnings[0].message
+    assert "services.a already serves any host/, write another" in specific_warnings(parsed)[0]
 
 
 # Caddy
@@ -424,7 +561,7 @@ def test_caddy_site_becomes_a_route() -> None:
     """)
 
     assert (places(spec), warnings) == ([("a.example.org", "/", 8080), ("www.a.example.org", "/", 8080)], [])
-    assert spec.ingress[0].policy == HttpPolicy(plain=SECURE)
+    assert spec.ingress[0].policy == a_policy(plain=SECURE)
 
 
 def test_caddy_numbered_sites_and_paths_become_routes() -> None:
@@ -447,17 +584,17 @@ def test_caddy_numbered_sites_and_paths_become_routes() -> None:
 
     assert warnings == []
     assert [(each.host + each.path, each.port) for each in spec.ingress] == [
-        ("a.example.org/api", 8000),
-        ("a.example.org/ws", 8001),
         ("a.example.org/", 80),
+        ("a.example.org/api/", 8000),
+        ("a.example.org/ws", 8001),
         ("b.example.org/", 3000),
         ("old.example.org/", 3000),
     ]
-    api, ws, _, plain, old = (each.policy for each in spec.ingress)
-    assert api == HttpPolicy(strips_path=True, plain=SECURE)
-    assert ws == HttpPolicy(is_exact=True, plain=SECURE)
-    assert plain == HttpPolicy(plain=PlainHttpMode.SERVE)
-    assert old == HttpPolicy(redirect="https://a.example.org", plain=SECURE)
+    _, api, ws, plain, old = (each.policy for each in spec.ingress)
+    assert api == a_policy(strips_path=True, is_string_prefix=True, plain=SECURE)
+    assert ws == a_policy(is_exact=True, plain=SECURE)
+    assert plain == a_policy(plain=PlainHttpMode.SERVE)
+    assert old == a_policy(redirect="https://a.example.org", plain=SECURE)
 
 
 def test_caddy_auth_and_header_directives_become_route_policies() -> None:
@@ -468,34 +605,57 @@ def test_caddy_auth_and_header_directives_become_route_policies() -> None:
         caddy.header.X-Robots-Tag=noindex
         caddy.header.-Server=
         caddy.encode=gzip
+        caddy.forward_auth=web:9091
+        caddy.forward_auth.uri=/verify
+        caddy.forward_auth.copy_headers=Remote-User
     """)
 
-    assert spec.ingress[0].policy == HttpPolicy(
-        plain=SECURE, users={"ann": HASH}, response_headers={"X-Robots-Tag": "noindex", "Server": ""}
+    assert spec.ingress[0].policy == a_policy(
+        plain=SECURE,
+        users={"ann": HASH},
+        response_headers={"X-Robots-Tag": "noindex", "Server": ""},
+        compresses=True,
+        forward_auth=[ForwardAuth(service="shop.web", port=9091, target="/verify", response_headers=("Remote-User",))],
     )
-    assert warnings == ["caddy.encode has no effect: the ingress forwards responses unchanged"]
+    assert warnings == []
 
 
 @pytest.mark.parametrize(
     "line",
     [
-        "caddy.import=sso",
+        "caddy.import=sso admins",
+        "caddy.respond=/admin* 403",
+        "caddy.reverse_proxy.header_up=-X-User",
+        "caddy.tls.0_client_auth.mode=require",
         "caddy.forward_auth=sso:9091",
         "caddy.route=@match",
         "caddy.basicauth.ann=secret",
         "caddy.basicauth=",
         "caddy.tls.client_auth.mode=require_and_verify",
-        "caddy.redir=https://elsewhere.example.org",
+        "caddy.redir=@outside /",
         "caddy.reverse_proxy=other:80",
         "caddy=a.example.org:8443",
     ],
 )
-def test_unsupported_caddy_directive_creates_no_route_and_warns(line: str) -> None:
+def test_unsupported_caddy_directive_denies_and_warns(line: str) -> None:
     labels = {"caddy": "a.example.org", "caddy.reverse_proxy": "{{upstreams 80}}"}
     name, _, value = line.partition("=")
 
     spec, (warning,) = labelled("\n".join(f"{key}={each}" for key, each in {**labels, name: value}.items()))
 
-    assert spec.ingress == ()
-    assert warning.startswith("these labels create no route, since Caddy's site 'caddy' is not supported: ")
+    assert [policy.is_denied for _, policy in spec.served_routes] == [True]
+    assert warning.startswith("requests for a.example.org/ are denied because of Caddy's site 'caddy': ")
     assert "secret" not in warning
+
+
+def test_caddy_restrictions_apply_to_all_services_of_a_site() -> None:
+    parsed = parse(f"""
+        services:
+          a: {{image: x, labels: {{caddy: a.org, caddy.reverse_proxy: "{{{{upstreams 80}}}}", caddy.redir: /admin* /}}}}
+          b: {{image: x, labels: {{caddy: a.org, caddy.basicauth.ann: "{HASH.replace("$", "$$")}", caddy.import: sso}}}}
+    """)
+
+    redirect = RegexRedirect(pattern="(?i)^https?://[^/]*(/admin.*)$", replacement="/")
+    assert parsed.services["a"].ingress[0].policy == a_policy(
+        plain=SECURE, users={"ann": HASH}, middlewares=("sso",), regex_redirects=[redirect]
+    )

@@ -57,6 +57,8 @@ class StackAssembler:
 
     def __init__(self, reading: ParseContext) -> None:
         self.broken: set[str] = set()
+        self.documents: list[Node] = []
+        """Each file after interpolation, including the keys that later files remove."""
         self._reading = reading
         self._expansion = YamlAliasExpander()
         self._text_budget = ParseBudget(
@@ -98,6 +100,7 @@ class StackAssembler:
     def _read(self, source: ComposeSource, project: _Project) -> ComposeFile:
         tree = self._expansion.expand(parse_yaml_tree(source.text, source.filename))
         filled = interpolate(tree, project.variables, self._reading.findings, self._text_budget)
+        self.documents.append(filled)
         path = source.filename if project.base else _path_of(source)
         return ComposeFile(path, expect_mapping(rebase_relative_paths(filled, project.base)))
 
