@@ -90,6 +90,7 @@ class NodeFactsPublisher:
                 is_new=self._is_new,
                 serves_ingress=config.serves_ingress,
                 vips=self._vips,
+                configured_vips=config.ingress.vip,
                 link=NodeLinkSettings(
                     is_direct=config.proxy.direct, unencrypted_networks=config.proxy.unencrypted_networks
                 ),

@@ -148,9 +148,14 @@ class BlobStore:
 
     async def free_fraction(self) -> float:
         """Return the share of the disk that images may still use, from 0 to 1."""
+        free_bytes, total_bytes = await self.measure_disk()
+        return free_bytes / max(1, total_bytes)
+
+    async def measure_disk(self) -> tuple[int, int]:
+        """Return the bytes that images may still use, and the size of the disk."""
         paths = (self.directory, *self.directory.absolute().parents)
         usage = await self.run(lambda: shutil.disk_usage(next(filter(Path.exists, paths))))
-        return max(0, usage.free - self.min_free_bytes) / max(1, usage.total)
+        return max(0, usage.free - self.min_free_bytes), usage.total
 
     def close(self) -> None:
         """Release the threads once their current work is done."""

@@ -6,7 +6,7 @@ A service ID is `STACK.SERVICE`. Stack names contain no dots, so the first dot i
 
 import re
 from functools import lru_cache
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from random import Random
 from typing import NamedTuple, NewType
 
@@ -26,6 +26,13 @@ NAME_PATTERN = r"^[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?$"
 """Valid stack and node names: a DNS label, with `_` allowed as in Compose."""
 SERVICE_NAME_PATTERN = r"^[A-Za-z0-9_][A-Za-z0-9._-]{0,62}$"
 """Compose service names, except those that start with a dot or dash or are longer than a DNS label."""
+METADATA_NETWORKS = ("169.254.0.0/16", "100.100.100.200/32", "168.63.129.16/32", "192.0.0.192/32")
+"""Where clouds serve instance metadata and credentials: link-local, and the addresses of Alibaba, Azure and Oracle."""
+
+
+def is_metadata_address(host: str) -> bool:
+    """Return whether a string is an IP address in `METADATA_NETWORKS`."""
+    return is_ip_address(host) and any(ip_address(host) in ip_network(network) for network in METADATA_NETWORKS)
 
 
 def service_id(stack: StackName, service_name: str) -> ServiceId:

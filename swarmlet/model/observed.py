@@ -235,6 +235,8 @@ class NodeFacts(FrozenModel):
     """Whether the node serves external HTTP traffic (`ingress.nodes`)."""
     vips: dict[str, FloatingIpStatus] = Field(default_factory=dict)
     """Keyed by floating IP (`ingress.vip`)."""
+    configured_vips: tuple[str, ...] = ()
+    """Its `ingress.vip`, even if it serves no ingress."""
     link: NodeLinkSettings | None = None
     """None if not reported."""
 
@@ -281,6 +283,8 @@ class HostPorts(FrozenModel):
     agent: tuple[int, ...] = ()
     others: tuple[int, ...] = ()
     """Ports of programs unrelated to the cluster."""
+    foreign: tuple[int, ...] = ()
+    """TCP and UDP ports, published or not, on which a program other than the data plane listens beyond loopback."""
 
 
 class HostPathReport(FrozenModel):

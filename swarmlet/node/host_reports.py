@@ -17,7 +17,7 @@ from swarmlet.model.image_cache import image_name_hash, sort_and_limit_keys
 from swarmlet.model.observed import HostPorts
 from swarmlet.model.state import ClusterState
 from swarmlet.node.runtime.interface import Runtime, log_and_suppress_errors
-from swarmlet.node.runtime.listeners import listening_sockets
+from swarmlet.node.runtime.listeners import UDP_TABLES, UDP_UNCONNECTED, listening_sockets, read_proc_listeners
 
 CACHE_INTERVAL_S = 10.0
 CACHE_IDLE_INTERVAL_S = 300.0
@@ -71,7 +71,12 @@ class HostPortsLoop:
     """Background loop that publishes the host ports occupied by the agent and by unrelated programs."""
 
     def __init__(
-        self, agent: Iterable[int], known: Callable[[], set[int]], publish: Callable[[HostPorts], None], address: str
+        self,
+        agent: Iterable[int],
+        known: Callable[[], set[int]],
+        publish: Callable[[HostPorts], None],
+        address: str,
+        proxy_uid: int,
     ) -> None:
         """Create the loop.
 
@@ -80,24 +85,29 @@ class HostPortsLoop:
             known: Returns the ports currently allocated to services.
             publish: Receives each change.
             address: The local address on which this node publishes ports.
+            proxy_uid: The user that the data plane runs as.
         """
-        self._address = address
+        self._address, self._proxy_uid = address, proxy_uid
         self._agent, self._allocated_ports, self._publish = tuple(sorted(set(agent))), known, publish
 
     async def run(self) -> None:
         """Poll listening ports and publish changes until cancelled."""
         published: HostPorts | None = None
-        before: set[int] = set()
+        before, bound_before = set[int](), set[int]()
         while True:
             with log_and_suppress_errors("host_port_scan_failed"):
                 allocated = self._allocated_ports()
                 listening = await asyncio.to_thread(listening_ports, self._address)
                 foreign = listening - allocated - self._allocated_ports() - set(self._agent)
-                ports = HostPorts(agent=self._agent, others=tuple(sorted(foreign & before)[:PORTS_MAX]))
+                bound = await asyncio.to_thread(foreign_ports, self._proxy_uid)
+                # Most high ports are those of short-lived UDP clients.
+                lasting = sorted(port for port in bound if port < EPHEMERAL_PORT_MIN or port in bound_before)
+                others = tuple(sorted(foreign & before)[:PORTS_MAX])
+                ports = HostPorts(agent=self._agent, others=others, foreign=tuple(lasting[:PORTS_MAX]))
                 if ports != published:
                     self._publish(ports)
                     published = ports
-                before = foreign
+                before, bound_before = foreign, bound
             await asyncio.sleep(PORTS_INTERVAL_S)
 
 
@@ -115,6 +125,12 @@ def allocated_tcp_ports(state: ClusterState, node: NodeId, http_ports: Iterable[
         *on_host,
         *ingress_ports,
     }
+
+
+def foreign_ports(proxy_uid: int) -> set[int]:
+    """Return the TCP and UDP ports on which users other than the data plane's listen beyond loopback. Blocks."""
+    sockets = (*listening_sockets(), *read_proc_listeners(UDP_TABLES, UDP_UNCONNECTED))
+    return {bound.port for bound in sockets if bound.uid != proxy_uid and not bound.address.is_loopback}
 
 
 def listening_ports(address: str) -> set[int]:

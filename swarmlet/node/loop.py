@@ -53,6 +53,7 @@ log = structlog.get_logger()
 
 DEFAULTS = NodeSettings()
 SHUTDOWN_POLL_S = 0.1
+RESTART_ADVICE = "run 'systemctl restart podman' on this node, which leaves containers running"
 RETRYABLE_PHASES = (Phase.PENDING, Phase.BACKOFF)
 NO_DEVICES: DeviceCatalog = MappingProxyType({})
 NOTHING_UNREADABLE: Mapping[TaskId, str] = MappingProxyType({})
@@ -117,6 +118,7 @@ class NodeReconciler:
         self._listing_wanted = asyncio.Event()
         self._listed = False
         self._is_host_stopping = False
+        self._listing_problem = ""
         self._runners: dict[TaskId, TaskRunner] = {}
         self._statuses: dict[TaskId, TaskStatus] = {}
         self._leases: dict[TaskId, float] = {}
@@ -219,7 +221,7 @@ class NodeReconciler:
 
     def problems(self) -> tuple[str, ...]:
         """Return human-readable problems that keep this node from running tasks."""
-        return self._engine.problems()
+        return self._engine.problems() or tuple(filter(None, [self._listing_problem]))
 
     @property
     def counters(self) -> dict[str, int]:
@@ -357,6 +359,8 @@ class NodeReconciler:
                 listing = await self._context.inventory.list_containers()
             except (ContainerRuntimeError, TimeoutError) as unavailable:
                 log.warning("runtime_listing_failed", attempt=failures, reason=str(unavailable) or "timed out")
+                if isinstance(unavailable, TimeoutError):
+                    self._listing_problem = f"{self._runtime.name} hangs when listing containers: {RESTART_ADVICE}"
             except Exception:
                 log.exception("runtime_listing_unreadable", attempt=failures)
             else:
@@ -365,6 +369,7 @@ class NodeReconciler:
 
     def _apply_listing(self, listing: ContainerSnapshot) -> None:
         self._assign()  # assign first, so that a newly assigned task's container is not taken for an orphan
+        self._listing_problem = self._describe_blockers(listing)
         for task_id, container in listing.containers.items():
             if task_id not in self._runners and task_id not in self._unreadable:
                 log.info("orphan_found", task=task_id, container=container.id, state=container.state.value)
@@ -376,6 +381,16 @@ class NodeReconciler:
         for task_id, runner in list(self._runners.items()):
             runner.handle_event(ContainerListed(listing.containers.get(task_id), listing.asked_at))
         self._block_on_host_ports()
+
+    def _describe_blockers(self, listing: ContainerSnapshot) -> str:
+        blockers = sorted(task for task, container in listing.containers.items() if container.blocks_engine)
+        if not blockers:
+            return ""
+        status, more = self._statuses.get(blockers[0]), f" and {len(blockers) - 1} more" if blockers[1:] else ""
+        return (
+            f"{self._runtime.name} hangs on task {blockers[0]}{f' of {status.service}' if status else ''}{more}, while "
+            f"other tasks are managed as usual: remove that service, then {RESTART_ADVICE}"
+        )
 
     async def _follow_events(self) -> None:
         while True:

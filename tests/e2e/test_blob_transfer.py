@@ -27,6 +27,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.images.blob_errors import BlobUnavailable, DiskFull, NotReplicated
 from swarmlet.images.distribution.calls import COPY, READ, STALL_S, BlobRequest
 from swarmlet.images.distribution.distributor import Distributor
+from swarmlet.images.distribution.downloads import TRANSFERS_MAX
 from swarmlet.images.distribution.placement import rank_fetchers
 from swarmlet.images.store import CHUNK_BYTES
 from swarmlet.model.frozen import decode
@@ -226,6 +227,7 @@ async def test_transfers_survive_faults(tmp_path: Path) -> None:
         await check_a_read_continues_past_corruption_on_disk(nodes)
         await check_full_disks(nodes)
         await check_an_upstream_blob_is_read_once(nodes)
+        await check_a_slow_registry_delays_no_other(nodes)
         await check_a_worker_reads_only_what_it_uses(nodes)
         await check_an_upstream_manifest_cannot_name_a_private_blob(nodes)
         await check_which_files_are_deleted(nodes)
@@ -334,6 +336,27 @@ async def check_an_upstream_blob_is_read_once(nodes: Nodes) -> None:
     missing = nodes.generate()
     errors = await asyncio.gather(*(nodes[index].ensure(UPSTREAM, missing) for index in VOTERS), return_exceptions=True)
     assert all("404 Not Found" in str(error) and "sent nothing" not in str(error) for error in errors), errors
+
+
+async def check_a_slow_registry_delays_no_other(nodes: Nodes) -> None:
+    downloads, stalled, may_end = nodes[0].downloads, list[str](), asyncio.Event()
+    open_upstream = downloads.open_upstream
+
+    async def stall(_repository: str, digest: str, _offset: int) -> AsyncGenerator[bytes, None]:
+        stalled.append(digest)
+        yield b"?"
+        await may_end.wait()
+
+    downloads.open_upstream = stall
+    digests = [f"sha256:{number:064x}" for number in range(TRANSFERS_MAX)]
+    slow = [downloads.start("slow.example/app", digest, is_fetcher=True)[1] for digest in digests]
+    await until("all have stalled", lambda: len(stalled) == TRANSFERS_MAX)
+    downloads.open_upstream = open_upstream
+
+    assert await downloads.start(UPSTREAM, nodes.publish(), is_fetcher=True)[1] == SIZE_BYTES
+    assert len(stalled) == TRANSFERS_MAX and not any(task.done() for task in slow)
+    may_end.set()
+    await asyncio.wait(slow)
 
 
 async def check_a_worker_reads_only_what_it_uses(nodes: Nodes) -> None:

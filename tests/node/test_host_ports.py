@@ -1,6 +1,7 @@
 """Tests for detecting and reporting host ports that other programs use."""
 
 import asyncio
+import os
 import socket
 from pathlib import Path
 
@@ -8,7 +9,7 @@ import pytest
 
 from swarmlet.model.observed import HostPorts
 from swarmlet.node import host_reports
-from swarmlet.node.host_reports import HostPortsLoop, listening_ports
+from swarmlet.node.host_reports import HostPortsLoop, foreign_ports, listening_ports
 from swarmlet.node.runtime.listeners import read_proc_listeners
 
 TABLE = """\
@@ -39,12 +40,12 @@ async def test_only_ports_of_other_programs_are_reported_as_foreign(monkeypatch:
             arrived.set()
 
     with socket.create_server(("127.0.0.1", 21_001)), socket.create_server(("127.0.0.1", 21_002)):
-        loop = asyncio.create_task(HostPortsLoop([21_003], lambda: {21_002}, publish, "0.0.0.0").run())
+        loop = asyncio.create_task(HostPortsLoop([21_003], lambda: {21_002}, publish, "0.0.0.0", -1).run())
         async with asyncio.timeout(10):
             await arrived.wait()
         loop.cancel()
 
-    assert told[0] == HostPorts(agent=(21_003,))
+    assert (told[0].agent, told[0].others) == ((21_003,), ())
     assert 21_001 in told[-1].others
     assert 21_002 not in told[-1].others
 
@@ -54,3 +55,15 @@ def test_a_listener_on_another_address_does_not_take_the_port() -> None:
         assert listening_ports("127.0.0.3") & {21_004, 21_005} == {21_005}
         assert listening_ports("127.0.0.2") >= {21_004, 21_005}
         assert listening_ports("0.0.0.0") >= {21_004, 21_005}
+
+
+def test_tcp_and_udp_ports_of_other_users_than_the_data_plane_are_foreign() -> None:
+    ports = {21_006, 21_007, 21_008}
+    with (
+        socket.create_server(("0.0.0.0", 21_006)),
+        socket.socket(type=socket.SOCK_DGRAM) as datagrams,
+        socket.create_server(("127.0.0.1", 21_008)),
+    ):
+        datagrams.bind(("0.0.0.0", 21_007))
+        assert foreign_ports(os.geteuid() + 1) & ports == {21_006, 21_007}
+        assert not foreign_ports(os.geteuid()) & ports

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -21,6 +22,7 @@ from swarmlet.node.runtime.interface import ContainerId, ContainerSpec, Containe
 from swarmlet.node.settings import Backoff, NodeSettings
 from swarmlet.node.tasks.events import ContainerCreated, Effect, Event
 from swarmlet.node.tasks.machine import TaskStateMachine
+from tests.network.network_builders import until
 from tests.node.node_builders import NODE, a_task, stopped
 from tests.node.runtime.fake_runtime import FakeRuntime
 
@@ -525,6 +527,19 @@ async def test_engine_outage_is_reported_and_tasks_resume_on_recovery() -> None:
 
         await node.until_phase(Phase.RUNNING)
         assert node.status().message == "" and node.loop.problems() == ()
+
+
+async def test_task_that_blocks_the_engine_is_named() -> None:
+    runtime = FakeRuntime(node_id=NODE)
+    async with a_node(runtime, settings=NodeSettings(steady_s=0.0, resync_s=0.01)) as node:
+        node.loop.set_desired_tasks([a_task()])
+        await node.until_phase(Phase.RUNNING)
+        (container,) = runtime.containers.values()
+
+        container.seen = msgspec.structs.replace(container.seen, blocks_engine=True)
+
+        await until(lambda: bool(node.loop.problems()))
+        assert f"hangs on task {T1} of {node.status().service}" in node.loop.problems()[0]
 
 
 async def test_manual_retry_starts_a_parked_task_immediately() -> None:

@@ -122,3 +122,13 @@ def test_published_ports_work_over_ipv6_for_local_and_remote_tasks(hosts: Cluste
     for host, other in zip(hosts.hosts[:2], ("2001:db8::2", "2001:db8::1"), strict=True):
         words = [*host.enter(), sys.executable, "-c", CALL, other, "8080"]
         eventually("it answers", lambda words=words: run(*words).split() == ["out.web"] * 2, SETTLES_WITHIN_S)
+
+
+def test_publishing_the_port_of_a_host_program_does_not_open_it(hosts: Cluster) -> None:
+    ports = ["8081:80", "8081:80/udp", f"{OWN_PROGRAM}:80/udp"]
+    thief = a_service(hosts.agents[0].name, *PYTHON, SERVE, "80", ports=ports) | WITH_PYTHON
+    hosts.deploy("thief", json.dumps({"services": {"web": thief}}))
+
+    for node in hosts.addresses[:2]:
+        hears(hosts, "plain", node, 8081, "thief.web")
+        hears(hosts, "plain", node, OWN_PROGRAM, REFUSED)

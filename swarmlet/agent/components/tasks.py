@@ -26,6 +26,7 @@ from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import HOST_PATHS_KEY, HOST_PORTS_KEY, USAGE_KEY, TaskStatus
 from swarmlet.model.subnets import get_node_subnet
+from swarmlet.network.host.privileges import find_data_plane_uid
 from swarmlet.network.policy.isolation import ISOLATED_MAC_PREFIX
 from swarmlet.network.service_ips.kernel import dns_server_ip
 from swarmlet.node.config import Config
@@ -133,6 +134,7 @@ class TasksComponent(AgentComponent):
             lambda: allocated_tcp_ports(cluster.state, cluster.node_id, config.ingress.ports),
             partial(membership.publish, HOST_PORTS_KEY),
             config.proxy.listen_address,
+            find_data_plane_uid(),
         )
         self.calls = TaskRpc(cluster.node_id, self.loop, network)
         self.prerequisites: list[Callable[[], Awaitable[None]]] = []

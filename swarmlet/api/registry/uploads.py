@@ -5,11 +5,13 @@ An upload is a file on one voter. Its URL names that voter, so other nodes can f
 
 import re
 import time
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from http import HTTPStatus
 
 from aiohttp import web
 
+from swarmlet._util.shares import is_within_share
 from swarmlet.api.access.auditing import ALREADY_AUDITED
 from swarmlet.api.authorization import (
     Permission,
@@ -29,7 +31,7 @@ from swarmlet.api.registry.protocol import (
 from swarmlet.api.requests import COMMIT_REASON, PEER
 from swarmlet.images.blob_errors import NotReplicated, TooManyTransfers, TransferFailed, UploadUnavailable
 from swarmlet.images.catalog.errors import CatalogError, ErrorCode
-from swarmlet.images.catalog.queries import check_digest, has_content
+from swarmlet.images.catalog.queries import check_digest, has_content, stored_bytes_of
 from swarmlet.images.responses import error_response
 from swarmlet.images.store import UPLOAD_STALL_S, Upload
 from swarmlet.model.images import owning_stack
@@ -38,6 +40,7 @@ UPLOADS_PATH = REPOSITORY_PATH + "/blobs/uploads/"
 UPLOAD_PATH = UPLOADS_PATH + "{upload_node:[^/_]+}{upload:[^/]*}"
 STACK_UPLOADS_MAX, CLIENT_UPLOADS_MAX = 64, 256
 """The limits on a node's open uploads, for one stack and for all. They leave room for the node's own downloads."""
+SHARE_CHECK_BYTES = 16 << 20
 
 routes = web.RouteTableDef()
 
@@ -148,7 +151,7 @@ async def _append(request: web.Request, upload: Upload) -> web.Response | None:
             return error_response(ErrorCode.BLOB_UPLOAD_INVALID, message, status, _progress_headers(request, upload))
         end = int(match[2]) + 1
     try:
-        await upload.append(request.content.iter_any())
+        await upload.append(_read_within_share(request, upload))
     except UploadUnavailable as error:
         code = ErrorCode.BLOB_UPLOAD_INVALID if error.is_busy else ErrorCode.BLOB_UPLOAD_UNKNOWN
         raise CatalogError(
@@ -160,6 +163,28 @@ async def _append(request: web.Request, upload: Upload) -> web.Response | None:
         await upload.discard()
         raise CatalogError(ErrorCode.SIZE_INVALID, "the body's size does not match its Content-Range: push again")
     return None
+
+
+async def _read_within_share(request: web.Request, upload: Upload) -> AsyncIterator[bytes]:
+    """Yield the request's body, checking at intervals that the stack stays within its share of the disk."""
+    peer, stack, check_at = request.app[PEER], owning_stack(upload.repository), 0
+    async for chunk in request.content.iter_any():
+        if stack and upload.size_bytes >= check_at:
+            check_at = upload.size_bytes + SHARE_CHECK_BYTES
+            free_bytes, _ = await peer.images.store.measure_disk()
+            held_bytes = stored_bytes_of(peer.consensus.replica.state, stack) + sum(
+                other.size_bytes
+                for other in peer.images.store.uploads.values()
+                if owning_stack(other.repository) == stack
+            )
+            if free_bytes and not is_within_share(held_bytes, free_bytes):  # the store itself reports a full disk
+                await upload.discard()
+                raise CatalogError(
+                    ErrorCode.DENIED,
+                    f"the images of {stack} take {held_bytes >> 20} MiB, its share of a disk with {free_bytes >> 20} "
+                    "MiB left: remove some with 'swarmlet image rm', or enlarge the disk",
+                )
+        yield chunk
 
 
 async def _finish(request: web.Request, upload: Upload, digest: str) -> web.Response:

@@ -44,11 +44,11 @@ def _checks(record: FrozenModel) -> dict[str, bool]:
                 "cpus": _within([record.cpus], CPUS_MAX),
                 "memory_bytes": _within([record.memory_bytes]),
                 "devices": _within(record.devices.values(), DEVICES_MAX),
-                "vips": all(map(is_ip_address, record.vips)),
+                "vips": all(map(is_ip_address, (*record.vips, *record.configured_vips))),
                 "link": link is None or all(map(_is_network, link.unencrypted_networks)),
             }
-        case records.HostPorts(agent=agent, others=others):
-            return {"agent": _within(agent, PORT_MAX), "others": _within(others, PORT_MAX)}
+        case records.HostPorts(agent=agent, others=others, foreign=foreign):
+            return {"agent": _within(agent, PORT_MAX), "others": _within((*others, *foreign), PORT_MAX)}
         case records.CanaryCounts(requests=requests, errors=errors, slow=slow):
             return {"requests": _within((requests, errors, slow))}
         case CopyReport(snapshots=snapshots):

@@ -107,6 +107,19 @@ def digests_of(manifest: ImageManifest) -> dict[str, int]:
     return sizes | {manifest.digest: manifest.size_bytes}
 
 
+def stored_bytes_of(state: ClusterState, stack: str) -> int:
+    """Return the size of the distinct blobs that a stack's repositories have uploaded or name in a manifest."""
+    sizes = {
+        digest: blob.value.size_bytes
+        for digest, blob in state.image_blobs.items()
+        if any(owning_stack(repository) == stack for repository in blob.value.uploads)
+    }
+    for repository, manifests in state.image_manifests.items():
+        for manifest in manifests.values() if owning_stack(repository) == stack else ():
+            sizes |= digests_of(manifest.value)
+    return sum(sizes.values())
+
+
 def closure_of(state: ClusterState, manifest: ImageManifest, *, with_referrers: bool = False) -> dict[str, int]:
     """Return the size of every file of an image (manifests, configurations and layers), by digest."""
     manifests = walk_manifests(state, [manifest], with_referrers=with_referrers)

@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from enum import Enum, auto
 from random import SystemRandom
+from weakref import WeakValueDictionary
 
 import structlog
 from msgspec import Struct, field
@@ -24,7 +25,7 @@ from swarmlet.images.distribution.calls import READ, BlobCalls
 from swarmlet.images.distribution.placement import rank_fetchers, rank_nodes
 from swarmlet.images.store import BlobStore, Upload
 from swarmlet.model.ids import NodeId
-from swarmlet.model.images import is_pushed
+from swarmlet.model.images import is_pushed, owning_stack
 
 UpstreamSource = Callable[[str, str, int], AsyncGenerator[bytes, None]]
 """Takes a repository, a digest and an offset, and yields the upstream registry's bytes from that offset on.
@@ -34,7 +35,10 @@ resumes. It runs on voters, and on a worker only if no voter delivers the blob.
 """
 
 TRANSFERS_MAX = 4
-"""Concurrent transfers from each kind of source. With a shared limit, nodes that follow each other could deadlock."""
+"""Concurrent transfers from each kind of source, for each stack or upstream registry.
+
+With a shared limit, nodes that follow each other could deadlock, and one slow registry would delay all pulls.
+"""
 RESUMES_MAX = 16
 OTHER_NODES_MAX = 16
 """How many nodes besides the holders are asked for a cached copy."""
@@ -85,7 +89,7 @@ class Downloads:
         self._store, self._calls, self._scope, self._counters = store, calls, scope, counters
         self.open_upstream: UpstreamSource | None = None
         self._running: dict[tuple[str, bool], tuple[Download, asyncio.Task[int | SwarmletError]]] = {}
-        self._slots = {kind: asyncio.Semaphore(TRANSFERS_MAX) for kind in SourceKind}
+        self._slots: WeakValueDictionary[tuple[SourceKind, str], asyncio.Semaphore] = WeakValueDictionary()
         self._from_upstream: deque[str] = deque(maxlen=UNRECORDED_MAX)
         """Recent downloads for upstream repositories, whose records may be late, or impossible without a quorum."""
 
@@ -196,8 +200,10 @@ class Downloads:
         else:
             chunks = self.open_upstream(repository, digest, upload.size_bytes)
         size_bytes, offset = self._find_size(repository, digest), upload.size_bytes
+        owner = owning_stack(repository) or repository.partition("/")[0]
+        slots = self._slots.setdefault((source.kind, owner), asyncio.Semaphore(TRANSFERS_MAX))
         try:
-            async with self._slots[source.kind], aclosing(chunks):
+            async with slots, aclosing(chunks):
                 if offset != size_bytes or not offset:
                     await upload.append(chunks, size_bytes, UPSTREAM_STALL_S)
         finally:

@@ -53,6 +53,11 @@ def drop_privileges(directory: Path, start: StartupState) -> Path:
     return WORKING_DIRECTORY
 
 
+def find_data_plane_uid() -> int:
+    """Return the user that a data plane started by this process runs as."""
+    return DATA_PLANE_UID if os.geteuid() == 0 and _user_exists() else os.geteuid()
+
+
 def describe_excess_privileges() -> str:
     """Describe the privileges that this process could not drop, or return "" if there are none."""
     if os.geteuid() == 0:

@@ -8,6 +8,7 @@ import asyncio
 from base64 import b64decode
 from collections import OrderedDict
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from hashlib import blake2b
 
 from swarmlet.network.ingress.heads import RequestHead
@@ -18,6 +19,8 @@ WAITING_MAX = 50
 """Maximum number of queued password checks, a few seconds of CPU time."""
 PASSWORD_BYTES_MAX = 72
 """bcrypt's input limit."""
+_THREADS = ThreadPoolExecutor(4, "bcrypt")
+"""In the event loop's default threads, many routes could delay the updates of the firewall."""
 
 
 class BasicAuth:
@@ -63,7 +66,8 @@ class BasicAuth:
         self._waiting += 1
         try:
             async with self._lock:
-                return await asyncio.to_thread(_verify_password, self._users, name.decode(errors="replace"), password)
+                arguments = self._users, name.decode(errors="replace"), password
+                return await asyncio.get_running_loop().run_in_executor(_THREADS, _verify_password, *arguments)
         finally:
             self._waiting -= 1
 

@@ -10,9 +10,10 @@
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
+from swarmlet.model.ids import METADATA_NETWORKS, is_metadata_address
 from swarmlet.network.policy.isolation import nft_anonymous_set, nft_named_set
 from swarmlet.network.protocol.directory import ServiceEntry
-from swarmlet.network.protocol.egress import ANY_NODE, OWN_NODE, AllowedNodePort, EgressPolicy
+from swarmlet.network.protocol.egress import ANY_NODE, DNS_PORT, OWN_NODE, AllowedNodePort, EgressPolicy
 from swarmlet.network.protocol.table import ANY_PORT, TCP, UDP
 
 
@@ -41,26 +42,40 @@ def render_egress_rules(
         nft_named_set("nodes", "ipv4_addr", policy.nodes),
         nft_named_set("agent_ports", "inet_service", [*map(str, policy.agent_ports)]),
         nft_named_set("fixed", "ipv4_addr . ipv4_addr", fixed),
+        "chain to_public {",
+        *(f"{match} return" for match in _matches(policy.taken)),
+        *(f"{match} accept" for match in _matches(policy.public)),
+        "}\nchain refuse {",
+        "ip saddr != @tasks drop",
+        "ip protocol tcp reject with tcp reset",
+        "reject\n}",
+        "chain to_metadata {",
+        f"meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept",
+        *(
+            f"ip saddr {nft_anonymous_set(addresses)} {match} accept"
+            for ports, addresses in tasks_by_ports.items()
+            for match in _matches(entry for entry in ports if is_metadata_address(entry.host))
+        ),
+        "goto refuse\n}",
         "chain to_node {",
         "tcp flags & (syn | ack) != syn accept",
         "ct state established,related accept",
         "ct status dnat accept",
         'iif "lo" accept',
         "ip protocol icmp accept",
-        *(f"{match} accept" for match in _matches(policy.public)),
+        "jump to_public",
         *(
             f"ip saddr {nft_anonymous_set(addresses)} {match} accept"
             for ports, addresses in tasks_by_ports.items()
             for match in _matches(ports)
         ),
-        "ip saddr != @tasks drop",
-        "ip protocol tcp reject with tcp reset",
-        "reject\n}",
+        "goto refuse\n}",
         "chain entering {\ntype filter hook input priority -190;",
         *(f"ip saddr {source} goto to_node" for source in sources),
         "}\nchain passing {\ntype filter hook forward priority -190;",
         "ct state established accept",
         *(f"ip saddr {source} ip daddr @nodes goto to_node" for source in sources),
+        *(f"ip saddr {source} ip daddr {nft_anonymous_set(METADATA_NETWORKS)} goto to_metadata" for source in sources),
         "}",
         *_redirects(list_static_ips(policy), subnet, {TCP: port, UDP: datagrams}),
     ]

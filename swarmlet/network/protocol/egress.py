@@ -1,6 +1,8 @@
 """The egress policy for one node's tasks, as the agent sends it to the data plane. No I/O.
 
 - Tasks cannot reach node ports, except public ports and those opened to their service.
+- A public port is closed on a node where another program listens on it.
+- Cloud metadata addresses are closed, except for DNS, unless they are opened to the service.
 - `ANY_PORT` excludes the agents' ports, which must be opened by number.
 - A static IP is an alias for a service IP, visible only to tasks in its network.
 """
@@ -8,7 +10,7 @@
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from swarmlet.model.ids import Address, ServiceId
+from swarmlet.model.ids import Address, ServiceId, is_metadata_address
 from swarmlet.network.protocol.table import ANY_PORT
 
 DNS_PORT = 53
@@ -51,16 +53,19 @@ class EgressPolicy(NamedTuple):
     """Published ports and ingress ports."""
     services: Mapping[ServiceId, ServiceEgress] = {}
     """Settings of the services that have tasks on this node."""
+    taken: tuple[AllowedNodePort, ...] = ()
+    """The exceptions from `public`."""
 
     @classmethod
     def unpack(cls, plain: tuple[Any, ...]) -> "EgressPolicy":
         """Decode a policy from its wire format."""
-        nodes, agent_ports, public, services, *_ = plain
+        nodes, agent_ports, public, services, *rest = plain
         by_service = {
             id_: ServiceEgress(tuple(AllowedNodePort(*fields) for fields in ports), fixed, name_servers)
             for id_, (ports, fixed, name_servers, *_) in services.items()
         }
-        return cls(nodes, agent_ports, tuple(AllowedNodePort(*fields) for fields in public), by_service)
+        taken = tuple(AllowedNodePort(*fields) for fields in (rest[0] if rest else ()))
+        return cls(nodes, agent_ports, tuple(AllowedNodePort(*fields) for fields in public), by_service, taken)
 
     def for_service(self, service: ServiceId) -> ServiceEgress:
         """Return a service's egress settings, or the defaults."""
@@ -70,9 +75,11 @@ class EgressPolicy(NamedTuple):
         self, service: ServiceId, to: Address, protocol: str, *, is_own_node: bool
     ) -> AllowedNodePort | None:
         """Return the entry that lets a service reach a node port, or None if the port is blocked."""
-        hosts = {ANY_NODE, to.host, *([OWN_NODE] if is_own_node else [])}
+        is_node = is_own_node or to.host in self.nodes or not is_metadata_address(to.host)
+        hosts = {to.host, *([ANY_NODE] if is_node else []), *([OWN_NODE] if is_own_node else [])}
+        is_taken = any(entry.host in hosts and entry.port == to.port for entry in self.taken)
         ports = {to.port} if to.port in self.agent_ports else {to.port, ANY_PORT}
-        for entry in (*self.public, *self.for_service(service).open_ports):
+        for entry in (*(() if is_taken else self.public), *self.for_service(service).open_ports):
             if entry.host in hosts and entry.port in ports and entry.protocol in ("", protocol):
                 return entry
         return None

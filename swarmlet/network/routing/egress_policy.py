@@ -6,13 +6,17 @@ A service's tasks may call these ports of nodes, beside published ports and thos
 - port 53 of a node that its `dns` names;
 - the declared ports of tasks with `network_mode: host` whose service shares a network with it.
 
+`extra_hosts` also opens a cloud metadata address that it names. Floating IPs and agent ports are taken only from voters
+and this node, since a worker could otherwise close any address or port for the tasks of all nodes.
+
 The members of a pod have one address, so each may call what any of them may. During a rollout the same holds for a
 service's old and new tasks on one node.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
-from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.identity import NodeRole
+from swarmlet.model.ids import NodeId, ServiceId, is_metadata_address
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.service.container import HOST_GATEWAY
@@ -43,16 +47,31 @@ class EgressPolicyBuilder:
     ) -> EgressPolicy:
         """Return the current egress policy. `table` must be this node's routes for the same state."""
         nodes, agent_ports = set[str](), set[int]()
+        foreign: dict[tuple[str, ...], tuple[int, ...]] = {}
         for id_, node in observed.nodes.items():
             if node.liveness is Liveness.ALIVE or id_ in state.nodes:
-                nodes.update((node.address.host,), node.facts.vips if node.facts else ())
-                agent_ports.update((node.address.port,), node.ports.agent)
-        derived_from = state.revision, nodes, agent_ports, ingress_ports, table
+                nodes.add(node.address.host)
+                if id_ == self._local or state.role_of(id_) is NodeRole.VOTER:
+                    nodes.update(node.facts.configured_vips if node.facts else ())
+                    agent_ports.update((node.address.port,), node.ports.agent)
+                held = [vip for vip, status in node.facts.vips.items() if status.is_held] if node.facts else []
+                foreign[node.address.host, *held, *([OWN_NODE] if id_ == self._local else [])] = node.ports.foreign
+        derived_from = state.revision, nodes, foreign, agent_ports, ingress_ports, table
         if derived_from != self._derived_from:
             self._derived_from, ipv4 = derived_from, {host for host in nodes if ":" not in host}
             public = tuple(sorted(set(_public_ports(table, ingress_ports))))
             services = _egress_by_service(state, self._local, table, ipv4)
-            self._policy = EgressPolicy(tuple(sorted(ipv4)), tuple(sorted(agent_ports)), public, services)
+            numbers = {entry.port for entry in public}
+            taken = {
+                AllowedNodePort(host, port)
+                for hosts, ports in foreign.items()
+                for port in numbers.intersection(ports)
+                for host in hosts
+                if host in ipv4 or host == OWN_NODE
+            }
+            self._policy = EgressPolicy(
+                tuple(sorted(ipv4)), tuple(sorted(agent_ports)), public, services, tuple(sorted(taken))
+            )
         return self._policy
 
 
@@ -102,6 +121,8 @@ def _ports_requested_by(task: Task, state: ClusterState, nodes: Collection[str])
             yield AllowedNodePort(
                 OWN_NODE if address == HOST_GATEWAY else address, ANY_PORT, "extra_hosts lists the node"
             )
+        elif is_metadata_address(address):
+            yield AllowedNodePort(address, ANY_PORT, "extra_hosts lists the address")
     for address in task.template.options.dns:
         if address in nodes:
             yield AllowedNodePort(address, DNS_PORT, "dns lists the node")

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from swarmlet.model.ids import Address, NodeId, is_ip_address
+from swarmlet.model.ids import Address, NodeId, is_ip_address, is_metadata_address
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Liveness, ObservedState, Phase
 from swarmlet.model.service.container import HOST_GATEWAY, NetworkMode
@@ -15,6 +15,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.network.links.roster import is_encrypted
 from swarmlet.network.protocol.callers import is_caller_allowed
 from swarmlet.network.protocol.directory import ALL_TASKS, DOMAIN, NODES, ServiceDirectory, ServiceEntry
+from swarmlet.network.protocol.egress import DNS_PORT, OWN_NODE
 from swarmlet.network.protocol.table import ANY_PORT, NO_ROUTE, TCP, UDP, PublishedAddress, Route, route_for_port
 from swarmlet.network.routing.egress_policy import EgressPolicyBuilder
 from swarmlet.network.routing.routes import RouteTable
@@ -200,6 +201,9 @@ class _Trace:
             yield from self._to_outside(host)
         if host in self._hosts() or ip_address(host).is_loopback:
             yield from self._to_published()
+        elif self._is_closed_metadata(host):
+            remedy = f"write 'extra_hosts: [\"metadata:{host}\"]' in {self._task.service}"
+            yield TraceStep("rule", f"{host} is a cloud metadata address, closed to tasks: {remedy}", passed=False)
         else:
             yield TraceStep("address", f"{host} is outside the cluster: it is reached as from the node itself")
 
@@ -209,6 +213,13 @@ class _Trace:
             yield TraceStep(
                 "rule", f"{destination} is not a task, and {self._client.id} is only in internal networks", passed=False
             )
+
+    def _is_closed_metadata(self, host: str) -> bool:
+        if self._client is None or not is_metadata_address(host) or self._to.port == DNS_PORT:
+            return False
+        return not self._egress.find_allow_rule(
+            self._task.service, Address(host, self._to.port), TCP, is_own_node=False
+        )
 
     def _hosts(self) -> set[str]:
         return {node.address.host for node in self._observed.nodes.values()}.union(self._egress.nodes, self._own_node)
@@ -224,7 +235,8 @@ class _Trace:
         if not port:
             yield TraceStep("port", f"{host} is a node: write a port, as in {host}:8080")
             return
-        if route is None:
+        hosts = {host, OWN_NODE} if host in self._own_node else {host}
+        if route is None or any(entry.host in hosts and entry.port == port for entry in self._egress.taken):
             yield self._to_node()
             return
         yield TraceStep("port", f"{port} is published by {route.service}")
@@ -251,6 +263,8 @@ class _Trace:
             if opening := self._egress.find_allow_rule(service, to, protocol, is_own_node=to.host in self._own_node):
                 return TraceStep("rule", f"{label} {to.port} of that node is open to the task: {opening.reason}")
         why = "belongs to the agent" if to.port in self._egress.agent_ports else "is not published"
+        if any(entry.port == to.port for entry in self._egress.taken):
+            why = "is used by another program"
         remedy = f"write 'x-swarmlet: {{allow_to_nodes: [{to.port}]}}' in {service}"
         return TraceStep("rule", f"port {to.port} of that node {why}, so it is closed to tasks: {remedy}", passed=False)
 

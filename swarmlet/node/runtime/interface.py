@@ -141,6 +141,8 @@ class Container(Struct, frozen=True):
     """The image's HEALTHCHECK when the container was created."""
     exit_reason: str = ""
     """Extra detail on the last exit, such as 'ran out of memory'."""
+    blocks_engine: bool = False
+    """The engine hangs on every request about this container, so the other fields may be stale."""
 
 
 class ContainerEvent(Struct, frozen=True):

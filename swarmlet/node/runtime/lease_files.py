@@ -23,9 +23,18 @@ def boot_clock_s() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+def _read_without_waiting(path: Path) -> bytes | None:
+    """Return a file's content, or None if it is missing or a task has locked it (`F_SETLEASE` in fcntl(2))."""
+    try:
+        with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+            return file.read()
+    except (FileNotFoundError, BlockingIOError):
+        return None
+
+
 def replace_file(path: Path, content: bytes, mode: int) -> None:
     """Replace a file atomically if its content differs. There is no fsync: it is rewritten after a power cut."""
-    if path.exists() and path.read_bytes() == content:
+    if _read_without_waiting(path) == content:
         return
     new = path.with_name(f"{path.name}.new")
     new.write_bytes(content)
@@ -77,7 +86,7 @@ class LeaseFiles(TaskDirectories):
     def read(self, task: TaskId) -> float:
         """Return a task's lease expiry in seconds since boot, or 0 if it has no lease from this boot."""
         try:
-            boot_id, until = (self.directory_for(task) / EXPIRY_FILE).read_text().split()
+            boot_id, until = (_read_without_waiting(self.directory_for(task) / EXPIRY_FILE) or b"").decode().split()
         except (OSError, ValueError):
             return 0.0
         return int(until) / 100 if boot_id == self._boot_id and until.isdecimal() else 0.0

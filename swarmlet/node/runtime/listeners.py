@@ -21,15 +21,17 @@ from swarmlet.node.runtime.interface import LOOPBACK
 from swarmlet.node.runtime.processes import iter_processes
 
 TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
-TCP_LISTEN = 10
+UDP_TABLES = (Path("/proc/net/udp"), Path("/proc/net/udp6"))
+TCP_LISTEN, UDP_UNCONNECTED = 10, 7
 
 
 class ListeningSocket(NamedTuple):
-    """The port, inode and local address of a listening TCP socket."""
+    """The port, inode, local address and owner of a listening socket."""
 
     port: int
     inode: int
     address: IPv4Address | IPv6Address
+    uid: int
 
 
 def listening_sockets() -> list[ListeningSocket]:
@@ -46,30 +48,35 @@ def query_sock_diag(family: int) -> list[ListeningSocket]:
     with DiagSocket() as kernel:
         messages = kernel.get_sock_stats(family, states=1 << TCP_LISTEN)
     return [
-        ListeningSocket(message["idiag_sport"], message["idiag_inode"], ip_address(message["idiag_src"]))
+        ListeningSocket(
+            message["idiag_sport"], message["idiag_inode"], ip_address(message["idiag_src"]), message["idiag_uid"]
+        )
         for message in messages
         if "idiag_inode" in message  # an error message has none
     ]
 
 
-def read_proc_listeners(tables: Iterable[Path]) -> Iterator[ListeningSocket]:
-    """Yield the listening sockets in /proc/net/tcp-style tables, where they come first."""
+def read_proc_listeners(tables: Iterable[Path], wanted_state: int = TCP_LISTEN) -> Iterator[ListeningSocket]:
+    """Yield the sockets that are in one state from /proc/net/tcp-style tables."""
     for table in tables:
         with suppress(FileNotFoundError), table.open() as lines:
             next(lines, None)
             for line in lines:
                 _number, local, _remote, state, *others = line.split()
-                if int(state, 16) != TCP_LISTEN:
-                    break
+                if int(state, 16) != wanted_state:
+                    if wanted_state == TCP_LISTEN:
+                        break  # listeners come first
+                    continue
                 address, _, port = local.partition(":")
                 # The kernel prints an address as 32-bit words in host byte order.
                 words = [int(address[start : start + 8], 16) for start in range(0, len(address), 8)]
-                yield ListeningSocket(int(port, 16), int(others[5]), ip_address(struct.pack(f"={len(words)}I", *words)))
+                host = ip_address(struct.pack(f"={len(words)}I", *words))
+                yield ListeningSocket(int(port, 16), int(others[5]), host, int(others[3]))
 
 
 def is_listening(port: int, is_its_process: Callable[[int], bool]) -> bool:
     """Return whether a matching process listens on `port`; True if that cannot be determined. Blocks."""
-    sockets = {f"socket:[{inode}]" for taken, inode, _ in listening_sockets() if taken == port}
+    sockets = {f"socket:[{inode}]" for taken, inode, *_ in listening_sockets() if taken == port}
     seen = False
     for process in iter_processes():
         if is_its_process(process.pid):

@@ -104,7 +104,7 @@ class AdmissionContext(Struct, frozen=True):
         addresses = frozenset(
             each
             for node in observed.nodes.values()
-            for each in (node.address.host, *(node.facts.vips if node.facts else ()))
+            for each in (node.address.host, *((*node.facts.vips, *node.facts.configured_vips) if node.facts else ()))
         )
         return cls(dict(agents), dict(others), len(alive), free, http_ports, behind, addresses=addresses)
 

@@ -2,7 +2,10 @@
 
 import asyncio
 import os
+import shutil
 from contextlib import closing
+
+import pytest
 
 from swarmlet.api.registry.uploads import STACK_UPLOADS_MAX
 from swarmlet.api.server import BODY_BYTES_MAX
@@ -105,6 +108,19 @@ async def test_one_stack_cannot_take_all_uploads(registry: Registry) -> None:
 
     assert (await registry.send("GET", abandoned)).status == 404
     assert (await registry.send("POST", "shop/db/blobs/uploads/")).error == (429, "TOOMANYREQUESTS")
+    await registry.push_blob("bank/api", BLOB)
+
+
+async def test_one_stack_cannot_fill_the_disk(
+    guarded: GuardedApi, registry: Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await registry.push_blob("shop/web", bytes(8_000))
+    usage = shutil.disk_usage("/")._replace(free=guarded.peer.images.store.min_free_bytes + 1_000)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: usage)
+
+    reply = await registry.send("POST", f"shop/db/blobs/uploads/?digest={DIGEST}", BLOB)
+
+    assert reply.error == (403, "DENIED") and b"swarmlet image rm" in reply.body
     await registry.push_blob("bank/api", BLOB)
 
 

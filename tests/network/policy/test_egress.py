@@ -8,15 +8,24 @@ from swarmlet.network.protocol.table import ANY_PORT, TCP, UDP
 from tests.network.network_namespace import run_in_network_namespace
 
 GATEWAY, OWN, OTHER, OUTSIDE = "10.210.7.1", "192.0.2.1", "192.0.2.2", "192.0.2.9"
-HOSTS, PORTS = (GATEWAY, OWN, OTHER, OUTSIDE), (22, 8080, 8081, 8420, 9100)
+METADATA = "169.254.169.254"
+HOSTS, PORTS = (GATEWAY, OWN, OTHER, OUTSIDE, METADATA), (22, 2375, 2376, 8080, 8081, 8420, 9100)
 TASKS = {2: "a.plain", 3: "a.gateway", 4: "a.scraper", 5: "a.neighbour"}
 UNKNOWN = 6
 POLICY = EgressPolicy(
     nodes=(OWN, OTHER),
     agent_ports=(8420,),
-    public=(AllowedNodePort(ANY_NODE, 8080, protocol=TCP), AllowedNodePort(OTHER, 8081, protocol=UDP)),
+    public=(
+        AllowedNodePort(ANY_NODE, 8080, protocol=TCP),
+        AllowedNodePort(OTHER, 8081, protocol=UDP),
+        AllowedNodePort(ANY_NODE, 2375),
+        AllowedNodePort(ANY_NODE, 2376),
+    ),
+    taken=(AllowedNodePort(OWN_NODE, 2375), AllowedNodePort(OTHER, 2376)),
     services={
-        ServiceId("a.gateway"): ServiceEgress((AllowedNodePort(OWN_NODE, ANY_PORT),)),
+        ServiceId("a.gateway"): ServiceEgress(
+            (AllowedNodePort(OWN_NODE, ANY_PORT), AllowedNodePort(METADATA, ANY_PORT))
+        ),
         ServiceId("a.scraper"): ServiceEgress((AllowedNodePort(ANY_NODE, 8420), AllowedNodePort(OTHER, 9100))),
         ServiceId("a.neighbour"): ServiceEgress((AllowedNodePort(OTHER, ANY_PORT),), {"172.20.0.2": "10.211.0.9"}),
     },
@@ -56,7 +65,7 @@ Path("/proc/sys/net/ipv4/icmp_ratemask").write_text("0")
 for line in (
     "netns add lan", "link add lan type veth peer name eth0 netns lan", f"address add {hosts[1]}/24 dev lan",
     "link set lan up", *(f"-n lan address add {host}/24 dev eth0" for host in hosts[2:]), "-n lan link set eth0 up",
-    f"-n lan route add default via {hosts[1]}",
+    f"-n lan route add default via {hosts[1]}", f"route add {hosts[4]} dev lan",
 ):
     run("ip", *line.split())
 listeners = []
@@ -89,3 +98,6 @@ def test_kernel_matches_the_policy_and_drops_traffic_of_unknown_containers() -> 
     said = run_in_network_namespace(f"GIVEN = {json.dumps([POLICY, TASKS, HOSTS, PORTS, calls])!r}\n{PROGRAM}")
 
     assert dict(zip(meant, json.loads(said), strict=True)) == meant
+    closed = (METADATA, 8080), (GATEWAY, 2375), (OTHER, 2376)
+    assert [meant[2, TCP, *place] for place in closed] == ["refused"] * 3
+    assert meant[3, TCP, METADATA, 8080] == meant[2, TCP, OTHER, 2375] == "answered"

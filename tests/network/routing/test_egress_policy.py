@@ -6,7 +6,7 @@ import msgpack
 import pytest
 from msgspec.structs import replace
 
-from swarmlet.model.ids import Address
+from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.objects import Service, ServiceIp, Subnet
 from swarmlet.model.observed import FloatingIpStatus, HostPorts, NodeFacts, ObservedState
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
@@ -36,6 +36,7 @@ SERVICES = [
     declared("stranger", with_options(), networks={"back": ()}),
     declared("gateway", with_options(extra_hosts=("host.docker.internal:host-gateway",))),
     declared("legacy", with_options(extra_hosts=("db:192.0.2.2",), dns=("192.0.2.1",))),
+    declared("cloud", with_options(extra_hosts=("metadata:169.254.169.254",))),
     declared("scraper", with_options(pod="watch"), allow_to_nodes=(8420,)),
     declared("sidecar", with_options(pod="watch")),
 ]
@@ -46,7 +47,7 @@ def a_cluster() -> tuple[ClusterState, ObservedState]:
     addresses = [ServiceIp(address=f"10.211.0.{at}", service=each.id) for at, each in enumerate(SERVICES, 5)]
     subnet = Subnet(subnet="10.210.1.0", node=ALICE)
     statuses = [a_status(TASKS[name], (at, Address("127.0.0.1", at))) for name, at in (("web", 80), ("exporter", 9100))]
-    facts = NodeFacts(name="", version="", runtime="", cpus=1, memory_bytes=1, vips={FLOATING: FloatingIpStatus()})
+    facts = NodeFacts(name="", version="", runtime="", cpus=1, memory_bytes=1, configured_vips=(FLOATING,))
     nodes = {
         id_: replace(node, address=Address(HOSTS[id_], 8421), ports=HostPorts(agent=(8420,)), facts=facts)
         for id_, node in observed_nodes({ALICE: statuses, BOB: []}).nodes.items()
@@ -78,6 +79,8 @@ def traced(service: str, to: str) -> list[TraceStep]:
         ("legacy", "a.node:53", "dns lists the node", True),
         ("scraper", "b.node:8420", "it is listed in allow_to_nodes", True),
         ("sidecar", "b.node:8420", "it is listed in allow_to_nodes", True),
+        ("web", "169.254.169.254:8080", "is a cloud metadata address", False),
+        ("cloud", "169.254.169.254:80", "is outside the cluster", True),
         ("gateway", "172.20.0.2:80", "is the service IP of shop.web", True),
         ("stranger", "172.20.0.2:80", "is outside the cluster", True),
     ],
@@ -94,3 +97,37 @@ def test_egress_policy_survives_a_round_trip() -> None:
     policy = EgressPolicyBuilder(ALICE).update(state, observed, RouteTable.from_state(state, observed, ALICE), ())
 
     assert EgressPolicy.unpack(msgpack.unpackb(msgpack.packb(policy), use_list=False)) == policy
+
+
+def test_a_worker_cannot_close_an_outside_address_or_a_port_for_other_nodes() -> None:
+    state, observed = a_cluster()
+    facts = NodeFacts(
+        name="",
+        version="",
+        runtime="",
+        cpus=1,
+        memory_bytes=1,
+        vips={"198.51.100.7": FloatingIpStatus(is_held=True)},
+        configured_vips=("198.51.100.7",),
+    )
+    lying = replace(observed.nodes[BOB], facts=facts, ports=HostPorts(agent=(5432,), foreign=(8080,)))
+    observed = ObservedState({**observed.nodes, BOB: lying})
+
+    policy = EgressPolicyBuilder(ALICE).update(state, observed, RouteTable.from_state(state, observed, ALICE), ())
+
+    assert {*policy.nodes} == {*HOSTS.values(), FLOATING} and 5432 not in policy.agent_ports
+    assert [entry.host for entry in policy.taken] == [HOSTS[BOB]]
+
+
+@pytest.mark.parametrize(("node", "closed", "other"), [(ALICE, "10.210.1.1", "b.node"), (BOB, "b.node", "a.node")])
+def test_published_port_is_closed_where_another_program_listens(node: NodeId, closed: str, other: str) -> None:
+    state, observed = a_cluster()
+    observed = ObservedState({**observed.nodes, node: replace(observed.nodes[node], ports=HostPorts(foreign=(8080,)))})
+
+    refused, arrived = (
+        trace_task_connection(state, observed, TASKS["stranger"], TraceDestination.parse(f"{host}:8080"), ())[-1]
+        for host in (closed, other)
+    )
+
+    assert not refused.passed and "is used by another program" in refused.message
+    assert arrived.passed

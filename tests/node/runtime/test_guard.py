@@ -1,6 +1,8 @@
 """Tests that exclusive tasks run only while they hold a lease, even without the agent."""
 
 import asyncio
+import fcntl
+import signal
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -147,6 +149,32 @@ async def test_killing_the_guard_kills_the_task(
     await podman.runtime.stop(container_id, 0)
 
     assert await ended(podman, container_id) == 137
+
+
+async def test_guards_of_two_tasks_sleep_on_different_pipes(podman: RuntimeHarness, tmp_path: Path) -> None:
+    script = "busybox stat -L -c '%F %d:%i' /proc/1/fd/3"
+    pipes = set()
+    for container_id in [await leased(podman, tmp_path, 60, f"{script}; exec sleep 600") for _ in range(2)]:
+
+        async def has_printed(container_id: ContainerId = container_id) -> bool:
+            return bool(await all_lines(podman.runtime, container_id))
+
+        await eventually(has_printed)
+        pipes.update(texts(await all_lines(podman.runtime, container_id)))
+
+    assert [pipe.split()[0] for pipe in pipes] == ["fifo", "fifo"]
+
+
+def test_a_task_that_locks_its_lease_file_does_not_block_the_agent(tmp_path: Path) -> None:
+    leases, task = LeaseFiles(tmp_path), TaskId("one")
+    leases.write(task, 1.0)
+    with (tmp_path / task / "until").open() as file:
+        fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # ignored, unlike SIGIO
+        fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+
+        assert leases.read(task) == 0.0
+        leases.write(task, 2.0)
+        assert leases.read(task) == 2.0
 
 
 def test_lease_from_another_boot_is_invalid(tmp_path: Path) -> None:

@@ -1,20 +1,24 @@
-"""Runs blocking podman-py requests for the event loop, in bounded thread pools with one client per thread.
+"""Runs blocking podman-py requests for the event loop, in a bounded number of threads with one client each.
 
 Invariants:
 - A request continues when its caller is cancelled, because Podman abandons an operation halfway if the client
   disconnects. Pings are the exception: abandoned ones would pile up while Podman hangs.
-- Each lane has its own threads. Otherwise, with a hundred starts queued, the first container could be inspected only
+- Each lane has its own slots. Otherwise, with a hundred starts queued, the first container could be inspected only
   after the last one had started.
+- A task can make Podman hold its container's lock forever, for example by replacing its /etc/passwd with a pipe. So a
+  container has one request in flight, and a request gives up its slot after `SLOW_S`. Until Podman responds about
+  that container again, its requests take no slot.
 - Every request has a deadline. Too many waiting requests are an error, not a growing queue.
 """
 
 import asyncio
-import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 from enum import Enum, auto
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 from podman import PodmanClient
 from podman.errors import APIError
@@ -29,6 +33,9 @@ READERS_MAX = 2
 """One read may wait for a container that Podman has locked while starting it."""
 REUSE_WITHIN_S = 1.0
 """Podman closes a connection after twice its `--time` of idleness. A request sent at that instant would be lost."""
+SLOW_S = 5.0
+SLOW_CALLS_MAX = 256
+"""Requests that may run without a slot: one for each address of a node's subnet."""
 
 T = TypeVar("T")
 
@@ -41,8 +48,41 @@ class RequestConcurrencyClass(Enum):
     PING = auto()
 
 
+class _Worker:
+    """A thread and its client."""
+
+    def __init__(self, socket_path: str, timeout_s: float) -> None:
+        self.thread = ThreadPoolExecutor(1, "podman")
+        self._socket_path, self._client = socket_path, LocalPodmanClient(socket_path, timeout_s)
+        self._used_at = time.monotonic()
+
+    def send(self, request: Callable[[PodmanClient], T], timeout_s: float, container: str) -> T:
+        if time.monotonic() - self._used_at > REUSE_WITHIN_S:
+            self._client.api.close()  # it reconnects on the next request
+        self._client.api.timeout = timeout_s
+        try:
+            return request(self._client)
+        except APIError as error:
+            if error.response is not None:
+                raise error_from_response(error.response.status_code, error.response.content, container) from None
+            cause = socket_error_of(error)
+            raise (
+                TimeoutError if isinstance(cause, TimeoutError) else unreachable_error(self._socket_path, cause)
+            ) from None
+        except ContainerRuntimeError:
+            raise
+        except Exception as error:  # podman-py raises a bare `Exception` for JSON of an unexpected form
+            raise UnexpectedResponse("answer", str(error)) from error
+        finally:
+            self._used_at = time.monotonic()
+
+    def retire(self) -> None:
+        self.thread.submit(self._client.api.close)
+        self.thread.shutdown(wait=False)
+
+
 class PodmanClientPool:
-    """Thread pools that run blocking podman-py requests, with a concurrency limit per lane."""
+    """Threads that run blocking podman-py requests, with a concurrency limit per lane."""
 
     def __init__(self, socket_path: str, writers: int) -> None:
         limits = {
@@ -52,9 +92,12 @@ class PodmanClientPool:
         }
         self._socket_path = socket_path
         self._slots = {lane: asyncio.Semaphore(limit) for lane, limit in limits.items()}
-        self._threads = {lane: ThreadPoolExecutor(limit, "podman") for lane, limit in limits.items()}
-        self._local = threading.local()
-        self._clients: list[PodmanClient] = []
+        self._idle: list[_Worker] = []
+        self._idle_max = sum(limits.values())
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._slow_calls = 0
+        self._silent_since: dict[str, float] = {}
+        """When Podman was first asked, for each container about which it is slow to respond."""
         self._calls: set[asyncio.Task[Any]] = set()
         self.is_closed = False
 
@@ -93,10 +136,12 @@ class PodmanClientPool:
         self.is_closed = True
         if self._calls:
             await asyncio.wait(self._calls)
-        for threads in self._threads.values():
-            threads.shutdown(wait=False)
-        for client in self._clients:
-            client.api.close()
+        while self._idle:
+            self._idle.pop().retire()
+
+    def silent_s(self, container: str) -> float:
+        """Return for how long Podman has not responded about a container, or 0 if that is less than `SLOW_S`."""
+        return time.monotonic() - self._silent_since[container] if container in self._silent_since else 0.0
 
     async def _run(
         self,
@@ -106,44 +151,55 @@ class PodmanClientPool:
         timeout_s: float,
         container: str,
     ) -> T:
-        async with self._slots[lane]:
-            if self.is_closed:
-                raise RuntimeUnavailable(RUNTIME_NAME, "this agent is stopping")
-            loop = asyncio.get_running_loop()
-            try:
-                # The socket's timeout frees the thread. It restarts with each read, so it is no deadline.
-                async with asyncio.timeout(timeout_s):
-                    return await loop.run_in_executor(self._threads[lane], self._send, request, timeout_s, container)
-            except TimeoutError:
-                raise RuntimeUnavailable(RUNTIME_NAME, f"no response within {timeout_s:g} s to {action}") from None
-
-    def _send(self, request: Callable[[PodmanClient], T], timeout_s: float, container: str) -> T:
-        client = self._thread_client(timeout_s)
         try:
-            return request(client)
-        except APIError as error:
-            if error.response is not None:
-                raise error_from_response(error.response.status_code, error.response.content, container) from None
-            cause = socket_error_of(error)
-            raise (
-                TimeoutError if isinstance(cause, TimeoutError) else unreachable_error(self._socket_path, cause)
-            ) from None
-        except ContainerRuntimeError:
-            raise
-        except Exception as error:  # podman-py raises a bare `Exception` for JSON of an unexpected form
-            raise UnexpectedResponse("answer", str(error)) from error
-        finally:
-            self._local.used_at = time.monotonic()
+            async with AsyncExitStack() as turn, AsyncExitStack() as slot:
+                if container:
+                    async with asyncio.timeout(timeout_s):
+                        await turn.enter_async_context(self._turns.setdefault(container, asyncio.Lock()))
+                if container not in self._silent_since or not self._count_as_slow(slot):
+                    await slot.enter_async_context(self._slots[lane])
+                if self.is_closed:
+                    raise RuntimeUnavailable(RUNTIME_NAME, "this agent is stopping")
+                return await self._send(request, timeout_s, container, slot)
+        except TimeoutError:
+            raise RuntimeUnavailable(RUNTIME_NAME, f"no response within {timeout_s:g} s to {action}") from None
 
-    def _thread_client(self, timeout_s: float) -> PodmanClient:
-        client: PodmanClient | None = getattr(self._local, "client", None)
-        if client is None:
-            client = self._local.client = LocalPodmanClient(self._socket_path, timeout_s)
-            self._clients.append(client)
-        elif time.monotonic() - self._local.used_at > REUSE_WITHIN_S:
-            client.api.close()  # it reconnects on the next request
-        client.api.timeout = timeout_s
-        return client
+    async def _send(
+        self, request: Callable[[PodmanClient], T], timeout_s: float, container: str, slot: AsyncExitStack
+    ) -> T:
+        worker, sent_at = self._idle.pop() if self._idle else _Worker(self._socket_path, timeout_s), time.monotonic()
+        sending = asyncio.get_running_loop().run_in_executor(worker.thread, worker.send, request, timeout_s, container)
+        try:
+            # The socket's timeout frees the thread. It restarts with each read, so it is no deadline.
+            async with asyncio.timeout(timeout_s):
+                if not (await asyncio.wait([sending], timeout=SLOW_S))[0]:
+                    if container:
+                        self._silent_since.setdefault(container, sent_at)
+                    if self._slow_calls < SLOW_CALLS_MAX:
+                        await slot.aclose()
+                        self._count_as_slow(slot)
+                return await sending
+        finally:
+            sending.cancel()
+            has_responded = not sending.cancelled() and not isinstance(sending.exception(), TimeoutError)
+            if has_responded:
+                self._silent_since.pop(container, None)
+            if has_responded and len(self._idle) < self._idle_max:
+                self._idle.append(worker)
+            else:
+                worker.retire()
+
+    def _count_as_slow(self, until_exit: AsyncExitStack) -> bool:
+        """Count a request as running without a slot, unless too many do."""
+
+        def uncount() -> None:
+            self._slow_calls -= 1
+
+        if self._slow_calls >= SLOW_CALLS_MAX:
+            return False
+        self._slow_calls += 1
+        until_exit.callback(uncount)
+        return True
 
     def _forget(self, call: asyncio.Task[Any]) -> None:
         self._calls.discard(call)

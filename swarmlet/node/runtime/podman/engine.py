@@ -85,6 +85,10 @@ class PodmanEngine:
         """End the streams at once, and wait for running operations until their deadlines."""
         await asyncio.gather(self._pool.close(), self.streams.close())
 
+    def silent_s(self, container: str) -> float:
+        """Return for how long Podman has been slow to respond about a container, or 0."""
+        return self._pool.silent_s(container)
+
     # The service
 
     async def ping(self) -> None:

@@ -7,10 +7,10 @@ Every start of the container goes through the guard, which runs nothing without 
   nothing from the image.
 - It checks the lease four times a second without forking, so a PID limit cannot block it. Pausing the container or
   suspending the host also stops the task.
+- It sleeps by reading its own anonymous pipe, that of an empty here-document. Tasks share nothing that they can write.
 - It forwards signals to the task and exits with the task's exit code.
 """
 
-import os
 import shutil
 from pathlib import Path
 from typing import Any, Literal
@@ -38,7 +38,9 @@ ended() {{
 }}
 [ "$1" = -- ] && shift
 leased || exit {LEASE_EXPIRED_EXIT_CODE}
-exec 3<>{CONTAINER_MOUNT_DIR}/guard/never 4<&0
+exec 5<<END
+END
+exec 3<>/proc/self/fd/5 5<&- 4<&0
 "$@" <&4 3<&- 4<&- &
 task=$!
 exec 4<&-
@@ -77,11 +79,6 @@ class LeaseGuard:
         self._folder.chmod(0o755)
         replace_file(self._folder / "busybox", Path(busybox).read_bytes(), 0o755)
         replace_file(self._folder / "guard", SCRIPT.encode(), 0o755)
-        never = self._folder / "never"
-        if not never.is_fifo():
-            never.unlink(missing_ok=True)
-            os.mkfifo(never)
-        never.chmod(0o666)
         self._installed = True
 
     def init_settings(self) -> dict[str, Any]:

@@ -2,12 +2,16 @@
 
 Podman gives up at the first container that it cannot read, such as one whose network namespace is gone. The list is
 then requested in parts by id prefix until the broken container is isolated, and that one is inspected instead.
+
+The list also waits for each container's lock, which a task can hold forever (`client_pool`). The caller then uses
+`known`.
 """
 
 import asyncio
 
 import structlog
 
+from swarmlet._util.task_scope import TaskScope
 from swarmlet.node.runtime.interface import NoSuchContainer, RuntimeUnavailable
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
@@ -17,6 +21,7 @@ DIGITS = "0123456789abcdef"
 DIGITS_MAX = 4
 FAILED_PARTS_MAX = 8
 """If more parts than this fail, the cause is not a few broken containers."""
+PATIENCE_S = 5.0
 
 log = structlog.get_logger()
 
@@ -28,9 +33,31 @@ class ContainerLister:
         self._engine, self._labels = engine, labels
         self._refusal = ""
         """The last error logged, to avoid repeating it."""
+        self.known: dict[str, ContainerSummary] = {}
+        """The containers of the last listing and those created since, by id."""
+        self._scope = TaskScope("podman listing")
+        self._has_listed = False
 
-    async def list_containers(self) -> list[ContainerSummary]:
-        """List this node's containers. Raises `RuntimeUnavailable`."""
+    async def list_containers(self) -> list[ContainerSummary] | None:
+        """List this node's containers, or return None if the list hangs and `known` is complete.
+
+        Raises `RuntimeUnavailable`.
+        """
+        if self._has_listed and len(self._scope):
+            return None
+        before, listing = set(self.known), self._scope.spawn(self._list_all(), is_heard=True)
+        listing.add_done_callback(lambda done: done.cancelled() or done.exception())  # it may end unobserved
+        if not (await asyncio.wait([listing], timeout=PATIENCE_S if self._has_listed else None))[0]:
+            return None
+        rows, self._has_listed = listing.result(), True
+        self.known = {id_: row for id_, row in self.known.items() if id_ not in before} | {row.id: row for row in rows}
+        return rows
+
+    async def close(self) -> None:
+        """Stop waiting for a list that hangs."""
+        await self._scope.close()
+
+    async def _list_all(self) -> list[ContainerSummary]:
         try:
             rows = await self._list_prefix("")
         except EngineRefused as refused:

@@ -87,6 +87,22 @@ class ContainerObserver:
         async with self._lock(container_id):
             return await self._refresh(container_id)
 
+    async def refresh_all(self, within_s: float) -> None:
+        """Inspect all known containers, waiting at most `within_s`, and not at all for those that are known to hang."""
+
+        async def refresh(container_id: ContainerId) -> None:
+            with contextlib.suppress(ContainerRuntimeError):
+                await self.refresh(container_id)
+
+        awaited = []
+        for container_id in self.ledger.container_ids():
+            if not self._engine.silent_s(container_id):
+                awaited.append(self._scope.spawn(refresh(container_id)))
+            elif not self._lock(container_id).locked():
+                self._scope.spawn(refresh(container_id))
+        if awaited:
+            await asyncio.wait(awaited, timeout=within_s)
+
     def _lock(self, container_id: ContainerId) -> asyncio.Lock:
         return self._locks.setdefault(container_id, asyncio.Lock())
 

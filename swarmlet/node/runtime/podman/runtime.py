@@ -9,7 +9,7 @@ import asyncio
 import os
 import secrets
 import signal
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -65,7 +65,7 @@ from swarmlet.node.runtime.podman.exit_reasons import ExitReasonTracker, parse_e
 from swarmlet.node.runtime.podman.files import file_mounts
 from swarmlet.node.runtime.podman.guard import LeaseGuard
 from swarmlet.node.runtime.podman.image_checks import check_created_container
-from swarmlet.node.runtime.podman.listing import ContainerLister
+from swarmlet.node.runtime.podman.listing import PATIENCE_S, ContainerLister
 from swarmlet.node.runtime.podman.logs import container_log
 from swarmlet.node.runtime.podman.network_rules import FirewallRuleRepairer
 from swarmlet.node.runtime.podman.networks import BridgeNetworks
@@ -92,6 +92,8 @@ NO_SUBORDINATE_IDS_MESSAGES, SUBORDINATE_IDS = (
 )
 KILL_TIMEOUT_S = 30.0
 """A container that survives SIGKILL this long is stuck in the kernel, and the call fails."""
+BLOCKED_S = 20.0
+"""A container about which a responsive engine says nothing for this long is reported as blocking it."""
 
 
 class PodmanRuntime:
@@ -137,6 +139,7 @@ class PodmanRuntime:
         self._networks = BridgeNetworks(self._engine)
         self._network_rules = FirewallRuleRepairer(self._engine, self._pods, self._addresses)
         self._listing = ContainerLister(self._engine, [f"{CLUSTER_LABEL}={cluster}", f"{NODE_LABEL}={node_id}"])
+        self._blocking: set[ContainerId] = set()
 
     async def ping(self) -> None:
         """Check that Podman responds."""
@@ -231,6 +234,9 @@ class PodmanRuntime:
             raise_if_resources_exhausted(str(refused))
             raise ContainerFailed(_create_failure(spec, str(refused))) from None
         self._observer.ledger.observe(ContainerObservation(container_id, spec.task, ContainerState.CREATED))
+        self._listing.known[container_id] = ContainerSummary.model_construct(
+            id=container_id, labels=payload["labels"], image=payload["image"]
+        )
         return container_id
 
     async def _create_with_mount_sources(
@@ -288,6 +294,8 @@ class PodmanRuntime:
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
         """Send the stop signal, then SIGKILL after `grace_s`, and wait for the exit."""
+        if container_id in self._blocking and (last := self._observer.ledger.last_observation(container_id)):
+            await asyncio.to_thread(_signal_process, last, signal.SIGKILL)  # the engine would never do it
         observation = await self._observer.refresh(container_id)
         if not observation.running:
             return
@@ -328,17 +336,29 @@ class PodmanRuntime:
     async def list(self) -> list[Container]:
         """List this node's containers, after cleaning up empty and broken pods."""
         try:
-            await self._pods.remove_empty_pods()
-            await self._kill_disconnected_members()
-        except (ContainerFailed, NoSuchContainer) as error:
-            log.warning("podman.pod_state_unknown", reason=str(error))
-        rows = [row for row in await self._listing.list_containers() if self._is_ours(row.labels)]
+            async with asyncio.timeout(PATIENCE_S):
+                await self._pods.remove_empty_pods()
+                await self._kill_disconnected_members()
+        except (ContainerFailed, NoSuchContainer, TimeoutError) as error:
+            log.warning("podman.pod_state_unknown", reason=str(error) or "timed out")
+        if (listed := await self._listing.list_containers()) is None:
+            return [*await self._inspect_singly()]
+        self._blocking = set()
+        rows = [row for row in listed if self._is_ours(row.labels)]
         vanished = self._observer.ledger.container_ids() - {ContainerId(row.id) for row in rows}
         containers = await asyncio.gather(
             *(self._container_from_summary(row) for row in rows),
             *(self._refresh_unlisted(container_id) for container_id in vanished),
         )
         return [container for container in containers if container is not None]
+
+    async def _inspect_singly(self) -> Sequence[Container]:
+        """Describe the known containers while the list hangs, using the last observation of those that block it."""
+        await self._engine.ping()
+        await self._observer.refresh_all(PATIENCE_S)
+        observations = self._observer.ledger.observations()
+        self._blocking = {seen.id for seen in observations if self._engine.silent_s(seen.id) >= BLOCKED_S}
+        return [self._describe(row, seen) for seen in observations if (row := self._listing.known.get(seen.id))]
 
     def events(self) -> AsyncGenerator[ContainerEvent, None]:
         """Stream container starts and exits, with RESYNC first and after each gap."""
@@ -405,6 +425,7 @@ class PodmanRuntime:
         if self._sessions is not None:
             await self._sessions.close()
         await self._execs.close()
+        await self._listing.close()
         await self._observer.close()
         self._dns_redirect.close()
         await self._engine.close()
@@ -445,6 +466,10 @@ class PodmanRuntime:
                 if state is ContainerState.CREATED and row.started_at > 0:  # the host has rebooted
                     state = ContainerState.EXITED
                 seen = seen or ContainerObservation(container_id, task, state, started_at=float(row.started_at))
+        return self._describe(row, seen)
+
+    def _describe(self, row: ContainerSummary, seen: ContainerObservation) -> Container:
+        container_id, task = ContainerId(row.id), TaskId(row.labels[TASK_LABEL])
         forwarded = rootless.forwarded_endpoints(row.labels) if seen.running else None
         self._forwards |= {endpoint.port: (container_id, endpoint.target_port) for endpoint in forwarded or ()}
         return Container(
@@ -460,6 +485,7 @@ class PodmanRuntime:
             image_check=health_check_from_labels(row.labels),
             image_id=row.image_id.removeprefix("sha256:")[:IMAGE_ID_DIGITS],
             exit_reason=seen.exit_reason,
+            blocks_engine=container_id in self._blocking,
         )
 
     async def _refresh_unlisted(self, container_id: ContainerId) -> None:

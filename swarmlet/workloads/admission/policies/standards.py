@@ -12,6 +12,7 @@ from posixpath import normpath
 from typing import NamedTuple
 
 from swarmlet.errors import quote_for_message
+from swarmlet.model.ids import is_metadata_address
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.policy import SecurityLevel
 from swarmlet.model.service.container import HOST_GATEWAY, Namespace, NetworkMode, is_kernel_mount_target
@@ -98,6 +99,10 @@ def check_extra_hosts(spec: ServiceSpec, addresses: Container[str]) -> Iterator[
 
 def _host_ports(spec: ServiceSpec) -> Iterator[RuleViolation]:
     yield from check_extra_hosts(spec, {HOST_GATEWAY})
+    for line in spec.template.options.extra_hosts:
+        if is_metadata_address(line.partition(":")[2]):
+            message = f"{quote_for_message(line)} opens the cloud's metadata service to it; remove that line"
+            yield RuleViolation("extra_hosts", message)
     if spec.allow_to_nodes:
         yield RuleViolation("x-swarmlet.allow_to_nodes", "it connects to host ports; remove 'allow_to_nodes'")
 

@@ -23,6 +23,7 @@ BEYOND_BASELINE = {
     **{f"{key}: host": "host-namespaces" for key in ("pid", "ipc", "uts", "cgroup", "userns_mode")},
     "x-swarmlet: {allow_to_nodes: [22]}": "host-ports",
     "extra_hosts: ['node:host-gateway']": "host-ports",
+    "extra_hosts: ['metadata:169.254.169.254']": "host-ports",
     **{f"cap_add: [{name}]": "capabilities" for name in ("SYS_ADMIN", "cap_net_raw", "all")},
     "volumes: ['/etc:/host:ro']": "host-paths",
     "volumes: [{type: bind, source: /srv, target: /srv}]": "host-paths",
