@@ -37,17 +37,19 @@ class ContainerLister:
         """The containers of the last listing and those created since, by id."""
         self._scope = TaskScope("podman listing")
         self._has_listed = False
+        self._hanging: asyncio.Task[list[ContainerSummary]] | None = None
 
     async def list_containers(self) -> list[ContainerSummary] | None:
         """List this node's containers, or return None if the list hangs and `known` is complete.
 
         Raises `RuntimeUnavailable`.
         """
-        if self._has_listed and len(self._scope):
+        if self._hanging is not None and not self._hanging.done():
             return None
         before, listing = set(self.known), self._scope.spawn(self._list_all(), is_heard=True)
         listing.add_done_callback(lambda done: done.cancelled() or done.exception())  # it may end unobserved
         if not (await asyncio.wait([listing], timeout=PATIENCE_S if self._has_listed else None))[0]:
+            self._hanging = listing
             return None
         rows, self._has_listed = listing.result(), True
         self.known = {id_: row for id_, row in self.known.items() if id_ not in before} | {row.id: row for row in rows}

@@ -294,7 +294,8 @@ class PodmanRuntime:
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
         """Send the stop signal, then SIGKILL after `grace_s`, and wait for the exit."""
-        if container_id in self._blocking and (last := self._observer.ledger.last_observation(container_id)):
+        is_blocking = container_id in self._blocking and self._engine.silent_s(container_id) > 0
+        if is_blocking and (last := self._observer.ledger.last_observation(container_id)):
             await asyncio.to_thread(_signal_process, last, signal.SIGKILL)  # the engine would never do it
         observation = await self._observer.refresh(container_id)
         if not observation.running:
