@@ -152,6 +152,9 @@ async def _append(request: web.Request, upload: Upload) -> web.Response | None:
         end = int(match[2]) + 1
     try:
         await upload.append(_read_within_share(request, upload))
+    except CatalogError:
+        await upload.discard()
+        raise
     except UploadUnavailable as error:
         code = ErrorCode.BLOB_UPLOAD_INVALID if error.is_busy else ErrorCode.BLOB_UPLOAD_UNKNOWN
         raise CatalogError(
@@ -178,7 +181,6 @@ async def _read_within_share(request: web.Request, upload: Upload) -> AsyncItera
                 if owning_stack(other.repository) == stack
             )
             if free_bytes and not is_within_share(held_bytes, free_bytes):  # the store itself reports a full disk
-                await upload.discard()
                 raise CatalogError(
                     ErrorCode.DENIED,
                     f"the images of {stack} take {held_bytes >> 20} MiB, its share of a disk with {free_bytes >> 20} "
