@@ -1,6 +1,7 @@
 """Connects the crash recorder to this node's tasks, the cluster state, and the voters that query it."""
 
 import asyncio
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from swarmlet.monitoring.crashes.archive import CRASHES_DIR, CrashArchive
 from swarmlet.monitoring.crashes.recorder import CrashRecorder
 from swarmlet.monitoring.crashes.snapshots import EvidenceSources
 from swarmlet.network.proxy.call_log import CallRecords, TaskNetworkLogClient
+from swarmlet.network.routing.recent_requests import RecentRequests
 from swarmlet.node.runtime.interface import Runtime
 from swarmlet.node.secret_delivery import SecretDelivery
 
@@ -46,6 +48,7 @@ class CrashReportService:
     ) -> None:
         self._network, self._membership, self._consensus = network, membership, consensus
         self.call_notes: TaskNetworkLogClient | None = None
+        self.recent_requests = RecentRequests()
         sources = EvidenceSources(runtime, str(data_dir), self._dependencies, secrets.plaintext_secrets, self._notes)
         self._signals = sources.signals if has_containers else None
         self.recorder = CrashRecorder(sources, CrashArchive(data_dir / CRASHES_DIR), recorded)
@@ -60,7 +63,7 @@ class CrashReportService:
     async def query_node(self, node: NodeId, query: EvidenceQuery) -> NodeEvidence:
         """Fetch crash reports and task snapshots from a node. Raises `CallFailed`."""
         if node == self._network.node_id:
-            return await self.recorder.query_evidence(query)
+            return await self._collect(query)
         seen = self._membership.observed().nodes.get(node)
         body = await self._network.call(node, EVIDENCE_METHOD, query.model_dump_json().encode(), CALL_TIMEOUT_S)
         try:
@@ -79,8 +82,13 @@ class CrashReportService:
         return is_its_own and (evidence.task in query.tasks or query.matches_service(evidence.service))
 
     async def _handle_query(self, _sender: NodeId, body: bytes) -> bytes:
-        evidence = await self.recorder.query_evidence(EvidenceQuery.model_validate_json(body))
+        evidence = await self._collect(EvidenceQuery.model_validate_json(body))
         return evidence.model_dump_json(exclude_defaults=True).encode()
+
+    async def _collect(self, query: EvidenceQuery) -> NodeEvidence:
+        outcomes = ((id_, self.recent_requests.summarize(id_, time.monotonic())) for id_ in query.requests_of)
+        requests = {id_: outcome for id_, outcome in outcomes if outcome.requests}
+        return (await self.recorder.query_evidence(query)).model_copy(update={"requests": requests})
 
     async def _notes(self, address: str, since: float) -> CallRecords | None:
         return await self.call_notes.fetch_records(address, since) if self.call_notes else None

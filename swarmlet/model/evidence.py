@@ -24,6 +24,9 @@ TEXT_CHARS_MAX = 1000
 ITEMS_MAX = 64
 """Maximum length of every other list."""
 CRASHES_PER_TASK_MAX = 5
+SERVICES_MAX = 200
+RECENT_WORK_S = 300.0
+"""How long a failed request, a logged error or an OOM kill says something about a running task."""
 
 _ESCAPES = re.compile(
     r"\x1b\[[0-?]*[ -/]*[@-~]|\x1b\][^\x07\x1b\n]*(\x07|\x1b\\)|[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]"
@@ -216,6 +219,18 @@ class RefusedConnection(_Evidence):
     count: Count = 1
 
 
+class RequestOutcomes(_Evidence):
+    """The outcome of a service's latest HTTP requests."""
+
+    requests: Count = 0
+    client_errors: Count = 0
+    server_errors: Count = 0
+    last_error_age_s: WallTime = 0.0
+    """The age of the last server error, or of the last request if there was none."""
+    requests_since: Count = 0
+    """The number of requests after the last server error."""
+
+
 class TaskSnapshot(_Evidence):
     """Diagnostic data about a task at one point in time."""
 
@@ -233,6 +248,8 @@ class TaskSnapshot(_Evidence):
     command: tuple[Text, ...] = _BOUNDED_LIST
     """Entrypoint and command as the engine ran them, or as declared if the container never started."""
     gauges: TaskGauges = TaskGauges()
+    oom_killed_at: WallTime | None = None
+    """When the node noticed the latest OOM kill of one of this run's processes."""
     memory_history: tuple[MemorySample, ...] = _BOUNDED_LIST
     """Samples over the whole run, oldest first. Longer runs are sampled more sparsely."""
     listening_ports: tuple[Text, ...] = _BOUNDED_LIST
@@ -279,6 +296,8 @@ class EvidenceQuery(_Evidence):
     """Maximum number of crash snapshots per task."""
     include_live: bool = True
     only_failures: bool = False
+    requests_of: tuple[str, ...] = Field(default=(), max_length=SERVICES_MAX)
+    """The services whose latest requests through the node's ingress are wanted."""
 
     def matches_service(self, service: str) -> bool:
         """Return whether a service ID matches one of the query's patterns."""
@@ -295,5 +314,7 @@ class NodeEvidence(_Evidence):
     """The agent's data disk."""
     tasks: tuple[TaskEvidence, ...] = _BOUNDED_LIST
     """Explicitly requested tasks first, then tasks still on the node; most recent crash first."""
+    requests: dict[Text, RequestOutcomes] = Field(default_factory=dict, max_length=SERVICES_MAX)
+    """The latest requests through this node's ingress, by service."""
     omitted: Count = 0
     """Number of tasks omitted because of the size limit."""

@@ -82,6 +82,7 @@ class NetworkComponent(AgentComponent):
         self.calls = ProxyStatsRpc(cluster.node_id, self.traffic, network)
         self._authorizer = PeerAuthorizer(cluster.trust, network, consensus, self.traffic.send_authorized_peers, audit)
         tasks.evidence.call_notes = self.traffic.reports.notes
+        tasks.evidence.recent_requests = self.traffic.reports.recent_requests
         tasks.prerequisites.append(self._prepare_for_tasks)
 
     @override

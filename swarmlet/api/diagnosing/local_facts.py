@@ -9,6 +9,7 @@ from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.service_views import VIEWER_VISIBLE_KEYS, describe_closed_ports
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.access import Permission, Principal
+from swarmlet.model.evidence import SERVICES_MAX
 from swarmlet.model.ids import NO_NODE, NodeId, service_id
 from swarmlet.model.objects import DesiredTaskState, Service, Task
 from swarmlet.model.observed import Liveness
@@ -35,7 +36,6 @@ from swarmlet.workloads.scheduler.filters import data_locality
 from swarmlet.workloads.scheduler.rules import rule_display_name
 from swarmlet.workloads.secrets.templates import decrypt_spec
 
-SERVICES_MAX = 200
 TASKS_OF_A_SERVICE_MAX = 50
 REVISIONS_MAX = 3
 CHANGES_MAX = 12
@@ -98,6 +98,7 @@ def service_facts(snapshot: ClusterSnapshot, vault: Vault, service: Service, sco
         revision=service.revision,
         replicas=spec.replicas if is_counted else None,
         is_job=spec.job is not None,
+        has_routes=bool(spec.served_routes),
         address=state.service_ip_of(service.id) or "",
         networks=service.networks,
         is_isolated=spec.isolated,

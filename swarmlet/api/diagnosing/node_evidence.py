@@ -1,7 +1,8 @@
 """Queries nodes for evidence about their tasks: one concurrent call per node, under one deadline.
 
 A node that does not respond in time is listed in `missing`, and its tasks are judged by their gossiped status. Voters
-also report their clocks; the median is taken as the correct time.
+also report their clocks; the median is taken as the correct time. Any node may have received a service's requests, so
+all are queried if a service has an ingress route.
 """
 
 import asyncio
@@ -29,11 +30,13 @@ from swarmlet.model.evidence import (
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.observed import Liveness
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, DiagnosisScope, HostFacts, TaskFacts
+from swarmlet.monitoring.diagnosis.requests import sum_outcomes
 
 RESPONSE_TIMEOUT_S = 1.6
 """A node returns partial results after 1.2 s, and the whole diagnosis may take 2 s."""
 EXAMINED_OF_A_SERVICE_MAX = 6
 EXAMINED_MAX = 120
+INGRESS_NODES_MAX = 100
 ERROR_CHARS_MAX = 200
 
 
@@ -50,7 +53,15 @@ async def gather_diagnosis_facts(
     snapshot = replace(snapshot, state=snapshot.state.copy())  # the live state keeps changing
     facts = await run_in_diagnostic_thread(collect_local_facts, snapshot, peer.vault, scope, asker)
     questions, missing = _plan_queries(snapshot, facts)
-    queries = (_query_node(peer, snapshot, node, tasks) for node, tasks in questions.items())
+    routed = tuple(service.id for service in facts.services.values() if service.has_routes)
+    alive = [node for node in snapshot.state.nodes if routed and snapshot.observed.liveness(node) is Liveness.ALIVE]
+    questions = {node: [] for node in alive[:INGRESS_NODES_MAX]} | questions
+    if skipped := len(set(alive) - questions.keys()):
+        missing.append(f"the requests through {skipped} nodes were not examined")
+    queries = (
+        _query_node(peer, snapshot, node, EvidenceQuery(tasks=tuple(tasks), requests_of=routed))
+        for node, tasks in questions.items()
+    )
     answers = {}
     for node, answer in zip(questions, await asyncio.gather(*queries), strict=True):
         if isinstance(answer, str):
@@ -82,7 +93,7 @@ def _plan_queries(snapshot: ClusterSnapshot, facts: DiagnosisFacts) -> tuple[dic
 
 
 async def _query_node(
-    peer: AgentContext, snapshot: ClusterSnapshot, node: NodeId, tasks: list[TaskId]
+    peer: AgentContext, snapshot: ClusterSnapshot, node: NodeId, query: EvidenceQuery
 ) -> _NodeResponse | str:
     """Query one node for evidence. On failure, return the reason instead."""
     if snapshot.observed.liveness(node) not in (Liveness.ALIVE, Liveness.SUSPECT):
@@ -90,7 +101,7 @@ async def _query_node(
     sent_at = time.time()
     try:
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-            evidence = await peer.evidence(node, EvidenceQuery(tasks=tuple(tasks)))
+            evidence = await peer.evidence(node, query)
     except TimeoutError:
         return f"did not respond within {RESPONSE_TIMEOUT_S:g} s"
     except SwarmletError as error:
@@ -115,12 +126,14 @@ def _merge_evidence(
         if name in hosts:
             measured = {"clock_ahead_s": answer.ahead_s - right_s, "pressure": evidence.pressure, "disk": evidence.disk}
             hosts[name] = hosts[name].model_copy(update=measured)
+    counted = [answer.evidence.requests for answer in answers.values()]
     services = {
         id_: service.model_copy(
             update={
+                "requests": sum_outcomes([requests[id_] for requests in counted if id_ in requests]),
                 "tasks": tuple(
                     _attach_evidence(task, by_task.get((task.node, task.id)), asker) for task in service.tasks
-                )
+                ),
             }
         )
         for id_, service in facts.services.items()

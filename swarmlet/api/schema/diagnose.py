@@ -31,7 +31,7 @@ class DiagnosisView(ApiModel):
     findings: list[FailureCauseView]
     """The causes, most severe first. Empty if nothing is wrong."""
     remarks: list[str]
-    """Possible reasons for slowness that are not failures, such as resource limits and busy nodes."""
+    """Possible reasons for slowness, such as resource limits and busy nodes, and rare or past errors."""
     missing: list[str]
     """What could not be examined, and why."""
 

@@ -43,6 +43,7 @@ class TaskRunHistory:
         self.sample_at: float | None = None
         """Monotonic time of the next sample. None until the container runs."""
         self.gauges = TaskGauges()
+        self.oom_killed_at: float | None = None
         self.listening_ports: tuple[str, ...] = ()
         self.tmpfs: tuple[DiskSpace, ...] = ()
         self._running_since = 0.0
@@ -57,6 +58,8 @@ class TaskRunHistory:
 
     def record_gauges(self, gauges: TaskGauges, at: float) -> None:
         """Record a sample of the task's resource metrics."""
+        if gauges.memory_events.get("oom_kill", 0) > self.gauges.memory_events.get("oom_kill", 0):
+            self.oom_killed_at = at
         self.gauges = self.gauges.model_copy(update=gauges.model_dump(exclude_defaults=True))
         if gauges.memory_bytes is None:
             return

@@ -205,6 +205,7 @@ class TaskSnapshotCollector:
             was_ready=journal.was_ready,
             command=tuple(map(mask, command[:ITEMS_MAX])),
             gauges=journal.gauges.model_copy(update=limits),
+            oom_killed_at=journal.oom_killed_at,
             memory_history=journal.memory_history(),
             listening_ports=journal.listening_ports,
             lines=self._redacted_lines(mask),

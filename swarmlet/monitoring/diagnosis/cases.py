@@ -4,7 +4,8 @@
   database is up, and are healthy afterwards.
 - Lines closer to the end of the output weigh more. A line after which the program kept working does not count.
 - Healthy programs print errors too. In a ready task, only a still repeating error or a recent resource shortage is a
-  clue: a server may log a shortage once and then refuse all clients.
+  clue: a server may log a shortage once and then refuse all clients. If the task *malfunctions* (its requests fail, or
+  it repeats an unknown error or a stack trace), its other recent errors count too.
 - Ages are differences between one node's timestamps, so clock skew does not affect them.
 """
 
@@ -15,10 +16,20 @@ from functools import cached_property
 
 from msgspec import Struct
 
-from swarmlet.model.evidence import OutputLine, ProbeResult, TaskSnapshot, TaskTermination, TerminationCause
+from swarmlet.model.evidence import (
+    LINES_MAX,
+    RECENT_WORK_S,
+    OutputLine,
+    ProbeResult,
+    TaskSnapshot,
+    TaskTermination,
+    TerminationCause,
+)
 from swarmlet.model.observed import Health, Phase
+from swarmlet.monitoring.diagnosis import requests
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, HostFacts, RevisionFacts, ServiceFacts, TaskFacts
 from swarmlet.monitoring.diagnosis.hypotheses import EvidenceStrength, RootCause
+from swarmlet.monitoring.diagnosis.output import LoggedError, count_logged_requests, find_errors, normalize_line
 from swarmlet.monitoring.diagnosis.phrases import classify_log_lines
 
 USUAL_START_S = 5.0
@@ -35,6 +46,8 @@ SHORTAGES = (RootCause.DISK_FULL, RootCause.OUT_OF_MEMORY, RootCause.OPEN_FILES_
 PROBE_SOURCE = "its probe returned"
 
 _HARMLESS = re.compile(r"(?i)\b(ignor(ed|ing)|continuing|skipping|falling back|using (the )?defaults?|optional)\b")
+_DISCONNECT = re.compile(r"ConnectionResetError|BrokenPipeError|Exception occurred during processing of request")
+"""Matches the start of a server's lines about a client that hung up, as TCP probes do."""
 _MINOR = re.compile(r"(?i)\b(warn|warning|info|notice|debug)\b")
 _SUCCESS = re.compile(r"(?i)(?<!not )\b((re)?connected|connection established|listening on|ready to accept)\b")
 
@@ -94,6 +107,65 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
         return self.symptom >= TaskSymptom.UNREADY
 
     @property
+    def malfunctions(self) -> bool:
+        """Whether the task is ready, but its requests fail or it keeps logging an error."""
+        return bool(self.failed_requests or self.repeated_error)
+
+    @cached_property
+    def recent_lines(self) -> Sequence[OutputLine]:
+        """The output that describes the task's condition. For a ready task, that excludes its startup."""
+        if self.symptom is not TaskSymptom.NONE or self.task.status is None:
+            return self.run.lines
+        since = max(self.run.at - RECENT_WORK_S, self.task.status.changed_at)
+        return [line for line in self.run.lines if line.at >= since and not _DISCONNECT.match(line.text)]
+
+    @cached_property
+    def healthy_output(self) -> frozenset[str] | None:
+        """The normalized output of the last healthy revision's tasks, or None if there is no record of it."""
+        number = self.revision.healthy_before if self.revision else None
+        healthy = {known.revision for known in self.service.revisions if known.number == number} - {self.task.revision}
+        tasks = (task for task in self.service.tasks if task.revision in healthy)
+        runs = [run for task in tasks for run in (task.now, *task.crashes[:1]) if run and run.was_ready and run.lines]
+        return frozenset(normalize_line(line.text) for run in runs for line in run.lines) if runs else None
+
+    @cached_property
+    def errors(self) -> list[LoggedError]:
+        """The errors in the task's recent output, most relevant first."""
+        return find_errors(self.recent_lines, self.healthy_output)
+
+    @cached_property
+    def failed_requests(self) -> str:
+        """A description of a ready task's failing requests, or an empty string."""
+        if self.symptom is not TaskSymptom.NONE:
+            return ""
+        logged = count_logged_requests(self.recent_lines, self.run.at)
+        in_log = requests.describe_outcomes(logged, "in its log") if requests.is_failing(logged) else ""
+        return requests.describe_ingress_failures(self.facts, self.service) or in_log
+
+    @cached_property
+    def repeated_error(self) -> LoggedError | None:
+        """A stack trace that a ready task repeats, or an error that no rule knows and that fills its output."""
+        if self.symptom is not TaskSymptom.NONE or not self.errors:
+            return None
+        lines, current = self.recent_lines, {line.text: cause for line, cause in self._since_last_success}
+        messages = sum(not line.text[:1].isspace() for line in lines)
+        is_flooded = len(lines) == LINES_MAX and 2 * messages < LINES_MAX  # only one or two long traces fit
+        for error in self.errors:
+            if error.text not in current or _HARMLESS.search(error.text):
+                continue
+            if error.has_trace and (error.count >= REPEATS_MIN or is_flooded):
+                return error
+            if error.count >= max(REPEATS_MIN, messages / 3) and current[error.text] is None:
+                return error
+        return None
+
+    @cached_property
+    def _since_last_success(self) -> list[tuple[OutputLine, RootCause | None]]:
+        read = _classify_output(self.recent_lines)
+        successes = (at for at, (line, cause) in enumerate(read) if cause is None and _SUCCESS.search(line.text))
+        return read[max(successes, default=-1) + 1 :]
+
+    @property
     def run_duration_s(self) -> float:
         """The duration of the examined run, in seconds."""
         return _ran_s(self.run)
@@ -130,7 +202,7 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
         candidates = (
             [*self._final_output_clues(), *self._probe_and_node_clues()]
             if self.is_failing
-            else self._repeating_error_clues()
+            else [*self._repeating_error_clues(), *self._malfunction_clues()]
         )
         return {clue.cause: clue for clue in sorted(candidates, key=lambda clue: clue.weight)}
 
@@ -158,7 +230,7 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             yield DiagnosticClue(cause, self.reason, "its node reports", EvidenceStrength.CONFIRMED)
 
     def _repeating_error_clues(self) -> Iterator[DiagnosticClue]:
-        read = _classify_output([line for line in self.run.lines if self.run.at - line.at <= RECENT_S])
+        read = _classify_output([line for line in self.recent_lines if self.run.at - line.at <= RECENT_S])
         for cause in sorted({cause for _, cause in read if cause is not None}):
             lines = [line for line, meant in read if meant is cause]
             first, last = lines[0], lines[-1]
@@ -172,6 +244,15 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
                 )
             elif cause in SHORTAGES and not is_over:
                 yield DiagnosticClue(cause, last.text, "it printed", EvidenceStrength.LOGGED - 15, is_dominant=False)
+
+    def _malfunction_clues(self) -> Iterator[DiagnosticClue]:
+        read, main = self._since_last_success if self.malfunctions else [], self.repeated_error
+        for cause in sorted({cause for _, cause in read if cause is not None}):
+            lines = [line for line, meant in read if meant is cause and not _MINOR.search(line.text[:60])]
+            # An occasional known error does not explain a frequent unknown one.
+            if lines and (main is None or 2 * len(lines) >= main.count):
+                weight = EvidenceStrength.LOGGED - (10 if len(lines) >= REPEATS_MIN else 20)
+                yield DiagnosticClue(cause, lines[-1].text, "it printed", weight)
 
 
 def build_task_case(facts: DiagnosisFacts, service: ServiceFacts, task: TaskFacts) -> TaskUnderDiagnosis | None:

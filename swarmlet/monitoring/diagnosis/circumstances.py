@@ -5,10 +5,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from swarmlet.monitoring.diagnosis.cases import TaskSymptom, TaskUnderDiagnosis, failed_runs, shorten_quote
 from swarmlet.monitoring.diagnosis.facts import RevisionFacts, ServiceFacts, TaskFacts
 from swarmlet.monitoring.diagnosis.hypotheses import RootCause, format_duration
+from swarmlet.monitoring.diagnosis.output import normalize_line
 
 COINCIDENCE_S = 120.0
 PRESSURE_PERCENT = 50.0
 NAMED_MAX = 5
+LINES_SHOWN_MAX = 3
 MAY_BE_STARVATION = (
     RootCause.FAILING_PROBE,
     RootCause.PROBE_TOO_EARLY,
@@ -28,6 +30,8 @@ def describe_failure_context(cases: Sequence[TaskUnderDiagnosis], cause: RootCau
     restarts = f" (restarts: {first.task.status.restarts})" if first.task.status and first.task.status.restarts else ""
     yield f"task {first.task.id} on {first.task.node}{ran}: {shorten_quote(first.reason) or 'it runs'}{restarts}"
     if not first.is_failing:
+        if first.malfunctions and first.revision is not None and first.revision.healthy_before is not None:
+            yield from _changes(first.revision, first.facts.at)
         return
     yield from _describe_spread(cases)
     if first.revision is not None:
@@ -40,6 +44,20 @@ def describe_failure_context(cases: Sequence[TaskUnderDiagnosis], cause: RootCau
     for resource, percent in first.run.pressure if cause in MAY_BE_STARVATION else ():
         if percent is not None and percent >= PRESSURE_PERCENT:
             yield f"processes on {first.task.node} waited for {resource} {percent:.0f}% of the time"
+
+
+def describe_relevant_output(case: TaskUnderDiagnosis) -> Iterator[str]:
+    """Yield the most relevant lines of a task's output: errors, else lines that are new, else the last lines."""
+    new = f", which healthy revision {case.revision.healthy_before} did not" if case.revision else ""
+    for error in case.errors[:LINES_SHOWN_MAX]:
+        times = f" {error.count} times" if error.count > 1 else ""
+        yield f"it printed{times}{new if error.is_new else ''}: {shorten_quote(error.text)}"
+    if not case.errors:
+        lines = {normalize_line(line.text): line.text for line in case.run.lines if line.text.strip()}
+        healthy = case.healthy_output
+        added = [text for key, text in lines.items() if healthy is not None and key not in healthy]
+        for text in (added or list(lines.values()))[-LINES_SHOWN_MAX:]:
+            yield f"it printed{new if added else ''}: {shorten_quote(text)}"
 
 
 def describe_service_changes(service: ServiceFacts, cause: RootCause, now: float) -> Iterator[str]:

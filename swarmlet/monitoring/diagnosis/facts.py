@@ -8,7 +8,7 @@ from typing import Self
 
 from pydantic import Field
 
-from swarmlet.model.evidence import DiskSpace, NodePressure, TaskSnapshot
+from swarmlet.model.evidence import DiskSpace, NodePressure, RequestOutcomes, TaskSnapshot
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import TaskStatus
@@ -31,6 +31,8 @@ class TemplateFacts(FrozenModel):
     """Configs and secrets are listed by their paths in the container."""
     read_only_paths: tuple[str, ...] = ()
     probed_port: int | None = None
+    has_probe: bool = True
+    """False if the service declares none, so that the node only connects to `probed_port`."""
     start_period_s: float = 0.0
     stop_grace_s: float = 0.0
 
@@ -50,6 +52,7 @@ class TemplateFacts(FrozenModel):
             configs=tuple(file.target for file in template.files if not file.secret),
             read_only_paths=("/", *read_only) if template.read_only else read_only,
             probed_port=ports[0] if ports else None,
+            has_probe=check is not None,
             start_period_s=check.start_period_s if check else 0.0,
             stop_grace_s=template.stop_grace_period_s,
         )
@@ -132,6 +135,9 @@ class ServiceFacts(FrozenModel):
     replicas: int | None = None
     """None for a global service, a job, and a service that is scaled to zero while idle."""
     is_job: bool = False
+    has_routes: bool = False
+    requests: RequestOutcomes = RequestOutcomes()
+    """The latest requests through the ingress of all nodes."""
     address: str = ""
     networks: dict[str, tuple[str, ...]] = Field(default_factory=dict)
     """The service's aliases in each of its networks."""

@@ -6,7 +6,7 @@ A *problem* is one cause in one service or node. It is attributed to a callee's 
 - it only repeats the callee's message, since clients print their servers' errors.
 
 A task with a cause of its own keeps it, whatever the state of its callees. A past problem (a rolled back revision, a
-task killed while stopping) explains nothing else.
+task killed while stopping) explains nothing else. A service whose requests fail always has a problem.
 """
 
 from collections.abc import Iterator
@@ -19,16 +19,20 @@ from swarmlet.monitoring.diagnosis import calls
 from swarmlet.monitoring.diagnosis.cases import TaskSymptom, TaskUnderDiagnosis, build_task_case
 from swarmlet.monitoring.diagnosis.circumstances import (
     describe_failure_context,
+    describe_relevant_output,
     describe_service_changes,
     first_failure_time,
     suggest_rollback_command,
 )
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, DiagnosisScope, ServiceFacts
 from swarmlet.monitoring.diagnosis.hypotheses import EvidenceStrength, Hypothesis, RootCause
+from swarmlet.monitoring.diagnosis.requests import describe_ingress_failures
 from swarmlet.monitoring.diagnosis.rules import diagnose_host, diagnose_service, diagnose_task
+from swarmlet.monitoring.diagnosis.rules.serving import FailingRequestsRule
 from swarmlet.monitoring.diagnosis.rules.volumes import BLOCKING_CAUSES
 
 CHAIN_STEPS_MAX = 8
+UNEXPLAINED = (RootCause.APPLICATION_ERROR, RootCause.FAILING_REQUESTS)
 
 
 class RootCauseFinding(Struct, frozen=True):
@@ -72,7 +76,7 @@ class _Problem(Struct, frozen=True, eq=False):
     @property
     def rank(self) -> tuple[bool, bool, bool, int]:
         """A sort key that is higher for more severe problems."""
-        fails = not self.cases or self.cases[0].is_failing
+        fails = not self.cases or self.cases[0].is_failing or bool(self.cases[0].failed_requests)
         return not self.hypothesis.is_latent, fails, not self.is_over, self.hypothesis.score
 
 
@@ -82,6 +86,12 @@ def find_root_causes(facts: DiagnosisFacts) -> list[RootCauseFinding]:
     problems = {id_: _service_problems(facts, service, hosts) for id_, service in facts.services.items()}
     in_scope = [
         problem for id_ in facts.scope.services for problem in problems[id_] if _is_in_scope(problem, facts.scope)
+    ]
+    in_scope += [
+        _unexplained_requests(facts.services[id_], problems[id_])
+        for id_ in facts.scope.services
+        if describe_ingress_failures(facts, facts.services[id_])
+        and not any(problem.owner == id_ and not problem.is_over for problem in in_scope)
     ]
     in_scope += [_Problem(name, hosts[name]) for name in facts.scope.hosts if name in hosts]
     by_root: dict[tuple[str, RootCause], list[list[_Problem]]] = {}
@@ -95,6 +105,14 @@ def _is_in_scope(problem: _Problem, scope: DiagnosisScope) -> bool:
     return not problem.hypothesis.is_latent and (scope.tasks is None or not set(scope.tasks).isdisjoint(problem.tasks))
 
 
+def _unexplained_requests(service: ServiceFacts, problems: list[_Problem]) -> _Problem:
+    """Return the problem of a service whose requests fail although no task in scope shows a fault."""
+    rule, command = FailingRequestsRule, f"swarmlet ps {service.id}"
+    fallback = Hypothesis(rule.cause, EvidenceStrength.NONE, rule.summary, (), rule.advice, command)
+    known = next((problem for problem in problems if not problem.is_over), _Problem(service.id, fallback))
+    return replace(known, hypothesis=replace(known.hypothesis, is_latent=False))
+
+
 def _service_problems(facts: DiagnosisFacts, service: ServiceFacts, hosts: dict[str, Hypothesis]) -> list[_Problem]:
     problems: list[_Problem] = []
     by_cause: dict[RootCause, list[_Problem]] = {}
@@ -105,6 +123,9 @@ def _service_problems(facts: DiagnosisFacts, service: ServiceFacts, hosts: dict[
                 problems.append(_Problem(service.id, replace(host, origin=task.node), tasks=(task.id,)))
         elif (case := build_task_case(facts, service, task)) and (best := diagnose_task(case)):
             by_cause.setdefault(best.cause, []).append(_Problem(service.id, best, (case,)))
+    others = (found for cause, alike in by_cause.items() if cause is not RootCause.FAILING_REQUESTS for found in alike)
+    if any(not problem.is_over and not problem.hypothesis.is_latent for problem in others):
+        by_cause.pop(RootCause.FAILING_REQUESTS, None)  # the ingress counts by service, so healthy replicas show it too
     for alike in by_cause.values():
         alike.sort(key=lambda problem: problem.rank, reverse=True)
         cases = tuple(problem.cases[0] for problem in alike)
@@ -150,12 +171,19 @@ def _explanations(problem: _Problem, problems: dict[str, list[_Problem]]) -> Ite
                 continue
             if theirs.cause is RootCause.NO_TASKS and not own.callees and not _was_called(problem, callee):
                 continue  # an init service has no tasks either
+            if theirs.cause in UNEXPLAINED and not _is_relayed(problem, other):
+                continue
             if (
                 own.callees
                 or is_bare
                 or (theirs.cause is own.cause and own.quote and own.score <= EvidenceStrength.LOGGED)
             ):
                 yield other
+
+
+def _is_relayed(caller: _Problem, callee: _Problem) -> bool:
+    """Return whether a caller only passes on a callee's errors. A database also logs its clients' mistakes."""
+    return caller.hypothesis.cause is RootCause.FAILING_REQUESTS or any(case.failed_requests for case in callee.cases)
 
 
 def _was_called(problem: _Problem, callee: str) -> bool:
@@ -169,7 +197,11 @@ def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]]) -> RootC
     is_undone = root.is_over and root.cases[0].is_failing and root.cases[0].service.failure
     summary = f"{root.subject}{' was rolled back: its new revision' if is_undone and not hypothesis.origin else ''}"
     summary += f" {hypothesis.summary}"
-    evidence = [*hypothesis.evidence, *(describe_failure_context(root.cases, hypothesis.cause) if root.cases else ())]
+    evidence = list(filter(None, (*hypothesis.evidence, _describe_failed_requests(facts, root))))
+    if root.cases and hypothesis.score < EvidenceStrength.CIRCUMSTANTIAL:
+        shown = {line.partition(": ")[2] for line in evidence}
+        evidence += [line for line in describe_relevant_output(root.cases[0]) if line.partition(": ")[2] not in shown]
+    evidence += describe_failure_context(root.cases, hypothesis.cause) if root.cases else ()
     if not root.cases and root.subject in facts.services:
         evidence += describe_service_changes(facts.services[root.subject], hypothesis.cause, facts.at)
     if root.cases and root.owner != root.subject:
@@ -178,7 +210,10 @@ def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]]) -> RootC
         problem for problem in members.values() if problem.owner != root.owner and problem.hypothesis != hypothesis
     ]
     evidence += [
-        f"{problem.owner}: {line}" for problem in victims[:CHAIN_STEPS_MAX] for line in problem.hypothesis.evidence[:2]
+        f"{problem.owner}: {line}"
+        for problem in victims[:CHAIN_STEPS_MAX]
+        for line in (*problem.hypothesis.evidence[:2], _describe_failed_requests(facts, problem))
+        if line
     ]
     steps = [_describe_effect(problem) for problem in longest if problem.owner != root.subject]
     return RootCauseFinding(
@@ -196,6 +231,12 @@ def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]]) -> RootC
     )
 
 
+def _describe_failed_requests(facts: DiagnosisFacts, problem: _Problem) -> str:
+    service = facts.services.get(problem.owner)
+    at_ingress = describe_ingress_failures(facts, service) if service and not problem.is_over else ""
+    return at_ingress or (problem.cases[0].failed_requests if problem.cases else "")
+
+
 def _is_own_fault(root: _Problem) -> bool:
     is_waiting = root.hypothesis.cause is RootCause.SLOW_START
     return bool(root.cases) and root.cases[0].is_failing and root.owner == root.subject and not is_waiting
@@ -209,6 +250,8 @@ def _describe_effect(problem: _Problem) -> str:
     if case.is_failing:
         ends = "exits" if case.symptom is TaskSymptom.CRASHES else "is not ready"
         effects.append("fails its probe" if case.failed_probe else ends)
+    elif case.failed_requests:
+        effects.append(FailingRequestsRule.summary)
     return f"{problem.owner} {' and '.join(effects) or 'reports errors'}"
 
 

@@ -8,6 +8,7 @@ from msgspec import Struct
 class RootCause(StrEnum):
     """The root causes that diagnosis can report. Clients depend on these values, so never rename one."""
 
+    APPLICATION_ERROR = "application-error"
     BAD_CONFIGURATION = "bad-configuration"
     BAD_CREDENTIALS = "bad-credentials"
     BAD_IMAGE = "bad-image"
@@ -21,8 +22,10 @@ class RootCause(StrEnum):
     ENGINE_DOWN = "engine-down"
     EXIT_ZERO_LOOP = "exit-zero-loop"
     FAILING_PROBE = "failing-probe"
+    FAILING_REQUESTS = "failing-requests"
     MEMORY_LEAK = "memory-leak"
     MISSING_LIBRARY = "missing-library"
+    MISSING_MOUNT = "missing-mount"
     MISSING_SECRET = "missing-secret"
     MISSING_VARIABLE = "missing-variable"
     NETWORK_POLICY = "network-policy"

@@ -32,6 +32,7 @@ _SECRET_FILES = "/secrets/|password_file}|secret_file}|token_file}|key_file}"
 _UNSET = "not set|unset|missing|required|must be|not defined|undefined|empty|not found|not specified|not provided"
 
 _TABLE = (
+    (RootCause.MISSING_MOUNT, "of the bind mount on…does not exist|does not exist on…: create it"),
     (RootCause.WRONG_ARCHITECTURE, """exec format error|cannot execute binary file|wrong elf class|enoexec
         |no matching manifest for|no image found in…for architecture|platform…does not match|cpu does not support
         |requires a cpu with|line 1:…elf…not found"""),
@@ -112,7 +113,7 @@ _SHELL_REQUIRED_VARIABLE = re.compile(
     r"\S{1,200}: (line )?\d{1,5}: (?!ERROR|FATAL|WARN|INFO|DEBUG)[A-Z][A-Z0-9_]{1,60}: "
 )
 """Matches a shell's error for `${NAME:?message}`."""
-_STACK_FRAME = re.compile(r'\s+(at |File "|from |/\S+\.go:)')
+STACK_FRAME = re.compile(r'\s+(at |File "|from |/\S+\.go:)')
 _REQUEST = re.compile(r'"(GET|HEAD|POST|PUT|PATCH|DELETE) [^"]{1,400}"')
 """Matches a request in an access log, whose text any internet client controls."""
 
@@ -122,7 +123,7 @@ def classify_log_lines(lines: Sequence[str]) -> list[RootCause | None]:
     whole = "\n".join(lines).lower()
     present = {part for part in _PARTS if part in whole}
     candidates = [(cause, parts) for cause, parts in _PHRASES if present.issuperset(parts)]
-    return [None if _STACK_FRAME.match(line) else _classify_line(_REQUEST.sub("", line), candidates) for line in lines]
+    return [None if STACK_FRAME.match(line) else _classify_line(_REQUEST.sub("", line), candidates) for line in lines]
 
 
 def _classify_line(line: str, candidates: list[tuple[RootCause, list[str]]]) -> RootCause | None:

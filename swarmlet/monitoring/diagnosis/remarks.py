@@ -1,10 +1,12 @@
-"""Performance remarks: conditions that are not failures but may explain slowness. A busy stack has no findings."""
+"""Remarks: conditions that may explain slowness, and errors too rare or old for a finding."""
 
 from collections.abc import Iterator
 
+from swarmlet.model.evidence import RECENT_WORK_S
 from swarmlet.monitoring.diagnosis.circumstances import PRESSURE_PERCENT
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, ServiceFacts
-from swarmlet.monitoring.diagnosis.hypotheses import format_size
+from swarmlet.monitoring.diagnosis.hypotheses import format_duration, format_size
+from swarmlet.monitoring.diagnosis.requests import describe_ingress_failures, describe_outcomes
 from swarmlet.monitoring.diagnosis.rules.resources import describe_cpu_throttling, is_near_limit
 
 REMARKS_MAX = 20
@@ -16,6 +18,7 @@ def find_performance_remarks(facts: DiagnosisFacts) -> list[str]:
     remarks = [
         line for service in facts.services.values() if service.stack in stacks for line in _limit_remarks(service)
     ]
+    remarks += [line for id_ in facts.scope.services for line in _error_remarks(facts, facts.services[id_])]
     for host in facts.hosts.values():
         remarks += [
             f"{host.name} is busy: processes wait for {resource} {percent:.0f}% of the time"
@@ -23,6 +26,14 @@ def find_performance_remarks(facts: DiagnosisFacts) -> list[str]:
             if percent is not None and percent >= PRESSURE_PERCENT
         ]
     return remarks[:REMARKS_MAX]
+
+
+def _error_remarks(facts: DiagnosisFacts, service: ServiceFacts) -> Iterator[str]:
+    if service.requests.server_errors and not describe_ingress_failures(facts, service):
+        yield f"{service.id}: {describe_outcomes(service.requests, 'through the ingress')}"
+    ages_s = [task.now.at - task.now.oom_killed_at for task in service.tasks if task.now and task.now.oom_killed_at]
+    if (age_s := min(ages_s, default=0)) > RECENT_WORK_S:
+        yield f"{service.id}: the kernel's OOM killer killed one of its processes {format_duration(age_s)} ago"
 
 
 def _limit_remarks(service: ServiceFacts) -> Iterator[str]:

@@ -65,7 +65,7 @@ class DataPlaneProcess:
         self._agent: asyncio.StreamWriter | None = None
         self._events: deque[tuple[str, str, dict[str, str]]] = deque(maxlen=BUFFERED_EVENTS_MAX)
         self._reported: DataPlaneReport | None = None
-        self._served: list[RouteMetrics] = []
+        self._served: list[RouteMetrics] | None = None
         self._alive_at = 0.0
         self._successor: subprocess.Popen[bytes] | None = None
         forward_logs(self._forward_log_event)
@@ -154,7 +154,7 @@ class DataPlaneProcess:
         if self._server is None:
             writer.close()  # the agent connected just as draining began; another process will serve it
             return
-        previous, self._agent, self._reported, self._served = self._agent, writer, None, []
+        previous, self._agent, self._reported, self._served = self._agent, writer, None, None
         if previous is not None:
             previous.close()
         self._links_reported = None

@@ -83,7 +83,7 @@ class ControlKind(StrEnum):
     REPORT = "report"
     """Counters, failed published ports and other problems, sent on change."""
     INGRESS_METRICS = "served"
-    """Cumulative ingress metrics per route (`ingress.measures.RouteMetrics`), sent on change."""
+    """Cumulative ingress metrics per route (`route_metrics.RouteMetrics`), sent at first and on change."""
     CANARY_COUNTS = "counted"
     """Canary request counts since the last poll. Each process sends one in response to `CANARY_COUNTS_REQUEST`."""
     HEARTBEAT = "alive"

@@ -1,6 +1,7 @@
 """Holds what the data plane process reports to the agent, and passes its events on to subscribers."""
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -17,6 +18,7 @@ from swarmlet.network.protocol.messages import (
 )
 from swarmlet.network.protocol.table import PortProblem, PublishedAddress
 from swarmlet.network.proxy.call_log import TaskNetworkLogClient
+from swarmlet.network.routing.recent_requests import RecentRequests
 
 PORTS_REQUEST_TIMEOUT_S = 2.0
 ShownPorts = tuple[tuple[Any, ...], ...]
@@ -36,6 +38,7 @@ class DataPlaneReports:
         self.problems: tuple[str, ...] = ()
         self.port_problems: tuple[PortProblem, ...] = ()
         self.ingress_metrics: tuple[RouteMetrics, ...] = ()
+        self.recent_requests = RecentRequests()
         self.links: dict[NodeId, LinkReport] = {}
         self.rules_installed = asyncio.Event()
         """Set once the kernel has the firewall rules for this node's containers."""
@@ -67,6 +70,7 @@ class DataPlaneReports:
                 self.port_problems = tuple(PortProblem(PublishedAddress(*port), reason) for port, reason in ports)
             case ControlKind.INGRESS_METRICS:
                 self.ingress_metrics = tuple(RouteMetrics(*route) for route in fields[0])
+                self.recent_requests.record(self.ingress_metrics, time.monotonic())
             case ControlKind.LINKS:
                 self.links = {node: LinkReport(*link) for node, link in fields[0].items()}
             case ControlKind.SERVICE_USED:

@@ -33,6 +33,8 @@ FULL = {"path": "/data", "size_bytes": 100 * MIB, "free_bytes": 0}
 CLOSED = failed_probe("port 80: Connection refused")
 AT_80 = {"template": {"probed_port": 80}}
 KILLED = a_death(by="stop", code=137, end={"ignored_stop_signal": True}, was_ready=True)
+HEAP_IS_FULL = ("FATAL ERROR: Reached heap limit - JavaScript heap out of memory", *[" 1: 0xb7a940 node::Abort()"] * 4)
+NO_SOURCE = "the source /srv/a.conf of the bind mount on /etc/a.conf does not exist on this node: create it"
 TASK = Task(id="t1", service="shop.web", slot=1, node="n", revision="r", template={"image": "web"}, created_at=0)
 
 FAULTS = [
@@ -49,6 +51,10 @@ FAULTS = [
     ("disk-full", a_crashing_task("write failed", disks=[FULL])),
     ("signal", a_crashing_task("permission denied", code=139, end={"signal": "SIGSEGV"})),
     ("out-of-memory", a_crashing_task("JavaScript heap out of memory", code=134, end={"signal": "SIGABRT"})),
+    ("out-of-memory", a_crashing_task(*HEAP_IS_FULL, code=139, end={"signal": "SIGSEGV"})),
+    ("disk-full", a_crashing_task("No space left on device", code=135, end={"signal": "SIGBUS"})),
+    ("missing-mount", a_task("pending", {"message": NO_SOURCE})),
+    ("missing-mount", a_task("pending", {"message": "/srv/config does not exist on node1: create it"})),
     ("crash-after-running", a_crashing_task("connection refused", "connected", "panic", ran_s=30, was_ready=True)),
     ("crash-after-running", a_serving_task(ran_s=9, task={"crashes": [a_death(ran_s=30, was_ready=True)] * 2})),
     (
@@ -111,6 +117,25 @@ def test_advice_for_a_failed_pull_depends_on_its_cause(reason: str, advice: str)
     (finding,) = findings_for(a_service("web", task))
 
     assert advice in repr(finding)
+
+
+@pytest.mark.parametrize(
+    ("has_probe", "listening", "advice"),
+    [
+        (False, "127.0.0.1:80", "listen on 0.0.0.0"),
+        (True, "127.0.0.1:80", "listen on 0.0.0.0"),
+        (False, "0.0.0.0:3000", "correct `ports`"),
+        (True, "0.0.0.0:3000", "make the probe's"),
+    ],
+)
+def test_advice_for_a_closed_port_depends_on_the_case(has_probe: bool, listening: str, advice: str) -> None:
+    now = a_run(ran_s=40, probes=CLOSED, listening_ports=[listening])
+    task = a_task("running", now=now, template={"probed_port": 80, "has_probe": has_probe})
+
+    (finding,) = findings_for(a_service("web", task))
+
+    assert advice in finding.advice
+    assert ("probe" in finding.summary) == has_probe
 
 
 @pytest.mark.parametrize("name", HARMLESS)

@@ -57,7 +57,7 @@ async def test_metrics_are_reported_and_a_successor_serves_the_same_port(host: D
             tell(agent, an_endpoint("a", web.address))
             await wait_for_message(said, ControlKind.REPORT, "'ports': 1")
             assert (await ask(port)).endswith(b"ok")
-            (served,) = await wait_for_message(said, ControlKind.INGRESS_METRICS)
+            (served,) = await wait_for_message(said, ControlKind.INGRESS_METRICS, HOST)
             assert RouteMetrics(*served[0]).by_status == (0, 1, 0, 0, 0)
 
             write_message(
@@ -136,7 +136,7 @@ async def test_helper_processes_serve_requests_and_metrics_are_summed(host: Data
         assert len(web.connections) == 2, "each process keeps one"
         counted = 0
         while counted < 8:
-            (served,) = await wait_for_message(said, ControlKind.INGRESS_METRICS)
+            (served,) = await wait_for_message(said, ControlKind.INGRESS_METRICS, HOST)
             counted = RouteMetrics(*served[0]).by_status[1]
         assert counted == 8
 

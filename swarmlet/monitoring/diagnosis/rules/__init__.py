@@ -2,15 +2,17 @@
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from swarmlet.model.evidence import TaskSnapshot, TerminationCause
 from swarmlet.model.objects import Task
 from swarmlet.monitoring.diagnosis.cases import TaskSymptom, TaskUnderDiagnosis
 from swarmlet.monitoring.diagnosis.facts import DiagnosisFacts, HostFacts, ServiceFacts, TaskFacts
 from swarmlet.monitoring.diagnosis.hypotheses import EvidenceStrength, Hypothesis
-from swarmlet.monitoring.diagnosis.rules import cluster, lifecycle, network, resources, setup, volumes
+from swarmlet.monitoring.diagnosis.rules import cluster, lifecycle, network, resources, serving, setup, volumes
 
 TASK_RULES = (
-    setup.BadImageRule(), setup.WrongArchitectureRule(),
+    setup.BadImageRule(), setup.MissingMountRule(), setup.WrongArchitectureRule(),
     resources.MemoryLeakRule(), resources.OutOfMemoryRule(), resources.PidsLimitRule(), resources.DiskFullRule(),
     resources.OpenFilesLimitRule(),
     setup.MissingLibraryRule(), setup.MissingSecretRule(), setup.MissingVariableRule(), setup.WrongCommandRule(),
@@ -23,7 +25,7 @@ TASK_RULES = (
     network.UpstreamTimeoutRule(), setup.ClockSkewRule(),
     lifecycle.SignalRule(), lifecycle.ExitZeroLoopRule(), lifecycle.ProbeTooEarlyRule(), lifecycle.SlowStartRule(),
     lifecycle.FailingProbeRule(), lifecycle.CrashAtStartRule(), lifecycle.CrashAfterRunningRule(),
-    lifecycle.UnknownCauseRule(),
+    lifecycle.UnknownCauseRule(), serving.ApplicationErrorRule(), serving.FailingRequestsRule(),
 )  # fmt: skip
 SERVICE_RULES = (
     volumes.VolumeRule(), cluster.UnschedulableRule(), cluster.NoTasksRule(), cluster.AwaitedDependencyRule(),
@@ -39,7 +41,8 @@ def diagnose_task(case: TaskUnderDiagnosis) -> Hypothesis | None:
     """Return the most likely root cause for a task's symptom, if any rule applies."""
     if case.symptom is TaskSymptom.KILLED_AT_STOP:
         return lifecycle.StopSignalIgnoredRule().examine(case)
-    return _best(rule.examine(case) for rule in TASK_RULES)
+    hypotheses = filter(None, (rule.examine(case) for rule in TASK_RULES))
+    return _best(replace(found, is_latent=False) if case.malfunctions else found for found in hypotheses)
 
 
 def diagnose_service(service: ServiceFacts) -> Hypothesis | None:

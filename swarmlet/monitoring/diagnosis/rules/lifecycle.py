@@ -5,7 +5,7 @@ import re
 from msgspec.structs import replace
 
 from swarmlet.model.evidence import TerminationCause
-from swarmlet.monitoring.diagnosis.cases import PROBE_SOURCE, TaskSymptom, TaskUnderDiagnosis, shorten_quote
+from swarmlet.monitoring.diagnosis.cases import PROBE_SOURCE, SHORTAGES, TaskSymptom, TaskUnderDiagnosis, shorten_quote
 from swarmlet.monitoring.diagnosis.hypotheses import EvidenceStrength, Hypothesis, RootCause, format_duration
 from swarmlet.monitoring.diagnosis.rules.resources import describe_cpu_throttling
 from swarmlet.monitoring.diagnosis.rules.rule import TaskDiagnosisRule
@@ -13,8 +13,11 @@ from swarmlet.monitoring.diagnosis.rules.rule import TaskDiagnosisRule
 STARTUP_CRASH_WINDOW_S = 3.0
 FAULT_SIGNALS = ("SIGSEGV", "SIGBUS", "SIGILL", "SIGFPE", "SIGSYS")
 """Signals that the kernel sends for program faults. SIGABRT is excluded: an aborting program usually logs why."""
+FATAL_CAUSES = (*SHORTAGES, RootCause.PIDS_LIMIT, RootCause.WRONG_ARCHITECTURE)
+"""Logged causes that explain a fault signal. PID 1 is immune to its own SIGABRT, so `abort()` ends in SIGSEGV."""
 _STARTING = re.compile(r"(?i)\b(starting|loading|initiali[sz]ing|warm(ing|-?up)|migrati|booting|recovering|replaying)")
 _ERROR = re.compile(r"(?i)^(?!.{0,60}warn).*(error|exception|fatal|panic|fail|assert|abort)")
+_LOOPBACK = ("127.", "[::1]")
 _CLOSED = re.compile(r"(?i)refused|connect call failed|(can't|couldn't|failed to) connect")
 
 
@@ -37,7 +40,8 @@ class SignalRule(TaskDiagnosisRule):
         if end.signal == "SIGKILL" and "oom_kill" not in case.run.gauges.memory_events:
             doubt = "its node could not read whether the OOM killer sent it: check its memory limit first"
             return self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL, "is killed by SIGKILL", doubt)
-        score = EvidenceStrength.CONFIRMED if end.signal in FAULT_SIGNALS else EvidenceStrength.CIRCUMSTANTIAL + 1
+        is_unexplained = end.signal in FAULT_SIGNALS and case.clues.keys().isdisjoint(FATAL_CAUSES)
+        score = EvidenceStrength.CONFIRMED if is_unexplained else EvidenceStrength.CIRCUMSTANTIAL + 1
         return _with_last_error(case, self.build_hypothesis(case, score, f"is killed by {end.signal}"))
 
 
@@ -119,17 +123,20 @@ class FailingProbeRule(TaskDiagnosisRule):
             return None
         message = shorten_quote(probe.message if probe else case.reason)
         output = f"{PROBE_SOURCE}: {shorten_quote(probe.output)}" if probe and probe.output.strip() else ""
+        template = case.task.template
+        summary, advice = "fails its probe", self.advice
+        if not template.has_probe:
+            summary = "fails the check of its port"
+            advice = f"make the program listen on port {template.probed_port}, or correct `ports` or the route's port"
         if mistake := _probe_misconfiguration(case):
-            return replace(
-                self.build_hypothesis(case, EvidenceStrength.LOGGED, f"fails its probe, which {mistake}", output),
-                quote=message,
-            )
-        return replace(
-            self.build_hypothesis(
-                case, EvidenceStrength.SYMPTOM, "fails its probe", output, describe_cpu_throttling(case.run.gauges)
-            ),
-            quote=message,
-        )
+            hypothesis = self.build_hypothesis(case, EvidenceStrength.LOGGED, f"{summary}, which {mistake}", output)
+            bound = [address for address in case.run.listening_ports if address.endswith(f":{template.probed_port}")]
+            if bound and all(address.startswith(_LOOPBACK) for address in bound):
+                advice = "make the program listen on 0.0.0.0: only the container itself can reach its loopback address"
+        else:
+            throttling = describe_cpu_throttling(case.run.gauges)
+            hypothesis = self.build_hypothesis(case, EvidenceStrength.SYMPTOM, summary, output, throttling)
+        return replace(hypothesis, quote=message, advice=advice)
 
 
 class ProbeTooEarlyRule(TaskDiagnosisRule):
@@ -224,9 +231,7 @@ def _probe_misconfiguration(case: TaskUnderDiagnosis) -> str:
         return "needs a program that the image can't run"
     if "404 not found" in probe.message.lower():
         return "requests a path that the program does not serve"
-    reachable = [
-        address for address in listening if address.endswith(f":{port}") and not address.startswith(("127.", "[::1]"))
-    ]
+    reachable = [address for address in listening if address.endswith(f":{port}") and not address.startswith(_LOOPBACK)]
     if port and listening and not reachable:
         return f"connects to port {port} from outside while the program listens on {', '.join(listening[:3])}"
     return ""

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from swarmlet.model.evidence import DiskSpace, TaskGauges, TerminationCause
+from swarmlet.model.evidence import RECENT_WORK_S, DiskSpace, TaskGauges, TerminationCause
 from swarmlet.monitoring.diagnosis.cases import DiagnosticClue, TaskUnderDiagnosis
 from swarmlet.monitoring.diagnosis.hypotheses import (
     EvidenceStrength,
@@ -36,19 +36,15 @@ class OutOfMemoryRule(ErrorMessageRule):
         """Return a root-cause hypothesis if the OOM killer hit the task or its output reports a lack of memory."""
         gauges = case.run.gauges
         kills, limit = gauges.memory_events.get("oom_kill", 0), gauges.memory_limit_bytes
-        if not kills and case.termination_cause is not TerminationCause.OUT_OF_MEMORY:
+        is_old = not case.is_failing and case.run.at - (case.run.oom_killed_at or case.run.at) > RECENT_WORK_S
+        if (is_old or not kills) and case.termination_cause is not TerminationCause.OUT_OF_MEMORY:
             return super().examine(case)
         peak = f"its peak was {format_size(gauges.memory_peak_bytes)}" if gauges.memory_peak_bytes else ""
         where = f"at its limit of {format_size(limit)}" if limit else "on its node"
         killed = f"the kernel's OOM killer killed {kills or 1} of its processes"
-        score = (
-            EvidenceStrength.MEASURED
-            if case.termination_cause is TerminationCause.OUT_OF_MEMORY
-            else EvidenceStrength.LOGGED
-        )
-        return replace(
-            self.build_hypothesis(case, score, f"{self.summary} {where}", killed, peak), is_latent=not case.is_failing
-        )
+        is_cause = case.termination_cause is TerminationCause.OUT_OF_MEMORY or not case.is_failing
+        score = EvidenceStrength.MEASURED if is_cause else EvidenceStrength.LOGGED
+        return self.build_hypothesis(case, score, f"{self.summary} {where}", killed, peak)
 
 
 class MemoryLeakRule(TaskDiagnosisRule):

@@ -56,6 +56,14 @@ class BadImageRule(TaskDiagnosisRule):
         return replace(hypothesis, advice=next(matches, self.advice))
 
 
+class MissingMountRule(ErrorMessageRule):
+    """Diagnosis rule for a bind mount whose source does not exist."""
+
+    cause, command = RootCause.MISSING_MOUNT, INSPECT
+    summary = "mounts a host path that does not exist on its node"
+    advice = "create the path on that node, correct it under `volumes`, or send the file along under `configs`"
+
+
 class WrongArchitectureRule(ErrorMessageRule):
     """Diagnosis rule for an image built for another CPU architecture."""
 
@@ -202,9 +210,8 @@ class BadCredentialsRule(ErrorMessageRule):
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if a failing task's output shows an authentication error."""
-        return (
-            super().examine(case) if case.is_failing else None
-        )  # a healthy server logs the same errors about its clients
+        # A healthy server logs the same errors about its clients.
+        return super().examine(case) if case.is_failing or case.malfunctions else None
 
 
 class PortClashRule(ErrorMessageRule):

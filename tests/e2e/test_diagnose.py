@@ -1,0 +1,65 @@
+"""Diagnosis of applications that run but fail, on real agents with the process runtime."""
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
+from typing import Any
+
+import pytest
+
+from lab.cluster import Cluster, cluster, eventually
+
+pytestmark = pytest.mark.cluster
+
+PORT, SECRET = 8089, "s3cret-of-the-shop"
+WSGI_APP = """
+import os, sqlite3, wsgiref.simple_server
+def app(request, respond):
+    sqlite3.connect(":memory:").execute(f"select * from 'orders {os.environ['API_KEY']}'")
+wsgiref.simple_server.make_server("127.0.0.1", int(os.environ["PORT"]), app).serve_forever()
+"""
+
+
+@pytest.fixture(scope="module")
+def made() -> Iterator[Cluster]:
+    with cluster(2, "process") as made:
+        made.start("--set", f"ingress.http_port={PORT}", "--set", "ingress.https_port=0")
+        yield made
+
+
+def diagnose_after_requests(made: Cluster, stack: str, **service: Any) -> dict[str, Any]:
+    """Deploy a service, send it requests through a node that runs none of its tasks, and return the finding."""
+    host = f"{stack}.example.org"
+    web = {"image": "swarmlet-demo:latest", "x-swarmlet": {"ingress": {"host": host, "port": 8080}}, **service}
+    made.deploy(stack, json.dumps({"services": {"web": web}}))
+    made.wait_converged(stack)
+    (task,) = made.tasks(f"{stack}.web")
+    entry = next(agent for agent in made.agents if agent.name != task["node"])
+    assert made.agents[0].get(f"/v1/diagnose?target={stack}")["findings"] == []
+
+    def request_and_diagnose() -> list[dict[str, Any]]:
+        with closing(HTTPConnection(entry.host.address, PORT, timeout=5)) as connection:
+            connection.request("GET", "/", headers={"Host": host})
+            if connection.getresponse().status != 500:
+                return []
+        findings = made.agents[0].get(f"/v1/diagnose?target={stack}")["findings"]
+        return [each for each in findings if "through the ingress got a 5xx" in str(each) and "it runs" in str(each)]
+
+    (finding,) = eventually("the requests are reported", request_and_diagnose, 30)
+    return finding
+
+
+def test_a_program_that_fails_silently_is_found_by_its_requests(made: Cluster) -> None:
+    finding = diagnose_after_requests(made, "quiet", command=["web"], environment={"STATUS": "500"})
+
+    assert finding["cause"] == "failing-requests", finding
+
+
+def test_a_traceback_is_quoted_without_secrets(made: Cluster) -> None:
+    command = ["/usr/bin/env", "python3", "-c", WSGI_APP]
+    finding = diagnose_after_requests(made, "shop", command=command, environment={"API_KEY": SECRET})
+
+    assert finding["cause"] == "application-error"
+    assert finding["verdict"].endswith("sqlite3.OperationalError: no such table: orders ${API_KEY}")
+    assert SECRET not in str(finding)

@@ -1,0 +1,40 @@
+"""The window of recent requests that an agent derives from cumulative route metrics."""
+
+from swarmlet.network.ingress.route_metrics import RouteMetrics
+from swarmlet.network.routing.recent_requests import RecentRequests
+
+
+def a_route(ok: int, failed: int, path: str = "/") -> RouteMetrics:
+    return RouteMetrics("shop.example.org", path, "shop.web", (0, ok, 0, 0, failed), (), 0.0)
+
+
+def window_after(*reports: list[RouteMetrics], now: float = 10.0) -> tuple[int, int, int]:
+    recent = RecentRequests()
+    for second, routes in enumerate(reports):
+        recent.record(routes, second)
+    outcomes = recent.summarize("shop.web", now)
+    return outcomes.requests, outcomes.server_errors, outcomes.requests_since
+
+
+def test_requests_from_before_the_agent_started_do_not_count() -> None:
+    assert window_after([a_route(5, 90)], [a_route(7, 90)]) == (2, 0, 0)
+
+
+def test_the_routes_of_a_service_are_added_up() -> None:
+    assert window_after([], [a_route(1, 2), a_route(0, 3, "/api")], [a_route(5, 2), a_route(0, 3, "/api")]) == (
+        10,
+        5,
+        4,
+    )
+
+
+def test_earlier_successes_do_not_hide_an_outage() -> None:
+    assert window_after([], [a_route(90_000, 0)], [a_route(90_000, 100)]) == (100, 100, 0)
+
+
+def test_counters_may_restart() -> None:
+    assert window_after([a_route(50, 0)], [a_route(0, 4)]) == (4, 4, 0)
+
+
+def test_old_requests_expire() -> None:
+    assert window_after([], [a_route(0, 4)], now=400) == (0, 0, 0)
