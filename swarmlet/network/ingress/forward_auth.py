@@ -11,6 +11,7 @@ from swarmlet.network.ingress.forwarding import ForwardingInfo
 from swarmlet.network.ingress.heads import Fields, RequestHead, ResponseHead, normalize_header_name
 from swarmlet.network.ingress.replies import NO_RESPONSE, RESPONSE_TIMED_OUT, IngressGeneratedResponse, RelayedResponse
 from swarmlet.network.ingress.rules import AuthService
+from swarmlet.network.ingress.targets import decode_unreserved
 
 if TYPE_CHECKING:
     from swarmlet.network.ingress.active_rule import ActiveRule
@@ -63,7 +64,8 @@ class ForwardAuthClient:
             for field in (*own, *forwarded.fields)
             if normalize_header_name(field[0]) not in ORIGINAL_REQUEST_HEADERS
         ]
-        fields += (b"X-Forwarded-Method", original.method), (b"X-Forwarded-Uri", original.path + original.query)
+        uri = decode_unreserved(original.path) + original.query
+        fields += (b"X-Forwarded-Method", original.method), (b"X-Forwarded-Uri", uri)
         return RequestHead(b"GET", original.host, self._authority, self._path, self._query, fields, {})
 
 

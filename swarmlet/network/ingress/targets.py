@@ -22,6 +22,7 @@ AMBIGUOUS_PATH = re.compile(rb"[%;\\]|//|/\.")
 """Matches paths that services could interpret in different ways."""
 SLASH = re.compile(rb"[/\\]")
 """Browsers and many services accept both separators (https://url.spec.whatwg.org)."""
+ESCAPED_UNRESERVED = re.compile(rb"(?i)%(2[DE]|3[0-9]|[46][1-9A-F]|[57][0-9A]|5F|7E)")
 NON_ASCII = re.compile(rb"[\x80-\xff]")
 INVALID_IN_TARGET = re.compile(rb"[^!-~]|#")
 """Fragments, which clients must not send, and characters that are invalid in a URI."""
@@ -80,6 +81,11 @@ def normalize_path(path: bytes) -> bytes:
     segments = [name for name in names if name not in (b"", b".")]
     is_directory = names[-1] in (b"", b".")
     return b"/" + b"/".join(segments) + (b"/" if is_directory and segments else b"")
+
+
+def decode_unreserved(path: bytes) -> bytes:
+    """Decode needless escapes (RFC 3986, 6.2.2.2), so that `/%61dmin` cannot evade a check for `/admin`."""
+    return ESCAPED_UNRESERVED.sub(lambda escape: unquote_to_bytes(escape[0]), path)
 
 
 def decode_path(path: bytes) -> bytes:

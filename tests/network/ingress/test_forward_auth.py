@@ -52,6 +52,13 @@ async def test_approved_request_gets_the_auth_headers_and_loses_forged_ones() ->
     assert b"\r\nremote-user: ann\r\n" in passed_on and b": root" not in passed_on and b"x-other" not in passed_on
 
 
+async def test_auth_service_sees_the_path_without_needless_escapes() -> None:
+    async with protected(OK) as (served, _, auth):
+        await served.ask(a_request("/app/%61dmin%2F%0a", "GET", HOST, CLOSE))
+
+    assert b"\r\nx-forwarded-uri: /app/admin%2f%0a\r\n" in auth.asked[0].lower()
+
+
 async def test_only_the_listed_request_headers_reach_the_auth_service() -> None:
     async with protected(OK, AUTH._replace(request_headers=("Cookie",))) as (served, _, auth):
         await served.ask(a_request("/app", "GET", HOST, CLOSE, "Cookie: s=1", "X-Secret: 1"))
