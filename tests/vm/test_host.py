@@ -4,6 +4,7 @@ A boot takes minutes, so each release has one guest, which boots three times. Th
 the guest as the next expects it.
 """
 
+import json
 import re
 import sys
 from collections.abc import Iterator
@@ -61,7 +62,7 @@ name = "{name}"
 address = "{address}:{port}"
 data_dir = "/srv/voters/{name}"
 join = ["{address}:8421"]
-join_token = "$(cat /var/lib/swarmlet/join-token)"
+join_token = "{token}"
 api.listen = "127.0.0.1:{api_port}"
 runtime.kind = "process"
 {timing}
@@ -98,7 +99,8 @@ def host(release: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Vir
     image.build_archive(archive)
     with virtual_machine(release, lambda: installed_root(release, install)) as machine:
         machine.run(f"podman import - {image.NAME}", archive.read_bytes())
-        machine.run("swarmlet init " + " ".join(f"--set {setting}" for setting in TIMING))
+        settings = " ".join(f"--set {setting}" for setting in TIMING)
+        machine.run(f"swarmlet init {settings} --output json >init.json")
         machine.run("cat >stack.yaml; swarmlet deploy shop -f stack.yaml --detach", STACK.encode())
         machine.wait_until("web and the job run", lambda: running(machine) >= {"shop.web", "shop.job"})
         yield machine
@@ -217,15 +219,15 @@ def test_job_that_a_shutdown_interrupts_runs_again_although_it_exits_with_0(rebo
     assert finished["exit_code"] == 0, "a task that had finished by itself keeps its result"
 
 
-def test_cluster_keeps_its_last_write_and_recovers_when_all_nodes_lose_power(rebooted: VirtualMachine) -> None:
-    host, timing = rebooted, "\n".join(TIMING)
+def test_cluster_keeps_its_last_write_and_recovers_when_all_nodes_lose_power(host: VirtualMachine) -> None:
+    token, timing = json.loads(host.run("cat init.json"))["token"], "\n".join(TIMING)
 
     def has_three_voters() -> bool:
         status = host.get("/v1/status")
         return bool(status["leader"]) and status["nodes_alive"] == len(status["voters"]) == 3
 
     for name, port in (("node2", 9421), ("node3", 9431)):
-        host.run(VOTER.format(name=name, address=ADDRESS, port=port, api_port=port - 1, timing=timing))
+        host.run(VOTER.format(name=name, address=ADDRESS, port=port, api_port=port - 1, token=token, timing=timing))
     host.run("systemctl enable node2 node3; sync; systemctl start node2 node3")
     host.wait_until("three nodes vote", has_three_voters)
     host.run("cat >late.yaml; swarmlet deploy late -f late.yaml --detach", LATE_STACK.encode())
