@@ -124,7 +124,10 @@ async def test_passthrough_waits_for_a_split_client_hello() -> None:
 @pytest.mark.parametrize("restriction", [{"allow_from": ("192.0.2.0/24",)}, {"is_internal": True}, {"denial": "no"}])
 async def test_passthrough_refuses_clients_that_are_not_allowed(restriction: dict[str, object]) -> None:
     rule = a_rule("/", HOST, is_passthrough=True, **restriction)
-    async with a_tls_service() as web, an_ingress(rule, to=[web.address], certificates=OWN_CERTIFICATE) as served:
+    async with (
+        a_tls_service() as web,
+        an_ingress(rule, to=[web.address], certificates=OWN_CERTIFICATE, internal=("192.0.2.0/24",)) as served,
+    ):
         with pytest.raises(ConnectionError):
             await ask_over_tls(served)
 
