@@ -13,7 +13,7 @@ A thread would not protect the agent: `re` and other C code hold the GIL, and th
 import asyncio
 import gc
 import os
-import pickle  # nosec B403: exchanged only with the child, over a private socket pair
+import pickle  # nosec B403  # exchanged only with the child, over a private socket pair
 import queue
 import resource
 import signal

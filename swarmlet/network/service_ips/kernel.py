@@ -119,7 +119,7 @@ def render_handshake_rules(virtual: str, port: int, containers: str, subnet: str
     meta mark {ACCEPT_MARK:#x} update @accepted {{ {connection} }}
     meta mark {ACCEPT_MARK:#x} meta l4proto tcp meta mark set 0 dnat to {IPv4Network(subnet)[1]}:{port}
   }}
-"""
+"""  # nosec B608  # nftables rules, not SQL
 
 
 def detect_firewall_problem(ruleset: str, port: int, containers: str) -> str:

@@ -51,7 +51,7 @@ class EngineStreams:
             params["tail"] = str(tail)
         return self._open("GET", f"/containers/{container}/logs", params, container=container)
 
-    def pull(self, image: str, agent_password: str = "") -> ResponseBody:
+    def pull(self, image: str, agent_password: str | None = None) -> ResponseBody:
         """Pull an image, even if it is present. Read the progress with `read_json_lines`.
 
         `agent_password` is for the agent's loopback endpoint, which has no TLS.
