@@ -39,6 +39,7 @@ class Answer(http.server.BaseHTTPRequestHandler):
     def log_message(self, *args):
         pass
 
+http.server.ThreadingHTTPServer.handle_error = lambda *_: None  # no traceback for a client that hangs up
 http.server.ThreadingHTTPServer.request_queue_size = 128  # with 5, a busy machine drops connections of a burst
 http.server.ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Answer).serve_forever()
 """

@@ -53,7 +53,7 @@ def find_errors(lines: Sequence[OutputLine], healthy_output: Collection[str] | N
             continue
         # Python prints the exception after its frames, most other runtimes before them.
         above = texts[max(at - 4, 0) : at]
-        ends_trace = any('File "' in old for old in above) and above[-1][0].isspace()
+        ends_trace = any('File "' in old for old in above) and above[-1][0].isspace() and text[0].isidentifier()
         is_minor = (level := _LEVEL.search(text[:80])) is not None and level[1] is not None
         if ends_trace or (not is_minor and _ERROR.search(text)):
             has_trace = ends_trace or any(frames[at + 1 : at + 2]) or _INLINE_TRACE.search(text) is not None

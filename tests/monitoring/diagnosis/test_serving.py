@@ -157,6 +157,12 @@ def test_clients_that_hang_up_are_neither_a_fault_nor_its_cause() -> None:
     assert causes(a_service("web", task, requests=ALL_FAIL)) == ["shop.web failing-requests"]
 
 
+def test_a_separator_from_another_thread_is_not_the_end_of_a_traceback() -> None:
+    task = a_serving_task(*FRAME, "-" * 40)
+
+    assert causes(a_service("web", task, requests=ALL_FAIL)) == ["shop.web failing-requests"]
+
+
 def test_an_occasional_known_error_does_not_explain_a_frequent_unknown_one() -> None:
     task = a_serving_task("connection reset by peer", *DJANGO * 5)
 
