@@ -58,7 +58,7 @@ class PortClaim(Struct, frozen=True):
         return not is_shared and (self.port.clashes_with(other.port) or self._may_take_clients_of(other))
 
     def _may_take_clients_of(self, other: "PortClaim") -> bool:
-        """Return whether two stacks would split a name such as `localhost`, which has an IPv4 and an IPv6 address."""
+        """Return whether two stacks publish one port on addresses that a name such as `localhost` resolves to."""
         is_same_port = (self.number, self.port.protocol) == (other.number, other.port.protocol)
         if not is_same_port or self.service.partition(".")[0] == other.service.partition(".")[0]:
             return False

@@ -349,7 +349,7 @@ class MiddlewareFields(ComposeMapping):
     """`true` compresses text responses with gzip."""
 
     def check(self) -> None:
-        """Limit the work per request."""
+        """Reject lists with more than `STEPS_MAX` items, since the ingress evaluates each item per request."""
         for name in ("forward_auth", "redirect_regex", "rewrite", "middlewares"):
             if name in self.keys and len(self.value_of(self.keys[name])) > STEPS_MAX:
                 self.report_error(name, f"has too many items, write at most {STEPS_MAX}")
