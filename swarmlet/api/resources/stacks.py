@@ -22,8 +22,9 @@ from swarmlet.api.requests import (
     respond_with_plan,
 )
 from swarmlet.api.resources.secrets import parse_secret_value
+from swarmlet.api.schema.kubernetes import ExportView
 from swarmlet.api.schema.services import ServiceState
-from swarmlet.api.schema.stacks import DeployReply, DeployRequest, ExportView, PlanView, StackRemovalReply, StackView
+from swarmlet.api.schema.stacks import DeployReply, DeployRequest, PlanView, StackRemovalReply, StackView
 from swarmlet.api.service_views import service_views
 from swarmlet.model.ids import StackName
 from swarmlet.model.spec import StackSpec

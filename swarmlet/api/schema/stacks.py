@@ -1,6 +1,4 @@
-"""Models for deploying, planning and exporting stacks."""
-
-from typing import Any
+"""Models for deploying and planning stacks."""
 
 from pydantic import Field
 
@@ -76,25 +74,6 @@ class StackRemovalReply(WriteReply):
     """The result of removing a stack."""
 
     kept_volumes: list[str] = Field(default_factory=list)
-
-
-class ExportNoteView(ApiModel):
-    """A setting that could not be expressed in the export format."""
-
-    service: str
-    """Empty if the note concerns the whole stack."""
-    key: str
-    message: str
-
-
-class ExportView(ApiModel):
-    """A stack exported to another format."""
-
-    stack: str
-    text: str
-    """All documents as one YAML text, preceded by the notes as comments."""
-    documents: list[dict[str, Any]]
-    notes: list[ExportNoteView]
 
 
 class FieldChangeView(ApiModel):

@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from swarmlet.api.schema import ApiModel
-from swarmlet.api.schema.stacks import ExportView
+from swarmlet.api.schema.kubernetes import ExportView
 from swarmlet.api.schema.volume_backups import DEFAULT_REPOSITORY, StackRestoreRequest
 from swarmlet.api.schema.volumes import VolumeView
 from swarmlet.cli.completion import complete_names
@@ -272,8 +272,7 @@ def export(
     if print_if_machine_readable(view):
         return
     for note in view.notes:
-        place = f"{note.service}: {note.key}" if note.service and note.key else note.service or note.key
-        print(f"note: {place}: {note.message}", file=sys.stderr)
+        print(f"note: {note}", file=sys.stderr)
     print(view.text, end="")
 
 

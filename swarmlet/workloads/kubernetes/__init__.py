@@ -3,5 +3,5 @@
 The export does no I/O. Nothing is dropped silently: every Compose key without a Kubernetes equivalent produces a note.
 """
 
-from swarmlet.workloads.kubernetes.document import ExportNote, KubernetesExport, render_export_yaml
+from swarmlet.workloads.kubernetes.document import KubernetesExport, render_export_yaml
 from swarmlet.workloads.kubernetes.manifests import export_to_kubernetes

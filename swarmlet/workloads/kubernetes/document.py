@@ -11,20 +11,10 @@ from typing import Any
 import yaml
 from msgspec import Struct, field
 
+from swarmlet.model.kubernetes import ExportNote, NoteSeverity
+
 Document = dict[str, Any]
 """A Kubernetes manifest, or a part of one, ready for serialization."""
-
-
-class ExportNote(Struct, frozen=True):
-    """A note that a service's Compose key is lost or behaves differently in Kubernetes."""
-
-    service: str
-    key: str
-    """The Compose key, such as `deploy.mode`."""
-    message: str
-
-    def __str__(self) -> str:
-        return f"{f'services.{self.service}.{self.key}'.rstrip('.')}: {self.message}"
 
 
 class ExportNotes(Struct, frozen=True):
@@ -35,7 +25,9 @@ class ExportNotes(Struct, frozen=True):
 
     def add(self, key: str, message: str) -> None:
         """Add a note about a Compose key, unless the same note exists."""
-        self.found.setdefault(ExportNote(self.service, key, message))
+        self.found.setdefault(
+            ExportNote(severity=NoteSeverity.DIFFERS, services=(self.service,), key=key, message=message)
+        )
 
     def add_if(self, condition: object, key: str, message: str) -> None:
         """Add a note about a Compose key if `condition` is truthy."""

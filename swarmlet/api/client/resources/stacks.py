@@ -18,7 +18,9 @@ from swarmlet.api.client.calls import (
 )
 from swarmlet.api.schema import KeyListing, WriteReply
 from swarmlet.api.schema import stacks as schema
+from swarmlet.api.schema.kubernetes import ExportView
 from swarmlet.api.schema.services import RevisionView
+from swarmlet.model.kubernetes import ExportOptions
 
 
 class StacksApi(ResourceApi[ModeT]):
@@ -55,9 +57,10 @@ class StacksApi(ResourceApi[ModeT]):
         return list_call(api_path("stacks", stack, "history"), RevisionView)
 
     @call
-    def export_kubernetes(self, stack: str) -> ApiCall[schema.ExportView]:
-        """Export a stack as Kubernetes manifests."""
-        return get(api_path("stacks", stack, "export", "kubernetes"), schema.ExportView)
+    def export_kubernetes(self, stack: str, options: ExportOptions | None = None) -> ApiCall[ExportView]:
+        """Export a stack as Kubernetes objects, without the contents of its secrets and configs."""
+        query = options.model_dump(exclude_defaults=True) if options else {}
+        return get(api_path("stacks", stack, "export", "kubernetes"), ExportView, **query)
 
 
 class KvApi(ResourceApi[ModeT]):

@@ -1,0 +1,23 @@
+"""Models for exporting a stack to Kubernetes."""
+
+from typing import Any
+
+from pydantic import Field
+
+from swarmlet.api.schema import ApiModel
+from swarmlet.model.kubernetes import ExportedFile, ExportedImage, ExportedVolume, ExportNote
+
+
+class ExportView(ApiModel):
+    """A stack as Kubernetes objects, and the images, files and data that they need."""
+
+    stack: str
+    text: str
+    """All objects as one YAML text, preceded by the notes as comments."""
+    documents: list[dict[str, Any]]
+    """The objects, without a namespace, in the order in which to apply them."""
+    notes: list[ExportNote]
+    """Sorted by severity."""
+    images: list[ExportedImage] = Field(default_factory=list)
+    files: list[ExportedFile] = Field(default_factory=list)
+    volumes: list[ExportedVolume] = Field(default_factory=list)
