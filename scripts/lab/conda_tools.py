@@ -12,15 +12,21 @@ from pathlib import Path
 from lab.workspace import run
 
 VERSIONS = {
+    "coredns": "1.8.4",
     "cosign": "3.0.4",
     "crane": "0.21.6",
     "docker-compose": "5.5.1",
     "grype": "0.110.0",
+    "kubernetes-client": "1.34.3",
+    "kubernetes-node": "1.34.3",
+    "kubernetes-server": "1.34.3",
     "oras": "1.2.3",
     "rclone": "1.73.3",
     "syft": "1.44.0",
     "traefik": "3.7.1",
 }
+PROGRAMS = {"kubernetes-client": "kubectl", "kubernetes-node": "kubelet", "kubernetes-server": "kube-apiserver"}
+"""The main programs of the packages that are not named after theirs."""
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "swarmlet-lab"
 INSTALL_TIMEOUT_S = 900.0
 
@@ -44,7 +50,7 @@ def install(name: str) -> Path:
 
 
 def _program(name: str) -> Path:
-    return CACHE / f"{name}-{VERSIONS[name]}" / "bin" / name
+    return CACHE / f"{name}-{VERSIONS[name]}" / "bin" / PROGRAMS.get(name, name)
 
 
 if __name__ == "__main__":

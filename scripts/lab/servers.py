@@ -152,11 +152,7 @@ class Server:
     def power_on(self) -> None:
         """Boot the server and wait until systemd has started its units."""
         for group in self.cgroups:
-            self._workspace.record("cgroup", path=str(group))
-            group.mkdir()
-            for file in ("cpuset.cpus", "cpuset.mems"):  # on cgroup v1, an empty set admits no process
-                if (group / "cgroup.clone_children").exists() and (group / file).exists():
-                    (group / file).write_text((group.parent / file).read_text())
+            self._workspace.create_cgroup(group)
         variables = {
             "DIRECTORY": self.directory,
             "LOWER": self._lower,

@@ -66,6 +66,13 @@ class Workspace:
         with self._ledger.open("a") as ledger:
             ledger.write(json.dumps({"kind": kind, **what}) + "\n")
 
+    def create_cgroup(self, group: Path) -> None:
+        self.record("cgroup", path=str(group))
+        group.mkdir()
+        for file in ("cpuset.cpus", "cpuset.mems"):  # on cgroup v1, an empty set admits no process
+            if (group / "cgroup.clone_children").exists() and (group / file).exists():
+                (group / file).write_text((group.parent / file).read_text())
+
     def spawn(
         self, argv: list[str], log: Path, env: dict[str, str] | None = None, engine: bool = False
     ) -> subprocess.Popen[bytes]:

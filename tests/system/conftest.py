@@ -13,6 +13,7 @@ import pytest
 
 from lab.cluster import Cluster, cluster, eventually
 from lab.hosts import NamespaceHost, why_no_namespaces
+from lab.kubernetes import Kubernetes, kubernetes_lab, why_unavailable
 from lab.workspace import run
 
 
@@ -81,3 +82,21 @@ def three_hosts(
         made.start()
         yield made
         assert made.stalls() == [], "no agent's event loop may stall"
+
+
+@pytest.fixture(scope="module")
+def kubernetes() -> Iterator[Kubernetes]:
+    """A single-node Kubernetes that runs pods."""
+    if reason := why_unavailable():
+        pytest.skip(reason)
+    with kubernetes_lab() as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def kubernetes_api() -> Iterator[Kubernetes]:
+    """A Kubernetes API server without a node."""
+    if reason := why_unavailable():
+        pytest.skip(reason)
+    with kubernetes_lab(api_only=True) as running:
+        yield running
