@@ -1,13 +1,15 @@
 """Demonstrate deployment, failover, a build and a drain on three local hosts, and time each step."""
 
 import argparse
+import os
+import re
 import signal
 import sys
 import time
 from collections.abc import Callable
 from types import FrameType
 
-from lab.cluster import EXAMPLE, Agent, ApiFailure, Cluster, eventually, fetch_body, kill_container
+from lab.cluster import EXAMPLE, SWARMLET, Agent, ApiFailure, Cluster, eventually, fetch_body, kill_container
 from lab.hosts import why_no_namespaces
 from lab.projects import NOTES_PORT, NotesProject
 from lab.workspace import Workspace, sweep
@@ -165,12 +167,23 @@ def show_a_build_and_a_drain(cluster: Cluster) -> None:
     say(first.cli("volume", "ls").stdout)
 
 
+def start_dashboard_tunnel(cluster: Cluster) -> str:
+    """Return a login link. It needs a tunnel, since a host's API may listen in another network namespace."""
+    log, address = cluster.workspace.path / "dashboard.log", f"unix://{cluster.agents[0].socket}"
+    log.touch(mode=0o600)
+    argv = [str(SWARMLET), "dashboard", "--no-browser", "--port", "0"]
+    cluster.workspace.spawn(argv, log, {**os.environ, "SWARMLET_ADDR": address})
+    return str(eventually("a login link", lambda: re.search(r"(http://\S+)\n", log.read_text()), STEP_TIMEOUT_S)[1])
+
+
 def show_how_to_play(cluster: Cluster) -> None:
     first = cluster.agents[0]
     say("The cluster is still running. Try:")
     say(f"  export SWARMLET_ADDR=unix://{first.socket} PATH={sys.prefix}/bin:$PATH")
     say("  swarmlet status; swarmlet ps; swarmlet logs -f hello.counter; swarmlet cluster events")
     say(f"  curl http://{first.host.address}:8080/")
+    say("Open the dashboard (the link works once; 'swarmlet dashboard --port 0' prints another):")
+    say(f"  {start_dashboard_tunnel(cluster)}")
     say("Remove it with: scripts/demo --clean")
 
 

@@ -17,7 +17,7 @@ import swarmlet
 from swarmlet.api.authorization import get_permission_requirement
 from swarmlet.api.contracts import BYTES, JSON, SESSION, ContractViolation, Payload, RouteContract, get_route_contract
 from swarmlet.api.queries import Query
-from swarmlet.api.schema import PROBLEM_TYPE, REGISTRY_ROOT, Problem
+from swarmlet.api.schema import DASHBOARD_ROOT, PROBLEM_TYPE, REGISTRY_ROOT, Problem
 from swarmlet.node.exec.frames import UPGRADE
 
 Json = dict[str, Any]
@@ -32,7 +32,8 @@ def openapi_document(routes: Iterable[web.AbstractRoute]) -> bytes:
         for route in routes
         if route.resource is not None
         and route.method != "HEAD"
-        and not route.resource.canonical.startswith(REGISTRY_ROOT)
+        and not route.resource.canonical.startswith((REGISTRY_ROOT, DASHBOARD_ROOT))
+        and route.resource.canonical not in ("/", "/ui")  # redirects to the dashboard
     }
     contracts: dict[tuple[str, str], RouteContract] = {}
     for (path, method), handler in handlers.items():

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from importlib import import_module
 from pathlib import Path
+from weakref import WeakSet
 
 from aiohttp import web
 
@@ -18,6 +19,8 @@ from swarmlet._util.connection_budget import DescriptorQuota
 from swarmlet._util.counters import Counters
 from swarmlet.api.access.auditing import audit_middleware
 from swarmlet.api.access.authentication import AUTHENTICATOR, Authenticator
+from swarmlet.api.access.browser_sessions import BrowserSessions
+from swarmlet.api.access.callers import TUNNELS
 from swarmlet.api.access.forwarding import (
     API_REQUEST,
     API_SESSION,
@@ -27,12 +30,14 @@ from swarmlet.api.access.forwarding import (
     forwarding_middleware,
 )
 from swarmlet.api.access.id_tokens import IdTokenAuthenticator
+from swarmlet.api.access.limits import RateLimiter
 from swarmlet.api.access.middleware import access_middleware
 from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.authorization import Permission, requires_permission
 from swarmlet.api.connections import IDLE_TIMEOUT_S, ApiListener, body_middleware
 from swarmlet.api.contracts import RouteContract, enforce_contract
+from swarmlet.api.dashboard import assets, login, websocket
 from swarmlet.api.problems import problem_middleware
 from swarmlet.api.registry import content, listings, uploads
 from swarmlet.api.registry.protocol import registry_middleware
@@ -44,6 +49,7 @@ from swarmlet.api.resources import (
     builds,
     certificates,
     crashes,
+    dashboard,
     diagnose,
     doctor,
     events,
@@ -87,7 +93,7 @@ RESOURCES = (
     alerts, audit, diagnose, oidc, openapi,
     certificates, events, explain, ingress, jobs, kv, networks, nodes, services, stacks, status, tasks, voters,
     crashes,
-    access,
+    access, dashboard,
     secrets, sessions,
     one_off, policies, registry_logins, releases, upgrades, scans,
     builds, volume_backups,
@@ -102,11 +108,20 @@ SHUTDOWN_TIMEOUT_S = 1.0
 
 
 def create_api_app(
-    peer: AgentContext, token: str | None, counters: Counters, tls: ApiTls | None = None, requests_per_s: float = 0.0
+    peer: AgentContext,
+    token: str | None,
+    counters: Counters,
+    tls: ApiTls | None = None,
+    requests_per_s: float = 0.0,
+    sessions_file: Path | None = None,
 ) -> web.Application:
     """Build the aiohttp application with all routes and middleware."""
     gate = Authenticator(
-        peer, token, tls or ApiTls(ApiSettings(), lambda: peer.consensus.replica.state), requests_per_s
+        peer,
+        token,
+        tls or ApiTls(ApiSettings(), lambda: peer.consensus.replica.state),
+        requests_per_s,
+        BrowserSessions(sessions_file),
     )
     app = web.Application(
         middlewares=[
@@ -126,7 +141,18 @@ def create_api_app(
     for resource in RESOURCES:
         app.add_routes(resource.routes.definitions())
     app.add_routes([_metrics_route(peer, counters), *uploads.routes, *content.routes, *listings.routes])
+    _add_dashboard(app)
     return app
+
+
+def _add_dashboard(app: web.Application) -> None:
+    hub, logins = websocket.SocketHub(app[PEER]), app[AUTHENTICATOR].sessions
+    app[websocket.SOCKET_HUB], app[TUNNELS], app[login.LOGIN_LIMITER] = hub, WeakSet(), RateLimiter(login.LOGINS_PER_S)
+    app.on_startup.append(logins.load)
+    app.on_response_prepare.append(assets.add_security_headers)
+    app.on_shutdown.append(hub.disconnect)
+    app.on_cleanup.extend([hub.watches.close, logins.close])
+    app.add_routes([*login.routes, *websocket.routes, *assets.routes])
 
 
 def _metrics_route(peer: AgentContext, counters: Counters) -> web.RouteDef:
@@ -148,6 +174,7 @@ async def serve_api(
 
     Until it is called, clients wait in the listen backlog. Raises `CannotListen`.
     """
+    app[dashboard.LISTEN_ADDRESS] = listen
     runner = web.AppRunner(
         app,
         access_log=None,
@@ -159,6 +186,7 @@ async def serve_api(
     )
     await runner.setup()
     assert runner.server is not None, "it is set up"
+    app[websocket.SOCKET_HUB].server = runner.server
     if NETWORK in app:
         app[NETWORK].on_stream(API_REQUEST, forwarded := ForwardedRequestHandler(app[PEER], runner.server))
         app[NETWORK].on_duplex(API_SESSION, forwarded.serve_session)

@@ -22,7 +22,7 @@ from swarmlet.cli.shared_options import CONTEXT_HELP, add_shared_options, tidy_h
 from swarmlet.errors import SwarmletError
 
 HELP_GROUPS = {
-    "Common commands": ("deploy", "plan", "ps", "logs", "exec", "run", "status", "diagnose", "top"),
+    "Common commands": ("deploy", "plan", "ps", "logs", "exec", "run", "status", "diagnose", "top", "dashboard"),
     "Workloads": ("stack", "service", "task", "job", "image", "volume", "secret", "config"),
     "Cluster": ("machine", "node", "network", "alert", "cluster"),
     "Access and security": ("context", "auth", "policy"),

@@ -28,6 +28,7 @@ ALLOWED = (
     (r"GET (/healthz|login|access/roots)", "nobody", "any"),
     (r"GET (status|whoami|openapi.json|events|stacks|services|tasks|jobs|networks|ingress)", "viewer", "any"),
     (r"GET (certificate-authority|secrets|configs|encryption-keys|policies)", "viewer", "any"),
+    (r"POST dashboard/links", "viewer", "any"),
     (r"GET (volumes|volume-backups)", "viewer", "any"),
     (r"GET volume-backups/.*", "viewer", "own"),
     (r"POST volume-backups/.*", "deployer", "own"),

@@ -24,6 +24,7 @@ from swarmlet.api.client import ApiClient, AsyncApiClient
 from swarmlet.api.client.errors import NoPeer
 from swarmlet.api.client.ssh import SshDestination
 from swarmlet.api.relay import INSTALLED_PROGRAM, render_sudoers_rule
+from tests.e2e.test_dashboard_access import a_tunnel, check_tunnel
 from tests.images.archive_builders import write_docker_archive
 
 pytestmark = pytest.mark.full
@@ -185,3 +186,9 @@ def test_sudoers_rule_admits_a_user_who_is_then_named_in_the_audit_log(one: Clus
 
         records = one.agents[0].get(f"/v1/audit?source=ssh:{USER}")["items"]
         assert {(record["who"], record["source"]) for record in records} == {("unix:0", f"ssh:{USER}")}
+
+
+@pytest.mark.usefixtures("sshd_log")
+async def test_dashboard_opens_through_a_tunnel_without_an_open_api_port() -> None:
+    with a_tunnel() as link:
+        await check_tunnel(link, "unix:0")

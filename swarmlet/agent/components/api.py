@@ -7,6 +7,7 @@ from typing_extensions import override
 from swarmlet._util.counters import Counters
 from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.api.access.browser_sessions import SESSIONS_FILE
 from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.agent_context import AgentContext
@@ -29,7 +30,9 @@ class ApiComponent(AgentComponent):
             cluster.consensus, cluster.network, cluster.trust, cluster.vault, self._own_names, cluster.address_of
         )
         self._tls = ApiTls(config.api, lambda: cluster.state, issuer)
-        self._app = create_api_app(peer, token, counters, self._tls, config.api.requests_per_s)
+        self._app = create_api_app(
+            peer, token, counters, self._tls, config.api.requests_per_s, config.data_dir / SESSIONS_FILE
+        )
         self._app[NETWORK] = cluster.network
 
     @override

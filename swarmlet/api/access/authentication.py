@@ -7,6 +7,8 @@ The first of these credentials that a request has is used; an invalid one is rej
 certificate grants no access.
 3. The Unix socket, for root and the agent's own user: an admin on a voter, a viewer on a worker.
 
+A request with the dashboard's CSRF token uses only its session, which holds one of these (`browser_sessions`).
+
 Loopback is not trusted: every local user and every host-network container can reach it. Only token digests are
 compared, so response times reveal nothing about a token.
 """
@@ -18,8 +20,10 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 
 from aiohttp import web
+from msgspec.structs import replace
 
-from swarmlet.api.access.callers import ApiCaller, check_browser_headers
+from swarmlet.api.access.browser_sessions import BrowserLogin, BrowserSessions, read_session_secret
+from swarmlet.api.access.callers import ApiCaller, check_browser_headers, check_fetch_site
 from swarmlet.api.access.limits import ConnectionLimiter, RateLimiter
 from swarmlet.api.access.tls import ApiTls
 from swarmlet.api.agent_context import AgentContext
@@ -67,9 +71,12 @@ def credential_digest(credential: bytes) -> str:
 class Authenticator:
     """Authenticates and rate-limits API requests and TLS handshakes."""
 
-    def __init__(self, peer: AgentContext, token: str | None, tls: ApiTls, requests_per_s: float) -> None:
+    def __init__(
+        self, peer: AgentContext, token: str | None, tls: ApiTls, requests_per_s: float, sessions: BrowserSessions
+    ) -> None:
         """Create the authenticator. `token` is the content of `api.token_file`."""
         self.token_authenticators: list[TokenAuthenticator] = []
+        self.sessions = sessions
         self._peer, self.tls, self.connections = peer, tls, ConnectionLimiter()
         self._requests, self._failures = (
             RateLimiter(requests_per_s),
@@ -99,6 +106,7 @@ class Authenticator:
         """Count a request against its principal's limits. Raises `HTTPTooManyRequests`."""
         is_limited = (
             caller.user is None
+            and not caller.is_paced
             and principal is not TOKEN_FILE_PRINCIPAL
             and not principal.has_permission(Permission.ADMINISTER)
         )
@@ -127,15 +135,41 @@ class Authenticator:
         if self._reports.try_acquire(source, time.monotonic()):
             self._peer.audit.record("", "TLS", "handshake", "denied", source, reason=reason)
 
-    async def _identify(self, caller: ApiCaller, headers: Mapping[str, str]) -> Principal:
+    def check_connection(self, caller: ApiCaller) -> None:
+        """Raise `HTTPForbidden` if no credential is accepted on this connection."""
         if caller.is_remote_plaintext and not self.tls.allows_plain_http:
             raise web.HTTPForbidden(text=NEEDS_TLS)
         if caller.user is not None and caller.user not in (ROOT_USER, os.geteuid()):
             raise web.HTTPForbidden(
                 text=f"this socket is for root and for the agent's own user, not for user {caller.user}"
             )
-        check_browser_headers(caller, headers)
-        if (authorization := headers.get("Authorization")) is not None:
+
+    async def authenticate_login(self, caller: ApiCaller, login: BrowserLogin) -> Principal:
+        """Return the principal of the credential behind a dashboard login. Raises `Unauthenticated`."""
+        original = replace(caller, certificate=login.certificate, user=login.user)
+        return await self._authenticate_credential(original, login.authorization)
+
+    def find_authorization(self, headers: Mapping[str, str]) -> str | None:
+        """Return the `Authorization` header of a request, or that of its dashboard session."""
+        if (secret := read_session_secret(headers)) is None:
+            return headers.get("Authorization")
+        return login.authorization if (login := self.sessions.find(secret)) else None
+
+    async def _identify(self, caller: ApiCaller, headers: Mapping[str, str]) -> Principal:
+        self.check_connection(caller)
+        if (secret := read_session_secret(headers)) is None:
+            check_browser_headers(caller, headers)
+            return await self._authenticate_credential(caller, headers.get("Authorization"))
+        check_fetch_site(headers)
+        if (login := await self.sessions.find_renewed(secret)) is None:
+            raise Unauthenticated("this dashboard session has ended: log in again")
+        if headers.get("Origin", login.origin) != login.origin:
+            raise web.HTTPForbidden(text=f"this dashboard session accepts requests only from {login.origin}")
+        principal = await self.authenticate_login(caller, login)
+        return replace(principal, expires_at=min(principal.expires_at or login.expires_at, login.expires_at))
+
+    async def _authenticate_credential(self, caller: ApiCaller, authorization: str | None) -> Principal:
+        if authorization is not None:
             principal = await self._authenticate_token(caller, authorization)
         elif caller.certificate is not None:
             principal = await self._authenticate_issued(

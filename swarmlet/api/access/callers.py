@@ -11,6 +11,7 @@ import socket
 import struct
 from collections.abc import Mapping
 from functools import lru_cache
+from weakref import WeakSet
 
 from aiohttp import web
 from msgspec import Struct
@@ -38,6 +39,8 @@ class ApiCaller(Struct, frozen=True):
     """The file descriptor of the TCP connection."""
     is_remote_plaintext: bool = False
     """True if the request crossed a network unencrypted."""
+    is_paced: bool = False
+    """True for the dashboard's watches, which the agent paces itself. They are exempt from the rate limit."""
 
     @classmethod
     def from_transport(cls, transport: asyncio.BaseTransport) -> "ApiCaller":
@@ -64,6 +67,8 @@ class ApiCaller(Struct, frozen=True):
 
 
 CALLER = web.RequestKey("caller", ApiCaller)
+TUNNELS = web.AppKey[WeakSet[asyncio.Task[None]]]("tunnels")
+"""The connections that the CLI has handed to a browser, by their server task. Their identity grants nothing."""
 
 
 def check_browser_headers(caller: ApiCaller, headers: Mapping[str, str]) -> None:
@@ -73,7 +78,11 @@ def check_browser_headers(caller: ApiCaller, headers: Mapping[str, str]) -> None
         raise web.HTTPForbidden(text=f"the Host header is {host!r}; this socket only accepts 'localhost'")
     if origin is not None and (not host or origin.partition("://")[2] != host):
         raise web.HTTPForbidden(text=f"the API does not accept cross-origin requests from {origin!r}")
-    # A page's images and scripts are fetched without `DatagramOrigin`.
+    check_fetch_site(headers)
+
+
+def check_fetch_site(headers: Mapping[str, str]) -> None:
+    """Raise `HTTPForbidden` for a request from another site's page, even without `Origin`, as for an image."""
     if headers.get("Sec-Fetch-Site") in ("cross-site", "same-site"):
         raise web.HTTPForbidden(text="the API does not accept cross-site requests")
 

@@ -21,9 +21,10 @@ from msgspec import Meta, Struct
 
 from swarmlet._util.channel import Channel, run_with_background
 from swarmlet.api.access.auditing import ALREADY_AUDITED
+from swarmlet.api.access.authentication import AUTHENTICATOR
 from swarmlet.api.access.callers import CALLER, ApiCaller
 from swarmlet.api.agent_context import AgentContext
-from swarmlet.api.authorization import catch_up_with_leader, get_permission_requirement
+from swarmlet.api.authorization import Permission, catch_up_with_leader, get_permission_requirement
 from swarmlet.api.problems import problem_response
 from swarmlet.api.requests import PEER, stream_response
 from swarmlet.api.schema import REGISTRY_ROOT, Problem
@@ -64,9 +65,10 @@ class ForwardedRequest(Struct, frozen=True):
     @classmethod
     def of(cls, request: web.Request, body: bytes) -> "ForwardedRequest":
         """Copy a client's request. Raises an HTTP error if it has no token, or cannot be forwarded verbatim."""
-        if "Authorization" not in request.headers:
+        if (authorization := request.app[AUTHENTICATOR].find_authorization(request.headers)) is None:
             raise web.HTTPMisdirectedRequest(text=format_voter_hint(request.app[PEER]))
         headers = {name: request.headers[name] for name in FORWARDED_HEADERS if name in request.headers}
+        headers["Authorization"] = authorization
         if not all(text.isascii() and text.isprintable() for text in (request.raw_path, *headers.values())):
             raise web.HTTPBadRequest(text="the path and the headers must be printable ASCII")
         return cls(request.method, request.raw_path, headers, body, request[CALLER].source)
@@ -237,7 +239,8 @@ def _requires_voter(request: web.Request) -> bool:
     needed = get_permission_requirement(request.match_info.handler)
     if needed is None or needed.right is None:
         return False
-    return request.method not in READ_METHODS or (
+    # A request that any viewer may make, such as for a login link, changes no cluster state.
+    return (request.method not in READ_METHODS and needed.right is not Permission.READ) or (
         needed.by_voter(request) if callable(needed.by_voter) else needed.by_voter
     )
 

@@ -1,4 +1,4 @@
-"""An in-memory connection to this agent's HTTP server, for one request forwarded by a worker.
+"""An in-memory connection to this agent's HTTP server, for one request of a worker or of the dashboard's WebSocket.
 
 The request passes through the same parser, limits, checks and audit as one from the network. The server is paused while
 the worker is not reading, and the handler is cancelled if the worker gives up.

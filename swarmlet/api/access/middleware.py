@@ -15,7 +15,7 @@ from aiohttp.typedefs import Handler
 from msgspec.structs import replace
 
 from swarmlet.api.access.authentication import AUTHENTICATOR, VIEWER
-from swarmlet.api.access.callers import CALLER, ApiCaller
+from swarmlet.api.access.callers import CALLER, TUNNELS, ApiCaller
 from swarmlet.api.access.forwarding import format_voter_hint
 from swarmlet.api.authorization import PRINCIPAL, Permission, authorize, get_permission_requirement
 from swarmlet.api.requests import PEER
@@ -32,6 +32,8 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
     if request.transport is None:
         raise ConnectionResetError
     caller = request[CALLER] = ApiCaller.from_transport(request.transport)
+    if request.task in request.app[TUNNELS]:
+        caller = request[CALLER] = replace(caller, user=None, certificate=None)
     requirement = get_permission_requirement(request.match_info.handler)
     if requirement is not None and requirement.right is None:
         return await handler(request)

@@ -64,6 +64,11 @@ class ClientTls:
         self._files, self._issued = files, ISSUED_TOKEN.fullmatch(token or "")
         self._context: ssl.SSLContext | None = None
 
+    @property
+    def uses_system_roots(self) -> bool:
+        """True if the server is verified with the system's roots, as a browser would verify it."""
+        return self._files.ca is None and not (self._issued and self._issued["pin"])
+
     def should_use_tls(self, address: str, host: str) -> bool:
         """Return True if the address should be reached over TLS.
 

@@ -1,6 +1,6 @@
-"""The CLI's side of OIDC login: the device flow (RFC 8628), refresh (RFC 6749, §6) and revocation (RFC 7009).
+"""The client side of OIDC login: the device flow (RFC 8628), refresh (RFC 6749, §6) and revocation (RFC 7009).
 
-The CLI is a public client. It does not validate the ID token; each node does. All functions raise `HttpsFailed` or
+The CLI and the dashboard are public clients. Each node validates the ID token. All functions raise `HttpsFailed` or
 `OAuthGrantRefused`.
 """
 
@@ -11,11 +11,12 @@ from collections.abc import Awaitable, Callable
 from msgspec import Struct
 
 from swarmlet._util.https import HttpsFailed, https_request
-from swarmlet.api.oidc.discovery import decode_provider_response, discover_provider
+from swarmlet.api.oidc.discovery import ProviderMetadata, decode_provider_response, discover_provider
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.model.oidc import OidcClient
 
 DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
+PENDING_CODES = ("authorization_pending", "slow_down")
 SLOW_DOWN_S = 5.0
 INTERVAL_S_MIN, WAIT_S_MAX = 0.1, 1_800.0
 FAILURES_MAX = 3
@@ -58,9 +59,7 @@ async def log_in(
 ) -> IssuedTokens:
     """Run the device flow and return the tokens. `show` tells the user where to confirm the code."""
     provider = await discover_provider(client)
-    if not (url := provider.device_authorization_endpoint):
-        raise HttpsFailed(client.issuer, "the provider does not support the device flow (RFC 8628); enable it there")
-    code = decode_provider_response(url, *await _post(client, url, scope=" ".join(client.scopes)), DeviceCode)
+    code = await request_device_code(client, provider)
     show(code)
     url, interval_s, failures = provider.token_endpoint, max(code.interval, INTERVAL_S_MIN), 0
     deadline = time.monotonic() + min(code.expires_in, WAIT_S_MAX)
@@ -69,7 +68,7 @@ async def log_in(
         try:
             response = await _post(client, url, grant_type=DEVICE_GRANT, device_code=code.device_code)
         except OAuthGrantRefused as refused:
-            if refused.code not in ("authorization_pending", "slow_down"):
+            if refused.code not in PENDING_CODES:
                 raise
             interval_s, failures = interval_s + (SLOW_DOWN_S if refused.code == "slow_down" else 0), 0
         except HttpsFailed:
@@ -79,6 +78,19 @@ async def log_in(
         else:
             return decode_provider_response(url, *response, IssuedTokens)
     raise OAuthGrantRefused("expired_token", "(the code was not confirmed in time)")
+
+
+async def request_device_code(client: OidcClient, provider: ProviderMetadata) -> DeviceCode:
+    """Start the device flow."""
+    if not (url := provider.device_authorization_endpoint):
+        raise HttpsFailed(client.issuer, "the provider does not support the device flow (RFC 8628); enable it there")
+    return decode_provider_response(url, *await _post(client, url, scope=" ".join(client.scopes)), DeviceCode)
+
+
+async def redeem_device_code(client: OidcClient, provider: ProviderMetadata, device_code: str) -> IssuedTokens:
+    """Poll for the tokens once. Until the user has confirmed, the error has one of `PENDING_CODES`."""
+    response = await _post(client, provider.token_endpoint, grant_type=DEVICE_GRANT, device_code=device_code)
+    return decode_provider_response(provider.token_endpoint, *response, IssuedTokens)
 
 
 async def refresh(client: OidcClient, refresh_token: str) -> IssuedTokens:

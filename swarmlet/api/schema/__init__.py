@@ -8,6 +8,8 @@ from pydantic import BaseModel, ConfigDict
 ROOT = "/v1/"
 REGISTRY_ROOT = "/v2/"
 """The prefix of the OCI Distribution API, which has its own specification and error format."""
+DASHBOARD_ROOT = "/ui/"
+"""The prefix of the dashboard's files and private routes."""
 DRY_RUN_PREFIX = ROOT + "dry-run/"
 """The prefix under which most write routes have a dry-run twin: see `requests.ApiRoutes.definitions`."""
 REVISION_HEADER = "Swarmlet-Revision"

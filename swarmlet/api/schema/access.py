@@ -12,6 +12,7 @@ from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.model.access import STACK_PATTERNS_MAX, AccessRole, CredentialKind, Permission, StackPattern
 
 ROOTS_PATH = "/v1/access/roots"
+TUNNEL_PATH = "/ui/tunnel"
 TTL_S, TTL_S_MAX = 30 * 86_400, 365 * 86_400
 
 
@@ -73,3 +74,13 @@ class ApiRootsView(ApiModel):
 
     certificates: list[str]
     """The root certificates in PEM."""
+
+
+class DashboardLink(ApiModel):
+    """A single-use login link, valid only at the node that created it."""
+
+    path: str = Field(pattern=r"^/ui/#login=[0-9a-f]+$")
+    """Append it to a URL of that node's API. The secret is in the fragment, which browsers do not send."""
+    ttl_s: float
+    local_url: str | None
+    """The API's URL for a browser on the node itself, or None if it does not listen on loopback."""

@@ -5,6 +5,7 @@ import { ApiError, CSRF_TOKEN_KEY, type Problem } from "./http";
 import { checkSession, session } from "./session";
 
 const SILENCE_MS_MAX = 12_000; // the agent sends a heartbeat every 5 s
+const PATH_CHARS_MAX = 4096;
 const RETRY_MS_MIN = 250;
 const RETRY_MS_MAX = 4000;
 
@@ -41,7 +42,7 @@ let deadline = 0;
 export function openChannel(channel: Channel): { sendFrame(frame: Uint8Array): void; close(): void } {
   const id = ++lastId;
   channels.set(id, channel);
-  send(JSON.stringify({ id, ...channel.command() }));
+  sendCommand(channel, id);
   return {
     sendFrame(frame) {
       const message = new Uint8Array(4 + frame.length);
@@ -55,6 +56,12 @@ export function openChannel(channel: Channel): { sendFrame(frame: Uint8Array): v
   };
 }
 
+function sendCommand(channel: Channel, id: number): void {
+  const command = channel.command();
+  // The agent closes the socket on a malformed path, and names may come from the address bar.
+  send(JSON.stringify({ id, ...command, path: command.path.replace(/[^!-~]+/g, encodeURI).slice(0, PATH_CHARS_MAX) }));
+}
+
 function send(message: string | ArrayBuffer): void {
   if (socket?.readyState === WebSocket.OPEN) socket.send(message);
 }
@@ -66,7 +73,7 @@ function connect(): void {
   socket = new WebSocket(new URL("socket", location.href).href.replace(/^http/, "ws"), protocols);
   socket.binaryType = "arraybuffer";
   deadline = Date.now() + SILENCE_MS_MAX;
-  socket.onopen = () => channels.forEach((channel, id) => send(JSON.stringify({ id, ...channel.command() })));
+  socket.onopen = () => channels.forEach(sendCommand);
   socket.onmessage = (event) => receive(event.data);
   socket.onclose = reconnect;
 }

@@ -1,0 +1,180 @@
+"""The dashboard's login links and sessions on this node.
+
+- A session stores the credential that created it, never its permissions. Every request authenticates that credential
+  again, so revocation ends the session, and a worker forwards the user's own token.
+- Its secret has two parts: an HttpOnly cookie, which scripts cannot read, and a CSRF token in localStorage. The cookie
+  alone must be worthless, because browsers send it to every port of a host, including those that tasks publish.
+- Records are encrypted under their secret, which the node does not keep. They are local, so logins need no quorum.
+"""
+
+import asyncio
+import hashlib
+import hmac
+import re
+import secrets
+import time
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import structlog
+from aiohttp import web
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from msgspec import Struct
+from msgspec.structs import replace
+
+from swarmlet._util.atomic_file import write_atomically
+from swarmlet._util.task_scope import TaskScope
+from swarmlet.api.oidc.device_flow import OAuthGrantRefused, refresh
+from swarmlet.errors import SwarmletError
+from swarmlet.model.oidc import OidcClient
+
+SESSIONS_FILE = "dashboard-sessions"
+CSRF_HEADER = "Swarmlet-Csrf"
+LINK_PREFIX, SESSION_PREFIX = "link ", "session "
+"""Prefixes of secrets, so that a link cannot be used as a session."""
+SECRET_BYTES, NONCE_BYTES = 32, 12
+RECORDS_MAX = 512
+SAVE_TIMEOUT_S = 5.0
+REFRESH_AFTER_FRACTION, REFRESH_RETRY_S = 0.75, 10.0
+log = structlog.get_logger()
+
+
+class TokenRenewal(Struct, frozen=True):
+    """How and when to renew an OIDC ID token."""
+
+    client_json: str
+    """The provider at login time. The refresh token is never sent to a provider configured later."""
+    refresh_token: str
+    interval_s: float
+    due_at: float
+
+
+class BrowserLogin(Struct, frozen=True):
+    """The credential behind a link or session: an `Authorization` header, a client certificate or a local uid."""
+
+    expires_at: float
+    authorization: str | None = None
+    certificate: bytes | None = None
+    user: int | None = None
+    origin: str = ""
+    """The page that logged in. The `Host` header cannot stand in for it, since proxies rewrite that."""
+    renewal: TokenRenewal | None = None
+
+
+class _Record(Struct, frozen=True):
+    owner: str
+    expires_at: float
+    nonce: bytes
+    ciphertext: bytes
+
+
+def read_csrf_token(headers: Mapping[str, str]) -> str | None:
+    """Return the CSRF token of a request or WebSocket handshake, or None if it is not from the dashboard."""
+    offered = re.search(r"\bcsrf\.([\w.]+)", headers.get("Sec-WebSocket-Protocol", ""))
+    return offered[1] if offered else headers.get(CSRF_HEADER)
+
+
+def format_cookie_name(csrf_token: str) -> str:
+    """Return the name of the cookie that belongs to a CSRF token."""
+    return "swarmlet-" + csrf_token.partition(".")[0]
+
+
+def read_session_secret(headers: Mapping[str, str]) -> str | None:
+    """Return the session secret that a request claims, or None if it is not from the dashboard."""
+    if (csrf_token := read_csrf_token(headers)) is None:
+        return None
+    cookies = dict(cookie.strip().partition("=")[::2] for cookie in headers.get("Cookie", "").split(";"))
+    return f"{SESSION_PREFIX}{csrf_token} {cookies.get(format_cookie_name(csrf_token))}"
+
+
+class BrowserSessions:
+    """Logins by secret, in memory and in a file."""
+
+    def __init__(self, path: Path | None) -> None:
+        """Create an empty table. Without `path`, logins end with the process."""
+        self._path, self._saving, self._scope = path, asyncio.Lock(), TaskScope("dashboard sessions")
+        self._records: dict[bytes, _Record] = {}
+        self._renewals: dict[str, asyncio.Task[None]] = {}
+
+    async def load(self, _app: web.Application) -> None:
+        """Read the file. If it is missing or damaged, users must log in again."""
+        if self._path is not None:
+            with suppress(OSError, ValueError, msgspec.DecodeError):
+                content = await asyncio.to_thread(self._path.read_bytes)
+                self._records = msgspec.msgpack.decode(content, type=dict[bytes, _Record])
+
+    async def close(self, _app: web.Application) -> None:
+        """Cancel token renewals."""
+        await self._scope.close()
+
+    def find(self, secret: str) -> BrowserLogin | None:
+        """Return the login with this secret, unless it has expired."""
+        record = self._records.get(_derive(secret, b"id"))
+        if record is not None and record.expires_at > time.time():
+            with suppress(InvalidTag, msgspec.DecodeError):
+                plaintext = AESGCM(_derive(secret, b"key")).decrypt(record.nonce, record.ciphertext, None)
+                return msgspec.msgpack.decode(plaintext, type=BrowserLogin)
+        return None
+
+    async def find_renewed(self, secret: str) -> BrowserLogin | None:
+        """Return the login with this secret, after renewing its ID token if that is due."""
+        login = self.find(secret)
+        if login is None or login.renewal is None or time.time() < login.renewal.due_at:
+            return login
+        # A refresh token may be single-use, so all requests share one renewal, which outlives them.
+        if secret not in self._renewals:
+            self._renewals[secret] = self._scope.spawn(self._renew(secret, login, login.renewal))
+            self._renewals[secret].add_done_callback(lambda _: self._renewals.pop(secret))
+        await asyncio.wait([self._renewals[secret]])
+        return self.find(secret)
+
+    async def store(self, secret: str, owner: str, login: BrowserLogin) -> None:
+        """Store a login. If the table is full, the principal with the most logins loses its oldest."""
+        nonce, now = secrets.token_bytes(NONCE_BYTES), time.time()
+        ciphertext = AESGCM(_derive(secret, b"key")).encrypt(nonce, msgspec.msgpack.encode(login), None)
+        records = self._records = {key: record for key, record in self._records.items() if record.expires_at > now}
+        records[_derive(secret, b"id")] = _Record(owner, login.expires_at, nonce, ciphertext)
+        if len(records) > RECORDS_MAX:
+            [(busiest, _)] = Counter(record.owner for record in records.values()).most_common(1)
+            del records[next(key for key, record in records.items() if record.owner == busiest)]
+        await asyncio.wait([self._scope.spawn(self._save())], timeout=SAVE_TIMEOUT_S)
+
+    async def remove(self, secret: str) -> str | None:
+        """Remove a login, and return its principal's name if it existed."""
+        if (record := self._records.pop(_derive(secret, b"id"), None)) is None:
+            return None
+        await asyncio.wait([self._scope.spawn(self._save())], timeout=SAVE_TIMEOUT_S)
+        return record.owner
+
+    async def _renew(self, secret: str, login: BrowserLogin, renewal: TokenRenewal) -> None:
+        try:
+            issued = await refresh(OidcClient.model_validate_json(renewal.client_json), renewal.refresh_token)
+        except SwarmletError as error:
+            log.info("dashboard_token_renewal_failed", error=str(error))
+            is_revoked = isinstance(error, OAuthGrantRefused) and error.code == "invalid_grant"
+            login = replace(login, expires_at=0.0) if is_revoked else login
+            renewal = replace(renewal, due_at=time.time() + REFRESH_RETRY_S)
+        else:
+            login = replace(login, authorization=f"Bearer {issued.id_token}")
+            renewal = replace(renewal, refresh_token=issued.refresh_token, due_at=time.time() + renewal.interval_s)
+        if (record := self._records.get(_derive(secret, b"id"))) is not None:  # else the user has logged out meanwhile
+            await self.store(secret, record.owner, replace(login, renewal=renewal))
+
+    async def _save(self) -> None:
+        if self._path is None:
+            return
+        async with self._saving:
+            try:
+                await asyncio.to_thread(write_atomically, self._path, msgspec.msgpack.encode(self._records))
+            except OSError as error:
+                # A full disk must not prevent logins, and an outdated file must not undo a logout.
+                log.warning("dashboard_sessions_not_saved", error=str(error))
+                await asyncio.to_thread(self._path.unlink, missing_ok=True)
+
+
+def _derive(secret: str, purpose: bytes) -> bytes:
+    return hmac.digest(purpose, secret.encode(errors="replace"), hashlib.sha256)

@@ -1,0 +1,68 @@
+"""The dashboard's static files, and the security headers of all API responses.
+
+Browsers revalidate each file by a digest of its content, so an upgrade takes effect at the next page load.
+"""
+
+import asyncio
+import gzip
+import hashlib
+from functools import lru_cache
+from pathlib import Path
+
+from aiohttp import web
+
+from swarmlet.api.access.authentication import AUTHENTICATOR
+from swarmlet.api.access.callers import CALLER
+from swarmlet.api.authorization import allow_anonymous
+from swarmlet.api.problems import NotFound
+
+STATIC = Path(__file__).with_name("static")
+MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+PAGE_HEADERS = {
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
+        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    ),
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "same-origin",
+    "Cache-Control": "no-cache",
+    "Vary": "Accept-Encoding",
+}
+routes = web.RouteTableDef()
+
+
+async def add_security_headers(_request: web.Request, response: web.StreamResponse) -> None:
+    """Keep browsers from running API responses, such as image blobs, which share the dashboard's origin."""
+    response.headers["X-Content-Type-Options"] = "nosniff"
+    response.headers.setdefault("Content-Security-Policy", "default-src 'none'; sandbox")
+
+
+@routes.get("/")
+@routes.get("/ui")
+@allow_anonymous
+async def redirect_to_dashboard(_request: web.Request) -> web.Response:
+    """Redirect with a relative URL, which keeps a proxy's path prefix."""
+    return web.Response(status=302, headers={"Location": "ui/"})
+
+
+@routes.get("/ui/")
+@routes.get(r"/ui/{file:[\w-]+\.[\w.-]+}")
+@allow_anonymous
+async def serve_file(request: web.Request) -> web.Response:
+    """Serve a built file, compressed if the client accepts gzip."""
+    request.app[AUTHENTICATOR].check_connection(request[CALLER])  # offer no login form that would leak a token
+    path = STATIC / request.match_info.get("file", "index.html")
+    try:
+        content = await asyncio.to_thread(path.read_bytes)
+    except OSError:
+        raise NotFound("the dashboard has no such file: reload the page") from None
+    headers = PAGE_HEADERS | {"ETag": f'W/"{hashlib.sha256(content).hexdigest()[:32]}"'}
+    if headers["ETag"] in request.headers.get("If-None-Match", ""):
+        return web.Response(status=304, headers=headers)
+    if "gzip" in request.headers.get("Accept-Encoding", ""):
+        content, headers["Content-Encoding"] = await asyncio.to_thread(_compress, content), "gzip"
+    media_type = MEDIA_TYPES.get(path.suffix, "text/plain")
+    return web.Response(body=content, headers=headers, content_type=media_type, charset="utf-8")
+
+
+_compress = lru_cache(32)(gzip.compress)

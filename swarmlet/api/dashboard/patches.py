@@ -1,0 +1,40 @@
+"""The difference between two responses of a listing.
+
+Items are keyed by their JSON text, so every listing works, whatever its ids, and no item is parsed. A patch is the new
+response, with each run of unchanged items replaced by its `[start, end)` in the old one.
+"""
+
+from contextlib import suppress
+
+import msgspec
+from msgspec import Raw
+
+
+def compute_patch(before: bytes, after: bytes) -> dict[str, object] | None:
+    """Return the patch from one response to the next, or None unless both are listings of objects."""
+    with suppress(msgspec.DecodeError, KeyError):
+        fields = _split_fields(after)
+        old_items = msgspec.json.decode(_split_fields(before)["items"], type=list[Raw])
+        positions = {bytes(item): position for position, item in enumerate(old_items)}
+        items: list[Raw | list[int]] = []
+        for item in msgspec.json.decode(fields["items"], type=list[Raw]):
+            if not (text := bytes(item)).startswith(b"{"):
+                return None
+            if (position := positions.get(text)) is None:
+                items.append(item)
+            elif items and isinstance(run := items[-1], list) and run[1] == position:
+                run[1] += 1
+            else:
+                items.append([position, position + 1])
+        return {**fields, "items": items}
+    return None
+
+
+def is_same_content(before: bytes, after: bytes) -> bool:
+    """Return True if two responses are equal, ignoring the store revision of a listing."""
+    old, new = _split_fields(before), _split_fields(after)
+    return old.get("items") == new["items"] if new.keys() == {"revision", "items"} else before == after
+
+
+def _split_fields(response: bytes) -> dict[str, Raw]:
+    return msgspec.json.decode(response, type=dict[str, Raw])
