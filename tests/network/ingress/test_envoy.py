@@ -69,6 +69,7 @@ async def test_plain_request_bypasses_the_data_plane_but_appears_in_its_metrics(
     async with a_service() as web, an_ingress(rule, to=[web.address]) as served:
         served.ingress.canaries.poll({"0": 0.0})
         lies = "X-Forwarded-For: 6.6.6.6", "X_Real_IP: 6.6.6.6", "X-Request-Id: 6.6.6.6", "Forwarded: for=6.6.6.6"
+        lies += ("X.Forwarded.For: 6.6.6.6",)
         await served.ask(a_request("/a.css?v=1", "GET", HOST, *lies, "X-Forwarded-Proto: https"), b"ok")
 
         assert served.proxy.counters.accepted == 0

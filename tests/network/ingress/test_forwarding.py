@@ -4,6 +4,7 @@ import re
 from ipaddress import ip_network
 
 from swarmlet.network.ingress.forwarding import ClientInfo, resolve_forwarding
+from tests.network.ingress.ingress_builders import a_request, a_rule, a_service, an_ingress
 
 PROXIES = [ip_network("10.0.0.0/8")]
 HOST = b"shop.example.org"
@@ -73,3 +74,10 @@ def test_ipv6_addresses_are_quoted() -> None:
 def test_request_ids_are_unique() -> None:
     client = ClientInfo("192.0.2.1", is_secure=True, port=443)
     assert len({resolve_forwarding(client, HOST, {}, ()).request_id for _ in range(100)}) == 100
+
+
+async def test_spellings_that_cgi_or_php_take_for_a_forwarding_header_are_dropped() -> None:
+    forged = "X_Forwarded_For: 6.6.6.6", "X.Forwarded.For: 6.6.6.6", "X-Real.IP: 6.6.6.6"
+    async with a_service() as web, an_ingress(a_rule(), to=[web.address]) as served:
+        await served.ask(a_request("/", "GET", HOST.decode(), *forged), b"ok")
+        assert b"6.6.6.6" not in web.asked[0]

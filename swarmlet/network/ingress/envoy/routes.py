@@ -33,6 +33,8 @@ assert not re.fullmatch(CANONICAL_PATH, challenges.PATH.decode())
 LABEL, ANY_PORT = "[a-z0-9-]+", "(:[0-9]{1,5})?"
 DASHES_MAX = 4
 """Limit for header names that a rule replaces, because Envoy must remove every spelling with underscores."""
+STRIPPED_BY_ENVOY = frozenset(name for name in STRIPPED_REQUEST_HEADERS if not (b"." in name and b"cert" in name))
+"""Every route lists these, so the 276 dotted spellings of the client certificate headers are left out."""
 CLIENT = "%DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT%"
 SET_BY_ENVOY = frozenset({"x-request-id", "x-forwarded-proto"})
 DIRECT_FIELDS = (
@@ -154,7 +156,7 @@ class _RouteBuilder:
             action["regex_rewrite"] = {"pattern": {"regex": f"^{re.escape(prefix)}/?"}, "substitution": "/"}
             forwarding_headers["x-forwarded-prefix"] = prefix
         request_edits, response_edits = _escape_headers(rule.request_headers), _escape_headers(rule.response_headers)
-        removed = STRIPPED_REQUEST_HEADERS | header_name_variants(
+        removed = STRIPPED_BY_ENVOY | header_name_variants(
             frozenset(name.replace("_", "-").encode() for name in request_edits)
         )
         metadata = {"route": rule.host + rule.path, "service": rule.service, "limit": f"{rule.response_timeout_s:g}"}
