@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 import structlog
 from typing_extensions import override
 
-from swarmlet._util.waiting import sleep_until_next_interval
+from swarmlet._util.waiting import sleep_until_next_interval, subscribe_to_signals
 from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.network import NetworkComponent
@@ -58,6 +58,10 @@ class UpgradesComponent(AgentComponent):
 
     async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
         while True:
+            with subscribe_to_signals(self._cluster.consensus.replica.changed) as changed:
+                while self._cluster.state.upgrade is None:
+                    await changed.wait()
+                    changed.clear()
             await sleep_until_next_interval(INTERVAL_S)
             try:
                 await step()
