@@ -5,8 +5,9 @@ On a host without systemd, or if it does not respond in time, each query returns
 
 import asyncio
 import os
-from asyncio.subprocess import DEVNULL, PIPE
 from pathlib import Path
+
+from swarmlet._util.child_process import run_child
 
 QUERY_TIMEOUT_S = 5.0
 BOOTED_WITH_SYSTEMD, JOURNAL_SOCKET = Path("/run/systemd/system"), Path("/run/systemd/journal/socket")
@@ -35,16 +36,7 @@ async def has_logged_oom_kill(unit: str, since: float) -> bool:
 
 async def _output_of(*argv: str) -> str:
     try:
-        process = await asyncio.create_subprocess_exec(*argv, stdin=DEVNULL, stdout=PIPE, stderr=DEVNULL)
+        _, output = await run_child(argv, QUERY_TIMEOUT_S)
     except OSError:
         return ""
-    try:
-        async with asyncio.timeout(QUERY_TIMEOUT_S):
-            output, _ = await process.communicate()
-    except TimeoutError:
-        return ""
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
-    return output.decode(errors="replace").strip()
+    return output.strip()

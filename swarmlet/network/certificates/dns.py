@@ -4,14 +4,14 @@ The program is called like lego's exec provider (https://go-acme.github.io/lego/
 NAME VALUE`. It must exit once the record has propagated or been removed.
 """
 
-import asyncio
-from asyncio.subprocess import DEVNULL, PIPE, STDOUT
+from asyncio.subprocess import STDOUT
 from collections.abc import Iterable
 from hashlib import sha256
 from pathlib import Path
 
 import structlog
 
+from swarmlet._util.child_process import run_child
 from swarmlet.cluster.pki.host_certificates import base64_url
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.model.certificates import Challenge, ChallengeType
@@ -55,20 +55,11 @@ class DnsChallengeRecords:
         name = f"_acme-challenge.{challenge.name.removeprefix(WILDCARD)}."
         value = base64_url(sha256(challenge.answer.encode()).digest())
         try:
-            process = await asyncio.create_subprocess_exec(
-                self._program, action, name, value, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT
-            )
-        except OSError as error:
-            raise DnsChallengeFailed(f"{self._program} can't be started: {error.strerror}") from error
-        try:
-            async with asyncio.timeout(PROGRAM_TIMEOUT_S):
-                output, _ = await process.communicate()
+            status, output = await run_child((self._program, action, name, value), PROGRAM_TIMEOUT_S, stderr=STDOUT)
         except TimeoutError:
             raise DnsChallengeFailed(f"{self._program} timed out") from None
-        finally:
-            if process.returncode is None:
-                process.kill()
-                await process.wait()
-        if process.returncode:
-            last = escape_unprintable(output.decode(errors="replace").strip().rpartition("\n")[2])[:OUTPUT_CHARS_MAX]
-            raise DnsChallengeFailed(f"{self._program} {action} exited with status {process.returncode}: {last}")
+        except OSError as error:
+            raise DnsChallengeFailed(f"{self._program} can't be started: {error.strerror}") from error
+        if status:
+            last = escape_unprintable(output.strip().rpartition("\n")[2])[:OUTPUT_CHARS_MAX]
+            raise DnsChallengeFailed(f"{self._program} {action} exited with status {status}: {last}")

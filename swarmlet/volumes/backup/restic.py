@@ -17,8 +17,10 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, supp
 from datetime import datetime
 from functools import partial
 from pathlib import Path
+from subprocess import PIPE
 from typing import NamedTuple
 
+from swarmlet._util.child_process import ChildProcess, start_child
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.model.backups import RepositoryAccess
 from swarmlet.volumes.backup.core.methods import BackupFailed
@@ -108,7 +110,6 @@ class Restic:
         arguments = ("backup", "--json", "--quiet", "--stdin", f"--stdin-filename={name}", f"--host={host}")
         async with self._start(arguments, STALL_TIMEOUT_S) as (process, deadline):
             stdin, stdout = process.stdin, process.stdout
-            assert stdin and stdout
 
             async def write(chunk: bytes) -> None:
                 nonlocal size_bytes
@@ -134,7 +135,6 @@ class Restic:
         """Pass the file that `store_stream` stored to `write`. It is complete only if this returns."""
         loop = asyncio.get_running_loop()
         async with self._start(("dump", "--no-lock", snapshot, f"/{name}"), STALL_TIMEOUT_S) as (process, deadline):
-            assert process.stdout
             while chunk := await process.stdout.read(CHUNK_BYTES):
                 deadline.reschedule(None)  # the reader has its own deadline
                 await write(chunk)
@@ -152,7 +152,6 @@ class Restic:
     async def run(self, *arguments: str, timeout_s: float = QUICK_TIMEOUT_S) -> bytes:
         """Run a command that takes no input, and return its output."""
         async with self._start(arguments, timeout_s) as (process, _):
-            assert process.stdout
             return await _read_bounded(process.stdout, LISTING_BYTES_MAX)
 
     @contextmanager
@@ -208,42 +207,28 @@ class Restic:
     @asynccontextmanager
     async def _start(
         self, arguments: Collection[str], timeout_s: float
-    ) -> AsyncIterator[tuple[asyncio.subprocess.Process, asyncio.Timeout]]:
+    ) -> AsyncIterator[tuple[ChildProcess, asyncio.Timeout]]:
         """Start restic, and check its exit status when the block ends. If the block fails, restic is killed."""
-        command, pipe = f"restic {next(iter(arguments))}", asyncio.subprocess.PIPE
+        command = f"restic {next(iter(arguments))}"
         if shutil.which("restic") is None:
             raise BackupFailed("restic is not installed: run 'apt-get install restic' on every node")
         self._take_ssh_errors()  # of an earlier command
-        process = await asyncio.create_subprocess_exec(
-            *("setpriv", "--pdeathsig", "KILL", "restic", *self._options(), *arguments),
-            env={"PATH": os.environ.get("PATH", os.defpath), **self.environment},
-            stdin=pipe,
-            stdout=pipe,
-            stderr=pipe,
-        )
-        assert process.stdin and process.stdout and process.stderr
-        errors = asyncio.create_task(_read_bounded(process.stderr, ERROR_BYTES_MAX))
-        try:
-            async with asyncio.timeout(timeout_s) as deadline:
-                yield process, deadline
-                if status := await process.wait():
-                    output = await errors
-                    cause = (
-                        " ".join((self._take_ssh_errors() + output).decode(errors="replace").split())
-                        or f"exit status {status}"
-                    )
-                    raise BackupFailed(f"{command} failed: {escape_unprintable(self._redact(cause))}")
-        except TimeoutError:
-            raise BackupFailed(f"{command} made no progress for {timeout_s:g} s") from None
-        finally:
-            with suppress(ProcessLookupError):
-                process.kill()  # before its input closes, which it would take for the end of a dump
-            process.stdin.close()
-            errors.cancel()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(10):
-                    await _read_bounded(process.stdout, 0)  # `wait` also waits for the pipes
-                    await process.wait()
+        argv = ("setpriv", "--pdeathsig", "KILL", "restic", *self._options(), *arguments)
+        environment = {"PATH": os.environ.get("PATH", os.defpath), **self.environment}
+        async with start_child(argv, env=environment, stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:
+            errors = asyncio.create_task(_read_bounded(process.stderr, ERROR_BYTES_MAX))
+            try:
+                async with asyncio.timeout(timeout_s) as deadline:
+                    yield process, deadline
+                    if status := await process.wait():
+                        output = await errors
+                        words = (self._take_ssh_errors() + output).decode(errors="replace").split()
+                        cause = " ".join(words) or f"exit status {status}"
+                        raise BackupFailed(f"{command} failed: {escape_unprintable(self._redact(cause))}")
+            except TimeoutError:
+                raise BackupFailed(f"{command} made no progress for {timeout_s:g} s") from None
+            finally:
+                errors.cancel()
 
 
 def locate(access: RepositoryAccess, path: str) -> RepositoryAccess:

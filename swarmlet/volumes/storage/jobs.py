@@ -8,12 +8,14 @@ import asyncio
 import json
 import os
 import socket
+import subprocess
 import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from swarmlet._util.child_process import ChildProcess
 from swarmlet.errors import escape_unprintable
 from swarmlet.volumes.storage.errors import StorageError
 from swarmlet.volumes.storage.helper import MESSAGE_BYTES_MAX, SOCKET_NAME
@@ -72,7 +74,7 @@ class HelperClient:
 
     def __init__(self, directory: Path, launcher: Sequence[str] = ()) -> None:
         self._directory, self._launcher = directory, launcher
-        self._child: asyncio.subprocess.Process | None = None
+        self._child: ChildProcess | None = None
         self._lifeline = ExitStack()
         self._connecting = asyncio.Lock()
         self._is_closed = False
@@ -149,13 +151,15 @@ class HelperClient:
         with _new_socket() as listener, their_lifeline:
             listener.bind(address)
             listener.listen(socket.SOMAXCONN)
-            self._child = await asyncio.create_subprocess_exec(
-                *self._launcher,
-                *(sys.executable, "-P", "-m", "swarmlet.volumes.storage.helper", str(self._directory), "--child"),
+            helper = (sys.executable, "-P", "-m", "swarmlet.volumes.storage.helper", str(self._directory), "--child")
+            # Not `start_child`: the helper must never be killed. It exits by itself when the lifeline closes.
+            process = subprocess.Popen(  # noqa: ASYNC220
+                (*self._launcher, *helper),
                 stdin=listener.fileno(),
                 stdout=their_lifeline.fileno(),
                 start_new_session=True,
             )
+            self._child = ChildProcess(process, streams={})
 
 
 def _new_socket() -> socket.socket:

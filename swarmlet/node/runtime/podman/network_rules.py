@@ -8,15 +8,13 @@ The rules are read with `nft`. Nothing is done if `nft` is missing, or if it rep
 has joined (another firewall backend holds them).
 """
 
-import asyncio
 import re
-import subprocess
 from collections.abc import Callable, Collection, Mapping
 from ipaddress import ip_address, ip_network
-from subprocess import DEVNULL
 
 import structlog
 
+from swarmlet._util.child_process import run_child
 from swarmlet.node.runtime.interface import FirewallRulesLost
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
@@ -99,11 +97,8 @@ def has_outbound_rules(ruleset: str, subnet: str) -> bool:
 
 
 async def _ruleset() -> str | None:
-    # In a thread, because uvloop starts a child with a full fork(), which can stall the event loop for 100 ms.
     try:
-        output = await asyncio.to_thread(
-            subprocess.check_output, LIST_RULESET, stdin=DEVNULL, stderr=DEVNULL, timeout=NFT_TIMEOUT_S
-        )
-    except (OSError, subprocess.SubprocessError):
+        status, output = await run_child(LIST_RULESET, NFT_TIMEOUT_S)
+    except OSError:
         return None
-    return output.decode(errors="replace")
+    return output if status == 0 else None

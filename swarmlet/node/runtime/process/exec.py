@@ -10,9 +10,10 @@ import errno
 import os
 import secrets
 import signal
-from asyncio.subprocess import DEVNULL, PIPE, STDOUT, Process
+from asyncio.subprocess import PIPE, STDOUT
 from typing import Any
 
+from swarmlet._util.child_process import ChildProcess, start_child
 from swarmlet.node.runtime.interface import EXEC_OUTPUT_BYTES_MAX, ExecResult, ExecTimedOut, RuntimeUnavailable
 from swarmlet.node.runtime.process.command import resolve_uid_gid
 from swarmlet.node.runtime.processes import EXEC_TAG_VARIABLE, kill_tagged_processes
@@ -32,51 +33,48 @@ async def run_in_task_environment(
     account = resolve_uid_gid(user)
     identity: dict[str, Any] = {"user": account[0], "group": account[1], "extra_groups": []} if account else {}
     name = secrets.token_hex(8)
-    try:
-        process = await asyncio.create_subprocess_exec(
-            *argv,
-            env={**environment, EXEC_TAG_VARIABLE: name},
-            cwd=working_dir,
-            stdin=DEVNULL,
-            stdout=PIPE,
-            stderr=STDOUT,
-            start_new_session=True,
-            **identity,
-        )
-    except asyncio.CancelledError:
-        await asyncio.to_thread(kill_tagged_processes, name)  # it may already have started
-        raise
-    except FileNotFoundError as error:
-        return ExecResult(NOT_FOUND, f"{error.filename}: {error.strerror}")
-    except OSError as error:
-        if error.errno in RESOURCE_EXHAUSTION_ERRNOS:
-            raise RuntimeUnavailable("process", f"{argv[0]} can't be started: {error.strerror}") from None
-        return ExecResult(CANNOT_RUN, f"{error.filename}: {error.strerror}")
+    starting = start_child(
+        argv,
+        env={**environment, EXEC_TAG_VARIABLE: name},
+        cwd=working_dir,
+        stdout=PIPE,
+        stderr=STDOUT,
+        start_new_session=True,
+        **identity,
+    )
+    async with contextlib.AsyncExitStack() as cleanup:
+        try:
+            process = await cleanup.enter_async_context(starting)
+        except FileNotFoundError as error:
+            return ExecResult(NOT_FOUND, f"{error.filename}: {error.strerror}")
+        except OSError as error:
+            if error.errno in RESOURCE_EXHAUSTION_ERRNOS:
+                raise RuntimeUnavailable("process", f"{argv[0]} can't be started: {error.strerror}") from None
+            return ExecResult(CANNOT_RUN, f"{error.filename}: {error.strerror}")
+        try:
+            return await _wait_for_result(process, name, timeout_s)
+        except TimeoutError:
+            raise ExecTimedOut(argv, timeout_s) from None
+
+
+async def _wait_for_result(process: ChildProcess, name: str, timeout_s: float) -> ExecResult:
+    """Wait for the command, and then kill what remains of its process group."""
     is_over = False
     try:
         async with asyncio.timeout(timeout_s):
             output = await _output(process)
             exit_code = await process.wait()
         is_over = True
-    except TimeoutError:
-        raise ExecTimedOut(argv, timeout_s) from None
     finally:
         if not is_over:  # timed out or cancelled
             await asyncio.to_thread(kill_tagged_processes, name)
-        await _kill_group(process)
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
     return ExecResult(exit_code if exit_code >= 0 else 128 - exit_code, output.decode(errors="replace"))
 
 
-async def _output(process: Process) -> bytes:
-    assert process.stdout is not None
+async def _output(process: ChildProcess) -> bytes:
     output = bytearray()
     while data := await process.stdout.read(EXEC_OUTPUT_BYTES_MAX):
         output += data[: EXEC_OUTPUT_BYTES_MAX - len(output)]
     return bytes(output)
-
-
-async def _kill_group(process: Process) -> None:
-    """Kill what remains of the command's process group, which also closes its pipe."""
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(process.pid, signal.SIGKILL)
-    await process.wait()

@@ -1,0 +1,90 @@
+"""Child processes that start without stalling the event loop.
+
+uvloop implements `asyncio.create_subprocess_exec` with fork(2), which copies the agent's page tables and can take over
+100 ms. `subprocess.Popen` uses vfork(2) instead, unless it has to change the user.
+"""
+
+import asyncio
+import os
+import socket
+import subprocess
+from collections.abc import AsyncIterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from subprocess import DEVNULL, PIPE
+from typing import Any
+
+KILL_TIMEOUT_S = 10.0
+"""How long to wait for a killed child, which may be stuck in the kernel, as on a hung mount."""
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+class ChildProcess:
+    """A running child. Only the streams that were requested with `PIPE` exist."""
+
+    def __init__(self, process: subprocess.Popen[bytes], streams: dict[str, Streams]) -> None:
+        self._process, self._streams, self.pid = process, streams, process.pid
+
+    @property
+    def stdin(self) -> asyncio.StreamWriter:
+        """The child's standard input."""
+        return self._streams["stdin"][1]
+
+    @property
+    def stdout(self) -> asyncio.StreamReader:
+        """The child's standard output."""
+        return self._streams["stdout"][0]
+
+    @property
+    def stderr(self) -> asyncio.StreamReader:
+        """The child's standard error."""
+        return self._streams["stderr"][0]
+
+    async def wait(self) -> int:
+        """Wait for the child to exit, and return its status, or the negated number of the signal that killed it."""
+        if self._process.poll() is None:
+            loop, exited, pidfd = asyncio.get_running_loop(), asyncio.Event(), os.pidfd_open(self.pid)
+            try:
+                loop.add_reader(pidfd, exited.set)
+                await exited.wait()
+            finally:
+                loop.remove_reader(pidfd)
+                os.close(pidfd)
+        return self._process.wait()
+
+
+@asynccontextmanager
+async def start_child(
+    argv: Sequence[str | os.PathLike[str]], *, line_bytes_max: int = 1 << 16, **options: Any
+) -> AsyncIterator[ChildProcess]:
+    """Start a program, and kill it if it still runs when the block ends. Raises `OSError` if it cannot start.
+
+    `options` are those of `subprocess.Popen`; standard input is empty by default. The child is killed before its input
+    closes, so it never mistakes an aborted input for a complete one.
+    """
+    options.setdefault("stdin", DEVNULL)
+    streams: dict[str, Streams] = {}
+    with ExitStack() as our_ends:
+        with ExitStack() as their_ends:
+            for name in ("stdin", "stdout", "stderr"):
+                if options.get(name) == PIPE:
+                    ours, theirs = socket.socketpair()
+                    options[name] = their_ends.enter_context(theirs).fileno()
+                    streams[name] = await asyncio.open_unix_connection(sock=ours, limit=line_bytes_max)
+                    our_ends.callback(streams[name][1].close)
+            # Not in a thread: a parent-death signal fires when the thread that started the child ends.
+            process = subprocess.Popen(argv, **options)  # noqa: ASYNC220
+        child = ChildProcess(process, streams)
+        try:
+            yield child
+        finally:
+            process.kill()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(KILL_TIMEOUT_S):
+                    await child.wait()
+
+
+async def run_child(argv: Sequence[str | os.PathLike[str]], timeout_s: float, stderr: int = DEVNULL) -> tuple[int, str]:
+    """Run a trusted program, and return its exit status and output. Raises `OSError`, including `TimeoutError`."""
+    async with start_child(argv, stdout=PIPE, stderr=stderr) as child, asyncio.timeout(timeout_s):
+        output = await child.stdout.read()
+        return await child.wait(), output.decode(errors="replace")
