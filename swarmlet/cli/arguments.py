@@ -24,6 +24,7 @@ OPTION_BY_FIELD = {
 }  # fmt: skip
 """Command-line options, by the request field that they set."""
 FORMAT_HINTS = {
+    "registry": "expected a host and an optional path, like ghcr.io/acme",
     "issuer": "expected a URL that begins with https://",
     "name": "use lower-case letters, digits and '-'",
     "stacks": "expected one name or pattern, like 'shop-*'; repeat the option for more",

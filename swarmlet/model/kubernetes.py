@@ -26,7 +26,7 @@ class ExportOptions(_Record):
     certificate_issuer: _ObjectName = ""
     """The name of a cert-manager ClusterIssuer."""
     allow_unprotected: bool = False
-    """Also export the routes, ports and workloads that lose their protection in Kubernetes."""
+    """Also export the routes and workloads that lose their protection in Kubernetes."""
 
 
 class NoteSeverity(StrEnum):

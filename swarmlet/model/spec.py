@@ -7,7 +7,7 @@ only starts or stops tasks, while changing the template replaces them. Times are
 import hashlib
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import Annotated, Any, Literal
 
@@ -249,6 +249,23 @@ def parse_healthcheck_test(test: Sequence[str]) -> tuple[str, ...] | None:
         case ("CMD", program, *_) if program:
             return tuple(test[1:])
     raise ValueError(f"invalid health check test: {test!r:.200}")
+
+
+_TIMINGS = {
+    "Interval": "interval_s",
+    "Timeout": "timeout_s",
+    "StartPeriod": "start_period_s",
+    "StartInterval": "start_interval_s",
+}
+"""HEALTHCHECK timing fields. Values are in nanoseconds, and 0 means unset."""
+
+
+def parse_declared_health_check(declared: Mapping[str, Any]) -> HealthCheck | None:
+    """Parse the `Healthcheck` of an image's configuration. Raises `TypeError` or `ValueError`."""
+    command = parse_healthcheck_test(declared.get("Test") or ["NONE"])
+    timings = {field: declared[key] / 1e9 for key, field in _TIMINGS.items() if declared.get(key)}
+    retries = {"retries": declared["Retries"]} if declared.get("Retries") else {}
+    return HealthCheck(probe=CommandProbe(argv=command), **timings, **retries) if command else None
 
 
 class ImageHealthCheck(FrozenModel):

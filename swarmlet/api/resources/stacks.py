@@ -8,7 +8,7 @@ from aiohttp import web
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import Permission, PermissionScope, principal_of, requires_permission
 from swarmlet.api.deploy.workflow import Deployment
-from swarmlet.api.queries import ReadQuery
+from swarmlet.api.queries import Flag, Query, ReadQuery
 from swarmlet.api.requests import (
     PEER,
     PLAN_PATH,
@@ -18,6 +18,7 @@ from swarmlet.api.requests import (
     json_response,
     note_for_audit,
     parse_body,
+    parse_query,
     read_cluster_snapshot,
     respond_with_plan,
 )
@@ -27,11 +28,9 @@ from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest, PlanView, StackRemovalReply, StackView
 from swarmlet.api.service_views import service_views
 from swarmlet.model.ids import StackName
-from swarmlet.model.spec import StackSpec
+from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.stacks import commands as stacks
-from swarmlet.workloads.controllers.stacks.commands import services_of_stack
-from swarmlet.workloads.secrets.templates import decrypt_spec
 
 YAML_TYPES = ("application/yaml", "application/x-yaml", "text/yaml")
 DEPLOY_BODY = (DeployRequest, *YAML_TYPES)
@@ -109,24 +108,20 @@ def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
     return StackView.from_sources(stored.value, revision=stored.revision, state=state, services=services)
 
 
-@routes.get("/v1/stacks/{stack}/export/kubernetes", query=ReadQuery, returns=ExportView)
+class ExportQuery(Query, ExportOptions):
+    """The properties of the target cluster."""
+
+    allow_unprotected: Flag = False
+
+
+@routes.get("/v1/stacks/{stack}/export/kubernetes", query=(ReadQuery, ExportQuery), returns=ExportView)
 @requires_permission(Permission.INSPECT, PermissionScope.STACK, by_voter=True)
 async def export_kubernetes(request: web.Request) -> web.Response:
     """Export a stack as Kubernetes manifests, without secret values."""
+    from swarmlet.api.kubernetes_export import export_stack  # imported lazily to save memory: exports are rare
+
     snapshot = await read_cluster_snapshot(request)
     name = StackName(request.match_info["stack"])
     require_stack(snapshot.state, name)
-    state, vault = snapshot.state, request.app[PEER].vault
-    services = (
-        decrypt_spec(state, vault, id_, service.value.spec) for id_, service in services_of_stack(state, name).items()
-    )
-    spec = StackSpec(name=name, services={service.name: service for service in services})
-    return json_response(await asyncio.to_thread(_exported, spec), snapshot.state.revision)
-
-
-def _exported(spec: StackSpec) -> ExportView:
-    # Imported lazily to save memory: exports are rare.
-    from swarmlet.workloads.kubernetes import export_to_kubernetes, render_export_yaml
-
-    exported = export_to_kubernetes(spec, reveal=False)
-    return ExportView.from_sources(exported, stack=spec.name, text=render_export_yaml(exported))
+    view = await export_stack(request.app[PEER], snapshot, name, parse_query(request, ExportQuery))
+    return json_response(view, snapshot.state.revision)

@@ -2,10 +2,11 @@
 
 from typing import Any
 
-from pydantic import Field
-
 from swarmlet.api.schema import ApiModel
 from swarmlet.model.kubernetes import ExportedFile, ExportedImage, ExportedVolume, ExportNote
+
+INSPECTION_TIMEOUT_S = 240.0
+"""How long an export may read images. It reports the remaining ones as not inspected."""
 
 
 class ExportView(ApiModel):
@@ -18,6 +19,6 @@ class ExportView(ApiModel):
     """The objects, without a namespace, in the order in which to apply them."""
     notes: list[ExportNote]
     """Sorted by severity."""
-    images: list[ExportedImage] = Field(default_factory=list)
-    files: list[ExportedFile] = Field(default_factory=list)
-    volumes: list[ExportedVolume] = Field(default_factory=list)
+    images: list[ExportedImage]
+    files: list[ExportedFile]
+    volumes: list[ExportedVolume]

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from enum import StrEnum
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from typing import Annotated
 
@@ -14,6 +15,7 @@ from swarmlet.api.schema import ApiModel
 from swarmlet.api.schema.kubernetes import ExportView
 from swarmlet.api.schema.volume_backups import DEFAULT_REPOSITORY, StackRestoreRequest
 from swarmlet.api.schema.volumes import VolumeView
+from swarmlet.cli.arguments import translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.compose_files import (
     FilesOption,
@@ -40,6 +42,7 @@ from swarmlet.cli.output import (
 from swarmlet.cli.volume_operations import MANAGED_CLASSES, confirm_data_loss, describe_removal, remove_volumes
 from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, poll_until_timeout, wait_converged, wait_removed
 from swarmlet.errors import ActionFailed
+from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.workloads.compose import (
     ComposeError,
     ComposeSource,
@@ -259,32 +262,51 @@ def export(
     ] = None,
     files: FilesOption = None,
     profile: ProfilesOption = None,
+    registry: Annotated[str, typer.Option(metavar="PREFIX", help="Name all images as copies in this registry.")] = "",
+    storage_class: Annotated[str, typer.Option(metavar="NAME", help="The StorageClass, if not the default.")] = "",
+    ingress_class: Annotated[str, typer.Option(metavar="NAME", help="The IngressClass, if not the default.")] = "",
+    certificate_issuer: Annotated[str, typer.Option(metavar="NAME", help="A cert-manager ClusterIssuer.")] = "",
+    allow_unprotected: Annotated[
+        bool, typer.Option("--allow-unprotected", help="Include routes and workloads that lose their protection.")
+    ] = False,
 ) -> None:
     """Export a stack as Kubernetes manifests.
 
-    Exports the deployed STACK, or Compose files if -f is given or STACK is not. Only an export of files includes the
-    values of secrets. Settings without an equivalent are listed at the top and on standard error.
+    Exports the deployed STACK, or Compose files if -f is given or STACK is not. An export of files includes the values
+    of secrets, but cannot inspect images. Settings that break, open access or differ are listed at the top and on
+    standard error.
     """
+    with translate_validation_errors():
+        options = ExportOptions(
+            registry=registry,
+            storage_class=storage_class,
+            ingress_class=ingress_class,
+            certificate_issuer=certificate_issuer,
+            allow_unprotected=allow_unprotected,
+        )
     if stack is not None and not files:
-        view = connect().stacks.export_kubernetes(stack)
+        view = connect().stacks.export_kubernetes(stack, options)
     else:
-        view = _export_compose_files(stack, files or find_default_compose_files(), profile or [])
+        view = _export_compose_files(stack, files or find_default_compose_files(), profile or [], options)
     if print_if_machine_readable(view):
         return
-    for note in view.notes:
-        print(f"note: {note}", file=sys.stderr)
+    for line in takewhile(lambda line: line.startswith("# "), view.text.splitlines()):
+        print(line.removeprefix("# "), file=sys.stderr)
     print(view.text, end="")
 
 
-def _export_compose_files(stack: str | None, paths: list[Path], profiles: list[str]) -> ExportView:
+def _export_compose_files(
+    stack: str | None, paths: list[Path], profiles: list[str], options: ExportOptions
+) -> ExportView:
     from swarmlet.model.revision_links import link_service_revisions
     from swarmlet.workloads.kubernetes import export_to_kubernetes, render_export_yaml
+    from swarmlet.workloads.kubernetes.facts import ClusterFacts
 
     stack, given = read_compose_files(paths, profiles, stack=stack)
     parsed = parse_stack(stack, given)
     for warning in parsed.warnings:
         print(f"warning: {warning}", file=sys.stderr)
-    exported = export_to_kubernetes(link_service_revisions(parsed.spec), reveal=True)
+    exported = export_to_kubernetes(link_service_revisions(parsed.spec), options, ClusterFacts())
     return ExportView.from_sources(exported, stack=parsed.spec.name, text=render_export_yaml(exported))
 
 

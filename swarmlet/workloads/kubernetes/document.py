@@ -5,14 +5,15 @@ In environment variables, commands, arguments and probe commands, Kubernetes exp
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import yaml
 from msgspec import Struct, field
 
-from swarmlet.model.kubernetes import ExportNote, NoteSeverity
+from swarmlet.model.kubernetes import ExportedFile, ExportedImage, ExportedVolume, ExportNote, NoteSeverity
 
+BREAKS, OPENS, DIFFERS = NoteSeverity.BREAKS, NoteSeverity.OPENS, NoteSeverity.DIFFERS
 Document = dict[str, Any]
 """A Kubernetes manifest, or a part of one, ready for serialization."""
 
@@ -21,25 +22,39 @@ class ExportNotes(Struct, frozen=True):
     """The export notes of one service, without duplicates."""
 
     service: str
-    found: dict[ExportNote, None] = field(default_factory=dict)
+    found: dict[tuple[NoteSeverity, str, str], None] = field(default_factory=dict)
 
-    def add(self, key: str, message: str) -> None:
+    def add(self, key: str, message: str, severity: NoteSeverity = DIFFERS) -> None:
         """Add a note about a Compose key, unless the same note exists."""
-        self.found.setdefault(
-            ExportNote(severity=NoteSeverity.DIFFERS, services=(self.service,), key=key, message=message)
-        )
+        self.found.setdefault((severity, key, message))
 
-    def add_if(self, condition: object, key: str, message: str) -> None:
+    def add_if(self, condition: object, key: str, message: str, severity: NoteSeverity = DIFFERS) -> None:
         """Add a note about a Compose key if `condition` is truthy."""
         if condition:
-            self.add(key, message)
+            self.add(key, message, severity)
 
 
 class KubernetesExport(Struct, frozen=True):
-    """The result of a Kubernetes export: the manifests, and notes on what they cannot express."""
+    """The manifests, notes on what they cannot express, and the content that must be copied for them."""
 
     documents: tuple[Document, ...]
     notes: tuple[ExportNote, ...]
+    images: tuple[ExportedImage, ...]
+    files: tuple[ExportedFile, ...]
+    volumes: tuple[ExportedVolume, ...]
+
+
+def merge_notes(collected: Iterable[ExportNotes]) -> tuple[ExportNote, ...]:
+    """Combine the equal notes of different services, and sort all notes by severity and key."""
+    services: dict[tuple[NoteSeverity, str, str], list[str]] = {}
+    for notes in collected:
+        for note in notes.found:
+            services.setdefault(note, []).append(notes.service)
+    merged = (
+        ExportNote(severity=severity, services=tuple(sorted(filter(None, names))), key=key, message=message)
+        for (severity, key, message), names in services.items()
+    )
+    return tuple(sorted(merged, key=lambda note: (list(NoteSeverity).index(note.severity), note.key)))
 
 
 def omit_empty(**fields: Any) -> Document:
@@ -76,10 +91,20 @@ def render_export_yaml(exported: KubernetesExport) -> str:
 
 
 def _lines(exported: KubernetesExport) -> Iterator[str]:
-    if exported.notes:
-        yield "# Not expressible in these manifests:\n"
-    for note in exported.notes:
-        yield "".join(f"# {line}\n" for line in str(note).splitlines())
+    sections = {
+        level.title(): [str(note) for note in exported.notes if note.severity is level] for level in NoteSeverity
+    }
+    sections["Copy before you apply"] = [
+        *(f"image {image.source} to {image.target}" for image in exported.images if image.source != image.target),
+        *(
+            f"{f.source_kind} {f'{f.source} {f.path}'.strip()} to {f.kind} {f.name}, key {f.key}"
+            for f in exported.files
+        ),
+        *(f"volume {v.volume} to claim {v.claim}, directory {v.sub_path}" for v in exported.volumes if v.claim),
+    ]
+    for title, entries in sections.items():
+        yield f"# {title}:\n" if entries else ""
+        yield from (f"#   {line}\n" for entry in entries for line in entry.splitlines())
     for document in exported.documents:
         yield "---\n"
         yield yaml.dump(document, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120)

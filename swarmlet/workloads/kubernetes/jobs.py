@@ -9,9 +9,12 @@ case, and `L` and `#` are unsupported. If both day fields are restricted and one
 requires both to match, like Debian's cron, whereas Kubernetes accepts either.
 """
 
+import json
+
 from swarmlet.model.service.job import ConcurrencyPolicy, JobPolicy
 from swarmlet.model.spec import RestartCondition, ServiceMode
-from swarmlet.workloads.kubernetes.document import Document, ExportNotes, ceil_seconds, omit_empty
+from swarmlet.workloads.kubernetes.document import BREAKS, Document, ExportNotes, ceil_seconds, omit_empty
+from swarmlet.workloads.kubernetes.names import short_hash
 from swarmlet.workloads.kubernetes.pod_groups import PodGroup, PodMember
 
 KUBERNETES_BACKOFF_S = 10.0
@@ -34,8 +37,10 @@ def build_job_manifest(member: PodMember, policy: JobPolicy, pod: Document) -> D
     """Build the Job manifest for a job, or the CronJob manifest if it has a schedule."""
     spec, names, notes = member.spec, member.names, member.notes
     is_global = spec.mode is ServiceMode.GLOBAL
-    notes.add_if(is_global, "deploy.mode", "a global job has no Kubernetes equivalent: it runs once, on any node")
-    notes.add_if(spec.template.ports, "ports", "a Job is not reachable: it has no Service")
+    notes.add_if(
+        is_global, "deploy.mode", "a global job has no Kubernetes equivalent: it runs once, on any node", BREAKS
+    )
+    notes.add_if(spec.template.ports or spec.ingress, "ports", "a Job is not reachable: it has no Service", BREAKS)
     notes.add_if(
         policy.backoff_s != KUBERNETES_BACKOFF_S, f"{_KEY}.backoff", "is 10 s in Kubernetes, doubled with each failure"
     )
@@ -52,8 +57,7 @@ def build_job_manifest(member: PodMember, policy: JobPolicy, pod: Document) -> D
         template=pod,
     )
     if not policy.schedule:
-        notes.add(_KEY, "it runs when it is applied: delete the Job before you apply another version")
-        return names.build_manifest("batch/v1 Job", **job)
+        return _build_job(member, _KEY, job)
     return names.build_manifest(
         "batch/v1 CronJob",
         schedule=convert_cron_schedule(policy.schedule, notes),
@@ -84,15 +88,17 @@ def build_run_to_completion_job(group: PodGroup, pod: Document) -> Document:
     replicas = first.spec.replicas
     indexed = {"completionMode": "Indexed", "backoffLimitPerIndex": retries}
     limits = indexed if replicas > 1 else {"backoffLimit": retries}
-    return first.names.build_manifest(
-        "batch/v1 Job", completions=replicas, parallelism=replicas, **limits, template=pod
-    )
+    return _build_job(first, "restart", {"completions": replicas, "parallelism": replicas, **limits, "template": pod})
+
+
+def _build_job(member: PodMember, key: str, job: Document) -> Document:
+    """Build a Job whose name depends on its content, because Kubernetes refuses changes to a Job."""
+    member.notes.add(key, "each version is a new Job that runs when it is applied, even if it has run in swarmlet")
+    name = member.names.name_with_suffix(short_hash(json.dumps(job, sort_keys=True)))
+    return member.names.build_manifest("batch/v1 Job", name, **job)
 
 
 def _retries(group: PodGroup) -> int:
-    group.primary_member.notes.add(
-        "restart", "it runs to completion, so it becomes a Job: delete it before you apply another version"
-    )
     if _runs_once(group):
         for member in group.members:
             is_retried = member.spec.template.restart.condition is not RestartCondition.NEVER
@@ -115,6 +121,7 @@ def convert_cron_schedule(schedule: str, notes: ExportNotes) -> str:
         notes.add(
             SCHEDULE_KEY,
             "Kubernetes rejects L and #: list the days, and let the program check the date",
+            BREAKS,
         )
         return " ".join([*rest, day, month, weekday])
     meets_both = day.startswith("*") or weekday.startswith("*")

@@ -2,21 +2,30 @@
 
 - Objects keep the services' names and have no namespace. `kubectl apply -n NAME` chooses it.
 - Objects come before the workloads that need them, so the output can be applied in order.
-- Secret contents are included only if `reveal` is set.
-- As in Compose, a service is reachable by name on every port from inside the cluster, through a headless Service. From
-  outside it is reachable through its published ports and HTTP routes.
+- The contents of secrets and configs are included only if the spec has them, which a deployed spec never does.
+- A route or workload that would lose its access control is omitted, unless the options allow it.
 """
 
-from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
+from swarmlet.model.kubernetes import ExportedFile, ExportedImage, ExportedVolume, ExportOptions
 from swarmlet.model.revision_links import init_dependencies
-from swarmlet.model.service.balancing import Balancing, ConnectionLimits
-from swarmlet.model.service.ingress import HttpPolicy
-from swarmlet.model.spec import WILDCARD_ADDRESSES, CrashLoopAction, MountKind, PublishedPort, ServiceSpec, StackSpec
-from swarmlet.workloads.kubernetes.document import Document, ExportNotes, KubernetesExport
-from swarmlet.workloads.kubernetes.jobs import pod_restart_policy
+from swarmlet.model.service.ingress import HttpRoute
+from swarmlet.model.spec import CrashLoopAction, MountKind, ServiceSpec, StackSpec
+from swarmlet.workloads.kubernetes.document import (
+    BREAKS,
+    Document,
+    ExportNotes,
+    KubernetesExport,
+    merge_notes,
+    omit_empty,
+)
+from swarmlet.workloads.kubernetes.facts import ClusterFacts
+from swarmlet.workloads.kubernetes.files import build_file_mounts
+from swarmlet.workloads.kubernetes.images import apply_image_settings, name_target_image, note_image
+from swarmlet.workloads.kubernetes.ingress import build_ingress, select_routes
 from swarmlet.workloads.kubernetes.names import KubernetesNames, unique_dns_labels
+from swarmlet.workloads.kubernetes.network_policy import build_network_policies
 from swarmlet.workloads.kubernetes.placement import build_priority_class
 from swarmlet.workloads.kubernetes.pod import build_pod_template
 from swarmlet.workloads.kubernetes.pod_groups import (
@@ -26,31 +35,47 @@ from swarmlet.workloads.kubernetes.pod_groups import (
     merge_pod_templates,
     note_pod_wide_settings,
 )
-from swarmlet.workloads.kubernetes.storage import CLAIM_KIND, PodVolumes, build_volume_mounts
+from swarmlet.workloads.kubernetes.security import list_lost_protections
+from swarmlet.workloads.kubernetes.services import (
+    build_name_services,
+    build_published_services,
+    collect_aliases,
+    note_service_discovery,
+)
+from swarmlet.workloads.kubernetes.storage import CLAIM_KIND, PodVolumes, build_volume_mounts, name_volume
 from swarmlet.workloads.kubernetes.workload import (
     build_autoscaler_manifests,
     build_disruption_budgets,
     build_workload_manifest,
+    select_workload_kind,
 )
 
-ALL_INTERFACES = WILDCARD_ADDRESSES | {""}
 
-
-def export_to_kubernetes(stack: StackSpec, *, reveal: bool) -> KubernetesExport:
-    """Convert a stack to Kubernetes manifests. With `reveal`, include the contents of its secrets."""
-    specs_by_pod = _group_by_pod(spec for _, spec in sorted(stack.services.items()))
-    specs = [spec for pod_specs in specs_by_pod for spec in pod_specs]
-    priorities = sorted({spec.priority for spec in specs} - {0})
-    documents = [build_priority_class(priority) for priority in priorities]
-    names = _assign_names(stack.name, specs_by_pod)
+def export_to_kubernetes(stack: StackSpec, options: ExportOptions, facts: ClusterFacts) -> KubernetesExport:
+    """Convert a stack to Kubernetes manifests."""
+    pods = _group_by_pod(apply_image_settings(stack.name, spec, facts) for _, spec in sorted(stack.services.items()))
+    specs, names = [spec for pod in pods for spec in pod], _assign_names(stack.name, pods)
+    documents = [build_priority_class(priority) for priority in sorted({spec.priority for spec in specs} - {0})]
     awaited = {name for spec in specs for name in init_dependencies(spec)}
-    members = {
-        spec.name: PodMember(spec, names[spec.name], ExportNotes(spec.name), spec.name in awaited) for spec in specs
-    }
-    for pod_specs in specs_by_pod:
-        documents += _pod_group_manifests(build_pod_group([members[spec.name] for spec in pod_specs]), reveal)
-    notes = (note for member in members.values() for note in member.notes.found)
-    return KubernetesExport(_deduplicate_claims(documents), tuple(notes))
+    members = [PodMember(s, names[s.name], ExportNotes(s.name), s.name in awaited, options, facts) for s in specs]
+    routes, files, volumes = select_routes(members), list[ExportedFile](), list[ExportedVolume]()
+    for pod in pods:
+        storage = PodVolumes(build_pod_group([member for member in members if member.spec in pod]), members)
+        documents += _pod_group_manifests(storage, routes)
+        files += storage.files
+        volumes += storage.data
+    stack_notes = ExportNotes("")
+    for name in sorted(facts.volumes.keys() - {volume.volume for volume in volumes}):
+        volumes.append(ExportedVolume(volume=name, claim="", sub_path=""))
+        stack_notes.add("volumes", f"no claim takes the data of {name}: copy it yourself if it is needed", BREAKS)
+    images = (ExportedImage(source=member.spec.template.image, target=name_target_image(member)) for member in members)
+    return KubernetesExport(
+        documents=_deduplicate_claims(documents),
+        notes=merge_notes([stack_notes, *(member.notes for member in members)]),
+        images=tuple(dict.fromkeys(images)),
+        files=tuple(files),
+        volumes=tuple(dict.fromkeys(volumes)),
+    )
 
 
 def _group_by_pod(specs: Iterable[ServiceSpec]) -> list[list[ServiceSpec]]:
@@ -72,136 +97,56 @@ def _assign_names(stack: str, specs_by_pod: list[list[ServiceSpec]]) -> Mapping[
         sorted({f"{spec.template.pod}-pod" for spec in specs if spec.template.pod}), taken=services.values()
     )
     pod_names = {spec.name: pods[f"{spec.template.pod}-pod"] if spec.template.pod else "" for spec in specs}
-    mounted = Counter(volume for pod_specs in specs_by_pod for volume in set().union(*map(_volumes, pod_specs)))
+    mounted = {name_volume(stack, s, m) for s in specs for m in s.template.mounts if m.kind is MountKind.VOLUME}
+    taken = frozenset([*services.values(), *pod_names.values(), *collect_aliases(specs)])
     return {
         spec.name: KubernetesNames(
             stack=stack,
             name=services[spec.name],
             pod=pod_names[spec.name],
             pods={name: pod or services[name] for name, pod in pod_names.items()},
-            taken=frozenset([*services.values(), *pod_names.values()]),
+            taken=taken,
             volumes=unique_dns_labels(sorted(mounted)),
-            shared_volumes=frozenset(volume for volume, count in mounted.items() if count > 1),
         )
         for spec in specs
     }
 
 
-def _volumes(spec: ServiceSpec) -> set[str]:
-    return {mount.source for mount in spec.template.mounts if mount.kind is MountKind.VOLUME and mount.source}
-
-
-def _pod_group_manifests(group: PodGroup, reveal: bool) -> list[Document]:
-    storage = PodVolumes(is_shared=len(group.members) > 1)
-    mounts: list[list[Document]] = []
-    for member in group.members:
+def _pod_group_manifests(storage: PodVolumes, routes: Mapping[str, Sequence[HttpRoute]]) -> list[Document]:
+    group, stack = storage.group, storage.stack
+    mounts = [[*build_volume_mounts(member, storage), *build_file_mounts(member, storage)] for member in group.members]
+    kind, pods = select_workload_kind(storage), []
+    documents = [*storage.documents, *build_network_policies(group, stack, routes)]
+    for member, member_mounts in zip(group.members, mounts, strict=True):
         _note_unsupported_settings(member, group)
-        mounts.append(build_volume_mounts(member, storage, reveal))
+        pods.append(build_pod_template(member, group, member_mounts, kind))
         if member.spec.job is None:
-            storage.documents += [*_services(member), *_ingress(member)]
-    volumes, restart = list(storage.volumes.values()), pod_restart_policy(group)
-    pods = [
-        build_pod_template(member, member_mounts, volumes, restart, is_init=member in group.init_members)
-        for member, member_mounts in zip(group.members, mounts, strict=True)
-    ]
+            documents += build_name_services(member, stack, is_stateful=kind == "StatefulSet")
+            documents += [*build_published_services(member), *build_ingress(member, routes[member.spec.name])]
     note_pod_wide_settings(group)
-    workload = build_workload_manifest(group, merge_pod_templates(pods), has_claims=storage.has_claims)
-    return [*storage.documents, workload, *build_autoscaler_manifests(group), *build_disruption_budgets(group)]
-
-
-def _services(member: PodMember) -> list[Document]:
-    names, ports = member.names, member.spec.template.ports
-    documents = [
-        _service(names, names.name, {(port.target, port.protocol): port.target for port in ports}, clusterIP="None")
-    ]
-    public = [port for port in ports if port.host_address in ALL_INTERFACES]
-    private = [port for port in ports if port not in public]
-    if public:
-        documents.append(_service(names, names.name_with_suffix("published"), _published(public), type="LoadBalancer"))
-    if private:
-        documents.append(_service(names, names.name_with_suffix("private"), _published(private), type="ClusterIP"))
-        listened = ", ".join(f"{port.host_address}:{port.published}" for port in private)
-        message = (
-            f"{listened}: a Service cannot bind to a single node address, so they are only reachable inside the cluster"
-        )
-        member.notes.add("ports", message)
-    return documents
-
-
-def _published(ports: Iterable[PublishedPort]) -> dict[tuple[int, str], int]:
-    return {(port.published or port.target, port.protocol): port.target for port in ports}
-
-
-def _service(names: KubernetesNames, name: str, ports: Mapping[tuple[int, str], int], **kind: str) -> Document:
-    """Build a Service manifest. `ports` maps (port, protocol) to the target port."""
-    listed = [
-        {"name": f"port-{port}", "port": port, "targetPort": target}
-        if protocol == "tcp"
-        else {"name": f"port-{port}-{protocol}", "port": port, "targetPort": target, "protocol": protocol.upper()}
-        for (port, protocol), target in sorted(ports.items())
-    ]
-    return names.build_manifest("v1 Service", name, **kind, selector=names.pod_selector(), ports=listed)
-
-
-def _ingress(member: PodMember) -> list[Document]:
-    names = member.names
-    routes = [route for route in member.spec.ingress if route.policy is None or route.policy.is_proxied]
-    if not routes:
-        return []
-    backend = names.name_with_suffix("http")
-    paths: dict[str, list[Document]] = {host: [] for host in sorted({route.host for route in routes})}
-    for route in routes:
-        service = {"name": backend, "port": {"number": route.port}}
-        kind = "Exact" if route.policy and route.policy.is_exact else "Prefix"
-        paths[route.host].append({"path": route.path, "pathType": kind, "backend": {"service": service}})
-    rules = [{**({"host": host} if host else {}), "http": {"paths": host_paths}} for host, host_paths in paths.items()]
-    return [
-        _service(names, backend, {(route.port, "tcp"): route.port for route in routes}),
-        names.build_manifest("networking.k8s.io/v1 Ingress", rules=rules),
-    ]
+    pod = merge_pod_templates(pods)
+    inits = [*storage.init_containers.values(), *pod["spec"].get("initContainers", ())]
+    pod["spec"] |= omit_empty(initContainers=inits, volumes=list(storage.volumes.values()))
+    losses = ((member, key, loss) for member in group.members for key, loss in list_lost_protections(member))
+    accepted = [member.accept_loss(key, "its workload", loss) for member, key, loss in losses]
+    if not all(accepted):
+        return documents
+    workload = build_workload_manifest(storage, pod, kind)
+    return [*documents, workload, *build_autoscaler_manifests(group, kind), *build_disruption_budgets(group)]
 
 
 def _note_unsupported_settings(member: PodMember, group: PodGroup) -> None:
     spec, notes = member.spec, member.notes
-    renamed = member.names.name != spec.name
-    notes.add_if(renamed, "", f"is named {member.names.name} in Kubernetes, also for other services")
+    note_image(member)
+    note_service_discovery(member)
     others = spec.depends_on.keys() - {init.spec.name for init in group.init_members}
     notes.add_if(others, "depends_on", "pods start in any order: its program must wait, or exit and be restarted")
     notes.add_if(spec.restarts_with, "depends_on", "pods are not restarted with those they depend on")
-    notes.add_if(
-        spec.networks, "networks", "all pods can reach each other in Kubernetes, unless a NetworkPolicy restricts them"
-    )
-    notes.add_if(spec.isolated, "networks", "Kubernetes allows egress from them: write a NetworkPolicy")
-    notes.add_if(any(spec.networks.values()) or spec.links, "networks", "aliases are not supported")
-    notes.add_if(
-        spec.allow_from is not None, "x-swarmlet.allow_from", "any pod may connect to it: write a NetworkPolicy"
-    )
-    notes.add_if(spec.allow_to_nodes, "x-swarmlet.allow_to_nodes", "pods can reach all node ports in Kubernetes")
-    notes.add_if(spec.fixed_addresses, "networks", "static IPs are omitted: connect to the service by name")
+    notes.add_if(spec.optional_dependencies, "depends_on", "`required: false` has no effect")
     notes.add_if(spec.idle_s, "x-swarmlet.scale_to_zero", "it runs all the time")
-    has_crash_loop_action = spec.template.restart.on_crash_loop is not CrashLoopAction.PARK
-    notes.add_if(
-        has_crash_loop_action, "x-swarmlet.on_crash_loop", "its pods are restarted indefinitely, without an alert"
-    )
-    proxy_protocol = spec.template.proxy_protocol
-    notes.add_if(
-        proxy_protocol,
-        "x-swarmlet.proxy_protocol",
-        "no PROXY protocol header is sent, not even by probes: its program may wait for one",
-    )
-    has_route_policies = any(policy != HttpPolicy(is_exact=policy.is_exact) for _, policy in spec.served_routes)
-    notes.add_if(
-        has_route_policies,
-        "x-swarmlet.ingress",
-        "redirects and conditions such as basic_auth or deny are annotations of your ingress controller: add them",
-    )
+    has_action = spec.template.restart.on_crash_loop is not CrashLoopAction.PARK
+    notes.add_if(has_action, "x-swarmlet.on_crash_loop", "its pods are restarted indefinitely, without an alert")
     notes.add_if(spec.middlewares, "x-swarmlet.middlewares", "they are settings of your ingress controller: add them")
-    notes.add_if(spec.balancing != Balancing(), "x-swarmlet.balance", "a client may get any pod")
-    notes.add_if(spec.connections != ConnectionLimits(), "x-swarmlet.connections", "a Service has no such limits")
-    notes.add_if(
-        spec.template.drain_s, "x-swarmlet.connections.drain", "write a preStop hook that sleeps for that long"
-    )
-    notes.add_if(spec.port_names, "ports", "their names, and so those of their SRV records, differ in Kubernetes")
     notes.add_if(spec.template.pod, "x-swarmlet.pod", "a new version of one member replaces the pod as a whole")
 
 

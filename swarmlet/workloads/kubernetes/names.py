@@ -39,11 +39,9 @@ class KubernetesNames(Struct, frozen=True):
     pods: Mapping[str, str] = field(default_factory=dict)
     """The pod name of every service in the stack, by Compose name."""
     taken: frozenset[str] = frozenset()
-    """The names of all services and pods in the stack."""
+    """The names of all services, aliases and pods in the stack."""
     volumes: Mapping[str, str] = field(default_factory=dict)
     """PersistentVolumeClaim names, by full volume name."""
-    shared_volumes: frozenset[str] = frozenset()
-    """The volumes that more than one workload mounts."""
 
     def pod_selector(self) -> dict[str, str]:
         """Return the labels that select the service's pods."""

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from swarmlet.model.service import placement as model
-from swarmlet.workloads.kubernetes.document import Document, ExportNotes, omit_empty
+from swarmlet.workloads.kubernetes.document import BREAKS, Document, ExportNotes, omit_empty
 from swarmlet.workloads.kubernetes.names import NAME_LABEL, STACK_LABEL, is_valid_label, to_dns_label
 from swarmlet.workloads.kubernetes.pod_groups import PodMember
 
@@ -29,6 +29,7 @@ def build_scheduling_fields(member: PodMember) -> Document:
     required = [
         _expression(constraint, notes) for constraint in (*placement.constraints, *_platform(placement.platform, notes))
     ]
+    notes.add_if(placement.constraints, _CONSTRAINTS, "pods stay pending until nodes have these names or labels")
     preferred = []
     for preference in placement.preferences:
         wanted = preference.constraint.model_copy(update={"equal": preference.constraint.equal is not preference.anti})
@@ -100,6 +101,7 @@ def _expression(constraint: model.Constraint, notes: ExportNotes) -> Document:
         constraint.attribute == model.NODE_ID,
         _CONSTRAINTS,
         f"node.id is mapped to {HOSTNAME_LABEL}: write the node's name",
+        BREAKS,
     )
     key, operator = kubernetes_node_label(constraint.attribute), "In" if constraint.equal else "NotIn"
     value = (
@@ -107,7 +109,9 @@ def _expression(constraint: model.Constraint, notes: ExportNotes) -> Document:
         if constraint.attribute == model.ARCHITECTURE
         else constraint.value
     )
-    notes.add_if(not is_valid_label(key, value), _CONSTRAINTS, f"{key}={value} is not a valid Kubernetes node label")
+    notes.add_if(
+        not is_valid_label(key, value), _CONSTRAINTS, f"{key}={value} is not a valid Kubernetes node label", BREAKS
+    )
     return {"key": key, "operator": operator, "values": [value]}
 
 
@@ -136,6 +140,6 @@ def _toleration(toleration: model.Toleration, notes: ExportNotes) -> Document:
     message = f"the value {toleration.value!r} is not supported without a key: taints with any value are tolerated"
     notes.add_if(value != toleration.value, _TOLERATIONS, message)
     message = f"{key}={value or ''} is not a valid Kubernetes taint"
-    notes.add_if(key and not is_valid_label(key, value or ""), _TOLERATIONS, message)
+    notes.add_if(key and not is_valid_label(key, value or ""), _TOLERATIONS, message, BREAKS)
     operator = "Exists" if value is None else "Equal"
     return omit_empty(key=key or None, operator=operator, value=value, effect=_EFFECTS[effect] if effect else None)

@@ -7,18 +7,19 @@ becomes both a readiness and a liveness probe. `x-swarmlet.readiness` becomes on
 import math
 import re
 
-from swarmlet.model.images import CLUSTER_REGISTRY, is_pushed
+from swarmlet.model.placeholders import expand_placeholders
 from swarmlet.model.service.container import ContainerOptions, Logging, PullPolicy
 from swarmlet.model.spec import (
     ALL_DEVICES,
     CommandProbe,
     HealthCheck,
     HttpProbe,
-    ImageHealthCheck,
     Resources,
     TaskTemplate,
 )
 from swarmlet.workloads.kubernetes.document import (
+    BREAKS,
+    OPENS,
     Document,
     ExportNotes,
     ceil_seconds,
@@ -27,36 +28,41 @@ from swarmlet.workloads.kubernetes.document import (
     format_milli_quantity,
     omit_empty,
 )
+from swarmlet.workloads.kubernetes.images import name_target_image
+from swarmlet.workloads.kubernetes.jobs import pod_restart_policy
 from swarmlet.workloads.kubernetes.names import REVISION_ANNOTATION, is_valid_label, is_valid_label_key, to_dns_label
 from swarmlet.workloads.kubernetes.placement import build_scheduling_fields
-from swarmlet.workloads.kubernetes.pod_groups import PodMember
+from swarmlet.workloads.kubernetes.pod_groups import PodGroup, PodMember
 from swarmlet.workloads.kubernetes.security import (
     container_security_context,
     host_namespace_fields,
     pod_security_context,
 )
+from swarmlet.workloads.kubernetes.services import list_declared_ports
 
 GPU = "gpu"
 GPU_RESOURCE = "nvidia.com/gpu"
 _PULL = {PullPolicy.MISSING: "IfNotPresent", PullPolicy.ALWAYS: "Always", PullPolicy.NEVER: "Never"}
 _VARIABLE = re.compile(r"[-._a-zA-Z][-._a-zA-Z0-9]*")
 _DEVICES = "deploy.resources.reservations.devices"
-_DEFAULT_IMAGE_CHECK = ImageHealthCheck(enabled=True)
+_TASK_FIELDS = {
+    "SWARMLET_TASK": "metadata.name",
+    "SWARMLET_NODE": "spec.nodeName",
+    "SWARMLET_NODE_NAME": "spec.nodeName",
+}
 
 
-def build_pod_template(
-    member: PodMember, mounts: list[Document], volumes: list[Document], restart: str, *, is_init: bool
-) -> Document:
-    """Build a pod template with only this member's container, and the volumes of the whole pod."""
+def build_pod_template(member: PodMember, group: PodGroup, mounts: list[Document], kind: str) -> Document:
+    """Build a pod template with only this member's container and no volumes, for a workload of the given kind."""
     names, notes, template = member.names, member.notes, member.spec.template
-    options = template.options
-    container = build_container_spec(names.name, template, mounts, notes, is_init=is_init)
+    options, is_init = template.options, member in group.init_members
+    container = _build_container(member, mounts, kind, is_init=is_init)
     labels, annotations = _metadata(template, notes)
     # A changed config or secret changes the revision, which replaces the pods as it does in swarmlet.
     annotations[REVISION_ANNOTATION] = template.revision()
-    is_template = "{{" in options.hostname
-    notes.add_if(is_template, "hostname", "is left out, since Kubernetes expands no templates: the pod's name is used")
-    hostname = to_dns_label(options.hostname) if options.hostname and not is_template else None
+    is_lost = options.hostname and ("{{" in options.hostname or kind == "StatefulSet")
+    notes.add_if(is_lost, "hostname", "becomes the pod's name: check whether its data or peers depend on it", BREAKS)
+    hostname = to_dns_label(options.hostname) if options.hostname and not is_lost else None
     notes.add_if(
         hostname not in (None, options.hostname),
         "hostname",
@@ -64,19 +70,30 @@ def build_pod_template(
     )
     spec = omit_empty(
         **{"initContainers" if is_init else "containers": [container]},
-        volumes=volumes,
-        restartPolicy=restart,
+        restartPolicy=pod_restart_policy(group),
+        automountServiceAccountToken=False,
         # Injected variables such as DB_PORT=tcp://… would collide with variables that programs expect.
         enableServiceLinks=False,
-        terminationGracePeriodSeconds=ceil_seconds(template.stop_grace_period_s),
+        terminationGracePeriodSeconds=ceil_seconds(template.stop_timeout_s),
         hostname=hostname,
         hostAliases=_aliases(options, notes),
         dnsConfig=_dns(options, notes),
         **host_namespace_fields(options, notes),
-        securityContext=pod_security_context(options, notes),
+        securityContext=pod_security_context(member),
         **build_scheduling_fields(member),
     )
     return {"metadata": {"labels": {**labels, **names.pod_selector()}, "annotations": annotations}, "spec": spec}
+
+
+def select_pull_policy(member: PodMember) -> str:
+    """Return the `imagePullPolicy` of a service. A copy in the target registry is on no node at first."""
+    policy = member.spec.template.pull_policy
+    return _PULL[PullPolicy.MISSING if member.options.registry and policy is PullPolicy.NEVER else policy]
+
+
+def build_field_variable(name: str, path: str) -> Document:
+    """Build an environment variable whose value is a field of the pod."""
+    return {"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}
 
 
 def _metadata(template: TaskTemplate, notes: ExportNotes) -> tuple[dict[str, str], dict[str, str]]:
@@ -98,7 +115,7 @@ def _aliases(options: ContainerOptions, notes: ExportNotes) -> list[Document]:
     for line in options.extra_hosts:
         name, _, address = line.partition(":")
         if any(char.isalpha() for char in address) and ":" not in address:
-            notes.add("extra_hosts", f"{address} of {name} is not an IP address: omitted")
+            notes.add("extra_hosts", f"{address} of {name} is not an IP address: omitted", BREAKS)
             continue
         names.setdefault(address.strip("[]"), []).append(name)
     return [{"ip": address, "hostnames": hostnames} for address, hostnames in names.items()]
@@ -111,43 +128,51 @@ def _dns(options: ContainerOptions, notes: ExportNotes) -> Document:
     return omit_empty(nameservers=list(options.dns), searches=list(options.dns_search), options=resolver_options)
 
 
-def build_container_spec(
-    name: str, template: TaskTemplate, mounts: list[Document], notes: ExportNotes, *, is_init: bool
-) -> Document:
-    """Convert a task template to a Kubernetes container spec."""
-    options = template.options
+def _environment(member: PodMember, kind: str) -> list[Document]:
+    """Return the variables that identify a task, and then the service's own, whose placeholders refer to them."""
+    spec, notes = member.spec, member.notes
+    variables = [build_field_variable(name, path) for name, path in _TASK_FIELDS.items()]
+    variables.append({"name": "SWARMLET_SERVICE", "value": f"{member.names.stack}.{spec.name}"})
+    if kind == "StatefulSet":
+        variables.append(build_field_variable("SWARMLET_SLOT", "metadata.labels['apps.kubernetes.io/pod-index']"))
+    else:
+        notes.add_if(uses_slot(spec.template), "environment", f"the pods of a {kind} have no slot number", BREAKS)
+    references = {variable["name"]: f"$({variable['name']})" for variable in variables}
+    for name, value in spec.template.environment.items():
+        if not _VARIABLE.fullmatch(name):  # some versions after 1.30 accept more
+            notes.add("environment", f"{name} is not a valid variable name in Kubernetes: omitted", BREAKS)
+        elif name not in references:
+            variables.append({"name": name, "value": expand_placeholders(escape_dollars(value), references)})
+    return variables
+
+
+def uses_slot(template: TaskTemplate) -> bool:
+    """Return whether a task's settings refer to its replica number."""
+    texts = (*template.environment.values(), *(template.entrypoint or ()), *(template.command or ()))
+    return any("SWARMLET_SLOT" in text or ".Task.Slot" in text for text in (*texts, template.options.hostname))
+
+
+def _build_container(member: PodMember, mounts: list[Document], kind: str, *, is_init: bool) -> Document:
+    template, notes, options = member.spec.template, member.notes, member.spec.template.options
     _note_unsupported_options(template, notes)
-    # Kubernetes 1.30 rejects other names, although some later versions accept them.
-    invalid_names = [name for name in template.environment if not _VARIABLE.fullmatch(name)]
-    notes.add_if(
-        invalid_names, "environment", f"not valid variable names in Kubernetes, omitted: {', '.join(invalid_names)}"
-    )
-    variables = {name: value for name, value in template.environment.items() if name not in invalid_names}
-    if is_init:
-        notes.add_if(template.health_check or template.readiness, "healthcheck", "init containers have none")
-    notes.add_if(
-        is_pushed(template.image),
-        "image",
-        f"{CLUSTER_REGISTRY} exists only in swarmlet: copy the image to a registry that Kubernetes can reach ('skopeo "
-        "copy --all docker://NODE:PORT/STACK/NAME:TAG docker://REGISTRY/NAME:TAG'), and write that name",
-    )
-    declared = {(port.target, port.protocol) for port in template.ports}
-    declared |= {(port.target, port.protocol) for port in template.exposed_ports}
+    notes.add_if(is_init and (template.health_check or template.readiness), "healthcheck", "init containers have none")
+    drain_s = 0 if is_init else ceil_seconds(template.drain_s)
     return omit_empty(
-        name=name,
-        image=template.image,
-        imagePullPolicy=_PULL[template.pull_policy],
+        name=member.names.name,
+        image=name_target_image(member),
+        imagePullPolicy=select_pull_policy(member),
         **_program(template, notes),
         workingDir=template.working_dir or None,
-        env=[{"name": name, "value": escape_dollars(value)} for name, value in variables.items()],
+        env=_environment(member, kind),
+        lifecycle={"preStop": {"sleep": {"seconds": drain_s}}} if drain_s else None,
         ports=[
             {"containerPort": port} if protocol == "tcp" else {"containerPort": port, "protocol": protocol.upper()}
-            for port, protocol in sorted(declared)
+            for port, protocol in list_declared_ports(member.spec)
         ],
         resources=_resources(template, notes),
         volumeMounts=mounts,
         **({} if is_init else _probes(template, notes)),
-        securityContext=container_security_context(template, notes),
+        securityContext=container_security_context(member),
         tty=options.tty or None,
         stdin=options.stdin_open or None,
     )
@@ -158,14 +183,15 @@ def _program(template: TaskTemplate, notes: ExportNotes) -> Document:
     entrypoint, command = template.entrypoint, template.command
     unclear = "can't be cleared without {}: the image's default applies"
     if entrypoint == ():
-        notes.add_if(not command, "entrypoint", unclear.format("a command"))
+        notes.add_if(not command, "entrypoint", unclear.format("a command"), BREAKS)
         entrypoint, command = command, None
-    notes.add_if(command == () and not entrypoint, "command", unclear.format("an entrypoint"))
+    notes.add_if(command == () and not entrypoint, "command", unclear.format("an entrypoint"), BREAKS)
     return {"command": list(map(escape_dollars, entrypoint or ())), "args": list(map(escape_dollars, command or ()))}
 
 
 def _resources(template: TaskTemplate, notes: ExportNotes) -> Document:
     limits, requests = _resource_quantities(template.limits), _resource_quantities(template.reservations)
+    requests = dict.fromkeys(limits, "0") | requests  # Kubernetes would reserve the whole limit
     for kind, count in template.reservations.devices.items():
         resource = GPU_RESOURCE if kind == GPU else kind if "/" in kind else f"swarmlet/{kind}"
         limits[resource] = "1" if count == ALL_DEVICES else str(count)
@@ -176,7 +202,9 @@ def _resources(template: TaskTemplate, notes: ExportNotes) -> Document:
         notes.add_if(has_ids, _DEVICES, f"device_ids are omitted: the device plugin chooses the {kind}")
         notes.add(_DEVICES, f"{kind} is {resource}, which needs its device plugin")
     message = "is a setting of the kubelet, for all pods alike"
-    notes.add_if(template.limits.pids, "deploy.resources.limits.pids", message)
+    notes.add_if(template.limits.pids, "deploy.resources.limits.pids", message, OPENS)
+    message = "the default limits on processes and memory are lost: set podPidsLimit and a LimitRange"
+    notes.add_if(not (template.limits.pids and template.limits.memory_bytes), "deploy.resources.limits", message, OPENS)
     return omit_empty(limits=limits, requests=requests)
 
 
@@ -200,16 +228,14 @@ def _note_unsupported_options(template: TaskTemplate, notes: ExportNotes) -> Non
 
 
 def _probes(template: TaskTemplate, notes: ExportNotes) -> Document:
-    health, readiness, image_check = template.health_check, template.readiness, template.image_health_check
-    changes_image = health is None and image_check.enabled and image_check != _DEFAULT_IMAGE_CHECK
-    notes.add_if(changes_image, "healthcheck", "Kubernetes ignores the image's health check: write its 'test'")
+    health, readiness = template.health_check, template.readiness
     for key, check in (("healthcheck", health), ("x-swarmlet.readiness", readiness)):
         in_fractions = check and (check.interval_s % 1 or check.timeout_s % 1)
         notes.add_if(in_fractions, key, "probes are timed in whole seconds: rounded up")
     ready = readiness or health
     return omit_empty(
         livenessProbe=health and _probe(health, health.interval_s, health.retries),
-        startupProbe=_startup(health) if health and health.start_period_s else None,
+        startupProbe=health and _startup(health),
         readinessProbe=ready and _probe(ready, ready.interval_s, ready.retries),
     )
 

@@ -14,10 +14,12 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.model.revision_links import init_dependencies
 from swarmlet.model.service.container import Namespace
 from swarmlet.model.spec import RestartCondition, ServiceMode, ServiceSpec
-from swarmlet.workloads.kubernetes.document import Document, ExportNotes
+from swarmlet.workloads.kubernetes.document import BREAKS, OPENS, Document, ExportNotes
+from swarmlet.workloads.kubernetes.facts import UNINSPECTED, ClusterFacts, ImageFacts
 from swarmlet.workloads.kubernetes.names import REVISION_ANNOTATION, KubernetesNames
 
 
@@ -29,6 +31,21 @@ class PodMember(Struct, frozen=True):
     notes: ExportNotes
     is_awaited: bool
     """Whether other services wait for this one to complete successfully."""
+    options: ExportOptions
+    facts: ClusterFacts
+
+    @property
+    def image(self) -> ImageFacts:
+        """The facts about the service's image."""
+        return self.facts.images.get(self.spec.template.image, UNINSPECTED)
+
+    def accept_loss(self, key: str, subject: str, loss: str) -> bool:
+        """Add a note that a route or workload loses a protection, and return whether to export it regardless."""
+        if self.options.allow_unprotected:
+            self.notes.add(key, f"{subject} {loss}", OPENS)
+        else:
+            self.notes.add(key, f"{subject} is omitted, since it {loss} (see --allow-unprotected)", BREAKS)
+        return self.options.allow_unprotected
 
     @property
     def runs_to_completion(self) -> bool:
@@ -103,7 +120,7 @@ def note_pod_wide_settings(group: PodGroup) -> None:
             ("group_add", options.group_add),
             ("sysctls", options.sysctls),
         ):
-            member.notes.add_if(is_set, key, "applies to all members of its pod in Kubernetes")
+            member.notes.add_if(is_set, key, "applies to all members of its pod in Kubernetes", OPENS)
 
 
 def merge_pod_templates(pods: Sequence[Document]) -> Document:

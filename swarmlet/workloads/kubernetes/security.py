@@ -1,43 +1,60 @@
 """Export users, capabilities, security profiles and host namespaces as Kubernetes security settings."""
 
+from collections.abc import Iterator
+
+from swarmlet.model.encrypted_fields import get_field_ciphertexts
 from swarmlet.model.service.container import ContainerOptions, Namespace, NetworkMode, SecurityOptions
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.workloads.kubernetes.document import Document, ExportNotes, omit_empty
+from swarmlet.workloads.kubernetes.document import BREAKS, OPENS, Document, ExportNotes, omit_empty
+from swarmlet.workloads.kubernetes.pod_groups import PodMember
 
 UNCONFINED = "unconfined"
 _SELINUX = ("user", "role", "type", "level")
+DEFAULT_CAPABILITIES = frozenset({
+    "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "NET_BIND_SERVICE", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT"
+})  # fmt: skip
+"""The capabilities that nodes grant. They are written out, because the defaults of Kubernetes' runtimes differ."""
 
 
-def container_security_context(template: TaskTemplate, notes: ExportNotes) -> Document:
-    """Build a container's `securityContext`."""
-    options, security = template.options, template.options.security
-    lacks_effect = security.no_new_privileges and options.privileged
-    notes.add_if(template.signed_by, "image", "keeps its digest, but Kubernetes itself verifies no signature")
-    notes.add_if(
-        lacks_effect, "security_opt", "no-new-privileges is omitted: Kubernetes rejects it together with `privileged`"
-    )
+def list_lost_protections(member: PodMember) -> Iterator[tuple[str, str]]:
+    """Yield the Compose key and the consequence of each restriction that a service's container would escape."""
+    template = member.spec.template
+    if any(id_ and not id_.isdecimal() for id_ in member.image.resolve_user(template.user)):
+        yield "user", f"may run as root: the ID of {template.user!r} is unknown, write it as a number"
+    if template.options.security.mask:
+        yield "security_opt", "can read its masked paths"
+    if template.options.network is NetworkMode.HOST and member.spec.allow_from is not None:
+        yield "x-swarmlet.allow_from", "accepts all clients: no NetworkPolicy applies to the node's network"
+    for field in get_field_ciphertexts(template):
+        yield field.value, "lacks these values, which this node cannot decrypt"
+
+
+def container_security_context(member: PodMember) -> Document:
+    """Build a container's `securityContext`, including the restrictions that nodes apply by default."""
+    template, notes = member.spec.template, member.notes
+    security, is_privileged = template.options.security, template.options.privileged
+    message = "no-new-privileges is omitted: Kubernetes rejects it together with `privileged`"
+    notes.add_if(security.no_new_privileges and is_privileged, "security_opt", message, OPENS)
+    uid, gid = member.image.resolve_user(template.user)
     return omit_empty(
-        **_user(template.user, notes),
-        privileged=options.privileged or None,
+        runAsUser=int(uid) if uid.isdecimal() else None,
+        runAsGroup=int(gid) if gid.isdecimal() and uid.isdecimal() else None,
+        privileged=is_privileged or None,
         readOnlyRootFilesystem=template.read_only or None,
-        allowPrivilegeEscalation=False if security.no_new_privileges and not options.privileged else None,
-        capabilities=omit_empty(add=list(template.cap_add), drop=list(template.cap_drop)),
-        seccompProfile=_seccomp(security, notes),
+        allowPrivilegeEscalation=None if is_privileged else security.allow_privilege_escalation,
+        capabilities=None if is_privileged else _capabilities(template),
+        seccompProfile=_seccomp(security, notes) or (None if is_privileged else {"type": "RuntimeDefault"}),
         appArmorProfile=_profile(security.apparmor),
         seLinuxOptions=_selinux(security, notes),
         procMount=_proc(security, notes),
     )
 
 
-def _user(user: str, notes: ExportNotes) -> Document:
-    name, _, group = user.partition(":")
-    fields: Document = {}
-    for key, value in (("runAsUser", name), ("runAsGroup", group)):
-        if value.isdecimal():
-            fields[key] = int(value)
-        elif value:
-            notes.add("user", f"only numeric IDs are supported, so {value!r} is omitted: the image's default applies")
-    return fields
+def _capabilities(template: TaskTemplate) -> Document:
+    if "ALL" in template.cap_add:
+        return omit_empty(add=["ALL"], drop=list(template.cap_drop))
+    kept = () if "ALL" in template.cap_drop else DEFAULT_CAPABILITIES.difference(template.cap_drop)
+    return omit_empty(add=sorted({*kept, *template.cap_add}), drop=["ALL"])
 
 
 def _profile(name: str) -> Document | None:
@@ -49,7 +66,7 @@ def _profile(name: str) -> Document | None:
 def _seccomp(security: SecurityOptions, notes: ExportNotes) -> Document | None:
     profile = _profile(security.seccomp)
     if profile and "localhostProfile" in profile:
-        notes.add("security_opt", "the seccomp profile must be under /var/lib/kubelet/seccomp on every node")
+        notes.add("security_opt", "the seccomp profile must be under /var/lib/kubelet/seccomp on every node", BREAKS)
         profile["localhostProfile"] = security.seccomp.lstrip("/")
     return profile
 
@@ -68,21 +85,23 @@ def _selinux(security: SecurityOptions, notes: ExportNotes) -> Document:
 
 
 def _proc(security: SecurityOptions, notes: ExportNotes) -> str | None:
-    notes.add_if(security.mask, "security_opt", "further paths can't be masked")
     if not security.unmask:
         return None
-    notes.add("security_opt", "all of /proc is unmasked, and Kubernetes requires `hostUsers: false` for that")
+    notes.add("security_opt", "all of /proc is unmasked, and Kubernetes requires `hostUsers: false` for that", BREAKS)
     return "Unmasked"
 
 
-def pod_security_context(options: ContainerOptions, notes: ExportNotes) -> Document:
+def pod_security_context(member: PodMember) -> Document:
     """Build a pod's `securityContext`, with its supplemental groups and sysctls."""
-    numbers = [int(group) for group in options.group_add if group.isdecimal()]
-    named = [group for group in options.group_add if not group.isdecimal()]
-    notes.add_if(named, "group_add", f"only numeric IDs are supported, omitted: {', '.join(named)}")
+    options, notes = member.spec.template.options, member.notes
+    groups = [str(member.image.groups.get(group, group)) for group in options.group_add]
+    numbers = [int(group) for group in groups if group.isdecimal()]
+    named = [group for group in groups if not group.isdecimal()]
+    notes.add_if(named, "group_add", f"omitted, since their IDs are unknown: {', '.join(named)}", BREAKS)
+    low_ports = {} if options.network is NetworkMode.HOST else {"net.ipv4.ip_unprivileged_port_start": "0"}
     unsafe = "those that Kubernetes considers unsafe must be allowed by each kubelet"
     notes.add_if(options.sysctls, "sysctls", unsafe)
-    sysctls = [{"name": name, "value": value} for name, value in sorted(options.sysctls.items())]
+    sysctls = [{"name": name, "value": value} for name, value in sorted((low_ports | options.sysctls).items())]
     return omit_empty(supplementalGroups=numbers, sysctls=sysctls)
 
 
@@ -96,9 +115,9 @@ def host_namespace_fields(options: ContainerOptions, notes: ExportNotes) -> Docu
     )
     notes.add_if(Namespace.USER in shared, "userns_mode", "is Kubernetes' default: users are the node's")
     notes.add_if(Namespace.CGROUP in shared, "cgroup", "has no Kubernetes equivalent")
-    notes.add_if(options.network is NetworkMode.NONE, "network_mode", "'none' is not supported: write a NetworkPolicy")
     return omit_empty(
         hostNetwork=options.network is NetworkMode.HOST or None,
+        dnsPolicy="ClusterFirstWithHostNet" if options.network is NetworkMode.HOST else None,
         hostPID=Namespace.PID in shared or None,
         hostUsers=False if options.security.private_userns else None,
         hostIPC=Namespace.IPC in shared or None,

@@ -1,24 +1,29 @@
-"""Export mounts, configs and secrets as Kubernetes volumes, claims, ConfigMaps and Secrets."""
+"""Export mounts as Kubernetes volumes and claims."""
 
-import base64
+import math
+from collections.abc import Iterable, Sequence
+from posixpath import normpath
 
 from msgspec import Struct, field
 
-from swarmlet.model.bundles import unpack_bundle
-from swarmlet.model.service.container import FileMount
+from swarmlet.model.kubernetes import ExportedFile, ExportedVolume
 from swarmlet.model.service.job import ConcurrencyPolicy
 from swarmlet.model.spec import Mount, MountKind, ServiceMode, ServiceSpec, VolumeMode
-from swarmlet.model.volume_claims import SLOT_PLACEHOLDER
-from swarmlet.workloads.kubernetes.document import Document, format_byte_quantity, omit_empty
-from swarmlet.workloads.kubernetes.names import config_map_keys
-from swarmlet.workloads.kubernetes.pod_groups import PodMember
+from swarmlet.model.volume_claims import SLOT_PLACEHOLDER, host_path_of, path_label
+from swarmlet.model.volumes import VolumeOptions
+from swarmlet.workloads.kubernetes.document import BREAKS, OPENS, Document, format_byte_quantity, omit_empty
+from swarmlet.workloads.kubernetes.names import to_dns_label
+from swarmlet.workloads.kubernetes.pod_groups import PodGroup, PodMember
+from swarmlet.workloads.kubernetes.preparation import (
+    DATA_DIRECTORY,
+    SEED_SCRIPT,
+    TARGET,
+    TOOLS_VOLUME,
+    build_script_containers,
+)
 
 CLAIM_KIND = "PersistentVolumeClaim"
-CLAIM_SIZE = "1Gi"
-"""The placeholder size of a claim. Kubernetes requires a size, but swarmlet's volumes have none."""
-OBJECT_BYTES_MAX = 1024 * 1024
 SHARED_MEMORY = "/dev/shm"  # nosec B108 # a path in a manifest
-FILE_MODE_MAX = 0o777
 BIDIRECTIONAL, HOST_TO_CONTAINER = "Bidirectional", "HostToContainer"
 PROPAGATION = {
     **dict.fromkeys(("rshared", "shared"), BIDIRECTIONAL),
@@ -30,8 +35,8 @@ PROPAGATION = {
 class PodVolumes(Struct):
     """Collects one pod's volumes and the manifests that back them."""
 
-    is_shared: bool
-    """Whether the pod has several members, in which case volume names get the member's name as a prefix."""
+    group: PodGroup
+    stack: Sequence[PodMember]
     volumes: dict[str, Document] = field(default_factory=dict)
     """Volumes by name or claim.
 
@@ -39,41 +44,57 @@ class PodVolumes(Struct):
     (kubernetes/kubernetes#132921).
     """
     documents: list[Document] = field(default_factory=list)
-    has_claims: bool = False
-    """Whether any volume is a claim, which pods on different nodes may be unable to share."""
+    claim_templates: dict[str, Document] = field(default_factory=dict)
+    init_containers: dict[str, Document] = field(default_factory=dict)
+    files: list[ExportedFile] = field(default_factory=list)
+    data: list[ExportedVolume] = field(default_factory=list)
 
-    def add_mount(self, member: PodMember, name: str, source: Document, path: str, **more: object) -> Document:
-        """Add a volume to the pod and return the container's `volumeMounts` entry for it."""
-        name = f"{member.names.name}-{name}"[-63:].lstrip("-") if self.is_shared else name
+    @property
+    def has_single_writer(self) -> bool:
+        """Whether the workload is one pod with a claim, which must have stopped before its replacement starts."""
+        has_claim = any("persistentVolumeClaim" in volume for volume in self.volumes.values())
+        return has_claim and not _has_several_pods(self.group.primary_member.spec)
+
+    def add_volume(self, member: PodMember, name: str, source: Document) -> str:
+        """Add a volume to the pod and return its name, which starts with the member's name if there are several."""
+        name = f"{member.names.name}-{name}"[-63:].lstrip("-") if len(self.group.members) > 1 else name
         claim = source.get("persistentVolumeClaim")
         volume = self.volumes.setdefault(f"claim {claim['claimName']}" if claim else name, {"name": name, **source})
-        return omit_empty(name=volume["name"], mountPath=path, **more)
+        return str(volume["name"])
+
+    def add_mount(self, member: PodMember, name: str, source: Document, path: str) -> Document:
+        """Add a volume to the pod and return the container's `volumeMounts` entry for it."""
+        return {"name": self.add_volume(member, name, source), "mountPath": path}
+
+    def add_script(self, member: PodMember, script: str, arguments: Iterable[str], volumes: dict[str, str]) -> None:
+        """Run a script in a service's image before the pod's containers start."""
+        for container in build_script_containers(member, script, arguments, volumes):
+            self.init_containers.setdefault(container["name"], container)
+        if TOOLS_VOLUME in self.init_containers:
+            self.volumes[TOOLS_VOLUME] = {"name": TOOLS_VOLUME, "emptyDir": {}}
 
 
-def build_volume_mounts(member: PodMember, storage: PodVolumes, reveal: bool) -> list[Document]:
+def name_volume(stack: str, spec: ServiceSpec, mount: Mount) -> str:
+    """Return swarmlet's name for a named or anonymous volume, before replicas are considered."""
+    return mount.source or f"{stack}.{spec.name}~{path_label(normpath(mount.target))}"
+
+
+def build_volume_mounts(member: PodMember, storage: PodVolumes) -> list[Document]:
     """Return a container's `volumeMounts`, adding the backing volumes and manifests to `storage`."""
     template, notes = member.spec.template, member.notes
     mounts = [_mount(member, storage, mount, f"volume-{index}") for index, mount in enumerate(template.mounts)]
-    # A claim follows its pod or pins it. Host paths and anonymous volumes do neither.
-    kept = (mount for mount in template.mounts if mount.has_node_local_data and (mount.source or not member.spec.job))
-    local = [mount.target for mount in kept if mount.kind is MountKind.BIND or not mount.source]
-    is_pinned = member.spec.pin_to_data and member.spec.mode is not ServiceMode.GLOBAL
-    message = f"pods are not pinned to the node that has the data in {', '.join(local)}: use a named volume"
-    notes.add_if(is_pinned and local, "x-swarmlet.pin_to_data", message)
-    for is_secret, kind in ((False, "configs"), (True, "secrets")):
-        if files := [file for file in template.files if file.secret is is_secret and not file.is_directory]:
-            has_contents = not any(file.value or file.is_external for file in files)
-            mounts += _files(member, storage, files, kind, reveal and has_contents)
-    for index, directory in enumerate(file for file in template.files if file.is_directory):
-        mounts.append(_directory(member, storage, directory, f"files-{index}", reveal))
     for index, device in enumerate(template.options.devices):
         if device.is_cdi:
-            notes.add("devices", f"{device.source} is omitted: use a device plugin and a reservation")
+            notes.add("devices", f"{device.source} is omitted: use a device plugin and a reservation", BREAKS)
             continue
         mounts.append(
             storage.add_mount(member, f"device-{index}", {"hostPath": {"path": device.source}}, device.target)
         )
-        notes.add("devices", f"{device.source} is mounted, but is only accessible with `privileged` or a device plugin")
+        notes.add(
+            "devices",
+            f"{device.source} is mounted, but is only accessible with `privileged` or a device plugin",
+            BREAKS,
+        )
     if memory_bytes := template.options.shm_size_bytes:
         if SHARED_MEMORY in {mount.target for mount in template.mounts}:
             notes.add("shm_size", f"is the size of the mount at {SHARED_MEMORY}")
@@ -86,55 +107,117 @@ def build_volume_mounts(member: PodMember, storage: PodVolumes, reveal: bool) ->
 def _mount(member: PodMember, storage: PodVolumes, mount: Mount, name: str) -> Document:
     propagation = PROPAGATION.get(mount.propagation)
     if propagation == BIDIRECTIONAL and not member.spec.template.options.privileged:
-        member.notes.add("volumes", f"mounts below {mount.target} reach the node only from a privileged container")
+        member.notes.add(
+            "volumes", f"mounts below {mount.target} reach the node only from a privileged container", BREAKS
+        )
         propagation = HOST_TO_CONTAINER
-    source = _source(member, storage, mount)
-    read_only = mount.read_only or None
-    return storage.add_mount(member, name, source, mount.target, readOnly=read_only, mountPropagation=propagation)
+    if mount.kind is MountKind.VOLUME and not mount.driver_options:
+        volume, path = _add_managed_volume(member, storage, mount, name), DATA_DIRECTORY
+        seeder, seeded = _list_mounts(member, storage, mount)[0]
+        uid, gid = seeder.image.resolve_user(seeder.spec.template.user or seeder.image.user)
+        storage.add_script(seeder, SEED_SCRIPT, [seeded.target, f"{uid or 0}:{gid or 0}"], {TARGET: volume})
+    else:
+        volume, path = storage.add_volume(member, name, _unmanaged_source(member, storage, mount)), None
+    more = omit_empty(subPath=path, readOnly=mount.read_only or None, mountPropagation=propagation)
+    return {"name": volume, "mountPath": mount.target, **more}
 
 
-def _source(member: PodMember, storage: PodVolumes, mount: Mount) -> Document:
-    notes = member.notes
-    if mount.kind is MountKind.BIND:
-        notes.add("volumes", f"{mount.source} must exist on every node that runs one of its pods")
-        return {"hostPath": {"path": mount.source}}
-    if mount.kind is MountKind.TMPFS:
-        notes.add_if(mount.mode or mount.options, "tmpfs", f"mode and options of {mount.target} are not supported")
-        return {
-            "emptyDir": omit_empty(
-                medium="Memory", sizeLimit=format_byte_quantity(mount.size_bytes) if mount.size_bytes else None
-            )
-        }
-    if not mount.source:
-        return {"emptyDir": {}}
-    notes.add_if(
-        mount.driver_options, "volumes", f"{mount.source}: 'driver_opts' belong to a PersistentVolume in Kubernetes"
-    )
-    message = f"{mount.source}: replication and backups are left to the storage class"
-    notes.add_if(mount.source in member.spec.volume_options, "volumes.x-swarmlet", message)
-    notes.add_if(mount.seed, "volumes", f"{mount.source} starts empty: copy the files of {mount.target} into it")
-    return _claim(member, storage, mount)
+def _list_mounts(member: PodMember, storage: PodVolumes, mount: Mount) -> list[tuple[PodMember, Mount]]:
+    """Return all mounts of a volume. Pods start in any order, so they all seed it from the first mount's image."""
+    found = [(user, m) for user in storage.stack for m in user.spec.template.mounts if m.source == mount.source != ""]
+    users = {user.spec.name for user, _ in found}
+    found.sort(key=lambda pair: (pair[1].read_only, not users.isdisjoint(pair[0].spec.depends_on)))
+    return found or [(member, mount)]
 
 
-def _claim(member: PodMember, storage: PodVolumes, mount: Mount) -> Document:
-    spec, names, notes, volume = member.spec, member.names, member.notes, mount.source
-    name = names.volumes[volume]
-    if spec.mode is ServiceMode.GLOBAL:
-        path = f"/var/lib/{names.stack}/{name}"
-        notes.add("volumes", f"{volume} is a path on each node, {path}: a claim would be shared by all nodes")
-        return {"hostPath": {"path": path, "type": "DirectoryOrCreate"}}
-    if spec.volume_mode is VolumeMode.PER_REPLICA or SLOT_PLACEHOLDER.search(volume):
-        message = f"{volume} is one claim, not one per replica: use a StatefulSet with volumeClaimTemplates"
-        notes.add("x-swarmlet.volume_mode", message)
-    notes.add_if(mount.is_external, "volumes", f"{volume} is external: copy its data into the new claim {name}")
-    shared = _has_several_pods(spec) or volume in names.shared_volumes
-    modes, resources = ["ReadWriteMany" if shared else "ReadWriteOnce"], {"requests": {"storage": CLAIM_SIZE}}
-    storage.has_claims = True
-    storage.documents.append(names.build_manifest(f"v1 {CLAIM_KIND}", name, accessModes=modes, resources=resources))
-    notes.add("volumes", f"{volume} has no size in swarmlet: the claim {name} requests {CLAIM_SIZE}, change it")
-    reason = "whereas swarmlet runs them on the volume's node: it needs a storage class for ReadWriteMany"
-    notes.add_if(shared, "volumes", f"all pods share the claim {name}, {reason}")
+def _unmanaged_source(member: PodMember, storage: PodVolumes, mount: Mount) -> Document:
+    spec, notes = member.spec, member.notes
+    if path := host_path_of(mount, 1):
+        has_data = mount.has_node_local_data and spec.pin_to_data and spec.mode is not ServiceMode.GLOBAL
+        message = f"pods are not pinned to the node that has the data in {path}: use a named volume"
+        notes.add_if(has_data, "x-swarmlet.pin_to_data", message, BREAKS)
+        notes.add_if(SLOT_PLACEHOLDER.search(mount.source), "volumes", f"all replicas mount {path}", BREAKS)
+        notes.add("volumes", f"{path} must exist on every node that runs one of its pods")
+        # Otherwise the runtime creates the directory, and a database starts empty.
+        must_exist = has_data and (mount.may_create_source_directory or mount.driver_options)
+        return {"hostPath": omit_empty(path=path, type="Directory" if must_exist else None)}
+    if mount.volume_class is None:
+        has_options = mount.mode or mount.options or mount.driver_options
+        notes.add_if(has_options, "tmpfs", f"mode and options of {mount.target} are not supported", OPENS)
+        size = format_byte_quantity(mount.size_bytes) if mount.size_bytes else None
+        return {"emptyDir": omit_empty(medium="Memory", sizeLimit=size)}
+    name = member.names.volumes[mount.source]
+    notes.add("volumes", f"create the PersistentVolume {name} from the driver_opts of {mount.source}", BREAKS)
+    claim = _build_claim(member, name, mount.source, is_shared=mount.is_shared)
+    claim["spec"] |= {"storageClassName": "", "volumeName": name}
+    storage.documents.append(claim)
     return {"persistentVolumeClaim": {"claimName": name}}
+
+
+def _add_managed_volume(member: PodMember, storage: PodVolumes, mount: Mount, name: str) -> str:
+    """Add a volume whose data swarmlet stores, and return its name in the pod."""
+    spec, names, notes = member.spec, member.names, member.notes
+    volume, mounts = name_volume(names.stack, spec, mount), _list_mounts(member, storage, mount)
+    claim, is_global = names.volumes[volume], spec.mode is ServiceMode.GLOBAL
+    if not mount.source and (storage.group.is_job or not spec.pin_to_data):
+        return storage.add_volume(member, name, {"emptyDir": {}})
+    _note_volume(member, mount, volume)
+    is_shared = any(user.names.pod_selector() != names.pod_selector() for user, _ in mounts)
+    is_per_replica = not mount.source or bool(SLOT_PLACEHOLDER.search(volume))
+    if spec.volume_mode is VolumeMode.PER_REPLICA:
+        is_per_replica |= any(user.spec.volume_mode is spec.volume_mode and not m.read_only for user, m in mounts)
+    is_split = is_shared and (is_per_replica or is_global)
+    notes.add_if(is_split, "volumes", f"its copies of {volume} are no longer shared with other services", BREAKS)
+    if is_global:
+        path = f"/var/lib/{names.stack}/{claim}"
+        notes.add("volumes", f"{volume} is a path on each node, {path}: a claim would be shared by all nodes")
+        return storage.add_volume(member, name, {"hostPath": {"path": path, "type": "DirectoryOrCreate"}})
+    if is_per_replica and not storage.group.is_job:
+        return _add_claim_template(member, storage, volume)
+    notes.add_if(is_per_replica, "x-swarmlet.volume_mode", f"all pods of a Job share one claim for {volume}", BREAKS)
+    is_shared = is_shared or _has_several_pods(spec)
+    notes.add_if(is_shared, "volumes", f"pods share {claim}, which needs a storage class for ReadWriteMany", BREAKS)
+    _add_claim(member, storage, claim, volume, is_shared=is_shared)
+    return storage.add_volume(member, name, {"persistentVolumeClaim": {"claimName": claim}})
+
+
+def _note_volume(member: PodMember, mount: Mount, volume: str) -> None:
+    notes, options = member.notes, member.spec.volume_options.get(volume, VolumeOptions())
+    message = f"{volume} is replicated only if its storage class does that"
+    notes.add_if(options.replicas > 1 or mount.needs_lease, "volumes.x-swarmlet.replicas", message, OPENS)
+    notes.add_if(options.backup, "volumes.x-swarmlet.backup", f"{volume} is no longer backed up", OPENS)
+    lacks_data = (mount.seed or mount.is_external) and volume not in member.facts.volumes
+    notes.add_if(lacks_data, "volumes", f"copy the files of {volume} to `{DATA_DIRECTORY}` in its claim", BREAKS)
+
+
+def _add_claim_template(member: PodMember, storage: PodVolumes, volume: str) -> str:
+    """Add a StatefulSet's claim template, and the claims that it would create, so that they can be filled first."""
+    name, workload = to_dns_label(member.names.volumes[volume], 24), storage.group.primary_member.names.name
+    storage.claim_templates[name] = _build_claim(member, name, SLOT_PLACEHOLDER.sub("1", volume), is_shared=False)
+    for slot in sorted({*range(1, member.spec.replicas + 1), *(v.slot or 1 for v in member.facts.volumes.values())}):
+        copy, has_placeholder = SLOT_PLACEHOLDER.subn(str(slot), volume)
+        copy = copy if has_placeholder or slot == 1 else f"{volume}~{slot}"
+        if slot <= member.spec.replicas or copy in member.facts.volumes:
+            _add_claim(member, storage, f"{name}-{workload}-{slot}", copy, is_shared=False)
+    return name
+
+
+def _add_claim(member: PodMember, storage: PodVolumes, name: str, volume: str, *, is_shared: bool) -> None:
+    member.notes.add("volumes", "a claim has a fixed size: twice the volume's known usage, and at least 1Gi")
+    storage.documents.append(_build_claim(member, name, volume, is_shared=is_shared))
+    if volume in member.facts.volumes:
+        storage.data.append(ExportedVolume(volume=volume, claim=name, sub_path=DATA_DIRECTORY))
+
+
+def _build_claim(member: PodMember, name: str, volume: str, *, is_shared: bool) -> Document:
+    size_gib = max(1, math.ceil(2 * member.facts.used_bytes.get(volume, 0) / 1024**3))
+    return member.names.build_manifest(
+        f"v1 {CLAIM_KIND}",
+        name,
+        accessModes=["ReadWriteMany" if is_shared else "ReadWriteOnce"],
+        storageClassName=member.options.storage_class or None,
+        resources={"requests": {"storage": f"{size_gib}Gi"}},
+    )
 
 
 def _has_several_pods(spec: ServiceSpec) -> bool:
@@ -145,62 +228,3 @@ def _has_several_pods(spec: ServiceSpec) -> bool:
     return job.max_parallel_tasks(job.completions) > 1 or (
         bool(job.schedule) and job.concurrency is ConcurrencyPolicy.ALLOW
     )
-
-
-def _files(member: PodMember, storage: PodVolumes, files: list[FileMount], kind: str, reveal: bool) -> list[Document]:
-    names, notes = member.names, member.notes
-    keys = config_map_keys(file.target for file in files)
-    name = names.name_with_suffix(kind)
-    items = [{"key": keys[file.target], "path": keys[file.target], "mode": file.mode & FILE_MODE_MAX} for file in files]
-    special = [file.target for file in files if file.mode > FILE_MODE_MAX]
-    notes.add_if(special, kind, f"setuid, setgid and sticky bits are not supported: omitted from {', '.join(special)}")
-    owned = [file.target for file in files if file.uid or file.gid]
-    notes.add_if(owned, kind, f"file owners are not supported, root owns {', '.join(owned)}")
-    total = sum(len(file.content) for file in files)
-    notes.add_if(total > OBJECT_BYTES_MAX, kind, f"{total} bytes are more than one object may hold, 1 MiB")
-    if not reveal:
-        shown = " ".join(f"--from-file={key}=FILE" for key in keys.values())
-        kubectl_kind = "secret generic" if kind == "secrets" else "configmap"
-        notes.add(kind, f"contents are not exported: kubectl create {kubectl_kind} {name} {shown}")
-    if kind == "secrets":
-        source: Document = {"secret": {"secretName": name, "items": items}}
-        data = {keys[file.target]: file.content_base64 for file in files if reveal}
-        manifest = omit_empty(apiVersion="v1", kind="Secret", metadata=names.metadata(name), type="Opaque", data=data)
-    else:
-        source = {"configMap": {"name": name, "items": items}}
-        contents = _contents({keys[file.target]: file.content for file in files if reveal})
-        manifest = omit_empty(apiVersion="v1", kind="ConfigMap", metadata=names.metadata(name), **contents)
-    storage.documents.append(manifest)
-    return [storage.add_mount(member, kind, source, path, subPath=key, readOnly=True) for path, key in keys.items()]
-
-
-def _directory(member: PodMember, storage: PodVolumes, directory: FileMount, suffix: str, reveal: bool) -> Document:
-    """Export a configuration directory as a ConfigMap, and return its mount."""
-    names, notes, name = member.names, member.notes, member.names.name_with_suffix(suffix)
-    entries = unpack_bundle(directory.content) if reveal and directory.content else []
-    files = {entry.path: entry.content for entry in entries if entry.content is not None}
-    keys = config_map_keys(files)
-    items = [
-        {"key": keys[entry.path], "path": entry.path, "mode": entry.mode} for entry in entries if entry.path in keys
-    ]
-    command = f"kubectl create configmap {name} --from-file={directory.path}"
-    notes.add_if(not entries, "volumes", f"contents are not exported: {command}")
-    notes.add_if(any(entry.uid for entry in entries), "volumes", f"root owns all files in {directory.target}")
-    total = sum(map(len, files.values()))
-    notes.add_if(total > OBJECT_BYTES_MAX, "volumes", f"{total} bytes are more than one object may hold, 1 MiB")
-    contents = _contents({keys[path]: content for path, content in files.items()})
-    storage.documents.append(omit_empty(apiVersion="v1", kind="ConfigMap", metadata=names.metadata(name), **contents))
-    source = {"configMap": omit_empty(name=name, items=items)}
-    return storage.add_mount(member, suffix, source, directory.target, readOnly=True)
-
-
-def _contents(files: dict[str, bytes]) -> Document:
-    """Split file contents by key into a ConfigMap's `data` and `binaryData`."""
-    texts: dict[str, str] = {}
-    binary: dict[str, str] = {}
-    for key, content in files.items():
-        try:
-            texts[key] = content.decode()
-        except UnicodeDecodeError:
-            binary[key] = base64.b64encode(content).decode()
-    return {"data": texts, "binaryData": binary}

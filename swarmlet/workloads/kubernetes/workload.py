@@ -1,15 +1,25 @@
 """Export a pod's workload controller, HorizontalPodAutoscaler and PodDisruptionBudget.
 
-The controller is normally a Deployment. A global service becomes a DaemonSet. An exclusive service becomes a
-StatefulSet, which never runs two pods with the same name. Services that run to completion become a Job (see `jobs`).
+The controller is normally a Deployment. A global service becomes a DaemonSet. A service that is exclusive, has volumes
+of its own or uses its slot becomes a StatefulSet, which never runs two pods with the same name. Its pods are numbered
+from 1, like slots. Services that run to completion become a Job (see `jobs`).
 """
 
 from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalingRules, SelectPolicy
-from swarmlet.model.service.rollout import FailureAction, UpdateOrder, UpdatePolicy
+from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdateOrder, UpdatePolicy
 from swarmlet.model.spec import RestartCondition, ServiceMode
-from swarmlet.workloads.kubernetes.document import Document, ceil_seconds, format_milli_quantity, omit_empty
+from swarmlet.workloads.kubernetes.document import (
+    BREAKS,
+    OPENS,
+    Document,
+    ceil_seconds,
+    format_milli_quantity,
+    omit_empty,
+)
 from swarmlet.workloads.kubernetes.jobs import build_job_manifest, build_run_to_completion_job
+from swarmlet.workloads.kubernetes.pod import uses_slot
 from swarmlet.workloads.kubernetes.pod_groups import PodGroup, PodMember
+from swarmlet.workloads.kubernetes.storage import PodVolumes
 
 REVISION_HISTORY_LIMIT = 10
 _SELECT = {SelectPolicy.MAX: "Max", SelectPolicy.MIN: "Min", SelectPolicy.DISABLED: "Disabled"}
@@ -17,12 +27,21 @@ _AUTOSCALE = "x-swarmlet.autoscale"
 KUBERNETES_HPA_TOLERANCE = 0.1
 
 
-def build_workload_manifest(group: PodGroup, pod: Document, *, has_claims: bool) -> Document:
-    """Build the Deployment, DaemonSet, StatefulSet or Job manifest that runs a pod template.
+def select_workload_kind(storage: PodVolumes) -> str:
+    """Return the kind of controller for a pod whose volumes have been collected. `Job` includes CronJobs."""
+    group, templates = storage.group, [member.spec.template for member in storage.group.members]
+    if group.is_job or group.primary_member.spec.mode is ServiceMode.GLOBAL:
+        return "Job" if group.is_job else "DaemonSet"
+    if storage.claim_templates or any(template.exclusive or uses_slot(template) for template in templates):
+        return "StatefulSet"
+    # A StatefulSet replaces the host name, by which programs such as RabbitMQ find their data.
+    has_hostname = any(template.options.hostname for template in templates)
+    return "StatefulSet" if storage.has_single_writer and not has_hostname else "Deployment"
 
-    `has_claims` means that the pod mounts a claim, which pods on different nodes may be unable to share.
-    """
-    first = group.primary_member
+
+def build_workload_manifest(storage: PodVolumes, pod: Document, kind: str) -> Document:
+    """Build the Deployment, DaemonSet, StatefulSet or Job manifest that runs a pod template."""
+    group, first = storage.group, storage.group.primary_member
     spec, names, update = first.spec, first.names, first.spec.rollout.update
     if spec.job is not None:
         return build_job_manifest(first, spec.job, pod)
@@ -30,16 +49,22 @@ def build_workload_manifest(group: PodGroup, pod: Document, *, has_claims: bool)
         return build_run_to_completion_job(group, pod)
     _note_restarts(group)
     kind_fields: Document
-    if spec.mode is ServiceMode.GLOBAL:
+    if kind == "DaemonSet":
         at_once = "34%" if update.parallelism is None else update.parallelism or "100%"
-        kind, kind_fields = "DaemonSet", {"updateStrategy": _rolling(update, at_once)}
-    elif spec.template.exclusive:
-        message = "a pod on a lost node is only replaced after it is deleted: kubectl delete --force"
-        first.notes.add("x-swarmlet.exclusive", message)
-        kind, kind_fields = "StatefulSet", {"replicas": spec.replicas, "serviceName": names.name}
+        kind_fields = {"updateStrategy": _rolling(update, at_once)}
+    elif kind == "StatefulSet":
+        message = "a StatefulSet updates one pod at a time, and replaces those of a lost node only once it is deleted"
+        first.notes.add("deploy", message)
+        kind_fields = {
+            "replicas": None if spec.autoscale else spec.replicas,
+            "serviceName": group.rest[0].names.name,
+            "ordinals": {"start": 1},
+            "podManagementPolicy": "Parallel",  # the first member of a cluster is not ready without the others
+            "volumeClaimTemplates": list(storage.claim_templates.values()),
+        }
     else:
-        kind, kind_fields = "Deployment", _deployment(first, has_claims)
-    _note_rollout(first, f"{kind.lower()}/{names.name}")
+        kind_fields = _deployment(first, storage.has_single_writer)
+    _note_rollout(first)
     return names.build_manifest(
         f"apps/v1 {kind}",
         **kind_fields,
@@ -50,11 +75,10 @@ def build_workload_manifest(group: PodGroup, pod: Document, *, has_claims: bool)
     )
 
 
-def _deployment(first: PodMember, has_claims: bool) -> Document:
+def _deployment(first: PodMember, one_claim: bool) -> Document:
     spec, rollout = first.spec, first.spec.rollout
-    one_claim = has_claims and spec.replicas <= 1 and spec.autoscale is None
-    message = "stop-first in Kubernetes, since two pods can't mount its volume at the same time"
-    first.notes.add_if(one_claim, "deploy.update_config.order", message)
+    message = "needs a Deployment, where a deleted pod and its replacement may briefly write to the same volume"
+    first.notes.add_if(one_claim, "hostname", message, OPENS)
     at_once = rollout.update.max_parallel_updates(max(spec.replicas, 1))
     return {
         # Omit `replicas` when autoscaling, so that `kubectl apply` does not reset the autoscaler's count.
@@ -83,7 +107,7 @@ def _note_restarts(group: PodGroup) -> None:
         member.notes.add_if(restart.attempts_max, "deploy.restart_policy.max_attempts", "restarts are unlimited")
 
 
-def _note_rollout(first: PodMember, resource: str) -> None:
+def _note_rollout(first: PodMember) -> None:
     policy, update, notes = first.spec.rollout, first.spec.rollout.update, first.notes
     key, rolls_back = "deploy.update_config", update.failure_action is FailureAction.ROLLBACK
     notes.add_if(
@@ -94,14 +118,16 @@ def _note_rollout(first: PodMember, resource: str) -> None:
         f"{key}.max_failure_ratio",
         "has no Kubernetes equivalent: a rollout waits for every pod",
     )
-    by_hand = f"there is no automatic rollback: kubectl rollout undo {resource}"
-    notes.add_if(rolls_back, f"{key}.failure_action", by_hand)
+    notes.add_if(rolls_back, f"{key}.failure_action", "there is no automatic rollback: use kubectl rollout undo")
+    notes.add_if(update.failure_action is FailureAction.CONTINUE, f"{key}.failure_action", "a failed rollout stalls")
+    has_grace_period = policy.failure_grace_period_s != RolloutPolicy().failure_grace_period_s
+    notes.add_if(has_grace_period, "x-swarmlet.rollout", "a rollout fails only at its deadline")
     notes.add_if(policy.rollback, "deploy.rollback_config", "a rollback uses the same settings as a rollout")
     notes.add_if(policy.canary, "x-swarmlet.rollout.canary", "requires an additional controller")
     notes.add_if(policy.blue_green, "x-swarmlet.rollout", "blue-green requires an additional controller")
 
 
-def build_autoscaler_manifests(group: PodGroup) -> list[Document]:
+def build_autoscaler_manifests(group: PodGroup, kind: str) -> list[Document]:
     """Return a list with the HorizontalPodAutoscaler manifest, or an empty list if the pod is not autoscaled."""
     spec, names, notes = group.primary_member.spec, group.primary_member.names, group.primary_member.notes
     scaling = spec.autoscale
@@ -110,13 +136,14 @@ def build_autoscaler_manifests(group: PodGroup) -> list[Document]:
     if group.is_job:
         notes.add(_AUTOSCALE, "a Job cannot be autoscaled")
         return []
-    adapter = "need an adapter, such as prometheus-adapter, that exposes them as pod metrics"
-    notes.add_if(scaling.metrics, f"{_AUTOSCALE}.metrics", adapter)
+    for metric in scaling.metrics:
+        message = f"let Prometheus scrape :{metric.port}{metric.path} through the NetworkPolicy, and install an adapter"
+        notes.add(f"{_AUTOSCALE}.metrics", message, BREAKS)
     is_other = scaling.tolerance != KUBERNETES_HPA_TOLERANCE
     notes.add_if(is_other, f"{_AUTOSCALE}.tolerance", "is a setting of the controller manager, 0.1")
     autoscaler = names.build_manifest(
         "autoscaling/v2 HorizontalPodAutoscaler",
-        scaleTargetRef={"apiVersion": "apps/v1", "kind": "Deployment", "name": names.name},
+        scaleTargetRef={"apiVersion": "apps/v1", "kind": kind, "name": names.name},
         minReplicas=scaling.replicas_min,
         maxReplicas=scaling.replicas_max,
         metrics=_metrics(scaling),

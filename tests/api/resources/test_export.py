@@ -12,8 +12,13 @@ import yaml
 from aiohttp.test_utils import TestClient
 from typer.testing import CliRunner
 
+from swarmlet.api.requests import PEER
 from swarmlet.cli.main import app
+from swarmlet.model.transaction import build_write
+from swarmlet.model.volume_claims import VolumeUsage
+from swarmlet.model.volumes import Volume
 from tests.api.api_builders import a_single_node_agent, an_api, cli_environment
+from tests.images.layer_builders import ACCOUNTS, a_layer, push_image
 
 COMPOSE = (
     "services:\n  web: {image: web:1, ports: ['8080:80'], init: true, secrets: [key]}\nsecrets: {key: {file: key}}\n"
@@ -36,11 +41,79 @@ async def test_a_deployed_stack_is_exported_without_contents_of_secrets(api: Tes
     shown = await asyncio.to_thread(CliRunner().invoke, app, ["stack", "export", "shop"], env=environment)
 
     assert list(yaml.safe_load_all(shown.stdout)) == view["documents"]
-    assert {each["kind"] for each in view["documents"]} == {"Secret", "Service", "Deployment"}
-    assert {each["key"] for each in view["notes"]} >= {"init", "secrets"}
-    assert "note: web: init: has no Kubernetes equivalent" in shown.stderr
-    assert "# services.web.init: has no Kubernetes equivalent" in shown.stdout
+    assert {each["kind"] for each in view["documents"]} == {"Secret", "NetworkPolicy", "Service", "Deployment"}
+    assert {each["key"] for each in view["notes"]} >= {"init", "image"}
+    assert "secret shop:key to Secret web-secrets, key key" in shown.stderr
+    assert "  web: init: has no Kubernetes equivalent" in shown.stderr
+    assert "#   web: init: has no Kubernetes equivalent" in shown.stdout
     assert SECRET not in shown.output
+
+
+async def deploy_and_export(api: TestClient[Any, Any], compose: str, query: str = "") -> Any:
+    response = await api.put("/v1/stacks/shop", json={"compose": compose})
+    assert response.ok, await response.text()
+    return await (await api.get(f"/v1/stacks/shop/export/kubernetes?{query}")).json()
+
+
+async def test_users_probes_and_volumes_come_from_the_image(api: TestClient[Any, Any]) -> None:
+    layers = a_layer({"etc/passwd": "app:x:5:5::/:"}), a_layer(ACCOUNTS)
+    await push_image(api, "web", *layers, Healthcheck={"Test": ["CMD", "ok"], "Retries": 9}, Volumes={"/data": {}})
+    compose = "services: {web: {image: swarmlet.internal/shop/web, user: app, group_add: [staff], cpus: 2}}"
+
+    view = await deploy_and_export(api, compose, "registry=r.example/acme/&storage_class=fast")
+
+    workload = view["documents"][-1]["spec"]
+    (container,), (image,) = workload["template"]["spec"]["containers"], view["images"]
+    assert container["securityContext"].items() >= {"runAsUser": 1000, "runAsGroup": 1001}.items()
+    assert workload["template"]["spec"]["securityContext"]["supplementalGroups"] == [50]
+    assert (container["readinessProbe"]["failureThreshold"], container["resources"]["requests"]) == (9, {"cpu": "0"})
+    assert workload["volumeClaimTemplates"][0]["spec"]["storageClassName"] == "fast"
+    assert container["image"] == image["target"] == f"r.example/acme/shop/web:latest-{image['source'][-64:][:12]}"
+    assert "# Breaks" not in view["text"]
+
+
+@pytest.mark.parametrize(
+    "top",
+    [a_layer({"etc/.wh.passwd": ""}), a_layer({"etc/.wh..wh..opq": ""}), b"junk"],
+    ids=["deleted", "hidden", "damaged"],
+)
+async def test_a_user_is_not_guessed_from_a_lower_layer(api: TestClient[Any, Any], top: bytes) -> None:
+    await push_image(api, "web", a_layer(ACCOUNTS), top)
+
+    view = await deploy_and_export(api, "services: {web: {image: swarmlet.internal/shop/web, user: app}}")
+
+    assert "Deployment" not in {document["kind"] for document in view["documents"]}
+    assert ("a layer is damaged" in view["text"]) is (top == b"junk")
+
+
+async def test_every_volume_is_listed_with_a_claim_of_its_own(api: TestClient[Any, Any]) -> None:
+    db = "{image: x, volumes: ['d:/d', /anonymous], deploy: {replicas: 2}, x-swarmlet: {volume_mode: per-replica}}"
+    await deploy_and_export(api, f"services: {{db: {db}}}\nvolumes: {{d: }}")
+    consensus = api.app[PEER].consensus
+    slots = {claim.name: claim.slot for own in VolumeUsage(consensus.replica.state).claims.values() for claim in own}
+    for name, slot in (slots | {"shop_d~3": 3, "shop_unused": 0}).items():
+        volume = Volume(name=name, id=name, stack="shop", node="n", created_at=0, slot=slot)
+        await consensus.submit(build_write(volume, None))
+
+    view = await (await api.get("/v1/stacks/shop/export/kubernetes")).json()
+
+    claims = {volume["volume"]: volume["claim"] for volume in view["volumes"]}
+    assert (claims.pop("shop_unused"), claims["shop_d~3"], len(claims)) == ("", "shop-d-db-3", 5)
+    exported = [item["metadata"]["name"] for item in view["documents"] if item["kind"] == "PersistentVolumeClaim"]
+    assert sorted(claims.values()) == sorted(exported)
+
+
+async def test_a_mounted_directory_is_listed_without_its_contents(api: TestClient[Any, Any], tmp_path: Path) -> None:
+    (tmp_path / "conf/sub").mkdir(parents=True)
+    (tmp_path / "conf/sub/a.conf").write_text("hunter2")
+    (tmp_path / "compose.yaml").write_text("services: {web: {image: x, volumes: ['./conf:/conf:ro']}}")
+    deploy = f"deploy shop --detach -f {tmp_path}/compose.yaml"
+    assert (await asyncio.to_thread(CliRunner().invoke, app, deploy, env=cli_environment(api))).exit_code == 0
+
+    view = await (await api.get("/v1/stacks/shop/export/kubernetes")).json()
+
+    assert [(file["path"], file["key"]) for file in view["files"]] == [("sub/a.conf", "a.conf")]
+    assert "hunter2" not in str(view)
 
 
 async def test_stack_inspect_shows_the_deployed_settings(api: TestClient[Any, Any]) -> None:
@@ -108,7 +181,7 @@ async def test_files_are_exported_as_a_deploy_would_store_them(api: TestClient[A
 
 def without_revisions(documents: object) -> str:
     """Strip revision hashes: a deployed stack's hashes hide its contents, so they differ from a file's."""
-    return re.sub(r'"swarmlet/revision": "[\w.]+"', "", json.dumps(documents))
+    return re.sub(r'"swarmlet/revision": "[\w.]+"|setup-\w{6}', "", json.dumps(documents))
 
 
 def test_services_that_deploy_would_reject_are_not_exported(tmp_path: Path) -> None:

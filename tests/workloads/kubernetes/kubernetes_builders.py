@@ -1,6 +1,8 @@
 """Builders for Kubernetes exports, and the checks that every export must pass."""
 
+import json
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from textwrap import dedent
 from typing import Any
@@ -8,10 +10,13 @@ from typing import Any
 import kubernetes_validate
 import yaml
 
-from swarmlet.model.spec import StackSpec
+from swarmlet.model.kubernetes import ExportOptions
+from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.workloads.compose import ComposeInputs, ComposeSource, parse_stack
 from swarmlet.workloads.kubernetes import KubernetesExport, export_to_kubernetes, render_export_yaml
+from swarmlet.workloads.kubernetes.facts import ClusterFacts, ImageFacts
 from swarmlet.workloads.kubernetes.names import LENGTH_MAX
+from swarmlet.workloads.kubernetes.preparation import PROGRAMS
 from tests.workloads.compose.compose_builders import a_project_without_content
 
 VERSIONS = ("1.30", kubernetes_validate.latest_version())
@@ -19,6 +24,7 @@ VERSIONS = ("1.30", kubernetes_validate.latest_version())
 NEWEST = VERSIONS[-1:]
 """Enough for most tests, because schema validation is slow."""
 REAL = sorted((Path(__file__).parents[2] / "workloads" / "compose" / "data" / "real").glob("*.yaml"))
+PLAIN_IMAGE = ImageFacts(programs=PROGRAMS)
 SELECTORS = {
     "Deployment": lambda spec: spec["selector"]["matchLabels"],
     "StatefulSet": lambda spec: spec["selector"]["matchLabels"],
@@ -39,19 +45,27 @@ def a_stack(text: str, contents: Mapping[str, str] | None = None) -> StackSpec:
 
 
 def exported(
-    text: str, contents: Mapping[str, str] | None = None, *, reveal: bool = True, versions: Sequence[str] = NEWEST
+    text: str,
+    contents: Mapping[str, str] | None = None,
+    *,
+    versions: Sequence[str] = NEWEST,
+    image: ImageFacts = PLAIN_IMAGE,
+    others: Mapping[str, ServiceSpec] | None = None,
+    **options: Any,
 ) -> KubernetesExport:
-    """Export a Compose file and validate the result."""
-    found = export_to_kubernetes(a_stack(text, contents), reveal=reveal)
+    """Export a Compose file whose images are all like `image`, and validate the result."""
+    stack = a_stack(text, contents)
+    facts = ClusterFacts({spec.template.image: image for spec in stack.services.values()}, others or {})
+    found = export_to_kubernetes(stack, ExportOptions(**options), facts)
     check(found, versions)
     return found
 
 
-def export_web(keys: str, rest: str = "", others: Mapping[str, str] | None = None) -> KubernetesExport:
+def export_web(keys: str, rest: str = "", others: Mapping[str, str] | None = None, **options: Any) -> KubernetesExport:
     """Export a file whose service `web` has these keys. `others` maps further services to their images."""
     indented = "".join(f"    {line}\n" for line in dedent(keys).strip().splitlines())
     more = "".join(f"  {name}: {{image: {image}}}\n" for name, image in (others or {}).items())
-    return exported(f"services:\n  web:\n    image: nginx\n{indented}{more}{dedent(rest)}")
+    return exported(f"services:\n  web:\n    image: nginx\n{indented}{more}{dedent(rest)}", **options)
 
 
 def only_manifest(found: KubernetesExport, kind: str, name: str | None = None) -> dict[str, Any]:
@@ -64,19 +78,33 @@ def kinds(found: KubernetesExport) -> list[str]:
     return sorted(each["kind"] for each in found.documents)
 
 
-def pod(found: KubernetesExport, kind: str = "Deployment") -> dict[str, Any]:
-    spec: dict[str, Any] = only_manifest(found, kind)["spec"]["template"]["spec"]
-    return spec
+def pod(found: KubernetesExport) -> dict[str, Any]:
+    (workload,) = (document for document in found.documents if "template" in document.get("spec", {}))
+    return dict(workload["spec"]["template"]["spec"])
 
 
-def container(found: KubernetesExport, kind: str = "Deployment") -> dict[str, Any]:
-    (only,) = pod(found, kind)["containers"]
-    return only  # type: ignore[no-any-return]
+def container(found: KubernetesExport) -> dict[str, Any]:
+    (only,) = pod(found)["containers"]
+    return dict(only)
+
+
+def own_variables(container: dict[str, Any]) -> dict[str, str]:
+    return {entry["name"]: entry["value"] for entry in container["env"] if not entry["name"].startswith("SWARMLET_")}
 
 
 def untranslated_keys(found: KubernetesExport) -> set[str]:
-    """Return the keys that were not fully translated, ignoring the rollback note that every service gets."""
-    return {note.key for note in found.notes if "no automatic rollback" not in note.message}
+    """Return the keys that were not fully translated, ignoring the notes that every service gets."""
+    common = {note.message for note in export_web("").notes}
+    return {note.key for note in found.notes if note.message not in common}
+
+
+def notes_of(found: KubernetesExport, severity: str) -> str:
+    return "\n".join(str(note) for note in found.notes if note.severity == severity)
+
+
+@cache
+def _validate(document: str, version: str) -> None:
+    kubernetes_validate.validate(json.loads(document), version, strict=True)
 
 
 def check(found: KubernetesExport, versions: Sequence[str] = NEWEST) -> None:
@@ -86,14 +114,14 @@ def check(found: KubernetesExport, versions: Sequence[str] = NEWEST) -> None:
     assert len(set(named)) == len(named)
     for document in found.documents:
         for version in versions:
-            kubernetes_validate.validate(document, version, strict=True)
+            _validate(json.dumps(document), version)
         assert len(document["metadata"]["name"]) <= LENGTH_MAX
         spec = document.get("spec", {})
         job = spec.get("jobTemplate", {}).get("spec", spec)
         template = job.get("template")
         if template is not None:
             at = found.documents.index(document)
-            _check_pod(template, {(each["kind"], each["metadata"]["name"]) for each in found.documents[:at]})
+            _check_pod(spec, template, {(each["kind"], each["metadata"]["name"]) for each in found.documents[:at]})
             _check_restarts(document["kind"], job, template["spec"]["restartPolicy"])
             wanted = SELECTORS.get(document["kind"])
             if wanted is not None:
@@ -107,7 +135,7 @@ def _check_restarts(kind: str, workload: dict[str, Any], policy: str) -> None:
         assert (workload["completionMode"], policy) == ("Indexed", "Never")
 
 
-def _check_pod(template: dict[str, Any], named: set[tuple[str, str]]) -> None:
+def _check_pod(workload: dict[str, Any], template: dict[str, Any], named: set[tuple[str, str]]) -> None:
     spec = template["spec"]
     volumes = {each["name"]: each for each in spec.get("volumes", [])}
     assert len(volumes) == len(spec.get("volumes", []))
@@ -126,7 +154,8 @@ def _check_pod(template: dict[str, Any], named: set[tuple[str, str]]) -> None:
     assert len({each["name"] for each in containers}) == len(containers)
     assert not any("Probe" in key for each in spec.get("initContainers", []) for key in each)
     mounts = [mount for each in containers for mount in each.get("volumeMounts", [])]
-    assert {mount["name"] for mount in mounts} == set(volumes)
+    templates = [claim["metadata"]["name"] for claim in workload.get("volumeClaimTemplates", [])]
+    assert {mount["name"] for mount in mounts} == {*volumes, *templates}
     for each in containers:
         paths = [mount["mountPath"] for mount in each.get("volumeMounts", [])]
         assert len(set(paths)) == len(paths)

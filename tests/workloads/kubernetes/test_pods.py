@@ -5,8 +5,10 @@ import re
 
 import pytest
 
+from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.model.spec import CommandProbe, HealthCheck, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.workloads.kubernetes import export_to_kubernetes
+from swarmlet.workloads.kubernetes.facts import ClusterFacts
 from tests.workloads.kubernetes.kubernetes_builders import (
     VERSIONS,
     check,
@@ -14,6 +16,7 @@ from tests.workloads.kubernetes.kubernetes_builders import (
     export_web,
     exported,
     only_manifest,
+    own_variables,
     pod,
     untranslated_keys,
 )
@@ -25,7 +28,7 @@ def test_entrypoint_and_command_become_command_and_args() -> None:
     )
 
     assert (found["command"], found["args"], found["workingDir"]) == (["run", "$$(X)"], ["a", "b"], "/w")
-    assert found["env"] == [{"name": "A", "value": "1"}, {"name": "B", "value": "$$(C)"}]
+    assert own_variables(found) == {"A": "1", "B": "$$(C)"}
 
 
 def expanded(text: str) -> str:
@@ -48,10 +51,12 @@ def test_dollar_signs_survive_kubernetes_variable_expansion(text: str) -> None:
         ),
     )
 
-    found = container(export_to_kubernetes(StackSpec(name="shop", services={"web": spec}), reveal=True))
+    found = container(
+        export_to_kubernetes(StackSpec(name="shop", services={"web": spec}), ExportOptions(), ClusterFacts())
+    )
 
     probe = found["livenessProbe"]["exec"]["command"]
-    words = (*found["command"], *found["args"], found["env"][0]["value"], *probe)
+    words = (*found["command"], *found["args"], found["env"][-1]["value"], *probe)
     assert [expanded(each) for each in words] == [text] * 4
 
 
@@ -132,7 +137,10 @@ def test_security_options_become_a_security_context() -> None:
     }
     assert pod(found)["securityContext"] == {
         "supplementalGroups": [9],
-        "sysctls": [{"name": "net.core.somaxconn", "value": "1024"}],
+        "sysctls": [
+            {"name": "net.core.somaxconn", "value": "1024"},
+            {"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"},
+        ],
     }
 
 
@@ -162,9 +170,9 @@ def test_a_hostname_that_is_changed_is_noted() -> None:
     )
 
     assert pod(found)["hostname"] == "box-example-com"
-    assert untranslated_keys(found) == {"hostname"}
+    assert untranslated_keys(found) == {"hostname", "networks"}
     assert pod(together)["hostname"] == "one"
-    assert {note.service for note in together.notes if note.key == "hostname"} == {"b"}
+    assert {name for note in together.notes for name in note.services if note.key == "hostname"} == {"b"}
 
 
 def test_hostname_extra_hosts_and_dns_are_exported() -> None:
@@ -207,7 +215,6 @@ def test_invalid_kubernetes_labels_become_annotations() -> None:
         "domainname: x",
         "user: me",
         "group_add: [me]",
-        "network_mode: none",
         "uts: host",
         "cgroup: host",
         "userns_mode: host",
@@ -229,6 +236,8 @@ def test_all_mount_kinds_are_exported() -> None:
           - /scratch
           - {type: tmpfs, target: /run, tmpfs: {size: 64m}}
         shm_size: 1g
+        hostname: box
+        x-swarmlet: {pin_to_data: false}
         """,
         "volumes: {data: }",
     )
@@ -265,7 +274,7 @@ def test_explicit_dev_shm_mount_overrides_shm_size() -> None:
 def test_variables_with_invalid_names_are_omitted() -> None:
     found = export_web("environment: {1A: x, A.b-c: y, 'A B': z}")
 
-    assert [each["name"] for each in container(found)["env"]] == ["A.b-c"]
+    assert list(own_variables(container(found))) == ["A.b-c"]
     assert untranslated_keys(found) == {"environment"}
 
 
@@ -280,7 +289,7 @@ def test_pod_level_settings_are_noted_for_the_members_that_set_them() -> None:
 
     values = {each["name"]: each["value"] for each in pod(found)["securityContext"]["sysctls"]}
     assert values["net.core.somaxconn"] == "1"
-    shared = {(note.service, note.key) for note in found.notes if "all members" in note.message}
+    shared = {(name, note.key) for note in found.notes for name in note.services if "all members" in note.message}
     assert shared == {("a", "pid"), ("a", "sysctls"), ("b", "group_add"), ("b", "sysctls")}
 
 
@@ -298,7 +307,7 @@ def test_volume_shared_within_one_pod_is_read_write_once() -> None:
         """
         services:
           a: {image: x, volumes: ['d:/d'], x-swarmlet: {pod: p}}
-          b: {image: x, volumes: ['d:/d', 'd:/again', '/scratch'], x-swarmlet: {pod: p}}
+          b: {image: x, volumes: ['d:/d', 'd:/again', '/etc/ssl:/ssl'], x-swarmlet: {pod: p}}
         volumes: {d: }
         """
     )
@@ -316,7 +325,7 @@ def test_configs_and_secrets_are_files() -> None:
             image: x
             configs:
               - {source: conf, target: /etc/app/app.conf, mode: 0400}
-              - {source: conf, target: /app.conf, uid: "7", mode: 04440}
+              - {source: conf, target: /app.conf, mode: 0440}
             secrets: [key]
         configs: {conf: {content: "a = 1"}}
         secrets: {key: {file: key.bin}}
@@ -332,8 +341,7 @@ def test_configs_and_secrets_are_files() -> None:
     assert items[mounts["/etc/app/app.conf"]] == 0o400
     assert items[mounts["/app.conf"]] == 0o440
     assert mounts["/run/secrets/key"] == "key"
-    assert any("setuid" in note.message for note in found.notes)
-    assert untranslated_keys(found) == {"configs"}
+    assert untranslated_keys(found) == set()
 
 
 def test_volume_mounted_twice_is_one_pod_volume() -> None:

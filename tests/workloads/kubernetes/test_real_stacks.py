@@ -4,11 +4,18 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.workloads.kubernetes.names import to_dns_label
-from tests.workloads.kubernetes.kubernetes_builders import REAL, VERSIONS, a_stack, exported, only_manifest
+from swarmlet.workloads.kubernetes.names import NAME_LABEL, to_dns_label
+from tests.workloads.kubernetes.kubernetes_builders import (
+    REAL,
+    VERSIONS,
+    a_stack,
+    exported,
+    only_manifest,
+    own_variables,
+)
 
 CONTENTS = {"db/password.txt": "aHVzaA=="}
-WORKLOADS = ("Deployment", "DaemonSet", "Job")
+WORKLOADS = ("Deployment", "DaemonSet", "StatefulSet", "Job")
 
 
 def test_all_sample_stacks_are_found() -> None:
@@ -21,13 +28,13 @@ def test_a_real_stack_is_exported(path: Path) -> None:
 
     found = exported(path.read_text(), CONTENTS, versions=VERSIONS)
 
-    workloads = {each["metadata"]["name"]: each for each in found.documents if each["kind"] in WORKLOADS}
+    workloads = {each["metadata"]["labels"][NAME_LABEL]: each for each in found.documents if each["kind"] in WORKLOADS}
     assert workloads.keys() == {to_dns_label(name) for name in declared}
     for name, service in declared.items():
         template = workloads[to_dns_label(name)]["spec"]["template"]
         (container,) = template["spec"]["containers"]
         assert container["image"] == service.template.image
-        assert {each["name"] for each in container.get("env", [])} == service.template.environment.keys()
+        assert own_variables(container).keys() == service.template.environment.keys()
         selector = only_manifest(found, "Service", to_dns_label(name))["spec"]["selector"]
         assert selector.items() <= template["metadata"]["labels"].items()
     published = {
@@ -38,14 +45,3 @@ def test_a_real_stack_is_exported(path: Path) -> None:
     }
     ports = (port for service in declared.values() for port in service.template.ports)
     assert published == {port.published for port in ports if not port.host_address}
-
-
-@pytest.mark.parametrize("path", REAL, ids=lambda path: path.stem)
-def test_contents_of_secrets_are_left_out_unless_revealed(path: Path) -> None:
-    found = exported(path.read_text(), CONTENTS, reveal=False)
-
-    secrets = [each for each in found.documents if each["kind"] == "Secret"]
-    assert all("data" not in each for each in secrets)
-    assert "aHVzaA==" not in str(found)
-    said = [note for note in found.notes if note.key == "secrets"]
-    assert len(said) == len(secrets)

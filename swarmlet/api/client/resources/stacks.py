@@ -18,7 +18,7 @@ from swarmlet.api.client.calls import (
 )
 from swarmlet.api.schema import KeyListing, WriteReply
 from swarmlet.api.schema import stacks as schema
-from swarmlet.api.schema.kubernetes import ExportView
+from swarmlet.api.schema.kubernetes import INSPECTION_TIMEOUT_S, ExportView
 from swarmlet.api.schema.services import RevisionView
 from swarmlet.model.kubernetes import ExportOptions
 
@@ -60,7 +60,9 @@ class StacksApi(ResourceApi[ModeT]):
     def export_kubernetes(self, stack: str, options: ExportOptions | None = None) -> ApiCall[ExportView]:
         """Export a stack as Kubernetes objects, without the contents of its secrets and configs."""
         query = options.model_dump(exclude_defaults=True) if options else {}
-        return get(api_path("stacks", stack, "export", "kubernetes"), ExportView, **query)
+        path = api_path("stacks", stack, "export", "kubernetes")
+        request = ApiRequest("GET", path, query, silence_s=INSPECTION_TIMEOUT_S + 60)
+        return ApiCall(request, partial(parse_response, ExportView))
 
 
 class KvApi(ResourceApi[ModeT]):

@@ -4,25 +4,16 @@ Only Docker-format images have a HEALTHCHECK.
 """
 
 import re
-from collections.abc import Mapping
-from typing import Any
 
 import structlog
 
-from swarmlet.model.spec import CommandProbe, HealthCheck, parse_healthcheck_test
+from swarmlet.model.spec import HealthCheck, parse_declared_health_check
 from swarmlet.node.runtime.podman.responses import ImageDetails
 
 _UNKNOWN = re.compile(
     r"(manifest|name) unknown|repository name not known|unknown: .*not found|StatusCode: 404", re.IGNORECASE
 )
 """Engine messages for "no such image" from spec-conforming registries, Harbor and others, and bare 404s."""
-_TIMINGS = {
-    "Interval": "interval_s",
-    "Timeout": "timeout_s",
-    "StartPeriod": "start_period_s",
-    "StartInterval": "start_interval_s",
-}
-"""HEALTHCHECK timing fields. Values are in nanoseconds, and 0 means unset."""
 
 log = structlog.get_logger()
 
@@ -43,14 +34,8 @@ def repo_digest(image: ImageDetails) -> str:
 
 def parse_image_health_check(image: ImageDetails) -> HealthCheck | None:
     """Return an image's HEALTHCHECK, if it has one. An invalid one is logged and ignored."""
-    declared: Mapping[str, Any] = image.health_check
-    if not declared.get("Test"):
-        return None
     try:
-        command = parse_healthcheck_test(declared["Test"])
-        timings = {field: declared[key] / 1e9 for key, field in _TIMINGS.items() if declared.get(key)}
-        retries = {"retries": declared["Retries"]} if declared.get("Retries") else {}
-        return HealthCheck(probe=CommandProbe(argv=command), **timings, **retries) if command else None
+        return parse_declared_health_check(image.health_check)
     except (TypeError, ValueError) as error:
         log.warning("image_health_check_unreadable", image=image.id, reason=str(error))
         return None

@@ -11,9 +11,11 @@ import pytest
 
 from swarmlet.cli.compose_files import read_compose_files
 from swarmlet.model.bundles import BUNDLE_ARCHIVE_BYTES_MAX, BUNDLE_BYTES_MAX, InvalidBundle, unpack_bundle
+from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.model.service.rollout import UpdateOrder
 from swarmlet.workloads.compose import ComposeError, ParsedStack, parse_stack
 from swarmlet.workloads.kubernetes import export_to_kubernetes
+from swarmlet.workloads.kubernetes.facts import ClusterFacts
 
 
 def parse_project(folder: Path, *services: str, files: tuple[str, ...] = ()) -> ParsedStack:
@@ -152,7 +154,7 @@ def test_hostile_archive_is_not_unpacked(name: str, kind: bytes, size: int) -> N
 def test_configuration_directory_is_exported_as_a_config_map(tmp_path: Path) -> None:
     parsed = parse_project(tmp_path, "./conf:/conf:ro ./data:/data", files=("conf/sub/a.conf",))
 
-    export = export_to_kubernetes(parsed.spec, reveal=True)
+    export = export_to_kubernetes(parsed.spec, ExportOptions(), ClusterFacts())
 
     assert [each["data"] for each in export.documents if each["kind"] == "ConfigMap"] == [{"a.conf": "conf/sub/a.conf"}]
-    assert any("starts empty" in note.message for note in export.notes)
+    assert any("copy the files" in note.message for note in export.notes)
