@@ -14,7 +14,7 @@ from swarmlet.model.spec import ServiceSpec, default_network_name
 from swarmlet.workloads.kubernetes.document import BREAKS, OPENS, Document, omit_empty
 from swarmlet.workloads.kubernetes.names import NAME_LABEL, STACK_LABEL, to_dns_label
 from swarmlet.workloads.kubernetes.pod_groups import PodGroup, PodMember
-from swarmlet.workloads.kubernetes.services import ALL_INTERFACES, list_declared_ports
+from swarmlet.workloads.kubernetes.services import ALL_INTERFACES
 
 _ALLOW_FROM = "x-swarmlet.allow_from"
 _ALL_PODS: Document = {"namespaceSelector": {}}
@@ -32,10 +32,9 @@ def build_network_policies(
         first.notes.add_if(len(stack) > 1, "network_mode", message, BREAKS)
         return []
     first.notes.add("networks", "isolation depends on a network plugin that enforces NetworkPolicies", OPENS)
-    is_guarded = any(member.spec.allow_from is not None for member in group.members)
     for member in group.members if network is not NetworkMode.NONE else ():
         _note_other_stacks(member)
-        ingress += _allow_callers(member, stack, is_guarded)
+        ingress += _allow_callers(member, stack)
         published = member.spec.template.ports if member.spec.allow_from is None and not member.spec.job else ()
         public = {(port.target, port.protocol) for port in published if port.host_address in ALL_INTERFACES}
         public |= {(route.port, "tcp") for route in routes[member.spec.name]}
@@ -46,17 +45,11 @@ def build_network_policies(
     return [first.names.build_manifest("networking.k8s.io/v1 NetworkPolicy", podSelector=selector, **rules)]
 
 
-def _allow_callers(member: PodMember, stack: Sequence[PodMember], is_pod_guarded: bool) -> Iterator[Document]:
+def _allow_callers(member: PodMember, stack: Sequence[PodMember]) -> Iterator[Document]:
     spec, name, sources = member.spec, member.names.stack, member.spec.allow_from
     networks = _networks(name, spec)
     if sources is None:
-        # A policy selects whole pods, so allowing every port would also open those of a guarded member.
-        message = "another member of its pod has allow_from, so only its declared ports are reachable"
-        member.notes.add_if(is_pod_guarded, "x-swarmlet.pod", message)
-        own = tuple(port for port, _ in list_declared_ports(spec)) if is_pod_guarded else ()
-        if is_pod_guarded and not own:
-            return
-        sources = tuple(AllowedSource(network=network, ports=own) for network in sorted(networks))
+        sources = tuple(AllowedSource(network=network) for network in sorted(networks))
     neighbours = [other.spec for other in stack if networks & _networks(name, other.spec)]
     for source in sources:
         ports = omit_empty(ports=_ports((port, protocol) for port in source.ports for protocol in ("tcp", "udp")))

@@ -121,8 +121,10 @@ def list_alternatives(value: Any, annotation: Any) -> list[Any]:
             return [value + 7]
         case None:
             return [7] if re.search(r"\b(int|float)\b", str(annotation)) and "tuple" not in str(annotation) else []
+        case _ if type(None) in get_args(annotation):
+            return [None]
         case BaseModel():
-            return [None] if type(None) in get_args(annotation) else []
+            return []
     return ["abcd"] if isinstance(value, str) else [type(value)()]
 
 

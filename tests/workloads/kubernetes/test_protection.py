@@ -87,20 +87,6 @@ def test_policies_of_a_file_without_networks_block_nothing_that_worked() -> None
         assert can_connect(found, *case)
 
 
-def test_an_open_pod_member_does_not_open_a_guarded_one() -> None:
-    found = exported(
-        """
-        services:
-          db: {image: x, x-swarmlet: {pod: p, allow_from: [192.0.2.0/24]}}
-          metrics: {image: x, expose: [9100], x-swarmlet: {pod: p}}
-          logs: {image: x, x-swarmlet: {pod: p}}
-          web: {image: x}
-        """
-    )
-
-    assert [port for port in (5432, 9100) if can_connect(found, "web", "p-pod", port)] == [9100]
-
-
 def test_a_guarded_port_is_published_only_to_its_ranges() -> None:
     service = only_manifest(exported(NETWORKS), "Service", "db-published")["spec"]
 

@@ -3,17 +3,18 @@
 import asyncio
 import base64
 import re
+import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
-from lab.kubernetes import Kubernetes, kubernetes_lab, why_unavailable
 from typer.testing import CliRunner
 
 from lab import image
 from lab.cluster import eventually
+from lab.kubernetes import Kubernetes, kubernetes_lab, why_unavailable
 from lab.workspace import run
 from swarmlet.cli.main import app
 from swarmlet.workloads.kubernetes import render_export_yaml
@@ -47,7 +48,13 @@ services:
     mem_limit: 4000g
     deploy: {replicas: 2}
   migrate: {<<: *idle, command: [echo, VERSION], restart: "no"}
-volumes: {data: }
+  db:
+    image: swarmlet.internal/shop/postgres
+    command: [sh, -c, "test -s $$PGDATA/PG_VERSION || initdb --no-sync; exec postgres -k ''"]
+    environment: {PGDATA: /database, PGHOST: 127.0.0.1, PGDATABASE: postgres}
+    volumes: ["rows:/database"]
+    secrets: [{source: key, uid: "1000", mode: 0400}]
+volumes: {data: , rows: }
 secrets: {key: {file: key}, other: {file: key}}
 """
 OTHER_KINDS = """
@@ -94,11 +101,34 @@ def test_the_api_server_accepts_real_stacks_and_all_kinds_of_objects(kubernetes:
         validate(kubernetes, render_export_yaml(found))
 
 
+def build_base_layer(path: Path) -> bytes:
+    image.build_archive(path)
+    with tarfile.open(path, "a") as archive:
+        for program in PROGRAMS.difference(image.APPLETS):
+            link = tarfile.TarInfo(f"bin/{program}")
+            link.type, link.linkname = tarfile.SYMTYPE, "busybox"
+            archive.addfile(link)
+    return path.read_bytes()
+
+
+def build_postgres_layer(path: Path) -> tuple[bytes, Path]:
+    """Return a layer with this machine's PostgreSQL, and the directory of its programs."""
+    home = max(Path("/usr/lib/postgresql").glob("*/bin/postgres")).parents[1]
+    programs = [str(home / "bin" / name) for name in ("postgres", "initdb", "psql")]
+    libraries = [*re.findall(r"(/\S+) \(0x", run("ldd", *programs)), *home.glob("lib/*.so")]
+    with tarfile.open(path, "w", dereference=True) as archive:
+        for file in {*programs, *libraries, f"/usr/share/postgresql/{home.name}", "/usr/share/zoneinfo/UTC"}:
+            archive.add(file)
+    return path.read_bytes(), home / "bin"
+
+
 async def export_versions(kubernetes: Kubernetes, directory: Path, *layers: bytes) -> list[Any]:
     """Deploy two versions of the shop to an agent, export each, and copy the images to Kubernetes."""
-    async with a_single_node_agent(directory) as peer, an_api(peer) as api:
+    postgres, programs = build_postgres_layer(directory / "postgres.tar")
+    async with a_single_node_agent(directory / "agent") as peer, an_api(peer) as api:
         await peer.consensus.read_barrier()
         await push_image(api, "plain", *layers)
+        await push_image(api, "postgres", *layers, postgres, User="app", Env=[f"PATH={programs}:/bin"])
         without_shell = a_layer({f"bin/.wh.{program}": "" for program in PROGRAMS})
         check = {"Test": ["CMD", "cat", "/state/ready"], "StartPeriod": 3600 * 10**9, "StartInterval": 3 * 10**9}
         await push_image(
@@ -144,27 +174,35 @@ class Shop:
 @pytest.fixture(scope="module")
 def shop(kubernetes: Kubernetes, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     directory = tmp_path_factory.mktemp("shop")
-    image.build_archive(base := directory / "base.tar")
-    layers = base.read_bytes(), a_layer(ACCOUNTS), a_layer({"seeded": None, "seeded/file": "seed"}, uid=1000)
-    made = Shop(kubernetes, asyncio.run(export_versions(kubernetes, directory / "agent", *layers)))
+    base = build_base_layer(directory / "base.tar")
+    layers = base, a_layer(ACCOUNTS), a_layer({"seeded": None, "seeded/file": "seed"}, uid=1000)
+    made = Shop(kubernetes, asyncio.run(export_versions(kubernetes, directory, *layers)))
     made.kubectl("create", "namespace", "exported")
     try:
         made.kubectl("label", "namespace", "exported", "pod-security.kubernetes.io/enforce=baseline")
         made.apply(0)
         yield made
     finally:
-        print(made.kubectl("get", "pods,events"))
+        print(made.kubectl("get", "pods,events"))  # noqa: T201 - shown if a test fails
         made.kubectl("delete", "namespace", "exported", "--wait=false")
 
 
 def test_a_volume_is_seeded_once_and_keeps_its_owner_and_mode(shop: Shop) -> None:
-    """kompose#1604 and docker-library/mysql#186. PostgreSQL requires its own user as the owner, and mode 700 or 750."""
+    """kompose#1604 and docker-library/mysql#186."""
     show = "stat -c '%u %a' /seeded; ls -A /seeded"
     assert shop.run("app-1", f"{show}; mv /seeded/file /seeded/moved") == "1000 700\nfile"
 
     shop.kubectl("delete", "pod", "app-1")
 
     assert shop.run("app-1", show) == "1000 700\nmoved"
+
+
+def test_postgres_accepts_its_directory_in_a_new_pod(shop: Shop) -> None:
+    shop.run("db-1", "psql -c 'create table kept as select 42'")
+
+    shop.kubectl("delete", "pod", "db-1")
+
+    assert shop.run("db-1", "psql -Atc 'table kept'") == "42"
 
 
 def test_a_container_is_hardened(shop: Shop) -> None:
@@ -195,7 +233,7 @@ def test_replicas_with_huge_limits_find_each_other_before_the_image_s_check_pass
 
     shop.kubectl("wait", "--for=condition=Ready", "pod/peers-1", f"--timeout={DEADLINE_S}s")
     assert shop.kubectl("get", "pod/peers-2", "--output=jsonpath={.status.containerStatuses[0].ready}") == "false"
-    assert shop.kubectl("get", "pvc", "--output=jsonpath={.items[*].status.phase}").split() == ["Bound"] * 3
+    assert shop.kubectl("get", "pvc", "--output=jsonpath={.items[*].status.phase}").split() == ["Bound"] * 4
 
 
 def test_a_changed_job_runs(shop: Shop) -> None:
