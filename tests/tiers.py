@@ -46,7 +46,7 @@ AREAS = {
     "registry scanning upstream",
     "machines": "bootstrap doctor getting_started provisioning installation readme servers setup_script "
     "cluster_upgrade node_pools pools systemd upgrade",
-    "monitoring": "alerts deaths diagnose",
+    "monitoring": "alerts deaths diagnose metrics prometheus",
     "network": "certificates connections datagrams egress ingress isolation links names names_quorum ports reach "
     "traffic vip",
     "node": "containers devices disks faults libraries processes",

@@ -16,6 +16,7 @@ from swarmlet.agent.components.audit import AuditComponent
 from swarmlet.agent.components.backups import BackupsComponent
 from swarmlet.agent.components.certificates import CertificatesComponent
 from swarmlet.agent.components.cluster import ClusterComponent
+from swarmlet.agent.components.history import HistoryComponent
 from swarmlet.agent.components.identity import IdentityComponent
 from swarmlet.agent.components.images import ImagesComponent
 from swarmlet.agent.components.leader import LeaderComponent
@@ -70,6 +71,7 @@ class Agent:
         network = register(NetworkComponent(config, cluster, tasks, audit.log))
         certificates = register(CertificatesComponent(config, cluster, secrets, network))
         upgrades = register(UpgradesComponent(cluster, tasks, network, images.services))
+        metrics = register(HistoryComponent(cluster, network, runtime))
         self.peer = AgentContext(
             cluster=config.cluster,
             name=config.name,
@@ -91,6 +93,7 @@ class Agent:
             problems=self._problems,
             audit=audit.log,
             audit_calls=audit.calls,
+            history=metrics.history,
             served=lambda: network.traffic.reports.ingress_metrics,
             links=lambda: network.traffic.reports.links,
             dynamic_ports=range(config.proxy.dynamic_ports[0], config.proxy.dynamic_ports[1] + 1),

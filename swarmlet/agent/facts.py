@@ -94,6 +94,7 @@ class NodeFactsPublisher:
                 serves_ingress=config.serves_ingress,
                 vips=self._vips,
                 configured_vips=config.ingress.vip,
+                api_listen=config.api.listen,
                 link=NodeLinkSettings(
                     is_direct=config.proxy.direct, unencrypted_networks=config.proxy.unencrypted_networks
                 ),

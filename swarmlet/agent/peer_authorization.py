@@ -27,6 +27,7 @@ from swarmlet.machines.doctor.cluster.survey import TRY_LINKS
 from swarmlet.machines.upgrade.driver import UPGRADE_REPORT
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
+from swarmlet.monitoring.history.service import HISTORY_METHOD
 from swarmlet.network.certificates.key_rpc import HTTPS_KEYS_RPC
 from swarmlet.network.floating_ips.rpc import LEASE_RPC
 from swarmlet.network.routing import scale_to_zero
@@ -65,6 +66,7 @@ RPC_PERMISSIONS = {
     PROVISION_RPC: PeerTrustLevel.MEMBER,  # for its own tasks
     LEASE_RPC: PeerTrustLevel.MEMBER,  # for itself
     scale_to_zero.WAKE_RPC: PeerTrustLevel.MEMBER,
+    HISTORY_METHOD: PeerTrustLevel.MEMBER,  # only numbers, and a worker must serve them when no voter is left
     API_REQUEST: PeerTrustLevel.MEMBER,  # with the permissions of its token
     API_SESSION: PeerTrustLevel.MEMBER,  # likewise
     API_TRANSFER: PeerTrustLevel.MEMBER,  # likewise

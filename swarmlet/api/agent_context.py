@@ -23,6 +23,7 @@ from swarmlet.model.machines import Machine, MachineState
 from swarmlet.model.objects import Node, NodeStatus, Service, Task
 from swarmlet.model.observed import Liveness, ObservedState, PoolDecision, ServiceProblem, TaskStatus
 from swarmlet.model.state import ClusterState
+from swarmlet.monitoring.history.service import MetricsHistory
 from swarmlet.network.certificates.imports import CertificateImporter
 from swarmlet.network.ingress.route_metrics import RouteMetrics
 from swarmlet.network.links.selection import LinkReport
@@ -166,6 +167,7 @@ class AgentContext(Struct, frozen=True):
     """Returns this agent's current problems, one line each."""
     audit: AuditLog
     audit_calls: AuditAggregator
+    history: MetricsHistory
 
     builder: ImageBuilder | None = None
     """Runs builds in this node's Podman. None with another runtime."""

@@ -54,6 +54,7 @@ from swarmlet.api.resources import (
     doctor,
     events,
     explain,
+    history,
     identity,
     image_transfers,
     images,
@@ -88,7 +89,7 @@ from swarmlet.node.config import ApiSettings
 
 RESOURCES = (
     doctor,
-    identity, node_pools,
+    history, identity, node_pools,
     images, image_transfers,
     alerts, audit, diagnose, oidc, openapi,
     certificates, events, explain, ingress, jobs, kv, networks, nodes, services, stacks, status, tasks, voters,

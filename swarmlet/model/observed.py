@@ -262,6 +262,8 @@ class NodeFacts(FrozenModel):
     """Keyed by floating IP (`ingress.vip`)."""
     configured_vips: tuple[str, ...] = ()
     """Its `ingress.vip`, even if it serves no ingress."""
+    api_listen: Address | None = None
+    """Its `api.listen`, for Prometheus's service discovery."""
     link: NodeLinkSettings | None = None
     """None if not reported."""
 

@@ -41,6 +41,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Address
 from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT
+from swarmlet.monitoring.history.service import MetricsHistory
 from swarmlet.network.certificates.imports import CertificateImporter
 from swarmlet.network.certificates.records import RaftCertificateStore
 from swarmlet.network.protocol.port_stats import PortStats
@@ -95,6 +96,7 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
             running = asyncio.gather(consensus.run(), audit.run(), return_exceptions=True)
             membership = Memberlist(gossip, datagrams, network)
             images = ImageServices(directory / "image-store", consensus, membership, network, vault)
+            history = MetricsHistory(directory, network)
             try:
                 yield AgentContext(
                     cluster="test",
@@ -116,8 +118,10 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                     problems=list,
                     audit=audit,
                     audit_calls=AuditAggregator(audit, network),
+                    history=history,
                 )
             finally:
+                history.close()
                 await images.close()
                 running.cancel()
                 await asyncio.gather(running, return_exceptions=True)

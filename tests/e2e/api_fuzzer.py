@@ -46,6 +46,8 @@ ALLOWED = (
     (r"(POST image-scans|GET image-scans/sbom)", "deployer", "any"),
     (r"GET vulnerability-database", "viewer", "no"),
     (r"GET crashes", "viewer", "any"),
+    (r"GET metrics/history", "viewer", "any"),
+    (r"GET metrics/targets", "viewer", "no"),
     (r"GET alerts", "viewer", "any"),
     (r"GET (receivers|silences)", "viewer", "no"),
     (r"\w+ (silences.*|receivers/.*/test)", "operator", "no"),

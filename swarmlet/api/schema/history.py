@@ -8,6 +8,8 @@ Query parameters, all optional:
 - `range_s`: how far to look back from now, up to 604800 (seven days). The default is 3600. It determines `step_s`.
 """
 
+from pydantic import RootModel
+
 from swarmlet.api.schema import ApiModel
 
 
@@ -59,3 +61,14 @@ class MetricsHistoryView(ApiModel):
     deploys: list[DeployMark]
     """Deployments within the range, oldest first."""
     missing: list[MissingNode]
+
+
+class ScrapeTargetGroup(ApiModel):
+    """A node's API address, and the labels that Prometheus adds to its metrics."""
+
+    targets: list[str]
+    labels: dict[str, str]
+
+
+class ScrapeTargets(RootModel[list[ScrapeTargetGroup]]):
+    """All nodes, in the format of Prometheus's HTTP service discovery."""

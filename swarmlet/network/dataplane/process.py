@@ -231,10 +231,10 @@ class DataPlaneProcess:
         report = self._workers.merge_reports(self._plane.report())
         if self._agent is not None and time.monotonic() >= self._alive_at + HEARTBEAT_INTERVAL_S:
             self._alive_at = time.monotonic()
-            write_message(self._agent, ControlKind.HEARTBEAT)
             if (served := self._workers.merge_ingress_metrics(self._plane.ingress_metrics())) != self._served:
                 self._served = served
                 write_message(self._agent, ControlKind.INGRESS_METRICS, served)
+            write_message(self._agent, ControlKind.HEARTBEAT)  # last, since it confirms that the metrics are current
         if self._agent is not None and report != self._reported:
             self._reported = report
             write_message(self._agent, ControlKind.REPORT, *report)

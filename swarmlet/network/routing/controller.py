@@ -153,7 +153,7 @@ class DataPlaneController:
 
     def on_disconnected(self) -> None:
         """Discard the state of the lost connection to the data plane."""
-        self._feeder, self.reports.links = None, {}
+        self._feeder, self.reports.links, self.reports.ingress_metrics_at = None, {}, None
 
     # Reconciliation
 

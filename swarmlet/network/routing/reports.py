@@ -38,6 +38,8 @@ class DataPlaneReports:
         self.problems: tuple[str, ...] = ()
         self.port_problems: tuple[PortProblem, ...] = ()
         self.ingress_metrics: tuple[RouteMetrics, ...] = ()
+        self.ingress_metrics_at: float | None = None
+        """The monotonic time at which `ingress_metrics` were last current. None while disconnected."""
         self.recent_requests = RecentRequests()
         self.links: dict[NodeId, LinkReport] = {}
         self.rules_installed = asyncio.Event()
@@ -62,6 +64,8 @@ class DataPlaneReports:
 
     def receive(self, kind: str, fields: tuple[Any, ...]) -> None:
         """Store a message from the data plane, or pass it to its subscriber."""
+        if kind in (ControlKind.INGRESS_METRICS, ControlKind.HEARTBEAT):
+            self.ingress_metrics_at = time.monotonic()
         match kind:
             case ControlKind.FIREWALL_INSTALLED:
                 self.rules_installed.set()

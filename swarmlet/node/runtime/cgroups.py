@@ -13,6 +13,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from swarmlet.node.runtime.interface import ContainerUsage
+from swarmlet.node.runtime.io_counters import read_container_io
 
 PROC = Path("/proc")
 CGROUPS = Path("/sys/fs/cgroup")
@@ -82,7 +83,7 @@ class CgroupReader:
         self._proc = proc
         self._mounts = _parse_cgroup_mounts((proc / "self/mountinfo").read_text())
 
-    def read_usage(self, pid: int, name: str) -> ContainerUsage | None:
+    def read_usage(self, pid: int, name: str, *, with_io: bool = False) -> ContainerUsage | None:
         """Return the CPU and memory usage of container `name`, found through `pid`, or None if unreadable."""
         folders = self.find_directories(pid, name)
         memory = find_memory_cgroup(folders)
@@ -91,7 +92,8 @@ class CgroupReader:
                 cpu_s = int((folders["cpuacct"] / "cpuacct.usage").read_text()) / 1e9
             else:
                 cpu_s = _read_stat(folders[UNIFIED] / "cpu.stat", "usage_usec") / 1e6
-            return None if memory is None else ContainerUsage(cpu_s, memory.used_bytes())
+            io = read_container_io(folders, pid, self._proc) if with_io else None
+            return None if memory is None else ContainerUsage(cpu_s, memory.used_bytes(), io)
         except (OSError, ValueError, KeyError):
             return None
 

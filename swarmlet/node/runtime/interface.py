@@ -13,7 +13,7 @@ Every implementation follows these rules, which the contract tests check:
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from enum import StrEnum
-from typing import Literal, NewType, Protocol
+from typing import Literal, NamedTuple, NewType, Protocol
 
 import structlog
 from msgspec import Struct, field
@@ -194,12 +194,33 @@ class ExecResult(Struct, frozen=True):
     """Standard output and error, mixed, at most `EXEC_OUTPUT_BYTES_MAX`."""
 
 
+class ByteTotals(NamedTuple):
+    """Cumulative bytes read from a disk or network interface, and written to it."""
+
+    read: int
+    written: int
+
+
+class ContainerIo(Struct, frozen=True):
+    """The I/O counters of a container's current run. Counters that cannot be read are None."""
+
+    pid: int
+    """Identifies the run: the counters start again when it changes."""
+    disk: ByteTotals | None = None
+    network: ByteTotals | None = None
+    """None on the host's network."""
+    network_namespace: int = 0
+    """The members of a pod have the same namespace, and so the same network counters."""
+
+
 class ContainerUsage(Struct, frozen=True):
     """The total CPU and memory usage of a container's processes."""
 
     cpu_s: float
     """CPU time since the start. It can decrease if a process exits without its parent reaping it."""
     memory_bytes: int
+    io: ContainerIo | None = None
+    """Present only if it was requested and the runtime measures it."""
 
 
 class ExitedProcess(Struct, frozen=True):
@@ -384,7 +405,7 @@ class Runtime(Protocol):
         This does not call the engine, so it never delays a restart.
         """
 
-    async def usage(self) -> Mapping[TaskId, ContainerUsage]:
+    async def usage(self, *, with_io: bool = False) -> Mapping[TaskId, ContainerUsage]:
         """Return the CPU and memory usage of each running container, omitting unreadable ones. Cheap to call."""
 
     async def image_cache(self) -> ImageCache:

@@ -303,7 +303,7 @@ class FakeRuntime:
             found.seen.started_at, environment=tuple(map("=".join, found.spec.template.environment.items()))
         )
 
-    async def usage(self) -> dict[TaskId, ContainerUsage]:
+    async def usage(self, *, with_io: bool = False) -> dict[TaskId, ContainerUsage]:
         self._called("usage", "")
         running = [c.spec.task for c in self.containers.values() if c.seen.state is ContainerState.RUNNING]
         return {task: self.used.get(task, ContainerUsage(0.0, 0)) for task in running}

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from swarmlet.api.client.resources.identity import CaApi, JoinTokensApi
     from swarmlet.api.client.resources.images import ImagesApi
     from swarmlet.api.client.resources.ingress import CertificatesApi, IngressApi
+    from swarmlet.api.client.resources.metrics import MetricsApi
     from swarmlet.api.client.resources.node_pools import NodePoolsApi
     from swarmlet.api.client.resources.policies import PoliciesApi
     from swarmlet.api.client.resources.releases import ReleasesApi
@@ -99,6 +100,13 @@ class ApiResources(Generic[ModeT]):
         from swarmlet.api.client.resources.crashes import CrashesApi
 
         return CrashesApi(self)
+
+    @property
+    def metrics(self) -> "MetricsApi[ModeT]":
+        """Client methods for the metrics history."""
+        from swarmlet.api.client.resources.metrics import MetricsApi
+
+        return MetricsApi(self)
 
     @property
     def images(self) -> "ImagesApi[ModeT]":

@@ -402,10 +402,12 @@ class PodmanRuntime:
             return await asyncio.to_thread(rootless.is_listening_in_namespace, seen.pid, target)
         return await asyncio.to_thread(is_listening, port, lambda pid: is_container_process(container_id, pid))
 
-    async def usage(self) -> dict[TaskId, ContainerUsage]:
+    async def usage(self, *, with_io: bool = False) -> dict[TaskId, ContainerUsage]:
         """Read each running container's CPU and memory usage from its cgroup."""
         running = [seen for seen in self._observer.ledger.observations() if seen.running]
-        usages = await asyncio.to_thread(lambda: [self._cgroups.read_usage(seen.pid, seen.id) for seen in running])
+        usages = await asyncio.to_thread(
+            lambda: [self._cgroups.read_usage(seen.pid, seen.id, with_io=with_io) for seen in running]
+        )
         return {seen.task: used for seen, used in zip(running, usages, strict=True) if used is not None}
 
     async def image_cache(self) -> ImageCache:

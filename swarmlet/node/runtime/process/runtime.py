@@ -231,7 +231,7 @@ class ProcessRuntime:
         environment = tuple(f"{name}={value}" for name, value in held.spec.template.environment.items())
         return RunDiagnostics(run.started_at, environment=environment, gauges=gauges)
 
-    async def usage(self) -> dict[TaskId, ContainerUsage]:
+    async def usage(self, *, with_io: bool = False) -> dict[TaskId, ContainerUsage]:
         """Return the CPU and memory usage of each running task's session."""
         self._adopt()
         leaders = {held.run.process.pid: held.spec.task for held in self._tracked.values() if held.run and held.running}

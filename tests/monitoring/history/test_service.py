@@ -1,0 +1,42 @@
+"""Recording and querying with a wrong clock, a broken file and failing peers."""
+
+import time
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from swarmlet.model.ids import NodeId
+from swarmlet.monitoring.history.points import HOST, Point
+from swarmlet.monitoring.history.rates import Reading
+from swarmlet.monitoring.history.service import HistoryRequest, _merge_responses
+from tests.api.api_builders import NODE, a_single_node_agent
+from tests.monitoring.history.test_points import a_point
+
+
+async def test_recording_survives_a_corrupt_file_and_a_clock_step(tmp_path: Path) -> None:
+    async with a_single_node_agent(tmp_path) as peer:
+        (tmp_path / "metrics.db").write_bytes(b"garbage" * 1_000)
+        for step_s in (0, 3_600, -3_600, 0):
+            await peer.history.record(Reading(time.monotonic()), int(time.time()) + step_s)
+
+    assert peer.history.counters == {"writes_failed": 1, "samples_skipped": 2, "samples": 1}
+
+
+async def test_unreachable_and_skewed_nodes_are_named(tmp_path: Path) -> None:
+    async with a_single_node_agent(tmp_path) as peer:
+        merged = await peer.history.query([NODE, NodeId("gone")], HistoryRequest(HOST, 60, time.time() - 600))
+
+    assert "clock differs" in merged.missing[NODE] and "unavailable" in merged.missing[NodeId("gone")]
+    assert merged.points == [Point()] * 4
+
+
+@pytest.mark.parametrize("invalid", ["text", a_point(-1), Point(sums=[1]), Point(latency=[])])
+def test_invalid_response_is_left_out_entirely(invalid: object) -> None:
+    responses = {NODE: {0: a_point(1)}, NodeId("bad"): {0: a_point(5), 15: invalid}}
+
+    merged = _merge_responses(
+        range(0, 30, 15), {node: msgspec.msgpack.encode(body) for node, body in responses.items()}, {}
+    )
+
+    assert (merged.points, list(merged.missing)) == ([a_point(1), Point()], ["bad"])
