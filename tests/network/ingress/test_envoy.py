@@ -24,7 +24,7 @@ from lab.ports import a_free_port
 from swarmlet.network.certificates.internal_ca import IngressCa, create_alpn_challenge_certificate
 from swarmlet.network.dataplane.launch import build_command_line, build_environment
 from swarmlet.network.ingress.matching import RuleIndex
-from swarmlet.network.ingress.targets import normalize_path, parse_host
+from swarmlet.network.ingress.targets import normalize_path, parse_host, parse_request_target
 from swarmlet.network.protocol.messages import ControlKind, write_message
 from swarmlet.network.protocol.table import Route, backend_route_key
 from tests.network.dataplane_host import DataPlaneHost, wait_for_message
@@ -101,7 +101,12 @@ async def test_envoy_matches_the_same_rule_as_the_embedded_engine() -> None:
                 answer = await served.ask(a_request(path + rng.choice(("", "?/b")), "GET", host), HEAD_ENDS)
 
                 found = index.find(parse_host(host.encode()), normalize_path(path.encode()))
-                assert (found.rule.response_headers[0][1] if found else " 404 ") in answer.decode(), (host, path)
+                expected = found.rule.response_headers[0][1] if found else " 404 "
+                _, forwarded_path, _ = parse_request_target(b"GET", path.encode(), b"")
+                literal = index.find(parse_host(host.encode()), forwarded_path)
+                if found and found.rule.is_exact and literal is None:
+                    expected = " 400 "  # only one reading of the path is exposed
+                assert expected in answer.decode(), (host, path)
         assert sum(b'for="127.0.0.1:' in each for each in web.asked) > 50, "Envoy took these itself"
 
 
