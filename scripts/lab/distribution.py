@@ -35,7 +35,7 @@ DEFAULT_MIRROR = "http://deb.debian.org/debian"
 SET_UPS_KEPT = 2
 """Set-up roots cached per release: the newest, and one for an older `requirements-dev.lock`."""
 PASSED_ON = re.compile(r"TERM|(https?|no|all)_proxy|PIP_(CERT|INDEX_URL|DEFAULT_TIMEOUT)", re.IGNORECASE)
-NOT_COPIED = shutil.ignore_patterns(".git", ".venv", "__pycache__", ".*_cache", ".hypothesis")
+NOT_COPIED = shutil.ignore_patterns(".git", ".venv", "__pycache__", ".*_cache", ".hypothesis", "node_modules")
 SKIPPED = 77
 """The conventional exit status for a skipped test, used if the release is unavailable here."""
 CERTIFICATES = Path("etc/ssl/certs/ca-certificates.crt")

@@ -41,7 +41,13 @@ from lab.workspace import Workspace, end_process, run, start_time
 CONDA_PACKAGES = ("kubernetes-server", "kubernetes-node", "kubernetes-client", "coredns")
 DEBIAN_PACKAGES = ("etcd-server", "containerd", "containernetworking-plugins")
 NODE, STORAGE_CLASS, VOLUME_COUNT = "kubernetes", "local", 40
-BUSYBOX_NAMES = ("pause:latest", f"library/{image.NAME}", "library/busybox:latest", "library/busybox:1.37", "library/busybox:1.37-musl")
+BUSYBOX_NAMES = (
+    "pause:latest",
+    f"library/{image.NAME}",
+    "library/busybox:latest",
+    "library/busybox:1.37",
+    "library/busybox:1.37-musl",
+)
 SERVICE_NETWORK, POD_NETWORK = "10.96.0.0/16", "10.98.0.0/24"
 START_DEADLINE_S = 300.0
 KEPT_VARIABLE = "SWARMLET_TEST_KUBERNETES"

@@ -34,7 +34,7 @@ PRESENT = Release("present", Path(sys.executable).with_name("swarmlet"), ROOT / 
 def under_another_version(version: str, directory: Path) -> Release:
     """Return a release with this checkout's code that reports another version."""
     source, program = directory / "source", directory / "swarmlet"
-    shutil.copytree(ROOT / "swarmlet", source / "swarmlet", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(ROOT / "swarmlet", source / "swarmlet", ignore=shutil.ignore_patterns("__pycache__", "frontend"))
     module = source / "swarmlet/__init__.py"
     module.write_text(f'{module.read_text()}\n__version__ = "{version}"\n')
     program.write_text(STARTER.format(python=sys.executable, source=source))

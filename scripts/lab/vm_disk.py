@@ -90,7 +90,8 @@ def code_disk(system: Path, target: Path) -> None:
     root = system / "root"
     code = root / CODE.lstrip("/")
     sources = [str(distribution.CHECKOUT / name) for name in ("swarmlet", "configs")]
-    run("rsync", "--archive", "--delete", "--exclude=__pycache__", *sources, str(code), timeout_s=TIMEOUT_S)
+    excluded = ("--exclude=__pycache__", "--exclude=node_modules")
+    run("rsync", "--archive", "--delete", *excluded, *sources, str(code), timeout_s=TIMEOUT_S)
     run("chroot", str(root), "python3", "-m", "compileall", "-q", CODE, timeout_s=TIMEOUT_S)
     run("mke2fs", "-q", "-t", "ext4", "-L", "code", "-d", str(code), str(target), "256M", timeout_s=TIMEOUT_S)
 

@@ -99,6 +99,7 @@ class Agent:
             dynamic_ports=range(config.proxy.dynamic_ports[0], config.proxy.dynamic_ports[1] + 1),
             is_worker=lambda: cluster.trust.current.role_of(cluster.node_id) is not NodeRole.VOTER,
             http_ports=config.ingress.ports,
+            https_port=config.ingress.https_port,
         )
         """The parts of this agent that the HTTP API uses."""
         register(AlertsComponent(config, cluster, tasks, network, partial(summarize_diagnosis, self.peer)))

@@ -179,6 +179,8 @@ class AgentContext(Struct, frozen=True):
     """The range from which published ports are assigned automatically."""
     http_ports: tuple[int, ...] = HTTP_PORTS
     """The ports on which nodes serve ingress traffic."""
+    https_port: int = 443
+    """The port in `http_ports` that serves TLS, or 0."""
     is_worker: Callable[[], bool] = bool
     """Returns True if this node may not write desired state itself."""
 

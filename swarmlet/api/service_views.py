@@ -1,6 +1,6 @@
 """Describes services for API responses: their progress, problems, rollouts and revisions.
 
-A revision is shown only by what identifies it, because the rest of its spec may hold secrets.
+A revision's changed values need the `inspect` permission, because they may hold secrets.
 """
 
 from collections import Counter, defaultdict
@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.schema.services import (
+    FieldChangeView,
     PortView,
     RevisionView,
     RolloutView,
@@ -18,6 +19,7 @@ from swarmlet.api.schema.services import (
     UnplaceableTasksView,
 )
 from swarmlet.cluster.pki.vault import Vault
+from swarmlet.model.access import Permission, Principal
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import DesiredTaskState, Service, Task
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase, ServiceProblem
@@ -30,7 +32,7 @@ from swarmlet.workloads.admission import HTTP_PORTS
 from swarmlet.workloads.controllers.dependencies import job_run_awaited_by_deploy
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.services.rollout import is_stuck
-from swarmlet.workloads.controllers.stacks.diff import diff_service_specs
+from swarmlet.workloads.controllers.stacks.diff import HIDDEN, FieldChange, diff_service_specs
 from swarmlet.workloads.controllers.view.task import slot_key
 from swarmlet.workloads.secrets.templates import decrypt_spec
 
@@ -215,12 +217,14 @@ def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:
     )
 
 
-def revision_views(state: ClusterState, vault: Vault, service: ServiceId) -> list[RevisionView]:
+def revision_views(state: ClusterState, vault: Vault, service: ServiceId, principal: Principal) -> list[RevisionView]:
     """Build the API representation of a service's revisions, newest first."""
     stored = state.rollouts.get(service)
     current = stored.value.number if stored else 0
     history = revision_history.revisions_of(state, service)
     specs = {number: decrypt_spec(state, vault, service, entry.value.spec) for number, entry in history.items()}
+    changes = {number: diff_service_specs(specs.get(number - 1, spec), spec) for number, spec in specs.items()}
+    may_inspect = principal.has_permission(Permission.INSPECT, service.partition(".")[0])
     return [
         RevisionView.from_sources(
             entry.value,
@@ -230,10 +234,18 @@ def revision_views(state: ClusterState, vault: Vault, service: ServiceId) -> lis
             replicas=entry.value.spec.replicas,
             mode=entry.value.spec.mode,
             current=number == current,
-            changed=[change.key for change in diff_service_specs(specs.get(number - 1, specs[number]), specs[number])],
+            changed=[change.key for change in changes[number]],
+            changes=[_change_view(change, may_inspect) for change in changes[number]],
         )
         for number, entry in sorted(history.items(), reverse=True)
     ]
+
+
+def _change_view(change: FieldChange, may_inspect: bool) -> FieldChangeView:
+    if may_inspect or change.key.startswith(VIEWER_VISIBLE_KEYS):
+        return FieldChangeView.from_sources(change)
+    before, after = (None if value is None else HIDDEN for value in (change.before, change.after))
+    return FieldChangeView(key=change.key, before=before, after=after)
 
 
 class JobProgress(Struct, frozen=True):

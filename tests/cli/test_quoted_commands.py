@@ -104,6 +104,8 @@ def quoted_commands(place: str) -> Iterator[tuple[Path, list[str]]]:
             texts = list(python_strings(path))
         elif path.suffix == ".md":
             texts = list(markdown_code(path))
+        elif path.suffix in (".ts", ".tsx"):
+            texts = re.findall(r'["`>](swarmlet [^"`<]+)', re.sub(r"\$\{[^}]*\}", "{}", path.read_text()))
         else:
             texts = [re.sub(r"(?m)^(#|ExecStart=\S*/)", "", path.read_text())]
         yield from ((path, words) for text in texts for words in commands_in(text))
@@ -111,7 +113,15 @@ def quoted_commands(place: str) -> Iterator[tuple[Path, list[str]]]:
 
 @pytest.mark.parametrize(
     "place",
-    ["swarmlet/**/*.py", "swarmlet/**/*.service", "README.md", "docs/**/*.md", "docs/**/*.yaml", "configs/*.toml"],
+    [
+        "swarmlet/**/*.py",
+        "swarmlet/**/*.service",
+        "README.md",
+        "docs/**/*.md",
+        "docs/**/*.yaml",
+        "configs/*.toml",
+        "swarmlet/api/dashboard/frontend/src/**/*.ts*",
+    ],
 )
 def test_quoted_commands_exist(place: str) -> None:
     found = list(quoted_commands(place))

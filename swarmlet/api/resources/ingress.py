@@ -39,6 +39,7 @@ def show_ingress(snapshot: ClusterSnapshot, request: web.Request) -> IngressView
     places = [place for service in services for place in _route_views(snapshot, service, certificates)]
     nodes = _ingress_nodes(snapshot)
     drained = {id_ for id_, node in snapshot.state.nodes.items() if node.value.drain}
+    https_port = request.app[PEER].https_port
     return IngressView(
         revision=snapshot.state.revision,
         routes=sorted(places, key=lambda place: (place.host, place.path, not place.exact)),
@@ -50,6 +51,8 @@ def show_ingress(snapshot: ClusterSnapshot, request: web.Request) -> IngressView
             node.address.host for node in nodes if node.id not in drained and not _port_problems(snapshot, node)
         ),
         vips=tuple(_floating_ip_views(nodes)),
+        http_port=next((port for port in snapshot.http_ports if port != https_port), 0),
+        https_port=https_port,
     )
 
 

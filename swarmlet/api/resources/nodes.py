@@ -245,6 +245,7 @@ def _node_view(
     own = facts.labels if facts else {}
     ignored = sorted(own.keys() - committed.labels.keys()) if committed and committed.is_worker else []
     hint = f"a worker's own labels are ignored ({', '.join(ignored)}): set them with `swarmlet node label`"
+    usage = snapshot.observed.usage.get(node) if snapshot.observed.liveness(node) is Liveness.ALIVE else None
     return NodeView.from_sources(
         facts,
         committed,
@@ -257,6 +258,8 @@ def _node_view(
         node_role=snapshot.state.role_of(node) or "",
         labels={key: own[key] for key in own if key not in ignored} | (committed.labels if committed else {}),
         tasks=tasks,
+        cpus_used=sum(millicores for millicores, _ in usage.tasks.values()) / 1000 if usage else None,
+        memory_used_bytes=sum(kibibytes for _, kibibytes in usage.tasks.values()) * 1024 if usage else None,
         data=sorted(volume.name for volume in snapshot.state.volumes_on(node)),
         retained_data=retained_data,
         last_blob_copies=last_blob_copies,

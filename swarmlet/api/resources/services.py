@@ -88,7 +88,8 @@ async def restart_service(request: web.Request) -> web.Response:
 @requires_permission(Permission.READ, PermissionScope.STACK)
 def service_history(snapshot: ClusterSnapshot, request: web.Request) -> list[RevisionView]:
     """List a service's revisions."""
-    return revision_views(snapshot.state, request.app[PEER].vault, service_from_path(request, snapshot.state).id)
+    service = service_from_path(request, snapshot.state)
+    return revision_views(snapshot.state, request.app[PEER].vault, service.id, principal_of(request))
 
 
 @routes.get_view("/v1/stacks/{stack}/history", takes_long=True)
@@ -97,7 +98,8 @@ def stack_history(snapshot: ClusterSnapshot, request: web.Request) -> list[Revis
     """List the revisions of all services in a stack."""
     stack = require_stack(snapshot.state, StackName(request.match_info["stack"])).value.name
     services = sorted(stacks.services_of_stack(snapshot.state, stack))
-    return [view for service in services for view in revision_views(snapshot.state, request.app[PEER].vault, service)]
+    vault, principal = request.app[PEER].vault, principal_of(request)
+    return [view for service in services for view in revision_views(snapshot.state, vault, service, principal)]
 
 
 @routes.post("/v1/services/{service}/rollback", body=schema.RollbackRequest)

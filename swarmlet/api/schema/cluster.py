@@ -121,6 +121,9 @@ class NodeView(ApiModel):
     architecture: str = ""
     cpus: float = 0.0
     memory_bytes: int = 0
+    cpus_used: float | None = None
+    """The sum over its tasks, like `memory_used_bytes`. Null if the node is not alive or has not reported it."""
+    memory_used_bytes: int | None = None
     devices: dict[str, int] = Field(default_factory=dict)
     """The number of devices by kind."""
     labels: dict[str, str] = Field(default_factory=dict)

@@ -62,6 +62,9 @@ class IngressView(ApiModel):
     round_robin: tuple[str, ...] = ()
     """Addresses for round-robin DNS: the nodes that serve ingress and are not drained."""
     vips: tuple[FloatingIpView, ...] = ()
+    http_port: int = 80
+    """The responding node's port, like `https_port`. 0 if it is disabled."""
+    https_port: int = 443
 
 
 class RequestTrace(ApiModel):

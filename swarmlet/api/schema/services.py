@@ -29,6 +29,16 @@ class RolloutView(ApiModel):
     """True if the service rolls back automatically when the new tasks fail."""
 
 
+class FieldChangeView(ApiModel):
+    """The change of one setting of a service."""
+
+    key: str
+    """The setting's Compose key, if it has one."""
+    before: str | None
+    """Null if unset. Sensitive values are shown as `(hidden)`."""
+    after: str | None
+
+
 class RevisionView(ApiModel):
     """One revision in a service's history."""
 
@@ -45,7 +55,9 @@ class RevisionView(ApiModel):
     current: bool
     """True if the service runs this revision or is rolling it out."""
     changed: list[str] = Field(default_factory=list)
-    """The keys that differ from the previous revision, if it is retained. Values are omitted, as they may be secret."""
+    """The keys that differ from the previous revision, if it is retained."""
+    changes: list[FieldChangeView] = Field(default_factory=list)
+    """The same keys with their values, which are hidden as in the service's configuration."""
 
 
 class RestartRequest(RequestModel):

@@ -4,7 +4,7 @@ from pydantic import Field
 
 from swarmlet.api.schema import ApiModel, RequestModel, WriteReply
 from swarmlet.api.schema.secrets import EncryptedSecretValue
-from swarmlet.api.schema.services import PortView, ServiceState, ServiceView
+from swarmlet.api.schema.services import FieldChangeView, PortView, ServiceState, ServiceView
 from swarmlet.api.schema.volumes import VolumePlanView
 from swarmlet.model.bundles import Bundle, PathKind
 from swarmlet.model.images import Digest
@@ -74,16 +74,6 @@ class StackRemovalReply(WriteReply):
     """The result of removing a stack."""
 
     kept_volumes: list[str] = Field(default_factory=list)
-
-
-class FieldChangeView(ApiModel):
-    """The change of one setting of a service."""
-
-    key: str
-    """The setting's Compose key, if it has one."""
-    before: str | None
-    """Null if unset. Sensitive values are shown as `(hidden)`."""
-    after: str | None
 
 
 class ServicePlanView(ApiModel):

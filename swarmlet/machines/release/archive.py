@@ -109,12 +109,12 @@ def _read_manifest(archive: tarfile.TarFile) -> bytes:
 
 
 def _read_code(package: Path) -> dict[str, bytes]:
-    """Return the package's files by their names in the archive, without bytecode and editors' files."""
+    """Return the package's files by archive name, without bytecode, editors' files and the dashboard's source."""
     paths = {path.relative_to(package).as_posix(): path for path in package.rglob("*")}
     return {
         f"swarmlet/{name}": path.read_bytes()
         for name, path in sorted(paths.items())
-        if not re.search(r"(^|/)(\.|__pycache__)|~$", name) and path.is_file()
+        if not re.search(r"(^|/)(\.|__pycache__)|~$|^api/dashboard/frontend/", name) and path.is_file()
     }
 
 

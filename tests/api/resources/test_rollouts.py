@@ -12,7 +12,10 @@ from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.schema import Listing
 from swarmlet.api.schema.services import RevisionView, ServiceView
 from swarmlet.api.schema.stacks import DeployReply
+from swarmlet.api.service_views import revision_views
 from swarmlet.cli.main import app
+from swarmlet.model.access import AccessGrant, AccessRole, Principal
+from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Address, Health, Liveness, NodeFacts, ObservedNode, ObservedState, Phase, TaskStatus
 from swarmlet.model.releases.versions import SUPPORTED_LEVEL
@@ -83,6 +86,22 @@ async def test_history_lists_revisions_and_a_rollback_adds_one(tmp_path: Path) -
     assert history[0].reason == "back to revision 1: requested"
     assert service.rollout is not None
     assert (service.rollout.rollback, service.rollout.reverts) == (True, history[1].revision)
+
+
+async def test_history_hides_changed_values_from_viewers(tmp_path: Path) -> None:
+    async with a_single_node_agent(tmp_path) as peer, an_api(peer) as client:
+        for number in (1, 2):
+            text = f"services: {{web: {{image: 'web:{number}', environment: {{DSN: hunter{number}}}}}}}"
+            await client.put("/v1/stacks/shop", data=text, headers=YAML)
+            await all_is_rolled_out(peer)
+
+        def changes_for(role: AccessRole) -> dict[str, tuple[str | None, str | None]]:
+            principal = Principal("ada", (AccessGrant(role=role, stacks=("shop",)),))
+            newest, _ = revision_views(peer.consensus.replica.state, peer.vault, ServiceId("shop.web"), principal)
+            return {change.key: (change.before, change.after) for change in newest.changes}
+
+        assert changes_for(AccessRole.DEPLOYER)["environment.DSN"] == ("hunter1", "hunter2")
+        assert changes_for(AccessRole.VIEWER) == {"image": ("web:1", "web:2"), "environment.DSN": ("(hidden)",) * 2}
 
 
 async def test_a_rollout_is_paused_and_resumed(tmp_path: Path) -> None:

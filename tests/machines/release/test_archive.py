@@ -69,6 +69,16 @@ def test_archive_holds_the_installer_and_the_wheels_of_another_platform(package:
     assert release.digest == hashlib.sha256(release.path.read_bytes()).hexdigest()
 
 
+def test_archive_holds_the_built_dashboard_but_not_its_source(package: Path) -> None:
+    for name in ("static/app.js", "frontend/node_modules/preact/index.js"):
+        (package / "api/dashboard" / name).parent.mkdir(parents=True)
+        (package / "api/dashboard" / name).touch()
+
+    names = subprocess.check_output(["tar", "-tf", build_release([ARM], package).path], text=True).split()
+
+    assert [name for name in names if "dashboard" in name] == ["swarmlet/api/dashboard/static/app.js"]
+
+
 def test_same_code_gives_the_same_bytes_whatever_its_times_modes_and_bytecode(package: Path) -> None:
     first = build_release([ARM], package)
     first.path.unlink()

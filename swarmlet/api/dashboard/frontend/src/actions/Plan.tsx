@@ -1,0 +1,69 @@
+/** The result of a dry run. */
+import type { FieldChangeView, PlanView, TaskPlanView } from "../api/schema";
+import { Notice } from "../components/layout";
+import { Badge } from "../components/values";
+import { formatCount, shortenImage } from "../logic/format";
+
+export function Plan({ plan }: { plan: PlanView }) {
+  return (
+    <div class="column">
+      {!plan.changes && <p>Nothing would change.</p>}
+      <Notice text={plan.warnings} />
+      {plan.services.map((service) => (
+        <div class="column tight">
+          <div class="row">
+            {plan.stack && <Badge state={service.action} />}
+            <strong>{service.id}</strong>
+            <span class="muted">
+              {shortenImage(service.image)} · {service.tasks_before} → {formatCount(service.tasks_after, "task")}
+            </span>
+          </div>
+          <Diff changes={service.fields} />
+          <Notice text={service.problem} />
+        </div>
+      ))}
+      {plan.volumes.map(({ action, name, node, target, reason }) => (
+        <p>
+          <Badge state={action} /> volume <strong>{name}</strong> {node && `on ${node}`} {target && `→ ${target}`}{" "}
+          {reason}
+        </p>
+      ))}
+      <TaskChanges tasks={plan.tasks} suffix="" />
+      <TaskChanges tasks={plan.other_stacks} suffix="in other stacks" />
+    </div>
+  );
+}
+
+function TaskChanges({ tasks, suffix }: { tasks: TaskPlanView[]; suffix: string }) {
+  if (!tasks.length) return null;
+  return (
+    <details>
+      <summary>
+        {formatCount(tasks.length, "task change")} {suffix}
+      </summary>
+      <pre>{tasks.map((task) => `${task.action} ${task.service}.${task.slot} on ${task.node}`).join("\n")}</pre>
+    </details>
+  );
+}
+
+export function Diff({ changes }: { changes: FieldChangeView[] }) {
+  if (!changes.length) return null;
+  return (
+    <div class="diff">
+      {changes.map(({ key, before, after }) => (
+        <>
+          {before !== null && (
+            <del class="bad">
+              − {key}: {before}
+            </del>
+          )}
+          {after !== null && (
+            <ins class="good">
+              + {key}: {after}
+            </ins>
+          )}
+        </>
+      ))}
+    </div>
+  );
+}

@@ -1,0 +1,159 @@
+/** Every change that a button can make: its request, the permission that it needs and its CLI equivalent. */
+import type * as api from "../api/schema";
+import { quote, stackOf } from "../logic/format";
+
+export interface Action {
+  label: string;
+  target: string;
+  description: string;
+  permission: api.Permission;
+  /** The stack in which the permission is needed. Without it, the permission must be cluster-wide. */
+  stack?: string;
+  isDestructive?: boolean;
+  /** Whether the dialog shows the result of a dry run. */
+  hasPlan?: boolean;
+  /** A field with `min` is a required integer. */
+  fields?: { label: string; initial: string; min?: number }[];
+  /** Build the request from the values of the fields. */
+  build(...values: string[]): Call;
+}
+
+export interface Call {
+  method: "POST" | "PUT" | "PATCH" | "DELETE";
+  path: string;
+  body?: object;
+  command: string;
+}
+
+const onService = (id: string) => ({ target: id, permission: "deploy", stack: stackOf(id) }) as const;
+
+export const scale = ({ id, wanted }: api.ServiceView): Action => ({
+  ...onService(id),
+  label: "Scale",
+  description: "Set the number of tasks. Zero stops the service.",
+  fields: [{ label: "Replicas", initial: String(wanted), min: 0 }],
+  build: (replicas) => ({
+    method: "PATCH",
+    path: `/v1/services/${id}`,
+    body: { replicas: Number(replicas) } satisfies api.ScaleRequest,
+    command: `swarmlet service scale ${id}=${replicas}`,
+  }),
+});
+
+export const restart = (id: string): Action => ({
+  ...onService(id),
+  label: "Restart",
+  description: "Replace all tasks, following the service's update policy.",
+  isDestructive: true,
+  build: () => ({ method: "POST", path: `/v1/services/${id}/restart`, command: `swarmlet service restart ${id}` }),
+});
+
+export const rollBack = (id: string, to: number | null = null): Action => ({
+  ...onService(id),
+  label: "Roll back",
+  description: `Return to ${to ? `revision ${to}` : "the last healthy revision"}. Data in volumes is not rolled back.`,
+  isDestructive: true,
+  hasPlan: true,
+  build: () => ({
+    method: "POST",
+    path: `/v1/services/${id}/rollback`,
+    body: { to } satisfies api.RollbackRequest,
+    command: to ? `swarmlet service rollback ${id} --to ${to}` : `swarmlet service rollback ${id}`,
+  }),
+});
+
+const ROLLOUT_CONTROLS = {
+  Promote: ["resume", "Accept the canary and continue with the next step."],
+  Resume: ["resume", "Continue replacing tasks."],
+  Pause: ["pause", "Replace no more tasks until the rollout is resumed."],
+  Abort: ["abort", "Stop the rollout and return to the last healthy revision."],
+} as const;
+
+export function controlRollout(id: string, label: keyof typeof ROLLOUT_CONTROLS): Action {
+  const [action, description] = ROLLOUT_CONTROLS[label];
+  return {
+    ...onService(id),
+    label,
+    description,
+    isDestructive: action === "abort",
+    build: () => ({
+      method: "POST",
+      path: `/v1/services/${id}/rollout`,
+      body: { action } satisfies api.RolloutRequest,
+      command: `swarmlet service rollout ${action} ${id}`,
+    }),
+  };
+}
+
+export const runJob = (id: string): Action => ({
+  ...onService(id),
+  label: "Run",
+  description: "Start a run of this job now.",
+  build: () => ({ method: "POST", path: `/v1/jobs/${id}/runs`, command: `swarmlet job run ${id}` }),
+});
+
+export const drain = ({ id, name }: api.NodeView): Action => ({
+  label: "Drain",
+  target: name,
+  description: "Move all tasks and volumes to other nodes, and place no new tasks here.",
+  permission: "operate",
+  isDestructive: true,
+  hasPlan: true,
+  build: () => ({ method: "PUT", path: `/v1/nodes/${id}/drain`, command: `swarmlet node drain ${quote(name)}` }),
+});
+
+export const toggleCordon = ({ id, name, cordoned }: api.NodeView): Action => ({
+  label: cordoned ? "Uncordon" : "Cordon",
+  target: name,
+  description: cordoned ? "Accept new tasks again, and end any drain." : "Place no new tasks here. Running tasks stay.",
+  permission: "operate",
+  build: () => ({
+    method: "PATCH",
+    path: `/v1/nodes/${id}`,
+    body: { cordoned: !cordoned } satisfies Partial<api.NodeChange>,
+    command: cordoned ? `swarmlet node uncordon ${quote(name)}` : `swarmlet node cordon ${quote(name)}`,
+  }),
+});
+
+export const backUp = ({ name, stack }: api.VolumeView): Action => ({
+  label: "Back up",
+  target: name,
+  description: "Take a backup now. Depending on the backup method, the volume's services stop briefly.",
+  permission: "deploy",
+  stack,
+  build: () => ({
+    method: "POST",
+    path: `/v1/volume-backups/${encodeURIComponent(name)}`,
+    command: `swarmlet volume backup run ${quote(name)}`,
+  }),
+});
+
+export const silence = ({ subject, rule }: api.IncidentView): Action => ({
+  label: "Silence",
+  target: subject,
+  description: `Send no notifications about ${rule} for a while.`,
+  permission: "operate",
+  fields: [
+    { label: "Hours", initial: "2", min: 1 },
+    { label: "Reason", initial: "" },
+  ],
+  build: (hours, reason) => ({
+    method: "POST",
+    path: "/v1/silences",
+    body: {
+      subject,
+      rule: rule as api.AlertRule,
+      duration_s: Number(hours) * 3600,
+      reason,
+    } satisfies api.SilenceRequest,
+    command: `swarmlet alert silence add ${quote(subject)} --rule ${rule} --for ${hours}h --reason ${quote(reason)}`,
+  }),
+});
+
+export const unsilence = ({ id, subject }: api.SilenceView): Action => ({
+  label: "Unsilence",
+  target: subject || "all alerts",
+  description: "Send notifications again.",
+  permission: "operate",
+  build: () => ({ method: "DELETE", path: `/v1/silences/${id}`, command: `swarmlet alert silence rm ${id}` }),
+});

@@ -1,0 +1,22 @@
+import { useState } from "preact/hooks";
+
+/** A CLI command with a button that copies it. Browsers offer the clipboard only over HTTPS and on loopback. */
+export function Command({ text }: { text: string }) {
+  const [copied, setCopied] = useState("");
+  const copy = () =>
+    navigator.clipboard.writeText(text).then(
+      () => setCopied(text),
+      () => setCopied(""),
+    );
+  if (!text) return null;
+  return (
+    <div class="command">
+      <code>{text}</code>
+      {isSecureContext && (
+        <button type="button" class="quiet" onClick={copy}>
+          {copied === text ? "Copied" : "Copy"}
+        </button>
+      )}
+    </div>
+  );
+}

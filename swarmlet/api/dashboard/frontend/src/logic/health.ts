@@ -1,0 +1,52 @@
+/** Reduces the status of an object to one word, and that word to a colour. */
+import type { NodeView, ServiceView, TaskView } from "../api/schema";
+
+const STATES = {
+  bad: "failing,crash loop,failed,down,unhealthy,backoff,unavailable,missing,critical,high,firing,denied,refused,remove,expired,vulnerable",
+  warn: "degraded,suspect,paused,awaiting promotion,cordoned,drained,unknown,overdue,stale,warning,medium,unrated,aborted",
+  busy: "updating,rolling back,rolling,starting,pending,pulling,running,stopping,draining,requested,restoring,change",
+  good: "healthy,ready,succeeded,ok,clean,valid,done,resolved,joined,add",
+};
+export type Tone = keyof typeof STATES | "neutral";
+const TONES = new Map(
+  Object.entries(STATES).flatMap(([tone, states]) => states.split(",").map((state) => [state, tone as Tone])),
+);
+
+export const toneOf = (state: string): Tone => TONES.get(state) ?? "neutral";
+/** Rank a state for sorting: the most urgent is 0. */
+export const urgencyOf = (state: string) => ({ bad: 0, warn: 1, busy: 2, good: 3, neutral: 3 })[toneOf(state)];
+export const isJob = (service: ServiceView) => service.mode.endsWith("-job");
+
+export function serviceHealth(service: ServiceView): string {
+  const { rollout } = service;
+  if (service.crash_looping) return "crash loop";
+  if (service.state === "stuck") return "failing";
+  if (rollout?.state === "paused") return "paused";
+  if (rollout?.awaits_resume) return "awaiting promotion";
+  if (rollout?.state === "running")
+    return rollout.rollback ? "rolling back" : rollout.number > 1 ? "updating" : "starting";
+  if (service.state === "progressing") {
+    if (isJob(service)) return "running";
+    return rollout && service.ready < service.wanted ? "degraded" : "updating";
+  }
+  if (service.problem) return "warning";
+  if (isJob(service)) return service.wanted ? "succeeded" : "scheduled";
+  return service.asleep ? "asleep" : service.wanted ? "healthy" : "stopped";
+}
+
+export function taskHealth(task: TaskView): string {
+  if (task.ready) return "ready";
+  if (task.phase === "exited") return task.exit_code === 0 ? "succeeded" : "failed";
+  return task.phase === "running" && task.health === "unhealthy" ? "unhealthy" : task.phase;
+}
+
+export function nodeHealth(node: NodeView): string {
+  if (node.liveness !== "alive") return node.liveness === "dead" ? "down" : node.liveness;
+  if (node.drain) {
+    const { left, moving_volumes, staying_volumes, moving_blobs } = node.drain;
+    return moving_blobs || Object.keys({ ...left, ...moving_volumes, ...staying_volumes }).length
+      ? "draining"
+      : "drained";
+  }
+  return node.cordoned ? "cordoned" : node.problems.length ? "warning" : "ready";
+}

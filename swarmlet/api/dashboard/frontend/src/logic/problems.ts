@@ -1,0 +1,37 @@
+/** Combines the diagnosis, which takes seconds, with the live status, which gives no causes. */
+import type { FailureCauseView, NodeView, ServiceView } from "../api/schema";
+import type { Tone } from "./health";
+import { pageUrl } from "./urls";
+
+interface Problem {
+  subject: string;
+  verdict: string;
+  tone: Tone;
+  advice?: string;
+  since?: number | null;
+  url?: string;
+}
+
+/** List the findings, then dead nodes and status messages, except those about a service that a finding explains. */
+export function listProblems(
+  findings: FailureCauseView[],
+  messages: string[],
+  services: ServiceView[],
+  nodes: NodeView[],
+): Problem[] {
+  const urls = new Map([
+    ...nodes.map(({ name, id }) => [name, pageUrl("nodes", id, "diagnosis")] as const),
+    ...services.map(({ id }) => [id, pageUrl("services", id, "diagnosis")] as const),
+  ]);
+  const explained = new Set(findings.flatMap((finding) => [finding.subject, ...finding.affects]));
+  const problems: Problem[] = findings.map((finding) => ({ ...finding, tone: "bad" }));
+  for (const { name, liveness } of nodes) {
+    if (liveness === "dead" && !explained.has(name)) problems.push({ subject: name, verdict: "is down", tone: "bad" });
+  }
+  for (const message of messages) {
+    const [, subject = "", verdict = message] = /^(\S+): (.*)/s.exec(message) ?? [];
+    const isRepeated = explained.has(subject) && services.some(({ id }) => id === subject);
+    if (!isRepeated) problems.push({ subject, verdict, tone: "warn" });
+  }
+  return problems.map((problem) => ({ ...problem, url: urls.get(problem.subject) }));
+}

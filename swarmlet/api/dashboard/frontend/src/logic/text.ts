@@ -1,0 +1,37 @@
+/** Searches, merges and parses lines of text. */
+
+/** Return whether a text contains every word of a search, ignoring case. */
+export function matchesSearch(text: string, search: string): boolean {
+  const lowered = text.toLowerCase();
+  return search
+    .toLowerCase()
+    .split(/\s+/)
+    .every((word) => lowered.includes(word));
+}
+
+/** Remove terminal escape sequences, control characters and overrides of the text direction. */
+export function stripEscapes(text: string): string {
+  return text.replace(
+    /\x1b\[[0-?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(\x07|\x1b\\)|[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]/g,
+    "",
+  );
+}
+
+/** Merge log lines by time and keep the newest. Lines with the same time keep their order. */
+export function mergeLines<Line extends { at: number }>(lines: Line[], added: Line[], limit: number): Line[] {
+  return lines
+    .concat(added)
+    .sort((a, b) => a.at - b.at)
+    .slice(-limit);
+}
+
+/** Parse `NAME=value` lines, skipping blank lines and comments. Throws on any other line. */
+export function parseVariables(text: string): Record<string, string> {
+  const entries = text.split("\n").flatMap((line, index) => {
+    if (/^\s*(#|$)/.test(line)) return [];
+    const match = /^(\w+)=(["']?)(.*)\2$/.exec(line.trim());
+    if (!match) throw new Error(`Variables, line ${index + 1}: expected NAME=value`);
+    return [[match[1], match[3]]];
+  });
+  return Object.fromEntries(entries);
+}

@@ -1,0 +1,104 @@
+/** Incidents and silences. */
+import { ActionButton } from "../actions/ActionDialog";
+import { silence, unsilence } from "../actions/catalog";
+import type { IncidentView, SilenceView } from "../api/schema";
+import { Search, Toggle } from "../components/controls";
+import { Card, Loaded, Page } from "../components/layout";
+import { badgeColumn, Table, timeColumn } from "../components/Table";
+import { can } from "../state/cluster";
+import { useApi } from "../state/resource";
+import { getParameter } from "../state/route";
+
+export function AlertsPage() {
+  const incidents = useApi("/v1/alerts", { all: getParameter("all") });
+  const receivers = useApi(can("read") && "/v1/receivers").data?.items;
+  return (
+    <Page
+      title="Alerts"
+      actions={
+        <>
+          <Toggle name="all" label="Include resolved" />
+          <Search label="Filter" />
+        </>
+      }
+    >
+      <Card title="Incidents">
+        <Loaded from={incidents}>
+          {({ items }) => (
+            <Table<IncidentView>
+              rows={items}
+              empty={
+                receivers?.length
+                  ? "No alert is firing."
+                  : "No incidents are recorded. Alerts are evaluated only if a receiver is configured."
+              }
+              command={receivers?.length === 0 ? "swarmlet alert receiver set phone ntfy https://ntfy.sh/TOPIC" : ""}
+              columns={[
+                {
+                  title: "Alert",
+                  value: ({ subject, rule }) => `${subject} ${rule}`,
+                  cell: ({ subject, rule }) => (
+                    <>
+                      {subject}
+                      <small>{rule}</small>
+                    </>
+                  ),
+                },
+                badgeColumn("State", (incident) => incident.state),
+                { title: "Severity", value: (incident) => incident.severity },
+                {
+                  title: "Summary",
+                  value: (incident) => incident.summary,
+                  cell: ({ summary, verdict }) => (
+                    <>
+                      {summary}
+                      <small>{verdict}</small>
+                    </>
+                  ),
+                  wraps: true,
+                },
+                timeColumn("Opened", (incident) => incident.opened_at),
+                {
+                  title: "Delivery",
+                  value: ({ deliveries }) =>
+                    Object.entries(deliveries)
+                      .map((entry) => entry.join(": "))
+                      .join("; "),
+                  wraps: true,
+                },
+                {
+                  title: "Action",
+                  cell: (incident) => incident.state === "firing" && <ActionButton action={silence(incident)} />,
+                },
+              ]}
+            />
+          )}
+        </Loaded>
+      </Card>
+      {can("read") && <Silences />}
+    </Page>
+  );
+}
+
+function Silences() {
+  return (
+    <Card title="Silences">
+      <Loaded from={useApi("/v1/silences")}>
+        {({ items }) => (
+          <Table<SilenceView>
+            rows={items}
+            empty="Nothing is silenced."
+            columns={[
+              { title: "Subject", value: (row) => row.subject || "all" },
+              { title: "Rule", value: (row) => row.rule ?? "all" },
+              { title: "Reason", value: (row) => row.reason, wraps: true },
+              { title: "Created by", value: (row) => row.created_by },
+              timeColumn("Ends", (row) => row.expires_at),
+              { title: "Action", cell: (row) => <ActionButton action={unsilence(row)} /> },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+}

@@ -1,0 +1,104 @@
+/** Ingress routes, their certificates, and the addresses that serve them. */
+import type { CertificateView, IngressRouteView, IngressView } from "../api/schema";
+import { Search } from "../components/controls";
+import { Card, Loaded, Page } from "../components/layout";
+import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table";
+import { ExternalLink } from "../components/values";
+import { routeUrl } from "../logic/urls";
+import { can } from "../state/cluster";
+import { useApi } from "../state/resource";
+
+export function IngressPage() {
+  return (
+    <Page title="Ingress" actions={<Search label="Filter" />}>
+      <Loaded from={useApi("/v1/ingress")}>
+        {(ingress) => (
+          <>
+            <Card title="Routes">
+              <Table<IngressRouteView>
+                rows={ingress.routes}
+                empty={
+                  <>
+                    There are no routes. Give a service a host name with <code>x-swarmlet.ingress</code>.
+                  </>
+                }
+                columns={[
+                  {
+                    title: "Route",
+                    value: (route) => route.host + route.path,
+                    cell: (route) => <ExternalLink url={routeUrl(route, ingress)} text={route.host + route.path} />,
+                  },
+                  linkColumn("Service", "services", (route) => route.service),
+                  badgeColumn("Backends", ({ ready, wanted }) =>
+                    !wanted ? "stopped" : !ready ? "unavailable" : ready < wanted ? "degraded" : "ready",
+                  ),
+                  { title: "Target", value: describeTarget, wraps: true },
+                  { title: "Plain HTTP", value: (route) => route.http },
+                ]}
+              />
+            </Card>
+            {can("read") && <Certificates />}
+            <Addresses ingress={ingress} />
+          </>
+        )}
+      </Loaded>
+    </Page>
+  );
+}
+
+function describeTarget({ denied, redirect, port, canary, canary_percent }: IngressRouteView): string {
+  if (denied) return "denied";
+  return redirect ? `redirect to ${redirect}` : `port ${port}${canary && `, ${canary_percent}% to ${canary}`}`;
+}
+
+function certificateHealth({ valid_until, problem }: CertificateView): string {
+  if (valid_until && valid_until < Date.now() / 1000) return "expired";
+  return problem ? "warning" : valid_until ? "valid" : "pending";
+}
+
+function Certificates() {
+  return (
+    <Card title="Certificates">
+      <Loaded from={useApi("/v1/certificates")}>
+        {({ items }) => (
+          <Table<CertificateView>
+            rows={items}
+            empty="Each route's host gets a certificate automatically."
+            columns={[
+              { title: "Host", value: (certificate) => certificate.host },
+              badgeColumn("Status", certificateHealth),
+              { title: "Source", value: ({ source, issuer }) => (issuer ? `${source} (${issuer})` : source) },
+              timeColumn("Expires", (certificate) => certificate.valid_until),
+              timeColumn("Renewal", (certificate) => certificate.renewal_at),
+              { title: "Problem", value: (certificate) => certificate.problem, wraps: true },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function Addresses({ ingress }: { ingress: IngressView }) {
+  const floating = ingress.vips.map(({ address, holder, problems }) => ({
+    address: `${address} (floating)`,
+    node: holder ?? "",
+    problems: Object.entries(problems).map((entry) => entry.join(": ")),
+  }));
+  return (
+    <Card title="Addresses">
+      <Table<IngressView["nodes"][number]>
+        rows={[...floating, ...ingress.nodes]}
+        empty="No node serves ingress traffic."
+        columns={[
+          { title: "Address", value: (row) => row.address },
+          linkColumn("Node", "nodes", (row) => row.node),
+          badgeColumn("Status", ({ node, problems }) =>
+            !node ? "unavailable" : problems.length ? "warning" : "ready",
+          ),
+          { title: "Problem", value: (row) => row.problems.join("; "), wraps: true },
+        ]}
+      />
+    </Card>
+  );
+}

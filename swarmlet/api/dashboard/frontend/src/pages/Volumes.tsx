@@ -1,0 +1,167 @@
+/** The list of volumes, and one volume with its copies, backups and snapshots. */
+import { ActionButton } from "../actions/ActionDialog";
+import { backUp } from "../actions/catalog";
+import type { BackupView, VolumeCopyView, VolumeSnapshotView, VolumeView } from "../api/schema";
+import { Search } from "../components/controls";
+import { Card, Facts, Loaded, Notice, Page } from "../components/layout";
+import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table";
+import { Badge, Link, Links, Time } from "../components/values";
+import { formatBytes, formatDuration, quote, UNKNOWN } from "../logic/format";
+import { useApi } from "../state/resource";
+
+const lagOf = (copy: VolumeCopyView) =>
+  copy.is_available && copy.lag_s !== null ? `≤ ${formatDuration(Math.ceil(copy.lag_s))}` : "unknown";
+const replicaLags = ({ copies }: VolumeView) =>
+  copies.filter((copy) => copy.role === "replica").map((copy) => `${copy.node}: ${lagOf(copy)}`);
+const lastBackup = ({ last_backup }: VolumeView) => (last_backup ? <Time at={last_backup.created_at} /> : "never");
+
+export function VolumesPage() {
+  return (
+    <Page title="Volumes" actions={<Search label="Filter" />}>
+      <Card>
+        <Loaded from={useApi("/v1/volumes")}>
+          {({ items }) => (
+            <Table<VolumeView>
+              rows={items}
+              empty="There are no volumes. Deploying a Compose file creates the volumes that it names."
+              columns={[
+                linkColumn("Volume", "volumes", (volume) => volume.name),
+                badgeColumn("State", ({ state, problems }) =>
+                  state === "ready" && problems.length ? "warning" : state,
+                ),
+                { title: "Class", value: (volume) => volume.volume_class },
+                linkColumn("Node", "nodes", (volume) => volume.node),
+                {
+                  title: "Size",
+                  value: (volume) => volume.used_bytes,
+                  cell: (volume) => formatBytes(volume.used_bytes),
+                },
+                { title: "Replica lag", value: (volume) => replicaLags(volume).join(", ") || UNKNOWN },
+                { title: "Last backup", value: (volume) => volume.last_backup?.created_at, cell: lastBackup },
+                {
+                  title: "Used by",
+                  value: (volume) => volume.used_by.join(),
+                  cell: (volume) => <Links to="services" ids={volume.used_by} />,
+                },
+              ]}
+            />
+          )}
+        </Loaded>
+      </Card>
+    </Page>
+  );
+}
+
+export function VolumePage({ id }: { id: string }) {
+  const resource = useApi("/v1/volumes/{volume}", { volume: id });
+  const { data } = resource;
+  return (
+    <Page
+      title={id}
+      parent={<a href="#/volumes">Volumes</a>}
+      state={data?.state}
+      actions={data && <ActionButton action={backUp(data)} />}
+    >
+      <Loaded from={resource}>
+        {(volume) => (
+          <>
+            <Notice text={[...volume.problems, volume.operation?.error]} />
+            {volume.operation?.is_finished === false && (
+              <Notice tone="busy" text={`${volume.operation.kind}: ${volume.operation.progress}`} />
+            )}
+            <Card>
+              <Facts
+                facts={{
+                  Class: volume.volume_class,
+                  Node: <Link to="nodes" id={volume.node} />,
+                  Size: formatBytes(volume.used_bytes),
+                  "Used by": <Links to="services" ids={volume.used_by} />,
+                  "Last backup": lastBackup(volume),
+                  Created: <Time at={volume.created_at} />,
+                  "Writes lost in a failover": !!volume.last_loss && (
+                    <>
+                      up to {formatDuration(volume.last_loss.until - volume.last_loss.since)},{" "}
+                      <Time at={volume.last_loss.until} />
+                    </>
+                  ),
+                }}
+              />
+            </Card>
+            <Card title="Copies">
+              <Table<VolumeCopyView>
+                rows={volume.copies}
+                empty="No node reports a copy."
+                columns={[
+                  linkColumn("Node", "nodes", (copy) => copy.node),
+                  badgeColumn("Role", (copy) => copy.role),
+                  { title: "Lag", value: (copy) => (copy.role === "replica" ? lagOf(copy) : null) },
+                  { title: "Size", cell: (copy) => formatBytes(copy.used_bytes) },
+                  { title: "Free space", cell: (copy) => formatBytes(copy.free_bytes) },
+                  {
+                    title: "Problem",
+                    value: (copy) => (copy.is_available ? copy.error : "The node does not respond."),
+                    wraps: true,
+                  },
+                ]}
+              />
+            </Card>
+            <Backups volume={id} />
+            <Card title="Snapshots">
+              <Table<VolumeSnapshotView>
+                rows={volume.snapshots}
+                empty="There are no snapshots."
+                command={`swarmlet volume snapshot ${quote(id)}`}
+                columns={[
+                  { title: "Snapshot", value: (snapshot) => snapshot.name },
+                  linkColumn("Node", "nodes", (snapshot) => snapshot.node),
+                  timeColumn("Taken", (snapshot) => snapshot.created_at),
+                ]}
+              />
+            </Card>
+          </>
+        )}
+      </Loaded>
+    </Page>
+  );
+}
+
+function Backups({ volume }: { volume: string }) {
+  const resource = useApi("/v1/volume-backups");
+  const view = resource.data?.items.find((item) => item.volume === volume);
+  return (
+    <Card
+      title="Backups"
+      actions={
+        view && (
+          <>
+            <code>{view.schedule}</code>
+            <Badge state={view.state} />
+          </>
+        )
+      }
+    >
+      <Notice text={[view?.problem, view?.restore_error, view?.last_test?.error]} />
+      <Loaded from={resource}>
+        {() => (
+          <Table<BackupView>
+            rows={[...(view?.backups ?? [])].reverse()}
+            empty="This volume has no backups."
+            columns={[
+              {
+                title: "Backup",
+                value: ({ id }) => id.slice(0, 12) + (view?.unrelated.includes(id) ? " (of a removed volume)" : ""),
+              },
+              timeColumn("Taken", (backup) => backup.created_at),
+              { title: "Size", cell: (backup) => formatBytes(backup.size_bytes) },
+              { title: "Method", value: (backup) => backup.method },
+              {
+                title: "Repository",
+                value: ({ repository, node }) => (node ? `${repository} on ${node}` : repository),
+              },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+}

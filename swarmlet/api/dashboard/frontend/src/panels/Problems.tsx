@@ -1,0 +1,57 @@
+/** The overview's problems: diagnosed causes first, then the status messages that they do not cover. */
+import { useState } from "preact/hooks";
+import type { NodeView, ServiceView } from "../api/schema";
+import { Card, Notice } from "../components/layout";
+import { Time } from "../components/values";
+import { nodeHealth, serviceHealth } from "../logic/health";
+import { listProblems } from "../logic/problems";
+import { status } from "../state/cluster";
+import { useSampledApi } from "../state/resource";
+
+const SHOWN_MAX = 5;
+const DIAGNOSIS_INTERVAL_MS = 30_000;
+
+export function Problems({ services, nodes }: { services: ServiceView[]; nodes: NodeView[] }) {
+  // Diagnosing the whole cluster makes every node read logs.
+  const symptoms = [...services.map((service) => serviceHealth(service) + !service.verdict), ...nodes.map(nodeHealth)];
+  const diagnosis = useSampledApi("/v1/diagnose", DIAGNOSIS_INTERVAL_MS, symptoms.join());
+  const [showsAll, setShowsAll] = useState(false);
+  const problems = listProblems(diagnosis.data?.findings ?? [], status.value.data?.problems ?? [], services, nodes);
+  const gap = diagnosis.error ?? diagnosis.data?.missing.slice(0, SHOWN_MAX).join("; ");
+  if (!problems.length) {
+    if (gap) return <Notice text={`The diagnosis is incomplete: ${gap}`} />;
+    return diagnosis.data ? (
+      <Notice tone="good" text="No problems found." />
+    ) : (
+      <Notice tone="neutral" text="Looking for problems…" />
+    );
+  }
+  const toggle = (
+    <button onClick={() => setShowsAll(!showsAll)}>{showsAll ? "Show fewer" : `Show all ${problems.length}`}</button>
+  );
+  return (
+    <Card title="Problems" actions={problems.length > SHOWN_MAX && toggle}>
+      {problems.slice(0, showsAll ? undefined : SHOWN_MAX).map(({ subject, verdict, advice, since, url, tone }) => (
+        <article class={`entry marked problem ${tone}`}>
+          <div>
+            <p>
+              <strong>{subject}</strong> {verdict}
+            </p>
+            <p class="muted">{advice}</p>
+          </div>
+          {since && (
+            <span class="muted">
+              <Time at={since} />
+            </span>
+          )}
+          {url && (
+            <a class="button" href={url} aria-label={`Evidence for ${subject}`}>
+              Evidence
+            </a>
+          )}
+        </article>
+      ))}
+      <Notice text={diagnosis.error && `The diagnosis failed: ${diagnosis.error}`} />
+    </Card>
+  );
+}

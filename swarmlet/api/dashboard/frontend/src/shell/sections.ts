@@ -1,0 +1,54 @@
+/** The dashboard's pages: `#/SECTION` shows a section's `page`, and `#/SECTION/ID` a detail page. */
+import type { ComponentType } from "preact";
+import type { Permission } from "../api/schema";
+import { AuditPage, EventsPage } from "../pages/Activity";
+import { AlertsPage } from "../pages/Alerts";
+import { DeployPage } from "../pages/Deploy";
+import { ImagePage, ImagesPage } from "../pages/Images";
+import { IngressPage } from "../pages/Ingress";
+import { JobsPage, RunPage } from "../pages/Jobs";
+import { NodePage, NodesPage } from "../pages/Nodes";
+import { MetricsPage, OverviewPage, StackPage } from "../pages/Overview";
+import { ServicePage } from "../pages/Service";
+import { VolumePage, VolumesPage } from "../pages/Volumes";
+
+interface Section {
+  path: string;
+  page?: ComponentType;
+  detail?: ComponentType<{ id: string }>;
+  /** Its entry in the navigation. */
+  title?: keyof typeof ICONS;
+  /** The cluster-wide permission without which that entry is hidden. */
+  needs?: Permission;
+}
+
+export const SECTIONS: Section[] = [
+  { path: "", title: "Overview", page: OverviewPage },
+  { path: "nodes", title: "Nodes", page: NodesPage, detail: NodePage, needs: "read" },
+  { path: "volumes", title: "Volumes", page: VolumesPage, detail: VolumePage },
+  { path: "images", title: "Images", page: ImagesPage, detail: ImagePage },
+  { path: "ingress", title: "Ingress", page: IngressPage },
+  { path: "jobs", title: "Jobs", page: JobsPage },
+  { path: "metrics", title: "Metrics", page: MetricsPage, needs: "read" },
+  { path: "alerts", title: "Alerts", page: AlertsPage },
+  { path: "events", title: "Events", page: EventsPage },
+  { path: "audit", title: "Audit", page: AuditPage, needs: "operate" },
+  { path: "deploy", page: DeployPage },
+  { path: "stacks", detail: StackPage },
+  { path: "services", detail: ServicePage },
+  { path: "runs", detail: RunPage },
+];
+
+/** SVG paths on a grid of 24 by 24. */
+export const ICONS = {
+  Overview: "M4 4h6v6H4zM14 4h6v6h-6zM4 14h6v6H4zM14 14h6v6h-6z",
+  Nodes: "M3 4h18v6H3zM3 14h18v6H3zM7 7h.1M7 17h.1",
+  Volumes: "M4 6a8 3 0 0 0 16 0A8 3 0 0 0 4 6v12a8 3 0 0 0 16 0V6M4 12a8 3 0 0 0 16 0",
+  Images: "m12 3 8 4v10l-8 4-8-4V7zM4 7l8 4 8-4M12 11v10",
+  Ingress: "M3 12a9 9 0 0 0 18 0 9 9 0 0 0-18 0h18M12 3c-5 5-5 13 0 18 5-5 5-13 0-18",
+  Jobs: "M3 12a9 9 0 0 0 18 0 9 9 0 0 0-18 0M12 7v5l3 2",
+  Metrics: "M4 4v16h16M8 15l4-5 3 3 5-6",
+  Alerts: "M4 17h16l-2-3V9A6 6 0 0 0 6 9v5zM10 21h4",
+  Events: "M3 12h4l3-8 4 16 3-8h4",
+  Audit: "M5 3h14v18H5zM9 8h6M9 12h6M9 16h3",
+};

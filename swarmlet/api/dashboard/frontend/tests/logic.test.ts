@@ -1,0 +1,89 @@
+import { deepEqual, equal, throws } from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { test } from "node:test";
+import type { FailureCauseView, GrantView, NodeView, ServiceView } from "../src/api/schema";
+import { formatBytes, formatRelative, quote, shortenImage } from "../src/logic/format";
+import { nodeHealth, serviceHealth } from "../src/logic/health";
+import { ANY_STACK, hasPermission } from "../src/logic/permissions";
+import { listProblems } from "../src/logic/problems";
+import { mergeLines, parseVariables, stripEscapes } from "../src/logic/text";
+import { fillPath, pageUrl, parseHash, portUrl, routeUrl } from "../src/logic/urls";
+
+test("quantities are rounded, and an unknown one is not zero", () => {
+  deepEqual([null, 0, 1023, 1536, 2 ** 50].map(formatBytes), ["–", "0 B", "1023 B", "1.5 KiB", "1024 TiB"]);
+  deepEqual(
+    [-90, 3, 7200].map((at) => formatRelative(at, 0)),
+    ["1 min ago", "just now", "in 2 h"],
+  );
+});
+
+test("a short image name keeps its tag, or else the start of its digest", () => {
+  equal(shortenImage("swarmlet.internal/shop/web:1@sha256:0123456789abcdef"), "shop/web:1");
+  equal(shortenImage("host:5000/web@sha256:0123456789abcdef"), "host:5000/web@0123456789ab");
+});
+
+test("a shell reads a quoted argument literally", () => {
+  for (const text of ["it's $(id) `id`", "*", "a\nb"])
+    equal(String(execFileSync("sh", ["-c", `printf %s ${quote(text)}`])), text);
+});
+
+test("a grant for some stacks covers neither other stacks nor the cluster", () => {
+  const grants: GrantView[] = [{ role: "deployer", stacks: ["shop-*"], permissions: ["exec"] }];
+  deepEqual(
+    ["shop-eu", ANY_STACK, "my-shop-eu", undefined].map((stack) => hasPermission(grants, "deploy", stack)),
+    [true, true, false, false],
+  );
+  equal(hasPermission(grants, "exec", "shop-eu"), true);
+  equal(hasPermission(grants, "operate", "shop-eu"), false);
+});
+
+test("any name and search survive a URL, and a malformed URL does not throw", () => {
+  const name = "a/b?c#$&{q} %";
+  deepEqual(parseHash(fillPath(pageUrl("images", name), { q: name, all: "" })), {
+    segments: ["images", name],
+    query: { q: name },
+  });
+  equal(fillPath("/v1/nodes/{node}", { node: "../kv" }), "/v1/nodes/..%2Fkv");
+  deepEqual(parseHash("#/%").segments, ["%"]);
+});
+
+test("links lead to the address and port that serve an application", () => {
+  const port = { published: 8080, target: 80, host_address: "", protocol: "tcp" };
+  equal(portUrl(port, "a.example", "10.0.0.1"), "http://a.example:8080/");
+  equal(portUrl(port, "127.0.0.1", "fd00::1"), "http://[fd00::1]:8080/");
+  const route = { host: "a.example", path: "/api", denied: false };
+  equal(routeUrl(route, { http_port: 80, https_port: 8443 }), "https://a.example:8443/api");
+  equal(routeUrl(route, { http_port: 80, https_port: 0 }), "http://a.example/api");
+  equal(routeUrl({ ...route, host: "*.example" }, { http_port: 80, https_port: 443 }), undefined);
+});
+
+test("a service that is ready between crashes is not healthy", () => {
+  const service = { state: "converged", mode: "replicated", wanted: 1, ready: 1 } as ServiceView;
+  deepEqual([service, { ...service, crash_looping: 1 }].map(serviceHealth), ["healthy", "crash loop"]);
+});
+
+test("a node that still holds a volume is not drained", () => {
+  const health = (drain: object) => nodeHealth({ liveness: "alive", drain } as NodeView);
+  deepEqual([{}, { staying_volumes: { data: "a host path" } }].map(health), ["drained", "draining"]);
+});
+
+test("a finding replaces the status messages that it explains, and no others", () => {
+  const findings = [{ subject: "a.db", affects: ["a.web"] }] as FailureCauseView[];
+  const services = [{ id: "a.db" }, { id: "a.web" }] as ServiceView[];
+  const nodes = [{ id: "1", name: "node1", liveness: "dead" }] as NodeView[];
+  const problems = listProblems(findings, ["a.web: exited", "no leader"], services, nodes);
+  deepEqual(
+    problems.map(({ url, verdict }) => url ?? verdict),
+    ["#/services/a.db/diagnosis", "#/nodes/1/diagnosis", "no leader"],
+  );
+});
+
+test("log lines are merged by time, bounded and freed of escape sequences", () => {
+  deepEqual(mergeLines([{ at: 1 }, { at: 3 }], [{ at: 2 }], 2), [{ at: 2 }, { at: 3 }]);
+  equal(stripEscapes("\x1b[31mred\x1b]0;title\x07\u202e\t!"), "red\t!");
+});
+
+test("a malformed variable is reported with its line", () => {
+  deepEqual(parseVariables('# note\nA=b=c\n\nB="d e"'), { A: "b=c", B: "d e" });
+  throws(() => parseVariables("A=1\nB"), /line 2/);
+});
