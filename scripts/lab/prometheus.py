@@ -16,6 +16,7 @@ def unpack_prometheus() -> Path:
     with (CACHE / "prometheus.lock").open("w") as lock, tempfile.TemporaryDirectory(dir=CACHE) as directory:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not root.exists():
+            run("apt-get", "update", "-qq", check=False, timeout_s=INSTALL_TIMEOUT_S)  # needs root
             unpacked = Path(directory) / "root"
             for name in ("prometheus", "promtool"):  # one package in Debian 12, two in Debian 13
                 if not (unpacked / "usr/bin" / name).exists():
