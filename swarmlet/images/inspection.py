@@ -68,7 +68,7 @@ def read_layers(facts: ImageFacts, layers: Sequence[Path]) -> ImageFacts:
     files: dict[str, str] = {}
     try:
         for layer in layers:
-            files = _apply_layer(files, layer)
+            files = _apply_layer(files, layer, facts.volumes)
     except (tarfile.TarError, OSError, EOFError, zlib.error):
         return replace(facts, problem="a layer is damaged, or compressed with zstd")
     passwd, group = (files.get(path, "") for path in ACCOUNT_FILES)
@@ -80,19 +80,20 @@ def read_layers(facts: ImageFacts, layers: Sequence[Path]) -> ImageFacts:
         # A numeric name must not redefine an ID.
         users={key: (int(uid), int(gid)) for name, uid, gid in users if not name.isdecimal() for key in (name, uid)},
         groups={name: int(gid) for name, gid in groups if not name.isdecimal()},
-        programs=frozenset(split(path)[1] for path in files if path not in ACCOUNT_FILES),
+        programs=frozenset(split(path)[1] for path in files if split(path)[0] in PROGRAM_DIRECTORIES),
+        missing_volumes=frozenset(facts.volumes).difference(files),
     )
 
 
 def _parse_config(content: bytes) -> ImageFacts:
     config = json.loads(content).get("config") or {}
     check = parse_declared_health_check(config.get("Healthcheck") or {})
-    volumes = tuple("/" + path.lstrip("/") for path in config.get("Volumes") or ())
+    volumes = tuple(normpath("/" + path.lstrip("/")) for path in config.get("Volumes") or ())
     return ImageFacts(user=str(config.get("User") or ""), health_check=check, volumes=volumes)
 
 
-def _apply_layer(lower: dict[str, str], layer: Path) -> dict[str, str]:
-    """Return the account files with their content, and the programs without it, after a layer's changes."""
+def _apply_layer(lower: dict[str, str], layer: Path, volumes: Sequence[str]) -> dict[str, str]:
+    """Return the account files with their content, and the programs and volumes without it, after a layer's changes."""
     added, removed = {}, []
     with tarfile.open(layer) as archive:
         for entry in archive:
@@ -102,5 +103,8 @@ def _apply_layer(lower: dict[str, str], layer: Path) -> dict[str, str]:
             elif path in ACCOUNT_FILES or directory in PROGRAM_DIRECTORIES:
                 file = archive.extractfile(entry) if path in ACCOUNT_FILES and entry.isfile() else None
                 added[path] = file.read(FILE_BYTES_MAX).decode(errors="replace") if file else ""
+            for volume in volumes:
+                if f"{path}/".startswith(f"{volume}/") or (entry.issym() and volume.startswith(f"{path}/")):
+                    added.setdefault(volume, "")
     hidden = tuple(removed)
     return {path: text for path, text in lower.items() if not f"{path}/".startswith(hidden)} | added

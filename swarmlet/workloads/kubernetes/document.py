@@ -5,6 +5,7 @@ In environment variables, commands, arguments and probe commands, Kubernetes exp
 """
 
 import math
+import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -116,3 +117,7 @@ class _Dumper(yaml.SafeDumper):
     def ignore_aliases(self, data: object) -> bool:
         """Disable YAML anchors for every value."""
         return True
+
+
+# kubectl reads `y`, `1e3` and `089` as booleans and numbers. The dumper quotes strings that resolve to another type.
+_Dumper.add_implicit_resolver("tag:yaml.org,2002:float", re.compile(r"([yYnN]|[-+.]*\d[-+.\w]*)$"), None)

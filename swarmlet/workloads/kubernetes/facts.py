@@ -17,6 +17,8 @@ class ImageFacts(Struct, frozen=True):
     user: str = ""
     health_check: HealthCheck | None = None
     volumes: tuple[str, ...] = ()
+    missing_volumes: frozenset[str] = frozenset()
+    """The VOLUMEs for which it has no directory. An init container cannot tell, because the runtime creates them."""
     users: Mapping[str, tuple[int, int]] = field(default_factory=dict)
     """The UID and GID, by name and by UID."""
     groups: Mapping[str, int] = field(default_factory=dict)

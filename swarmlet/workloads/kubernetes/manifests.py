@@ -141,6 +141,7 @@ def _note_unsupported_settings(member: PodMember, group: PodGroup) -> None:
     note_service_discovery(member)
     others = spec.depends_on.keys() - {init.spec.name for init in group.init_members}
     notes.add_if(others, "depends_on", "pods start in any order: its program must wait, or exit and be restarted")
+    notes.add_if(others and group.is_job, "depends_on", "a Job that starts too early may fail for good", BREAKS)
     notes.add_if(spec.restarts_with, "depends_on", "pods are not restarted with those they depend on")
     notes.add_if(spec.optional_dependencies, "depends_on", "`required: false` has no effect")
     notes.add_if(spec.idle_s, "x-swarmlet.scale_to_zero", "it runs all the time")

@@ -23,8 +23,6 @@ def list_lost_protections(member: PodMember) -> Iterator[tuple[str, str]]:
         yield "user", f"may run as root: the ID of {template.user!r} is unknown, write it as a number"
     if template.options.security.mask:
         yield "security_opt", "can read its masked paths"
-    if template.options.network is NetworkMode.HOST and member.spec.allow_from is not None:
-        yield "x-swarmlet.allow_from", "accepts all clients: no NetworkPolicy applies to the node's network"
     for field in get_field_ciphertexts(template):
         yield field.value, "lacks these values, which this node cannot decrypt"
 

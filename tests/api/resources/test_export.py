@@ -69,6 +69,7 @@ async def test_users_probes_and_volumes_come_from_the_image(api: TestClient[Any,
     assert (container["readinessProbe"]["failureThreshold"], container["resources"]["requests"]) == (9, {"cpu": "0"})
     assert workload["volumeClaimTemplates"][0]["spec"]["storageClassName"] == "fast"
     assert container["image"] == image["target"] == f"r.example/acme/shop/web:latest-{image['source'][-64:][:12]}"
+    assert workload["template"]["spec"]["initContainers"][-1]["command"][-2:] == ["", "1000:1001"], "it has no /data"
     assert "# Breaks" not in view["text"]
 
 

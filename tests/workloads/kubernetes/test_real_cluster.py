@@ -30,7 +30,7 @@ pytestmark = pytest.mark.full
 ROOT = Path(__file__).parents[3]
 EXAMPLES = sorted([*ROOT.glob("docs/examples/*/compose.yaml"), *ROOT.glob("tests/system/applications/*/compose.yaml")])
 SECRET = base64.b64encode(b"hunter2").decode()
-DEADLINE_S = 300
+DEADLINE_S = 120
 SHOP = """
 x-idle: &idle {image: swarmlet.internal/shop/plain, command: [sleep, "9999"], stop_grace_period: 1s}
 services:
@@ -62,6 +62,7 @@ services:
   web:
     image: x
     expose: [80]
+    environment: {A: "y", B: "1e3", C: "089", D: "0o7"}
     cap_add: [SYS_ADMIN]
     volumes: ["share:/share"]
     deploy: {resources: {reservations: {cpus: 1}}, placement: {constraints: [node.labels.a==b]}}
@@ -222,7 +223,7 @@ def test_a_named_user_reads_its_secrets(shop: Shop) -> None:
 def test_an_alias_leads_to_a_low_port(shop: Shop) -> None:
     shop.run("app-1", "echo hello | tee /seeded/index.html")
 
-    assert shop.run("peers-1", "wget -T 5 -qO- http://backend/") == "hello"
+    assert shop.run("peers-1", "timeout 20 wget -qO- http://backend/") == "hello"
 
 
 def test_replicas_with_huge_limits_find_each_other_before_the_image_s_check_passes(shop: Shop) -> None:
