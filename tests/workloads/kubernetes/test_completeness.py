@@ -7,7 +7,7 @@ also set it in `SERVICES`.
 import re
 from collections.abc import Iterator
 from enum import Enum
-from typing import Any, get_args
+from typing import Any, Literal, get_args, get_origin
 
 from pydantic import BaseModel
 
@@ -55,7 +55,7 @@ SERVICES: list[dict[str, Any]] = [
     {
         "template": {
             "image": "x", "entrypoint": ["a"], "command": ["b"], "environment": {"A": "b"}, "labels": {"a": "b"},
-            "ports": [{"target": 1, "published": None, "choice": [7, 8]}], "exposed_ports": [{"target": 2}],
+            "ports": [{"target": 1, "published": None, "choice": [8, 9]}], "exposed_ports": [{"target": 2}],
             "proxy_protocol": [1], "scraped_ports": [3], "ingress_ports": [4], "cap_add": ["BPF"], "cap_drop": ["KILL"],
             "health_check": {"probe": {"kind": "command", "argv": ["a"]}},
             "readiness": {"probe": {"kind": "http", "port": 1}},
@@ -67,8 +67,8 @@ SERVICES: list[dict[str, Any]] = [
                 {"kind": "tmpfs", "target": "/t"}, {"kind": "tmpfs", "target": "/u", "options": ["noexec"]},
             ],
             "files": [
+                {"target": "/f", "content_base64": "", "mode": 0o440},
                 {"target": "/d", "content_base64": "", "is_directory": True},
-                {"target": "/f", "content_base64": "YQ==", "mode": 0o440},
             ],
             "options": {
                 "extra_hosts": ["a:10.0.0.1"], "dns": ["10.0.0.1"], "dns_search": ["a"], "dns_options": ["a"],
@@ -113,7 +113,9 @@ def list_fields(annotation: Any) -> Iterator[str]:
 
 def list_alternatives(value: Any, annotation: Any) -> list[Any]:
     match value:
-        case Enum():
+        case _ if get_origin(annotation) is Literal:
+            return list(get_args(annotation))
+        case Enum() if type(None) not in get_args(annotation):
             return list(type(value))
         case bool():
             return [not value]
