@@ -10,7 +10,7 @@ rule_files: [alerts.yml]
 scrape_configs:
   - job_name: swarmlet
     scheme: https
-    authorization: &token {credentials_file: swarmlet.token}
+    authorization: &token {type: Bearer, credentials_file: swarmlet.token} # older releases have no default type in discovery
     tls_config: &tls {ca_file: swarmlet-ca.pem}
     # Each node lists all nodes. With two URLs, discovery survives the loss of one; Prometheus drops the duplicates.
     http_sd_configs:

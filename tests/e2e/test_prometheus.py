@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from lab.cluster import ROOT, cluster, eventually, fetch_body
+from lab.hosts import why_no_namespaces
 from lab.ports import a_free_address
 from lab.prometheus import unpack_prometheus
 from lab.workspace import run
@@ -21,7 +22,6 @@ CONFIGS = ROOT / "configs/prometheus"
 RULES = yaml.safe_load((CONFIGS / "alerts.yml").read_text())["groups"][0]["rules"]
 DASHBOARD = json.loads((CONFIGS / "grafana-dashboard.json").read_text())
 PANEL_QUERIES = [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]
-INGRESS_PORT = 8088
 SCENARIOS = {
     # For each alert: series with their healthy and failing values, in promtool's notation.
     "NotDiscovered": [('up{job="swarmlet"}', "1+0x30", "1 stale")],
@@ -97,6 +97,8 @@ def test_each_alert_fires_once_on_its_failure_and_not_otherwise(prometheus: Path
 
 @pytest.mark.full
 def test_prometheus_discovers_and_scrapes_a_cluster(prometheus: Path, tmp_path: Path) -> None:
+    if reason := why_no_namespaces():
+        pytest.skip(reason)
     listen, configs = a_free_address(), shutil.copytree(CONFIGS, tmp_path / "configs")
 
     def query(expression: str) -> Any:
@@ -107,8 +109,8 @@ def test_prometheus_discovers_and_scrapes_a_cluster(prometheus: Path, tmp_path: 
     def list_nodes(expression: str) -> list[str]:
         return sorted(series["metric"]["node"] for series in query(expression))
 
-    with cluster(3, "process", workers=1) as made:
-        made.start("--set", f"ingress.http_port={INGRESS_PORT}", "--set", "ingress.https_port=0")
+    with cluster(3, "podman", workers=1) as made:
+        made.start("--set", "api.listen=0.0.0.0:8420")
         first, second, worker = made.agents
         made.deploy("shop", json.dumps({"services": {"web": WEB}, "volumes": {"data": {}}}))
         token = first.cli("auth", "token", "prometheus", "--role", "viewer", "--ttl", "365d").stdout
@@ -120,7 +122,7 @@ def test_prometheus_discovers_and_scrapes_a_cluster(prometheus: Path, tmp_path: 
         )
         options = f"--config.file={file}", f"--storage.tsdb.path={tmp_path / 'data'}", f"--web.listen-address={listen}"
         made.workspace.spawn([str(prometheus), *options], tmp_path / "prometheus.log")
-        eventually("the service responds", lambda: send_request(first.host.address, INGRESS_PORT) == 200, 30, 0.5)
+        eventually("the service responds", lambda: send_request(first.host.address) == 200, 30, 0.5)
 
         eventually("each node is scraped once", lambda: list_nodes("up == 1") == ["node1", "node2", "node3"], 90, 1)
         for expression in PANEL_QUERIES:

@@ -21,8 +21,8 @@ WEB = {
 BUSY = ("cpu_cores", "memory_bytes", "network_receive_bytes_per_s", "network_transmit_bytes_per_s", "requests_per_s")
 
 
-def send_request(address: str, port: int = 80) -> int:
-    with closing(HTTPConnection(address, port, timeout=5)) as connection:
+def send_request(address: str) -> int:
+    with closing(HTTPConnection(address, timeout=5)) as connection:
         connection.request("GET", "/", headers={"Host": NAME})
         return connection.getresponse().status
 
