@@ -17,7 +17,7 @@ from swarmlet.network.ingress.route_metrics import LATENCY_BUCKETS_S
 
 SAMPLE_S = 15
 RANGE_S_MAX = 7 * 86_400
-RETENTION_S = {SAMPLE_S: 3_600, 300: 12 * 3_600, 900: RANGE_S_MAX}
+RETENTION_S = {SAMPLE_S: 3_600, 300: 86_400, 900: RANGE_S_MAX}
 """How long steps of each length are kept. A step's samples must fit the bits of a 64-bit integer."""
 HOST = ""
 """The subject of a whole host's metrics. All other subjects are service ids."""
