@@ -60,9 +60,9 @@ class AsyncApiClient(BaseApiClient, ApiResources["AsyncApiClient"]):
         """
         request, attempts = (
             await asyncio.to_thread(self._prepare_request, request),
-            FailoverAttempts(request, self._ruled_out),
+            FailoverAttempts(request, self._ruled_out, self._failed_at),
         )
-        for address in self.addresses:
+        for address in attempts.order(self.addresses):
             session = None
             async with AsyncExitStack() as opened:
                 try:

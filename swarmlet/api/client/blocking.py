@@ -62,8 +62,8 @@ class ApiClient(BaseApiClient, ApiResources["ApiClient"]):
 
         Raises `ApiError`, `NoPeer` or `OutcomeUnknown`.
         """
-        request, attempts = self._prepare_request(request), FailoverAttempts(request, self._ruled_out)
-        for address in self.addresses:
+        request, attempts = self._prepare_request(request), FailoverAttempts(request, self._ruled_out, self._failed_at)
+        for address in attempts.order(self.addresses):
             is_connected = False
             with ExitStack() as opened:
                 try:

@@ -12,6 +12,7 @@ import os
 import re
 import socket
 import ssl
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
@@ -85,6 +86,8 @@ class BaseApiClient:
         self._ruled_out: tuple[str, ...] = ()
         """Locations already searched for an agent in vain, for error messages."""
         self._is_linearizable = False
+        self._failed_at: dict[str, float] = {}
+        """The monotonic time at which each address last gave no response. Copies of the client share it."""
 
     @classmethod
     def from_environment(cls, context: str | None = None) -> Self:
@@ -138,7 +141,8 @@ class BaseApiClient:
 class FailoverAttempts:
     """Failover state of one request. Each method returns to try the next node, or raises to give up."""
 
-    def __init__(self, request: ApiRequest, ruled_out: Sequence[str]) -> None:
+    def __init__(self, request: ApiRequest, ruled_out: Sequence[str], failed_at: dict[str, float]) -> None:
+        self._failed_at = failed_at
         self._shown_by = request.shown_by
         self._failures = list(ruled_out)
         self._unavailable: ApiError | None = None
@@ -146,8 +150,13 @@ class FailoverAttempts:
         self._was_slow = False
         self._advice = ""
 
+    def order(self, addresses: Sequence[ApiAddress]) -> list[ApiAddress]:
+        """Put the addresses that have failed last, so that a lost host delays only one request."""
+        return sorted(addresses, key=lambda address: self._failed_at.get(address.text, 0.0))
+
     def record_no_response(self, address: ApiAddress, error: BaseException, was_connected: bool) -> None:
         """Record that a node did not respond. Raises `OutcomeUnknown` if a retry is unsafe."""
+        self._failed_at[address.text] = time.monotonic()
         advice = error.advice if isinstance(error, SshFailed) else _port_advice(address)
         if was_connected and self._shown_by is not None:
             raise OutcomeUnknown(

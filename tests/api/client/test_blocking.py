@@ -3,6 +3,7 @@
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from swarmlet.api.schema.cluster import VotersRequest
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.errors import ActionFailed
 from swarmlet.node.config.settings import default_data_dir
+from tests.cli.cli_builders import RawPeer
 
 Answering = Callable[[int, str], str]
 
@@ -174,3 +176,13 @@ def test_addresses_come_from_the_environment(monkeypatch: pytest.MonkeyPatch, pe
     monkeypatch.setenv("SWARMLET_ADDR", f" http://{address}/ ,")
 
     assert ApiClient.from_environment().send(get("/v1/status", WriteReply)).revision == 3
+
+
+def test_node_that_did_not_respond_is_tried_last_from_then_on(peer: Answering) -> None:
+    with closing(RawPeer(b"")) as silent:
+        client = ApiClient([silent.address, peer(200, '{"revision": 1, "items": []}')])
+
+        for _ in range(3):
+            client.latest.stacks.list()
+
+        assert len(silent.asked) == 1
