@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
 
+import typer
 from pydantic import ValidationError
 
 from swarmlet.api.client import ApiClient, ApiError
@@ -102,6 +103,13 @@ def parse_duration_s(word: str) -> float:
         return parse_duration(f"{word}s" if word[-1:].isdecimal() else word)
     except BadQuantity as error:
         raise InvalidArgument(word, "a duration like 90s, 5m or 1h, of 365d at most") from error
+
+
+def declare_timeout(help_text: str) -> object:
+    """Return a `--timeout` option that takes a duration and gives seconds."""
+    return typer.Option(
+        "--timeout", metavar="DURATION", help=help_text, parser=lambda word: parse_duration_s(str(word))
+    )
 
 
 def parse_timestamp(word: str, now: float) -> float:

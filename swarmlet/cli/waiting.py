@@ -21,7 +21,7 @@ import typer
 from swarmlet.api.client import ApiClient, ApiError, is_transient_error
 from swarmlet.api.schema.services import RolloutView, ServiceState, ServiceView, TaskView
 from swarmlet.api.schema.stacks import StackView
-from swarmlet.cli.arguments import list_target_tasks
+from swarmlet.cli.arguments import declare_timeout, list_target_tasks
 from swarmlet.cli.output import ProgressPrinter, format_count, format_task_count, is_idle_scheduled_job
 from swarmlet.errors import ActionFailed, SwarmletError
 
@@ -35,7 +35,7 @@ STUCK_TIMEOUT_S = 8.0
 TIMEOUT_S = 120.0
 STARTUP_QUIET_S = 3.0
 """Hide problems for this long, because they are normal while tasks start (nothing listens yet)."""
-TimeoutOption = Annotated[float, typer.Option("--timeout", help="Seconds to wait for the result.")]
+TimeoutOption = Annotated[float, declare_timeout("How long to wait for the result.")]
 DetachOption = Annotated[bool, typer.Option("--detach", "-d", help="Return as soon as the change is committed.")]
 TERMINAL_PHASES = ("stopped", "exited")
 STOP_MARGIN_S = 30.0

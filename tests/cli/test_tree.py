@@ -123,6 +123,13 @@ def test_every_listing_has_the_same_options() -> None:
         assert output.display_type(typer.Context(COMMANDS[name])) == "<table|wide|name|json|yaml>"
 
 
+def test_every_timeout_takes_a_duration_or_seconds() -> None:
+    for name in having("--timeout") - {"run"}:  # which parses its own
+        for word, seconds in (("10m", 600), ("0.5", 0.5)):
+            parsed = COMMANDS[name].make_context(name, [f"--timeout={word}"], resilient_parsing=True)
+            assert parsed.params["timeout"] == seconds, name
+
+
 def test_every_command_that_changes_something_has_a_dry_run_or_a_reason() -> None:
     excused = ONLY_READ.union(*WITHOUT_DRY_RUN.values())
 

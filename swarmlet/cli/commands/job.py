@@ -7,6 +7,7 @@ import typer
 
 from swarmlet.api.client import ApiClient
 from swarmlet.api.schema.services import JobRunDetailView, JobRunReply, JobRunView, JobView
+from swarmlet.cli.arguments import declare_timeout
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
@@ -116,9 +117,7 @@ def run_job(
     wait: Annotated[
         bool, typer.Option("--wait", "-w", help="Wait for the run to finish. Exits with 1 unless it succeeds.")
     ] = False,
-    timeout: Annotated[
-        float | None, typer.Option("--timeout", help="Seconds to wait. The run continues afterwards.")
-    ] = None,
+    timeout: Annotated[float | None, declare_timeout("How long to wait. The run continues afterwards.")] = None,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Start a run of a job now, regardless of its schedule."""

@@ -6,7 +6,7 @@ import typer
 
 from swarmlet.api.client import ApiClient
 from swarmlet.api.schema import cluster as schema
-from swarmlet.cli.arguments import InvalidArgument, parse_duration_s
+from swarmlet.cli.arguments import InvalidArgument, declare_timeout, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.draining import wait_until_drained
@@ -84,9 +84,7 @@ def drain(
     wait: Annotated[
         bool, typer.Option("--wait/--detach", help="Wait until the node is empty, or return immediately.")
     ] = True,
-    timeout: Annotated[
-        float | None, typer.Option("--timeout", help="Seconds to wait. The drain continues afterwards.")
-    ] = None,
+    timeout: Annotated[float | None, declare_timeout("How long to wait. The drain continues afterwards.")] = None,
     _dry_run: DryRunOption = False,
     yes: YesOption = False,
 ) -> None:

@@ -15,7 +15,7 @@ from swarmlet.api.schema import ApiModel
 from swarmlet.api.schema.kubernetes import ExportView
 from swarmlet.api.schema.volume_backups import DEFAULT_REPOSITORY, StackRestoreRequest
 from swarmlet.api.schema.volumes import VolumeView
-from swarmlet.cli.arguments import translate_validation_errors
+from swarmlet.cli.arguments import declare_timeout, translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.compose_files import (
     FilesOption,
@@ -119,9 +119,7 @@ def remove(
         typer.Option("--volumes", help="Also delete its volumes, except external ones and those in use elsewhere."),
     ] = False,
     detach: DetachOption = False,
-    timeout: Annotated[
-        float | None, typer.Option("--timeout", help="Seconds to wait. Default: the tasks' grace periods.")
-    ] = None,
+    timeout: Annotated[float | None, declare_timeout("How long to wait. Default: the tasks' grace periods.")] = None,
     _dry_run: DryRunOption = False,
     yes: YesOption = False,
 ) -> None:

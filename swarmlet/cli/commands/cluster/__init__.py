@@ -11,6 +11,7 @@ from swarmlet.api.client import ApiClient, is_transient_error
 from swarmlet.api.client.resources.cluster import EventCursor
 from swarmlet.api.schema import cluster as schema
 from swarmlet.api.schema.cluster import EventView
+from swarmlet.cli.arguments import declare_timeout
 from swarmlet.cli.commands.cluster import backup, ca, join_token, kv, recovery, upgrade
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import WATCHING, listing_command, show_table
@@ -81,7 +82,7 @@ def voters(
         typer.Option("--set", metavar="NODE,NODE,…", help="Make exactly these nodes the voters, by name or ID."),
     ] = None,
     auto: Annotated[bool, typer.Option("--auto", help="Let the cluster choose its voters.")] = False,
-    timeout: Annotated[float, typer.Option("--timeout", help="Seconds to wait for --set to take effect.")] = 60.0,
+    timeout: Annotated[float, declare_timeout("How long to wait for --set to take effect.")] = 60.0,
     _dry_run: DryRunOption = False,
 ) -> None:
     """List Raft members and their lag, or set the voters."""

@@ -11,6 +11,7 @@ import typer
 
 from swarmlet.api.client import ApiClient
 from swarmlet.api.schema import services as schema
+from swarmlet.cli.arguments import declare_timeout
 from swarmlet.cli.commands.service import rollout
 from swarmlet.cli.commands.service.rollout import ServiceArgument, report_rollout
 from swarmlet.cli.completion import complete_names
@@ -88,9 +89,8 @@ def scale(
     detach: DetachOption = False,
     timeout: Annotated[
         float | None,
-        typer.Option(
-            "--timeout",
-            help=f"Seconds to wait. Default: {TIMEOUT_S:g}, plus the grace period of stopping tasks.",
+        declare_timeout(
+            f"How long to wait. Default: {TIMEOUT_S:g}s, plus the grace period of stopping tasks.",
         ),
     ] = None,
     _dry_run: DryRunOption = False,
