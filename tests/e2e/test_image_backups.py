@@ -69,7 +69,7 @@ def test_a_backup_repository_brings_back_the_images_of_a_stack_and_of_the_cluste
         for _ in range(2):
             last = max((each.state_saved_at for each in client.volume_backups.repositories()), default=0)
             voter.cli("volume", "backup", "run", "shop_data")
-            eventually("it is saved", lambda at=last: client.volume_backups.repositories()[0].state_saved_at != at, 180)
+            assert client.volume_backups.repositories()[0].state_saved_at > last, "the command waits for the state"
         password.write_text(voter.cli("volume", "backup", "repository", "password", "default").stdout)
         repository = f"{voter.data_directory}-volumes/_backups/default"
         listing = ["restic", "--no-cache", "-r", f"{repository}/cluster", "-p", str(password), "snapshots", "--json"]

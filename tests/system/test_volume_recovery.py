@@ -65,7 +65,7 @@ def test_all_hosts_are_destroyed_and_restored_from_s3(tmp_path: Path, monkeypatc
 
     with volume_cluster(image_store()) as old, backup_servers.s3_server(tmp_path, gateway_of(old)) as url:
         old.start()
-        shop, first = Stack(old, "shop", tmp_path), old.agents[0]
+        shop = Stack(old, "shop", tmp_path)
         shop.cli("volume", "backup", "repository", "set", "default", url)
         password_file.write_text(shop.cli("volume", "backup", "repository", "password", "default").stdout)
         ledgers = {name: shop.ledger() for name in METHODS}
@@ -83,13 +83,6 @@ def test_all_hosts_are_destroyed_and_restored_from_s3(tmp_path: Path, monkeypatc
                 assert f"({METHODS[name]}," in output(shop.cli("volume", "backup", "run", f"shop_{name}"))
             ledger.commits = expected
 
-        finished_at = max(view["finished_at"] for view in first.get("/v1/volume-backups")["items"])
-        eventually(
-            "the saved cluster state lists all backups",
-            lambda: first.get("/v1/backup-repositories")["items"][0]["state_saved_at"] > finished_at,
-            WITHIN_S,
-            0.2,
-        )
         for agent in old.agents:
             agent.lose_host()
     assert not old.workspace.path.exists()

@@ -107,8 +107,13 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
         "ok": volume and record.newest_of(volume.id),
     }
     latest = record.latest_for(volume.id if volume else None)
+    repository = repositories_of(snapshot.state).get(record.backups[-1].repository) if record.backups else None
+    cluster_state = "saved"
+    if repository and repository.value.is_state_outdated:
+        cluster_state = "failed" if repository.value.state_error else "saving"
     return VolumeBackupsView.from_sources(
         record,
+        cluster_state=cluster_state,
         latest=latest.id if latest else "",
         unrelated=[backup.id for backup in record.backups if volume and record.owner_of(backup) != volume.id],
         volume=record.name,

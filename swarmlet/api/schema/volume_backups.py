@@ -56,6 +56,8 @@ class VolumeBackupsView(ApiModel):
     last_test: RestoreTestView | None
     restore_error: str
     """Why the last restore failed, or why a pending one cannot start yet."""
+    cluster_state: str = "saved"
+    """`saved`, `saving` or `failed`. A restored cluster or stack knows the newest backup only once this is `saved`."""
 
 
 class BackupRunRequest(RequestModel):

@@ -91,14 +91,20 @@ def run_backup(
         print_result(reply, f"{volume}: backup requested, see 'swarmlet volume backup ls'")
         return
     for view in poll_until_timeout(partial(client.latest.volume_backups.get, volume), None, progress):
-        if view.state not in ("requested", "running", "restoring"):
+        if view.state in ("requested", "running", "restoring"):
+            progress.update(f"{volume}: {view.state}")
+        elif view.cluster_state == "saving":
+            progress.update(f"{volume}: saving the cluster state")
+        else:
             break
-        progress.update(f"{volume}: {view.state}")
     if view.error or not view.backups:
         raise ActionFailed("BackupFailed", f"the backup of {volume} failed: {view.error or 'it was interrupted'}")
     backup = view.backups[-1]
     if view.last_test and view.last_test.error:
         raise ActionFailed("BackupFailed", f"the test restore of backup {backup.id} failed: {view.last_test.error}")
+    if view.cluster_state == "failed":
+        risk = "the cluster state is not saved, so a restored cluster may lack this backup"
+        print(f"warning: {risk}: see 'swarmlet status'", file=sys.stderr)
     place = f"repository {backup.repository}" + (f" on {backup.node}" if backup.node else "")
     print_result(
         view, f"{volume}: backup {backup.id} ({backup.method}, {format_size(backup.size_bytes)}) is in {place}"
