@@ -2,8 +2,8 @@
 
 import asyncio
 import sys
-from collections.abc import Container
-from contextlib import closing
+from collections.abc import Container, Iterator, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,6 +13,7 @@ from swarmlet.cluster.recovery.backup_file import BackupHeader, read_backup
 from swarmlet.cluster.recovery.recover import RecoveryRefused, restore_backup
 from swarmlet.images.backup import FileRestorer, build_cluster_restore, select_files
 from swarmlet.images.store import BlobStore
+from swarmlet.machines.install.config_file import PlannedConfig, default_config_path
 from swarmlet.model.backups import NODES_URL, REPOSITORIES_DIR, RepositoryAccess
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId
@@ -27,6 +28,23 @@ from swarmlet.volumes.backup.restic import locate, open_restic
 
 if TYPE_CHECKING:
     from swarmlet.model.state import ClusterState
+
+
+@contextmanager
+def prepare_config(file: Path | None, settings: Sequence[str], *, dry_run: bool) -> Iterator[Config]:
+    """Yield the node's configuration. A missing file is created as by `swarmlet init`, unless the block fails."""
+    file = file or default_config_path()
+    if file.exists():
+        yield Config.load(file, settings)
+        return
+    planned = PlannedConfig(file, settings)
+    if not dry_run:
+        planned.write()  # first, so that a killed command never leaves a restored state without its configuration
+    try:
+        yield planned.config
+    except Exception:
+        file.unlink(missing_ok=True)  # the next attempt may have other settings
+        raise
 
 
 def restore_from_file(

@@ -15,6 +15,7 @@ SshKeyOption = Annotated[Path | None, typer.Option(exists=True, help="SFTP: priv
 KnownHostsOption = Annotated[
     Path | None, typer.Option(exists=True, help="SFTP: the server's host key, as ssh-keyscan prints it.")
 ]
+StateOption = Annotated[str, typer.Option(metavar="ID", help="Use this saved state of the repository, not the newest.")]
 
 
 def read_access(

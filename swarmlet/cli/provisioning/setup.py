@@ -37,6 +37,7 @@ from swarmlet.machines.ssh.connection import HostConnection, HostFailed
 from swarmlet.machines.ssh.declaration import Declaration
 from swarmlet.machines.ssh.facts import HostFacts, parse_ip
 from swarmlet.machines.ssh.planning import HostPlan, Member, Situation, Step, fit_release, plan_hosts
+from swarmlet.model.backups import RepositoryAccess
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.releases.archives import StoredRelease
 
@@ -47,7 +48,7 @@ READY_TIMEOUT_S = 60.0
 
 
 class SetupOptions(NamedTuple):
-    """The options of `machine init`, `add` and `apply`."""
+    """The options of `machine init`, `add`, `apply` and `restore`."""
 
     release_file: Path | None = None
     password_file: Path | None = None
@@ -55,6 +56,12 @@ class SetupOptions(NamedTuple):
     creates_cluster: bool = False
     prunes: bool | None = None
     """Whether to remove the machines that are not declared, or only to mention them. None does neither."""
+    settings: Sequence[str] = ()
+    """`KEY=VALUE` texts for the configuration files of new nodes."""
+    repository: RepositoryAccess | None = None
+    """The backups from which the new cluster is restored."""
+    state_id: str = ""
+    """The repository's saved state to restore. Empty selects the newest."""
 
 
 class _Host(NamedTuple):
@@ -83,6 +90,7 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> ApiClient |
             members=[_describe_member(node) for node in nodes],
             network=declaration.network,
             creates_cluster=options.creates_cluster,
+            restores_cluster=options.repository is not None,
             is_founder_known=bool(cluster.saved_addresses),
             has_ssh_context=cluster.context is not None,
         )
@@ -97,13 +105,13 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> ApiClient |
         removals = others if options.prunes else []
 
         if not is_machine_readable():
-            print_text("\n".join(_describe_plan(hosts, release, others, options.prunes)))
+            print_text("\n".join(_describe_plan(hosts, release, others, options)))
         if DRY_RUN.get():
             print_result(plans, "dry run: nothing was changed")
             return cluster.client if nodes else None
         if changes := sum(bool(plan.steps) for plan in plans) + len(removals):
             confirm(f"Change {format_count(changes, 'host')}?", options.yes, in_cluster=not options.creates_cluster)
-        _Setup(cluster, release, publishes).run(hosts, options.creates_cluster)
+        _Setup(cluster, release, publishes, options).run(hosts)
         for node in removals:
             remove_machine(node.id, logins, yes=True)
     ready = f"{format_count(len(plans), 'machine')} ready" + ("" if changes or publishes else "; nothing was changed")
@@ -114,15 +122,16 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> ApiClient |
 class _Setup:
     """The execution of a confirmed plan."""
 
-    def __init__(self, cluster: _Cluster, release: Release | None, publishes: bool) -> None:
+    def __init__(self, cluster: _Cluster, release: Release | None, publishes: bool, options: SetupOptions) -> None:
+        self._options = options
         self._cluster, self._client, self._release, self._publishes = cluster, cluster.client, release, publishes
         self._progress, self._printing = ProgressPrinter(), threading.Lock()
         self._calling = threading.Lock()
         """Serializes API calls, since sshd allows only ten sessions on a connection."""
 
-    def run(self, hosts: Sequence[_Host], creates_cluster: bool) -> None:
+    def run(self, hosts: Sequence[_Host]) -> None:
         joining, remaining = hosts, set(Step)
-        if creates_cluster:
+        if self._options.creates_cluster:
             joining, remaining = hosts[1:], remaining - {Step.INSTALL}
             self._save_address(hosts[0].plan.ssh)
             run_on_all(partial(self._run_steps, only={Step.INSTALL}), hosts)
@@ -141,6 +150,7 @@ class _Setup:
     def _run_steps(self, host: _Host, only: set[Step]) -> None:
         connection, facts, plan = host
         report = partial(self._report, plan)
+        node_options = steps.list_node_options(plan, facts, self._options.settings)
         for step in plan.steps:
             match step if step in only else None:
                 case Step.INSTALL:
@@ -152,20 +162,25 @@ class _Setup:
                     steps.add_sudo_rule(connection, render_sudoers_rule(connection.user_id))
                 case Step.CREATE:
                     report("creating the cluster")
-                    steps.create_cluster(connection, plan, facts)
+                    steps.create_cluster(connection, node_options)
+                case Step.RESTORE:
+                    assert self._options.repository is not None
+                    report("restoring the cluster")
+                    state = f"--state={self._options.state_id}"
+                    steps.restore_cluster(connection, [*node_options, state], self._options.repository, report)
                 case Step.JOIN:
                     report("joining the cluster")
-                    self._join(host)
+                    self._join(host, node_options)
                 case Step.START:
                     report("starting the agent")
                     steps.start_agent(connection, report)
 
-    def _join(self, host: _Host) -> None:
+    def _join(self, host: _Host, node_options: Sequence[str]) -> None:
         with self._calling:
             token = self._client.join_tokens.create(JoinTokenRequest(role=host.plan.role, ttl_s=TOKEN_TTL_S, uses=1))
         is_spent = False
         try:
-            steps.join_cluster(host.connection, host.plan, host.facts, token.token, token.addresses)
+            steps.join_cluster(host.connection, node_options, token.token, token.addresses)
             is_spent = not host.facts.node_id  # a host that an earlier run registered joins without using it
         finally:
             if not is_spent:
@@ -267,16 +282,20 @@ def _describe_member(node: NodeView) -> Member:
 
 
 def _describe_plan(
-    hosts: Sequence[_Host], release: Release | None, undeclared: Sequence[NodeView], prunes: bool | None
+    hosts: Sequence[_Host], release: Release | None, undeclared: Sequence[NodeView], options: SetupOptions
 ) -> Iterator[str]:
     for _, facts, plan in hosts:
         role = "voter" if plan.role is NodeRole.VOTER else "worker"
         yield f"{plan.ssh}: {role} {plan.name} at {plan.address}: {', '.join(plan.steps) or 'up to date'}"
         private = [str(address) for address in facts.addresses if address.is_private and address.version == 4]
-        if Step.CREATE in plan.steps and private and ip_address(plan.address).is_global:
+        if {Step.CREATE, Step.RESTORE} & {*plan.steps} and private and ip_address(plan.address).is_global:
             yield f"  {plan.address} is public: pass --network if the nodes should use {' or '.join(private)}"
-    if prunes is not None:
-        fate = "drain, uninstall, remove" if prunes else "not in the file, and kept unless you pass --prune"
+        if options.settings and facts.is_configured:
+            yield "  it keeps its /etc/swarmlet/node.toml: --set applies only to new nodes"
+    if options.repository and Step.RESTORE not in hosts[0].plan.steps:
+        yield f"{hosts[0].plan.name} has a cluster already, so this run restores nothing"
+    if options.prunes is not None:
+        fate = "drain, uninstall, remove" if options.prunes else "not in the file, and kept unless you pass --prune"
         yield from (f"{node.ssh}: {node.name}: {fate}" for node in undeclared)
     if release and any(Step.INSTALL in host.plan.steps for host in hosts):
         yield f"install: Podman and other packages from the host's mirror, and swarmlet {release.id}"

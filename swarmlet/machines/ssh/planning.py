@@ -29,6 +29,7 @@ class Step(StrEnum):
     INSTALL = "install"
     ALLOW_API = "add-sudo-rule"
     CREATE = "create-cluster"
+    RESTORE = "restore-cluster"
     JOIN = "join"
     START = "start"
     RECORD = "record"
@@ -52,6 +53,8 @@ class Situation(NamedTuple):
     network: IPv4Network | IPv6Network | None = None
     creates_cluster: bool = False
     """Whether the first host founds the cluster."""
+    restores_cluster: bool = False
+    """Whether it founds the cluster from a backup."""
     is_founder_known: bool = False
     """Whether the context names the first host already. A cluster on that host is then ours, and not a foreign one."""
     has_ssh_context: bool = True
@@ -211,7 +214,7 @@ def _list_steps(
     if not facts.is_running:
         if is_founder and member is None:
             if not facts.has_run:
-                yield Step.CREATE
+                yield Step.RESTORE if situation.restores_cluster else Step.CREATE
         elif not (facts.has_certificate and facts.is_configured):
             yield Step.JOIN
         yield Step.START

@@ -5,6 +5,7 @@ setup may still be running there when the next one starts.
 """
 
 import io
+import shlex
 from collections.abc import Callable, Sequence
 from typing import IO
 
@@ -12,8 +13,11 @@ from swarmlet.machines.release import Release
 from swarmlet.machines.ssh.connection import HostConnection
 from swarmlet.machines.ssh.facts import INSPECT, HostFacts, parse_facts
 from swarmlet.machines.ssh.planning import HostPlan
+from swarmlet.model.backups import RepositoryAccess
 
 INSPECT_TIMEOUT_S, STEP_TIMEOUT_S, INSTALL_TIMEOUT_S = 60.0, 900.0, 3_600.0
+RESTORE_TIMEOUT_S = 6 * 3_600.0
+"""A restore downloads all pushed images."""
 WITH_LOCK = """
 flock --nonblock /run/swarmlet-setup.lock true || echo "waiting for a step of an earlier run"
 exec flock --close /run/swarmlet-setup.lock sh -ec "$@"
@@ -38,6 +42,21 @@ CREATE = """
 errors=$("$@" 2>&1 >/dev/null) && exit
 case $errors in *"belongs to a cluster already"*) exit 0 ;; esac
 echo "$errors" >&2; exit 1
+"""
+# The input assigns the credentials to variables. /run is in memory, and printf is built into the shell.
+RESTORE = """
+keys=/run/swarmlet-restore
+trap 'rm -rf $keys' EXIT; trap 'exit 1' HUP PIPE TERM
+rm -rf $keys; mkdir -m 700 $keys; cd $keys
+eval "$(cat)"
+export AWS_ACCESS_KEY_ID="$access_key" AWS_SECRET_ACCESS_KEY="$secret_key" AWS_DEFAULT_REGION="$region"
+printf %s "$password" >password; printf %s "$ca" >ca; printf %s "$ssh_key" >key; printf %s "$known_hosts" >hosts
+set -- "$@" --password-file=password --ca-file=ca --ssh-key=key --known-hosts=hosts
+if ! output=$(swarmlet cluster restore "$@" -- "$url" 2>&1); then
+  case $output in *"holds a cluster's state already"*) echo "warning: kept the state of an earlier run"; exit ;; esac
+  echo "$output" >&2; exit 1
+fi
+echo "$output" | grep -v "start its agent"
 """
 JOIN = 'systemctl is-active --quiet swarmlet || swarmlet join --no-start "$@" >/dev/null'
 START = """
@@ -71,14 +90,28 @@ def add_sudo_rule(host: HostConnection, rule: str) -> None:
     _change(host, ALLOW_API, str(host.user_id), rule)
 
 
-def create_cluster(host: HostConnection, plan: HostPlan, facts: HostFacts) -> None:
+def list_node_options(plan: HostPlan, facts: HostFacts, settings: Sequence[str]) -> list[str]:
+    """Return the options that configure a new node. A host that has a configuration keeps it, and gets none."""
+    own = f'name="{plan.name}"', f'address="{plan.address}"'
+    return [] if facts.is_configured else [f"--set={setting}" for setting in (*own, *settings)]
+
+
+def create_cluster(host: HostConnection, options: Sequence[str]) -> None:
     """Make a host the only member of a new cluster, unless an earlier run did. The agent is not started."""
-    _change(host, CREATE, "swarmlet", "init", "--no-start", "--no-token", *_list_node_options(plan, facts))
+    _change(host, CREATE, "swarmlet", "init", "--no-start", "--no-token", *options)
 
 
-def join_cluster(host: HostConnection, plan: HostPlan, facts: HostFacts, token: str, voters: Sequence[str]) -> None:
+def restore_cluster(
+    host: HostConnection, options: Sequence[str], access: RepositoryAccess, report: Callable[[str], None]
+) -> None:
+    """Restore a cluster's state and images onto a host, unless an earlier run did. The agent is not started."""
+    variables = "".join(f"{name}={shlex.quote(value)}\n" for name, value in access)
+    _change(host, RESTORE, *options, stdin=io.BytesIO(variables.encode()), report=report, timeout_s=RESTORE_TIMEOUT_S)
+
+
+def join_cluster(host: HostConnection, options: Sequence[str], token: str, voters: Sequence[str]) -> None:
     """Make a host a member of the token's cluster. The agent is not started."""
-    _change(host, JOIN, *_list_node_options(plan, facts), "--", "-", *voters, stdin=io.BytesIO(f"{token}\n".encode()))
+    _change(host, JOIN, *options, "--", "-", *voters, stdin=io.BytesIO(f"{token}\n".encode()))
 
 
 def start_agent(host: HostConnection, report: Callable[[str], None]) -> None:
@@ -89,10 +122,6 @@ def start_agent(host: HostConnection, report: Callable[[str], None]) -> None:
 def uninstall(host: HostConnection) -> None:
     """Remove swarmlet and the node's identity from a host. Its volumes and images directories stay."""
     _change(host, UNINSTALL)
-
-
-def _list_node_options(plan: HostPlan, facts: HostFacts) -> list[str]:
-    return [] if facts.is_configured else [f"--name={plan.name}", f"--address={plan.address}"]
 
 
 def _change(

@@ -81,6 +81,17 @@ def test_interrupted_founder_resumes_only_for_the_context_that_began_it(facts: d
         plan_hosts([a_host(2, **facts)], Situation(creates_cluster=True))
 
 
+@pytest.mark.parametrize(
+    ("facts", "steps"), [(JOINED, "restore-cluster start record"), (JOINED | {"has_run": True}, "start record")]
+)
+def test_restore_is_repeated_until_the_agent_has_run(facts: dict[str, Any], steps: str) -> None:
+    situation = Situation(creates_cluster=True, restores_cluster=True, is_founder_known=True)
+
+    plans = plan_hosts([a_host(2, **facts), a_host(3)], situation)
+
+    assert [" ".join(plan.steps) for plan in plans] == [steps, "install join start record"]
+
+
 def test_finished_host_has_no_steps_until_its_labels_change() -> None:
     situation = Situation([a_member(2, ssh="root@host2", disk="ssd", added="later")])
 

@@ -8,12 +8,14 @@ from typing import Annotated
 import typer
 
 from swarmlet.cli.config_options import ConfigOption, IdentityOption, SettingsOption
+from swarmlet.cli.installation import FileOption
 from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.repository_options import (
     CaFileOption,
     KnownHostsOption,
     PasswordFileOption,
     SshKeyOption,
+    StateOption,
     read_access,
 )
 from swarmlet.errors import ActionFailed
@@ -24,7 +26,7 @@ app = typer.Typer()
 @app.command()
 def restore(
     source: Annotated[str, typer.Argument(metavar="SOURCE", help="A backup file, or a backup repository's URL.")],
-    config: ConfigOption,
+    config: FileOption = None,
     settings: SettingsOption = None,
     other_cluster: Annotated[
         bool, typer.Option("--other-cluster", help="Accept a backup of a cluster with a different name.")
@@ -37,27 +39,24 @@ def restore(
     ca_file: CaFileOption = None,
     ssh_key: SshKeyOption = None,
     known_hosts: KnownHostsOption = None,
-    state: Annotated[
-        str, typer.Option(metavar="ID", help="Use this saved state of the repository, not the newest.")
-    ] = "",
+    state: StateOption = "",
     dry_run: DryRunOption = False,
 ) -> None:
     """Restore a backup onto an empty node, as the first node of a new cluster.
 
     Start the node's agent afterwards. From a repository, which needs --password-file, it then restores the volumes too.
     """
-    from swarmlet.cli.cluster_restore import restore_from_file, restore_from_repository
-    from swarmlet.node.config import Config
+    from swarmlet.cli.cluster_restore import prepare_config, restore_from_file, restore_from_repository
 
-    loaded = Config.load(config, settings or [])
-    if password_file:
-        access = read_access(source, password_file, ca_file, ssh_key, known_hosts)
-        head, backups = restore_from_repository(loaded, access, state, other_cluster=other_cluster, dry_run=dry_run)
-    elif source.startswith(("s3:", "sftp:")) or Path(source).is_dir():
-        raise typer.BadParameter("a repository needs --password-file")
-    else:
-        head = restore_from_file(loaded, Path(source), other_cluster, identity, without_secrets, dry_run=dry_run)
-        backups = {}
+    with prepare_config(config, settings or [], dry_run=dry_run) as loaded:
+        if password_file:
+            access = read_access(source, password_file, ca_file, ssh_key, known_hosts)
+            head, backups = restore_from_repository(loaded, access, state, other_cluster=other_cluster, dry_run=dry_run)
+        elif source.startswith(("s3:", "sftp:")) or Path(source).is_dir():
+            raise typer.BadParameter("a repository needs --password-file")
+        else:
+            head = restore_from_file(loaded, Path(source), other_cluster, identity, without_secrets, dry_run=dry_run)
+            backups = {}
     node = f"{loaded.data_dir}: node '{loaded.name}'"
     held = f"cluster '{head.cluster}' as of store revision {head.revision}"
     if dry_run:

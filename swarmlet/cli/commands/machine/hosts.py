@@ -1,4 +1,4 @@
-"""`swarmlet machine init`, `add`, `apply`, `ls` and `rm`: set up existing servers over SSH."""
+"""`swarmlet machine init`, `add`, `apply`, `restore`, `ls` and `rm`: set up existing servers over SSH."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -11,6 +11,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import CONTEXT, DryRunOption, YesOption
 from swarmlet.cli.output import is_machine_readable, print_result, print_text
+from swarmlet.cli.repository_options import CaFileOption, KnownHostsOption, SshKeyOption, StateOption, read_access
 from swarmlet.errors import ActionFailed
 from swarmlet.model.identity import NodeRole
 
@@ -48,6 +49,10 @@ PasswordOption = Annotated[
         "--sudo-password-file", help="Read the sudo password from a file, or - for standard input.", show_default="ask"
     ),
 ]
+SettingsOption = Annotated[
+    list[str] | None,
+    typer.Option("--set", metavar="KEY=VALUE", help="Set a key in each new node's configuration file. Repeatable."),
+]
 
 
 @app.command()
@@ -56,6 +61,7 @@ def init(
     provider: ProviderOption = None,
     size: SizeOption = None,
     network: NetworkOption = None,
+    settings: SettingsOption = None,
     release: ReleaseOption = None,
     password_file: PasswordOption = None,
     _dry_run: DryRunOption = False,
@@ -68,8 +74,8 @@ def init(
     """
     from swarmlet.cli.provisioning.setup import SetupOptions, set_up_hosts
 
-    declaration = _declare_hosts(hosts, network, provider, size, yes)
-    set_up_hosts(declaration, SetupOptions(release, password_file, yes, creates_cluster=True))
+    options = SetupOptions(release, password_file, yes, creates_cluster=True, settings=_check_settings(settings))
+    set_up_hosts(_declare_hosts(hosts, network, provider, size, yes), options)
 
 
 @app.command()
@@ -85,6 +91,7 @@ def add(
     provider: ProviderOption = None,
     size: SizeOption = None,
     network: NetworkOption = None,
+    settings: SettingsOption = None,
     release: ReleaseOption = None,
     password_file: PasswordOption = None,
     _dry_run: DryRunOption = False,
@@ -96,11 +103,12 @@ def add(
     """
     from swarmlet.cli.provisioning.setup import SetupOptions, set_up_hosts
 
+    options = SetupOptions(release, password_file, yes, settings=_check_settings(settings))
     if provider:
         connect().cluster.status()  # buy nothing for a cluster that is unreachable
     declaration = _declare_hosts(hosts, network, provider, size, yes)
     with_role = tuple(host.model_copy(update={"role": role}) for host in declaration.hosts)
-    set_up_hosts(declaration.model_copy(update={"hosts": with_role}), SetupOptions(release, password_file, yes))
+    set_up_hosts(declaration.model_copy(update={"hosts": with_role}), options)
 
 
 @app.command()
@@ -110,6 +118,7 @@ def apply(
         bool, typer.Option("--init", help="Create the cluster on the first host, as 'swarmlet machine init' does.")
     ] = False,
     prune: Annotated[bool, typer.Option("--prune", help="Remove the SSH hosts that the file does not list.")] = False,
+    settings: SettingsOption = None,
     release: ReleaseOption = None,
     password_file: PasswordOption = None,
     _dry_run: DryRunOption = False,
@@ -122,14 +131,47 @@ def apply(
     declaration = read_file(MachinesFile, file)
     pools = declaration.read_pools(file)
     if declaration.hosts:
-        client = set_up_hosts(declaration, SetupOptions(release, password_file, yes, creates_cluster, prune))
-    elif pools and not (creates_cluster or prune or release):
+        options = SetupOptions(release, password_file, yes, creates_cluster, prune, _check_settings(settings))
+        client = set_up_hosts(declaration, options)
+    elif pools and not (creates_cluster or prune or release or settings):
         client = ApiClient.from_environment(CONTEXT.get())
     else:
         raise ActionFailed("BadMachines", f"{file} declares no machines: list SSH destinations under 'hosts'")
     lines = save_pools(client, pools)
     if lines and not is_machine_readable():
         print_text("\n".join(lines))
+
+
+@app.command()
+def restore(
+    url: Annotated[str, typer.Argument(metavar="URL", help="The S3 or SFTP URL of a backup repository.")],
+    hosts: HostsArgument,
+    repository_password: Annotated[
+        Path, typer.Option("--password-file", exists=True, dir_okay=False, help="File with the repository's password.")
+    ],
+    ca_file: CaFileOption = None,
+    ssh_key: SshKeyOption = None,
+    known_hosts: KnownHostsOption = None,
+    state: StateOption = "",
+    network: NetworkOption = None,
+    settings: SettingsOption = None,
+    release: ReleaseOption = None,
+    password_file: PasswordOption = None,
+    _dry_run: DryRunOption = False,
+    yes: YesOption = False,
+) -> None:
+    """Restore a cluster from its backups onto new servers over SSH.
+
+    Works like 'swarmlet machine init'. The cluster then restores its volumes and starts its services.
+    """
+    from swarmlet.cli.provisioning.setup import SetupOptions, set_up_hosts
+
+    if not url.startswith(("s3:", "sftp:")):
+        remedy = "for a file or a directory, run 'swarmlet cluster restore' on the first host"
+        raise ActionFailed("BadOption", f"the URL must start with s3: or sftp: ({remedy})")
+    access = read_access(url, repository_password, ca_file, ssh_key, known_hosts)
+    options = SetupOptions(release, password_file, yes, creates_cluster=True, settings=_check_settings(settings))
+    set_up_hosts(_declare_hosts(hosts, network, None, None, yes), options._replace(repository=access, state_id=state))
 
 
 @app.command("ls")
@@ -178,6 +220,19 @@ def remove(
     plan = f"dry run: drain {removed.name}{moves}, {step} and remove the node"
     result = "removed, and swarmlet is uninstalled" if removed.ssh else "removed, and its pool deletes its server"
     print_result(removed, plan if dry_run else f"{removed.name}: {result}")
+
+
+def _check_settings(settings: list[str] | None) -> list[str]:
+    """Validate `--set` before any server is bought or changed."""
+    if not settings:
+        return []
+    from swarmlet.node.config import Config
+    from swarmlet.node.config.loader import ConfigFile, key_parts
+
+    if any(key_parts(setting.partition("=")[0]) in (["name"], ["address"]) for setting in settings):
+        raise ActionFailed("BadOption", "--set cannot give a name or an address: use NAME=HOST and --network")
+    Config.parse(ConfigFile(Path("/etc/swarmlet/node.toml"), 'name = "new"\naddress = "192.0.2.1"', tuple(settings)))
+    return settings
 
 
 def _declare_hosts(
