@@ -46,11 +46,7 @@ MASKED_UNITS = (
 )
 
 # The mirror's packages are stored uncompressed, which halves the cost of installing them.
-PREPARE_BASE = f"""
-export DEBIAN_FRONTEND=noninteractive
-echo force-unsafe-io >/etc/dpkg/dpkg.cfg.d/lab
-apt-get update -qq
-apt-get install -qq --no-install-recommends {BASE_PACKAGES} >/dev/null
+BUILD_MIRROR = f"""\
 apt-get clean
 apt-get install -qq --no-install-recommends --download-only {MIRRORED_PACKAGES}
 mkdir /var/mirror; cd /var/mirror
@@ -63,7 +59,13 @@ for package in /var/cache/apt/archives/*.deb; do
   printf 'Filename: ./%s\\nSize: %s\\nSHA256: %s\\n\\n' "$file" $(stat -c %s "$file") $(sha256sum <"$file" | cut -c-64)
 done >Packages
 apt-get clean; rm -rf /var/lib/apt/lists/* /etc/apt/sources.list.d/* /etc/ssh/ssh_host_*
-echo 'deb [trusted=yes] file:/var/mirror ./' >/etc/apt/sources.list
+echo 'deb [trusted=yes] file:/var/mirror ./' >/etc/apt/sources.list"""
+PREPARE_BASE = f"""
+export DEBIAN_FRONTEND=noninteractive
+echo force-unsafe-io >/etc/dpkg/dpkg.cfg.d/lab
+apt-get update -qq
+apt-get install -qq --no-install-recommends {BASE_PACKAGES} >/dev/null
+{BUILD_MIRROR}
 useradd --create-home --shell /bin/bash --groups sudo {USER}
 echo '{USER}:{PASSWORD}' | chpasswd
 """
@@ -296,19 +298,20 @@ def server_lab(release: str = "bookworm") -> Iterator[ServerLab]:
 
 def prepare_root(release: str, preinstalled: bool) -> Path:
     """Return the cached root directory of a server, building it if needed. Raises `distribution.CantBeHad`."""
-    base = distribution.prepared(release, "server", PREPARE_BASE, lambda root: _run_in(root, PREPARE_BASE))
+    base = distribution.prepared(release, "server", PREPARE_BASE, lambda root: run_in(root, PREPARE_BASE))
     if not preinstalled:
         return base
 
     def preinstall(root: Path) -> None:
         shutil.rmtree(root)
         run("cp", "--archive", "--reflink=auto", str(base), str(root), timeout_s=600)
-        _run_in(root, PREINSTALL)
+        run_in(root, PREINSTALL)
 
     return distribution.prepared(release, "preinstalled", PREPARE_BASE + PREINSTALL, preinstall)
 
 
-def _run_in(root: Path, commands: str) -> None:
+def run_in(root: Path, commands: str) -> None:
+    """Run shell commands in a root directory that is being prepared."""
     # Package scripts run here too, and must not change this machine's kernel settings.
     protect = "mount --bind -o ro /proc/sys /proc/sys; mount -o remount,bind,ro /sys"
     argv = [*distribution.enter(root), "sh", "-ec", f"{protect}\n{commands}"]

@@ -16,11 +16,10 @@ from lab import image
 from lab.cluster import ROOT
 from lab.vm import OUTSIDE_URL, VirtualMachine, virtual_machine
 from lab.vm_disk import ADDRESS
-from tests.system.fresh_hosts import blocks, installed_root
+from tests.system.fresh_hosts import PUBLIC_IMAGE, blocks
 
 pytestmark = pytest.mark.vm
 
-GETTING_STARTED = blocks(ROOT / "docs/getting-started.md")
 FIREWALL_RULES = dict(blocks(ROOT / "docs/guides/host-firewalls.md"))
 STACK = f"""
 x-task: &task
@@ -79,6 +78,7 @@ END
 """
 TIMING = ("raft.heartbeat_s=1", "raft.election_min_s=5", "raft.election_max_s=10")
 """Three agents share one slow CPU."""
+INIT = ("machine", "init", f"root@{ADDRESS}", *(f"--set={setting}" for setting in TIMING))
 PROFILES = {
     "trixie": r"crun//&swarmlet-task .*",
     "bookworm": r"containers-default.* \(enforce\)",
@@ -92,26 +92,38 @@ def release(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture(scope="module")
-def host(release: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[VirtualMachine]:
-    """A single-node cluster that runs `STACK`."""
-    (_, install), *_ = GETTING_STARTED
-    archive = tmp_path_factory.mktemp("image") / "image.tar"
-    image.build_archive(archive)
-    with virtual_machine(release, lambda: installed_root(release, install)) as machine:
-        machine.run(f"podman import - {image.NAME}", archive.read_bytes())
-        settings = " ".join(f"--set {setting}" for setting in TIMING)
-        machine.run(f"swarmlet init {settings} --output json >init.json")
-        machine.run("cat >stack.yaml; swarmlet deploy shop -f stack.yaml --detach", STACK.encode())
-        machine.wait_until("web and the job run", lambda: running(machine) >= {"shop.web", "shop.job"})
+def guest(release: str) -> Iterator[VirtualMachine]:
+    with virtual_machine(release) as machine:
+        assert machine.run("find /usr/bin /usr/local/bin /opt -name podman -o -name swarmlet") == ""
         yield machine
 
 
+@pytest.fixture(scope="module")
+def node(guest: VirtualMachine, tmp_path_factory: pytest.TempPathFactory) -> VirtualMachine:
+    """A single-node cluster that was set up over SSH."""
+    guest.cli(*INIT)
+    archive = tmp_path_factory.mktemp("image") / "image.tar"
+    image.build_archive(archive)
+    guest.run(f"podman import - {image.NAME}; podman tag {image.NAME} {PUBLIC_IMAGE}", archive.read_bytes())
+    return guest
+
+
+@pytest.fixture(scope="module")
+def host(node: VirtualMachine, tmp_path_factory: pytest.TempPathFactory) -> VirtualMachine:
+    """The node, running `STACK`."""
+    file = tmp_path_factory.mktemp("shop") / "compose.yaml"
+    file.write_text(STACK)
+    node.cli("deploy", "shop", "-f", str(file), "--detach")
+    node.wait_until("web and the job run", lambda: running(node) >= {"shop.web", "shop.job"})
+    return node
+
+
 @pytest.fixture(autouse=True)
-def show_logs_on_failure(host: VirtualMachine, request: pytest.FixtureRequest) -> Iterator[None]:
+def show_logs_on_failure(guest: VirtualMachine, request: pytest.FixtureRequest) -> Iterator[None]:
     failures = request.session.testsfailed
     yield
     if request.session.testsfailed > failures:
-        sys.stdout.write(host.run("journalctl --lines=80 --unit=swarmlet --output=cat", check=False))
+        sys.stdout.write(guest.run("journalctl --lines=80 --unit=swarmlet --output=cat", check=False))
 
 
 def running(host: VirtualMachine) -> set[str]:
@@ -135,6 +147,25 @@ def can_fetch(host: VirtualMachine, url: str) -> bool:
 
 def is_connected(host: VirtualMachine) -> bool:
     return can_fetch(host, OUTSIDE_URL) and can_fetch(host, "http://web:8080/passwd")
+
+
+def test_second_machine_init_changes_nothing(node: VirtualMachine) -> None:
+    agent = node.run("touch /run/before; systemctl show --property=MainPID swarmlet")
+
+    assert "nothing was changed" in node.cli(*INIT)
+
+    assert node.run("find /etc /opt /usr/local /var/lib/dpkg -cnewer /run/before ! -path '/etc/containers*'") == ""
+    assert node.run("systemctl show --property=MainPID swarmlet") == agent
+
+
+def test_example_is_deployed_through_the_ssh_context(node: VirtualMachine) -> None:
+    assert json.loads(node.cli("context", "inspect", "default", "-o", "json"))["addresses"] == [f"ssh://root@{ADDRESS}"]
+
+    node.cli("deploy", "hello", "-f", str(ROOT / "docs/examples/hello/compose.yaml"), "--detach")
+
+    node.wait_until("all tasks are ready", lambda: node.get("/v1/status")["tasks_ready"] == 7)
+    node.wait_until("it is served", lambda: "hello from node1" in node.fetch(8080))
+    node.cli("stack", "rm", "hello")
 
 
 def test_processes_of_a_task_signal_each_other_under_apparmor(host: VirtualMachine, release: str) -> None:
@@ -220,7 +251,8 @@ def test_job_that_a_shutdown_interrupts_runs_again_although_it_exits_with_0(rebo
 
 
 def test_cluster_keeps_its_last_write_and_recovers_when_all_nodes_lose_power(host: VirtualMachine) -> None:
-    token, timing = json.loads(host.run("cat init.json"))["token"], "\n".join(TIMING)
+    (token,) = re.findall(r"swjoin\S+", host.cli("cluster", "join-token", "create", "--role=voter", "--uses=2"))
+    timing = "\n".join(TIMING)
 
     def has_three_voters() -> bool:
         status = host.get("/v1/status")
