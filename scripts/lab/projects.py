@@ -45,7 +45,7 @@ class Project:
             self.directory.mkdir(parents=True)
         else:
             shutil.copytree(source, self.directory)
-        programs = _install_podman(made.workspace.path / "dev")
+        programs = install_podman(made.workspace.path / "dev")
         self.environment = {"PATH": f"{programs}:{os.environ['PATH']}", "SWARMLET_BUILD_ENGINE": "podman"}
 
     def deploy(self, *options: str, asked: Agent | None = None) -> subprocess.CompletedProcess[str]:
@@ -109,7 +109,7 @@ class NotesProject(Project):
         (self.directory / "index.cgi").chmod(0o755)
 
 
-def _install_podman(directory: Path) -> Path:
+def install_podman(directory: Path) -> Path:
     """Return a directory with a `podman` that leaves this machine's own images and mounts alone."""
     (directory / "bin").mkdir(parents=True, exist_ok=True)
     (directory / "containers.conf").write_text(CONTAINERS_CONF)

@@ -60,13 +60,18 @@ def install_scanner_images(host: NamespaceHost) -> None:
     """Put the stand-in images into a host's Podman. Its agent needs `SETTINGS` to use them."""
     for tool, image in IMAGES.items():
         archive = host.directory / f"{tool}.tar"
-        with tarfile.open(archive, "w") as root:
-            root.add(conda_tools.install(tool).resolve(), tool)
-            for library in re.findall(r"/\S+", run("ldd", "/bin/true")):  # these builds need the dynamic loader
-                root.add(Path(library).resolve(), library)
+        write_scanner_root(tool, archive)
         entry_point = f'ENTRYPOINT ["/{tool}"]'
         run(*host.podman(), "import", "--change", entry_point, str(archive), image, timeout_s=600)
         archive.unlink()
+
+
+def write_scanner_root(tool: str, archive: Path) -> None:
+    """Write a tar file of a root directory that has the program at `/TOOL`."""
+    with tarfile.open(archive, "w") as root:
+        root.add(conda_tools.install(tool).resolve(), tool)
+        for library in re.findall(r"/\S+", run("ldd", "/bin/true")):  # these builds need the dynamic loader
+            root.add(Path(library).resolve(), library)
 
 
 def write_database(path: Path, advisories: Iterable[Advisory], age_s: float = 0.0) -> Path:

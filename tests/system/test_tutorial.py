@@ -1,0 +1,254 @@
+"""Run the commands of docs/tutorial.md on fresh Debian servers. Each test is one of its steps, in order.
+
+The lab stands in for Docker Hub, the vulnerability database, the cloud and S3, and does what the page asks in prose.
+"""
+
+import json
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from lab import backup_servers, conda_tools, scanners
+from lab.cloud import CREDENTIAL, ServerCloud, connect_directly
+from lab.cluster import ROOT, SWARMLET, NotYet, eventually
+from lab.distribution import CantBeHad
+from lab.projects import install_podman
+from lab.registry import registry
+from lab.release import under_another_version
+from lab.servers import Server, ServerLab, server_lab
+from lab.upstream import MAPPING, stand_ins
+from swarmlet.api.client import ApiClient
+from swarmlet.errors import SwarmletError
+from tests.system.test_cluster_upgrade import SETTINGS
+
+PAGE = ROOT / "docs/tutorial.md"
+BLOCK = re.compile(r'(?ms)^```(?:sh|yaml title="(\S+)")\n(.*?)^```$')
+WITHIN_S, VOLUME = 900.0, "guestbook_data"
+GUESTS = ["Ada", "Grace", "Edsger", "Barbara", "Donald", "Leslie"]
+FLASK = scanners.Advisory("GHSA-m2qf-hxjv-5gpq", "CVE-2023-30861", "python", "flask", "99.0", "high")
+SAVE_SHELL = '{ echo "cd $PWD"; declare -f; declare -p NODES BUCKET 2>/dev/null || true; } >$STATE'
+
+pytestmark = [pytest.mark.full, pytest.mark.alone]
+
+
+class Reader:
+    """A user with a shell, and the services that the page expects."""
+
+    def __init__(self, lab: ServerLab, cleanup: ExitStack) -> None:
+        self.lab, self.home, gateway = lab, lab.workspace.path / "home", lab.network.gateway
+        self.servers: dict[str, Server] = {}
+        self.position = 0
+        """The number of the page's blocks that have been followed."""
+        self.home.mkdir()
+        (self.home / "shell-state").touch()
+        (self.home / "images").symlink_to(stand_ins())
+        address, self._registries = cleanup.enter_context(registry(self.home, gateway))
+        self._registries.write_text(MAPPING.format(address=address))
+        self.cloud = cleanup.enter_context(closing(ServerCloud(lab)))
+        databases = cleanup.enter_context(scanners.serve_databases(gateway))
+        databases.publish(scanners.write_database(self.home / "database.tar.gz", [FLASK]))
+        bucket = cleanup.enter_context(backup_servers.s3_server(self.home, gateway))
+        settings = scanners.SETTINGS | {"scanning.database_url": databases.url, "volumes.pool_size": "1GiB"}
+        options = " ".join([SETTINGS, *(f"--set {key}={value}" for key, value in settings.items())])
+        self.replacements = {
+            **{f"machine {verb}": f"machine {verb} {options}" for verb in ("init", "add", "restore")},
+            "s3:s3.eu-central-1.amazonaws.com/my-bucket": bucket,
+            "~": str(self.home),
+            "hetzner": "command",
+            "{sizes: [cx23], locations: [fsn1]}": json.dumps(self.cloud.settings),
+            "HCLOUD_TOKEN": CREDENTIAL,
+        }
+        self.environment = lab.environment | {
+            "STATE": str(self.home / "shell-state"),
+            "PATH": f"{install_podman(lab.workspace.path / 'dev')}:{Path(SWARMLET).parent}:{lab.environment['PATH']}",
+            "SWARMLET_BUILD_ENGINE": "podman",
+            "CONTAINERS_REGISTRIES_CONF": str(self._registries),
+            "AWS_ACCESS_KEY_ID": backup_servers.ACCESS_KEY,
+            "AWS_SECRET_ACCESS_KEY": backup_servers.SECRET_KEY,
+            CREDENTIAL: self.cloud.token,
+            **dict.fromkeys(("no_proxy", "NO_PROXY"), f"{gateway},guestbook.internal"),
+        }
+
+    def boot(self, *, preinstalled: bool, **addresses: str) -> None:
+        """Boot a server for each node name, in place of an address on the page."""
+        for name, address in addresses.items():
+            server = self.servers[name] = self.lab.create(preinstalled=preinstalled)
+            self.replacements[address] = server.address
+            server.run("mkdir -p /etc/containers/registries.conf.d")
+            server.path("/etc/containers/registries.conf.d/lab.conf").write_text(self._registries.read_text())
+
+    def follow(self, expected: str, status: int = 0) -> str:
+        """Run or save the page's next block, which must mention `expected`, and return its output."""
+        file, text = BLOCK.findall(PAGE.read_text())[self.position]
+        assert expected in file + text, "an earlier step failed, or the page has changed"
+        pattern = f"({'|'.join(map(re.escape, self.replacements))})(?![0-9])"
+        text = re.sub(pattern, lambda match: self.replacements[match[0]], text)
+        output = self.type(f"cat >{file} <<'END'\n{text}END" if file else text, status)
+        self.position += 1
+        return output
+
+    def type(self, commands: str, status: int = 0) -> str:
+        """Run commands in the user's shell, and return their output."""
+        done = subprocess.run(
+            ["bash", "-ec", f". $STATE\n{commands}\n{SAVE_SHELL}"], cwd=ROOT, env=self.environment, text=True,
+            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=2 * WITHIN_S,
+            check=False,
+        )  # fmt: skip
+        sys.stdout.write(f"$ {commands}\n{done.stdout}")
+        assert done.returncode == status, done.stdout
+        return done.stdout
+
+    def sign(self, guest: str) -> str:
+        """Follow the block in which a guest signs, and check that all earlier guests are still listed."""
+        output = self.follow(f"name={guest}")
+        assert output.endswith(render_page(guest))
+        return output
+
+    def wait_until_served(self, last_guest: str) -> None:
+        page = render_page(last_guest)
+        eventually("it is served", lambda: self.type("guestbook -f -m 30 || true") == page, WITHIN_S, 3)
+
+    def wait_until(self, what: str, condition: Callable[[ApiClient], object]) -> None:
+        def check() -> object:
+            try:
+                return condition(self.connect())
+            except SwarmletError as error:
+                raise NotYet(str(error)) from error
+
+        eventually(what, check, WITHIN_S, 2)
+
+    def connect(self) -> ApiClient:
+        return connect_directly(next(iter(self.servers.values())))
+
+
+def render_page(last_guest: str) -> str:
+    return "\n".join([*GUESTS[: GUESTS.index(last_guest) + 1], "Thanks for visiting\n"])
+
+
+def is_complete(client: ApiClient) -> bool:
+    status = client.cluster.status()
+    return (status.nodes_alive, status.tasks_ready, client.volumes.get(VOLUME).state) == (3, 6, "ready")
+
+
+@pytest.fixture(scope="module")
+def reader() -> Iterator[Reader]:
+    for tool in ("syft", "grype", "rclone"):
+        if reason := conda_tools.why_unavailable(tool):
+            pytest.skip(reason)
+    try:
+        with server_lab() as lab, ExitStack() as cleanup:
+            yield Reader(lab, cleanup)
+    except CantBeHad as unavailable:
+        pytest.skip(str(unavailable))
+
+
+def test_bare_servers_become_a_cluster(reader: Reader) -> None:
+    reader.boot(preinstalled=False, node1="10.77.0.1", node2="10.77.0.2", node3="10.77.0.3")
+
+    assert reader.follow("machine init").count(" alive ") == 3
+
+    for server in reader.servers.values():
+        assert 'pool_size = "1GiB"' in server.run("cat /etc/swarmlet/node.toml")
+
+
+def test_guestbook_is_built_and_served_over_https(reader: Reader) -> None:
+    reader.follow("cp -r")
+    reader.follow("compose.override.yaml")
+    reader.follow("swarmlet deploy")
+
+    reader.sign("Ada")
+
+
+def test_scan_finds_a_vulnerability_in_the_built_image(reader: Reader) -> None:
+    for server in reader.servers.values():
+        for tool, image in scanners.IMAGES.items():
+            scanners.write_scanner_root(tool, server.path("/root/tool.tar"))
+            server.run(f"""podman import --change 'ENTRYPOINT ["/{tool}"]' /root/tool.tar {image}""")
+
+    assert re.search(f"({FLASK.id}|{FLASK.cve}).*flask", reader.follow("image scan", status=1))
+
+
+def test_bad_release_is_diagnosed_and_rolled_back(reader: Reader) -> None:
+    assert reader.follow("SELECT nickname").endswith("500\n" * 12)
+
+    finding = reader.follow("swarmlet diagnose")
+
+    assert finding.startswith("guestbook.app") and 'column "nickname" does not exist' in finding
+    reader.sign("Grace")
+
+
+def test_database_fails_over_when_its_host_is_lost(reader: Reader) -> None:
+    signed_at, primary = time.monotonic(), reader.connect().volumes.get(VOLUME).node
+
+    def is_replicated(client: ApiClient) -> bool:
+        age_s = time.monotonic() - signed_at
+        return any(copy.lag_s is not None and copy.lag_s < age_s for copy in client.volumes.get(VOLUME).copies)
+
+    assert primary in reader.follow("volume ls")
+    reader.wait_until("the replica has the last guest", is_replicated)
+
+    reader.servers[primary].power_off()
+
+    reader.wait_until_served("Grace")
+    reader.sign("Edsger")
+    reader.servers[primary].power_on()
+    reader.wait_until("the host has rejoined", is_complete)
+
+
+def test_pool_adds_a_node_for_a_task_that_fits_nowhere(reader: Reader) -> None:
+    reader.follow("machines.yaml")
+
+    output = reader.sign("Barbara")
+
+    (worker,) = reader.cloud.created
+    assert re.search(rf"(?m)^{worker} .* workers .* alive ", output)
+    assert worker in {task.node for task in reader.connect().tasks.list(service="guestbook.proxy") if task.ready}
+
+
+def test_newer_cli_upgrades_all_nodes(reader: Reader) -> None:
+    newer = under_another_version("999.0", reader.home / "newer")
+    reader.environment["PATH"] = f"{newer.program.parent}:{reader.environment['PATH']}"
+
+    reader.sign("Donald")
+
+    assert [node.version for node in reader.connect().nodes.list()] == ["999.0"] * 4
+
+
+def test_removed_pool_deletes_its_server(reader: Reader) -> None:
+    reader.follow("pool rm")
+
+    reader.wait_until("the pool is gone", lambda client: not client.node_pools.list() and is_complete(client))
+    assert reader.cloud.servers == {}
+
+
+def test_destroyed_cluster_is_restored_onto_new_servers(reader: Reader) -> None:
+    reader.follow("backup run")
+    while reader.servers:
+        reader.lab.destroy(reader.servers.popitem()[1])
+    reader.boot(preinstalled=True, node4="10.77.0.11", node5="10.77.0.12", node6="10.77.0.13")
+    password = (reader.home / "backup-password").read_text()
+    (reader.home / "backup-password").write_text("it's $wrong")
+    assert "password" in reader.follow("machine restore", status=1).splitlines()[-1]
+    (reader.home / "backup-password").write_text(password)
+
+    for result in (f"volume {VOLUME}: the running cluster restores", "nothing was changed"):
+        reader.position -= 1
+        assert result in reader.follow("machine restore")
+
+    reader.wait_until("all tasks are ready", is_complete)
+    reader.sign("Leslie")
+    traces = reader.servers["node4"].run("ls /run; journalctl --sync; journalctl --all")
+    assert not any(text in traces for text in ("swarmlet-restore", password.strip(), backup_servers.SECRET_KEY))
+
+
+def test_host_is_retired(reader: Reader) -> None:
+    assert reader.follow("machine rm").endswith(render_page("Leslie"))
+
+    assert not reader.servers["node4"].path("/opt/swarmlet").exists()
+    assert reader.position == len(BLOCK.findall(PAGE.read_text()))
