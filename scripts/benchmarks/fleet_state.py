@@ -38,8 +38,8 @@ SETTLED_AFTER_MAX = 100
 class Fleet:
     def __init__(self, nodes: int, tasks: int) -> None:
         self.now = 1_000_000.0
-        self._store = Store()
-        self._replica = ClusterStateReplica(self._store)
+        self.store = Store()
+        self._replica = ClusterStateReplica(self.store)
         self._index = 0
         self.nodes = {node.id: node for node in (_node(number, tasks // nodes) for number in range(nodes))}
         self.commit(Transaction((), (put(FEATURE_LEVEL, FeatureLevel(level=SUPPORTED_LEVEL)),), reason="begin"))
@@ -77,11 +77,11 @@ class Fleet:
 
     def commit(self, *transactions: Transaction) -> None:
         for transaction in transactions:
-            before = self._store.revision
+            before = self.store.revision
             self._index += 1
-            result = self._store.apply(self._index, transaction)
+            result = self.store.apply(self._index, transaction)
             assert result.succeeded, transaction.reason
-            self._replica.apply_changes(self._store.changes_since(before))
+            self._replica.apply_changes(self.store.changes_since(before))
 
     def _settle(self) -> None:
         passes = IncrementalReconciler()

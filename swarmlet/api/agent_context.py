@@ -1,10 +1,13 @@
 """The API's interface to the agent that serves it, and the cluster snapshot from which responses are built."""
 
+import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterable, Mapping
 from functools import cached_property
+from typing import TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmlet.api.schema.cluster import RaftRole
 from swarmlet.cluster.audit.gathering import AuditAggregator
@@ -39,6 +42,9 @@ from swarmlet.workloads.controllers.nodes.records import build_scheduler_node
 from swarmlet.workloads.controllers.view.volumes import VolumeRelations
 
 POOL_NOTES_MAX = 5
+SLICE_S = 0.005
+T = TypeVar("T")
+ViewT = TypeVar("ViewT")
 LogStreamer = Callable[[Task, int | None, bool], AsyncGenerator[LogLine, None]]
 """Streams a task's log lines from whichever node runs it. Takes (task, tail, follow)."""
 
@@ -53,6 +59,18 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
     now: float
     http_ports: tuple[int, ...] = HTTP_PORTS
     """The ports on which nodes serve ingress traffic."""
+
+    async def build_views(self, build: Callable[["ClusterSnapshot", T], ViewT], objects: Iterable[T]) -> list[ViewT]:
+        """Build a view of each object from the current state, yielding to the event loop every `SLICE_S`."""
+        snapshot, views, pause_at = self, [], time.monotonic() + SLICE_S
+        for source in list(objects):
+            if time.monotonic() >= pause_at:
+                if snapshot is self:  # the live state changes during a pause
+                    snapshot = replace(self, state=self.state.copy())
+                await asyncio.sleep(0)
+                pause_at = time.monotonic() + SLICE_S
+            views.append(build(snapshot, source))
+        return views
 
     def is_member(self, node: NodeId) -> bool:
         """Return True if the node is in the cluster state, or is reachable and has a role."""

@@ -8,7 +8,7 @@
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial, wraps
 from typing import TYPE_CHECKING, NoReturn, TypedDict, TypeVar, Unpack, get_args, get_origin, get_type_hints
@@ -58,7 +58,8 @@ COMMITTING_PATHS = re.compile(
 CHECKED_BY_HANDLER = re.compile(ROOT + "(tasks/[^/]+/retry$|join-tokens$|ca/|volumes/[^/]+/snapshots/|images/prune$)")
 """Matches the other paths that have a dry run. Their handlers validate, then respond with `dry_run_response`."""
 ModelT = TypeVar("ModelT", bound=BaseModel)
-View = TypeVar("View", bound=Callable[[ClusterSnapshot, web.Request], BaseModel | Sequence[BaseModel]])
+ViewResult = BaseModel | Sequence[BaseModel]
+View = TypeVar("View", bound=Callable[[ClusterSnapshot, web.Request], ViewResult | Awaitable[ViewResult]])
 VIEW_LOCK = web.AppKey("one view at a time", asyncio.Lock)
 COMMIT_REASON = web.RequestKey("reason of the transaction", str)
 T = TypeVar("T")
@@ -119,6 +120,7 @@ class ApiRoutes:
         """Register a GET route whose response is computed from one snapshot of the cluster state.
 
         The function's return annotation declares the response. A `list[T]` is sent as a `Listing[T]`.
+        A view that grows with the number of tasks is a coroutine that uses `ClusterSnapshot.build_views`.
         """
 
         def add(view: View) -> View:
@@ -134,6 +136,8 @@ class ApiRoutes:
                     snapshot = await read_cluster_snapshot(request)
                     result = view(snapshot, request)
                 revision = snapshot.state.revision
+                if isinstance(result, Awaitable):
+                    result = await result
                 model = result if isinstance(result, BaseModel) else returns(revision=revision, items=result)
                 return json_response(model, revision)
 

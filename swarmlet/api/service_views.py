@@ -4,7 +4,7 @@ A revision's changed values need the `inspect` permission, because they may hold
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from msgspec import Struct
 
@@ -40,20 +40,15 @@ VIEWER_VISIBLE_KEYS = ("image", "deploy.", "ports", "networks")
 """The Compose keys whose values viewers may see. Any other value may contain a password."""
 
 
-def service_views(snapshot: ClusterSnapshot) -> list[ServiceView]:
-    """Build the API representation of every service, sorted by id."""
-    tasks: dict[ServiceId, list[Task]] = defaultdict(list)
-    for task in snapshot.state.tasks.values():
-        if not task.value.is_one_off:
-            tasks[task.value.service].append(task.value)
-    services = (stored.value for stored in snapshot.state.services.values())
-    return sorted(
-        (service_view(snapshot, service, tasks[service.id]) for service in services), key=lambda view: view.id
-    )
+async def service_views(snapshot: ClusterSnapshot, includes_stack: Callable[[str], bool] = bool) -> list[ServiceView]:
+    """Build the API representations of the services of the included stacks, sorted by id."""
+    services = (stored.value for _, stored in sorted(snapshot.state.services.items()))
+    return await snapshot.build_views(service_view, (service for service in services if includes_stack(service.stack)))
 
 
-def service_view(snapshot: ClusterSnapshot, service: Service, tasks: list[Task]) -> ServiceView:
+def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     """Build the API representation of a service, deriving its state from its tasks."""
+    tasks = [task.value for task in snapshot.state.tasks_of(service.id)]
     running = [task for task in tasks if task.desired is DesiredTaskState.RUN]
     current = [task for task in running if task.revision == service.revision]
     job = job_progress(snapshot.state, service) if service.spec.job else None

@@ -37,6 +37,8 @@ from swarmlet.node.exec.requests import AttachRequest, DebugRequest, ExecRequest
 from swarmlet.node.runtime.interface import ContainerRuntimeError
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.sessions import copying
+from tests.api.dashboard.dashboard_builders import follow_link
+from tests.e2e.test_dashboard_access import a_tunnel
 from tests.system.one_service import host_of, in_container, pinned
 
 pytestmark = pytest.mark.full
@@ -234,6 +236,21 @@ def test_sessions_need_the_exec_permission_for_the_tasks_stack(lab: SessionLab) 
         with pytest.raises(ApiError) as error:
             refused()
         assert error.value.problem.status == 403
+
+
+async def test_dashboard_terminal_works_through_a_worker_until_logout(lab: SessionLab) -> None:
+    path = api_path("tasks", lab.sessions.resolve_task(APP), "exec")
+    with a_tunnel(**lab.env) as link:
+        visitor = await follow_link(link)
+        async with visitor.a_tab() as tab:
+            await tab.read("terminal", path, body=json.dumps({"command": ["sh"], "stdin": True, "tty": True}))
+            await tab.socket.send_bytes(tab.last_id.to_bytes(4) + FrameType.INPUT.frame(b"echo $((6*7)); sleep 901\n"))
+            await tab.receive(tab.last_id, lambda frame: b"42" in frame)
+            lab.wait_for_sleepers(1)
+
+            await visitor.ask("DELETE /ui/session")
+
+            lab.wait_for_sleepers(0)
 
 
 async def test_a_stolen_worker_opens_no_session(lab: SessionLab) -> None:

@@ -22,8 +22,8 @@ from swarmlet.api.dashboard.subrequests import SessionClient, SubrequestFailed
 
 REST_S_MIN, REST_S_MAX, REST_FACTOR = 0.25, 10.0, 2.0
 FAN_OUT_PATHS = re.compile(r"/v1/(diagnose|crashes|audit|doctor|traffic|metrics|voters|tasks/[^/]+/snapshot)")
-FAN_OUT_REST_S = 3.0
-"""The minimum rest for routes that query other nodes."""
+FAN_OUT_REST_FACTOR = 12
+"""How much longer a watch rests if its route queries other nodes."""
 POLL_INTERVAL_S = 5.0
 """Responses also depend on the time and on other nodes, for which there is no change signal."""
 TURN_S_MAX, REQUEST_TIMEOUT_S = 0.03, 30.0
@@ -79,7 +79,7 @@ class Watches:
                 self._watches.pop((client, path)).task.cancel()
 
     async def _keep_current(self, watch: _Watch, client: SessionClient, path: str) -> None:
-        rest_s_min, before = FAN_OUT_REST_S if FAN_OUT_PATHS.match(path) else REST_S_MIN, b""
+        factor, before = FAN_OUT_REST_FACTOR if FAN_OUT_PATHS.match(path) else 1, b""
         with subscribe_to_signals(self._peer.consensus.applied, self._peer.membership.changed) as changed:
             while True:
                 try:
@@ -102,7 +102,8 @@ class Watches:
                         watch.publish({"error": error.problem})
                     if error.status in FINAL_STATUSES:
                         return
-                await asyncio.sleep(min(max(rest_s_min, REST_FACTOR * (time.monotonic() - started)), REST_S_MAX))
+                rest_s = factor * max(REST_S_MIN, REST_FACTOR * (time.monotonic() - started))
+                await asyncio.sleep(min(rest_s, REST_S_MAX))
                 await wait_for_event(changed, POLL_INTERVAL_S)
 
 

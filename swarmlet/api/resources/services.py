@@ -30,11 +30,11 @@ routes = ApiRoutes()
 
 @routes.get_view("/v1/services", query=StackQuery)
 @requires_permission(Permission.READ, PermissionScope.FILTERED)
-def list_services(snapshot: ClusterSnapshot, request: web.Request) -> list[ServiceView]:
+async def list_services(snapshot: ClusterSnapshot, request: web.Request) -> list[ServiceView]:
     """List the services, optionally of one stack."""
     stack = parse_stack_filter(request, snapshot.state)
     sees = principal_of(request).can_read
-    return [view for view in service_views(snapshot) if stack in (None, view.stack) and sees(view.stack)]
+    return await service_views(snapshot, lambda name: stack in (None, name) and sees(name))
 
 
 @routes.get_view("/v1/services/{service}")
@@ -42,7 +42,7 @@ def list_services(snapshot: ClusterSnapshot, request: web.Request) -> list[Servi
 def get_service(snapshot: ClusterSnapshot, request: web.Request) -> ServiceView:
     """Return a service and its status."""
     service = service_from_path(request, snapshot.state)
-    return service_view(snapshot, service, [task.value for task in snapshot.state.tasks_of(service.id)])
+    return service_view(snapshot, service)
 
 
 def service_from_path(request: web.Request, state: ClusterState) -> Service:

@@ -26,7 +26,7 @@ from swarmlet.api.resources.secrets import parse_secret_value
 from swarmlet.api.schema.kubernetes import ExportView
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest, PlanView, StackRemovalReply, StackView
-from swarmlet.api.service_views import service_views
+from swarmlet.api.service_views import service_view
 from swarmlet.model.ids import StackName
 from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.workloads.admission.refusals import require_stack
@@ -39,11 +39,9 @@ routes = ApiRoutes()
 
 @routes.get_view("/v1/stacks")
 @requires_permission(Permission.READ, PermissionScope.FILTERED)
-def list_stacks(snapshot: ClusterSnapshot, request: web.Request) -> list[StackView]:
+async def list_stacks(snapshot: ClusterSnapshot, request: web.Request) -> list[StackView]:
     """List the stacks and their services."""
-    return [
-        stack_view(snapshot, name) for name in sorted(snapshot.state.stacks) if principal_of(request).can_read(name)
-    ]
+    return await snapshot.build_views(stack_view, filter(principal_of(request).can_read, sorted(snapshot.state.stacks)))
 
 
 @routes.get_view("/v1/stacks/{stack}")
@@ -100,7 +98,8 @@ def _text(content: bytes) -> str:
 def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
     """Build the API representation of a stack. Raises `Refused` if it does not exist."""
     stored = require_stack(snapshot.state, name)
-    services = [view for view in service_views(snapshot) if view.stack == name]
+    own = sorted(id_ for id_, service in snapshot.state.services.items() if service.value.stack == name)
+    services = [service_view(snapshot, snapshot.state.services[id_].value) for id_ in own]
     states = {view.state for view in services}
     state = next(
         (worst for worst in (ServiceState.STUCK, ServiceState.PROGRESSING) if worst in states), ServiceState.CONVERGED

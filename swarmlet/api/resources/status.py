@@ -30,10 +30,10 @@ async def healthz(request: web.Request) -> web.Response:
 
 @routes.get_view("/v1/status")
 @requires_permission(Permission.READ, PermissionScope.FILTERED)
-def status(snapshot: ClusterSnapshot, request: web.Request) -> StatusView:
+async def status(snapshot: ClusterSnapshot, request: web.Request) -> StatusView:
     """Return a summary of the cluster and its problems, as seen by this node."""
     peer, principal = request.app[PEER], principal_of(request)
-    services = [view for view in service_views(snapshot) if principal.can_read(view.stack)]
+    revision, services = snapshot.state.revision, await service_views(snapshot, principal.can_read)
     nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
     others = [view for view in node_views(snapshot) if view.id != peer.node_id]
     node_problems = [f"{view.name}: {problem}" for view in others for problem in view.problems]
@@ -55,7 +55,7 @@ def status(snapshot: ClusterSnapshot, request: web.Request) -> StatusView:
         peer,
         node=peer.name,
         version=swarmlet.__version__,
-        revision=snapshot.state.revision,
+        revision=revision,
         term=peer.consensus.raft.term,
         role=snapshot.roles.get(peer.node_id, RaftRole.NONE),
         leader=snapshot.node_name(snapshot.leader) if snapshot.leader else None,

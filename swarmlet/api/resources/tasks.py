@@ -60,7 +60,7 @@ class LogsQuery(Query):
 
 @routes.get_view("/v1/tasks", query=TasksQuery)
 @requires_permission(Permission.READ, PermissionScope.FILTERED)
-def list_tasks(snapshot: ClusterSnapshot, request: web.Request) -> list[TaskView]:
+async def list_tasks(snapshot: ClusterSnapshot, request: web.Request) -> list[TaskView]:
     """List the tasks that should be running. `all=1` includes stopped tasks and one-off commands.
 
     Stopped tasks of deleted nodes are omitted, since their exit will never be reported.
@@ -79,7 +79,7 @@ def list_tasks(snapshot: ClusterSnapshot, request: web.Request) -> list[TaskView
     ]
     if not chosen:
         _check_names(snapshot, filters)
-    return task_views(snapshot, chosen)
+    return await snapshot.build_views(task_view, _sort_tasks(chosen))
 
 
 def _check_names(snapshot: ClusterSnapshot, filters: TasksQuery) -> None:
@@ -184,8 +184,11 @@ def task_view(snapshot: ClusterSnapshot, task: Task) -> TaskView:
 
 def task_views(snapshot: ClusterSnapshot, tasks: Iterable[Task]) -> list[TaskView]:
     """Build the API representations of tasks, sorted by service, slot and age."""
-    views = [task_view(snapshot, task) for task in tasks]
-    return sorted(views, key=lambda view: (view.service, view.slot, view.created_at, view.id))
+    return [task_view(snapshot, task) for task in _sort_tasks(tasks)]
+
+
+def _sort_tasks(tasks: Iterable[Task]) -> list[Task]:
+    return sorted(tasks, key=lambda task: (task.service, task.slot, task.created_at, task.id))
 
 
 @routes.get("/v1/tasks/{task}/logs", query=LogsQuery, returns=LOG_LINES_TYPE)

@@ -167,5 +167,5 @@ def test_a_task_shows_the_verdict_that_it_gossips() -> None:
     assert [task_view(snapshot, task.value).verdict for task in snapshot.state.tasks.values()] == ["it leaks"]
 
 
-def test_a_service_shows_the_verdict_that_its_tasks_gossip() -> None:
-    assert [each.verdict for each in service_views(a_moment("one"))] == ["", "it leaks"]
+async def test_a_service_shows_the_verdict_that_its_tasks_gossip() -> None:
+    assert [each.verdict for each in await service_views(a_moment("one"))] == ["", "it leaks"]

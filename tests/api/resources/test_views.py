@@ -1,10 +1,12 @@
 """User-facing views derived from desired and observed state."""
 
+import asyncio
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from swarmlet.api import agent_context
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.resources.networks import network_members
 from swarmlet.api.resources.nodes import node_views
@@ -90,96 +92,98 @@ def a_moment(
     )
 
 
-def test_a_service_has_converged_when_every_wanted_task_is_ready() -> None:
+async def test_a_service_has_converged_when_every_wanted_task_is_ready() -> None:
     tasks = [a_task(1), a_task(2, N2)]
 
-    (view,) = service_views(a_moment(tasks, [a_status(task) for task in tasks]))
+    (view,) = await service_views(a_moment(tasks, [a_status(task) for task in tasks]))
 
     assert (view.state, view.ready, view.wanted, view.problem) == (ServiceState.CONVERGED, 2, 2, "")
 
 
-def test_a_task_on_a_suspected_node_does_not_count_as_ready() -> None:
+async def test_a_task_on_a_suspected_node_does_not_count_as_ready() -> None:
     tasks = [a_task(1), a_task(2, N2)]
 
-    (view,) = service_views(a_moment(tasks, [a_status(t) for t in tasks], liveness={N2: Liveness.SUSPECT}))
+    (view,) = await service_views(a_moment(tasks, [a_status(t) for t in tasks], liveness={N2: Liveness.SUSPECT}))
 
     assert (view.state, view.ready) == (ServiceState.PROGRESSING, 1)
 
 
-def test_an_outdated_task_that_still_runs_keeps_a_service_from_having_converged() -> None:
+async def test_an_outdated_task_that_still_runs_keeps_a_service_from_having_converged() -> None:
     old = a_task(3, revision=RevisionHash("old"))
     tasks = [a_task(1), a_task(2, N2), old]
 
-    (view,) = service_views(a_moment(tasks, [a_status(task) for task in tasks]))
+    (view,) = await service_views(a_moment(tasks, [a_status(task) for task in tasks]))
 
     assert (view.state, view.outdated) == (ServiceState.PROGRESSING, 1)
 
 
-def test_task_that_exited_successfully_counts_as_converged() -> None:
+async def test_task_that_exited_successfully_counts_as_converged() -> None:
     task = a_task(1)
 
-    (view,) = service_views(a_moment([task], [a_status(task, Phase.EXITED, Health.UNKNOWN, exit_code=0)], replicas=1))
+    (view,) = await service_views(
+        a_moment([task], [a_status(task, Phase.EXITED, Health.UNKNOWN, exit_code=0)], replicas=1)
+    )
 
     assert view.state is ServiceState.CONVERGED
 
 
-def test_failed_task_that_is_not_restarted_makes_a_service_stuck() -> None:
+async def test_failed_task_that_is_not_restarted_makes_a_service_stuck() -> None:
     task = a_task(1)
     failed = a_status(task, Phase.EXITED, Health.UNKNOWN, exit_code=3, message="exited with status 3")
 
-    (view,) = service_views(a_moment([task], [failed], replicas=1))
+    (view,) = await service_views(a_moment([task], [failed], replicas=1))
 
     assert (view.state, view.ready, view.problem) == (ServiceState.STUCK, 0, "exited with status 3")
 
 
-def test_a_global_service_wants_a_task_on_every_node_that_is_up() -> None:
-    (view,) = service_views(a_moment([], [], mode=ServiceMode.GLOBAL))
+async def test_a_global_service_wants_a_task_on_every_node_that_is_up() -> None:
+    (view,) = await service_views(a_moment([], [], mode=ServiceMode.GLOBAL))
 
     assert view.wanted == 2
 
 
-def test_a_service_that_cant_be_placed_is_stuck_and_says_why_per_node() -> None:
+async def test_a_service_that_cant_be_placed_is_stuck_and_says_why_per_node() -> None:
     problem = ServiceProblem(service=WEB, message="2 tasks can't be placed", per_node={"host-n1": "needs 4 GiB"})
 
-    (view,) = service_views(a_moment([], [], problems={WEB: problem}))
+    (view,) = await service_views(a_moment([], [], problems={WEB: problem}))
 
     assert view.state is ServiceState.STUCK
     assert view.per_node == {"host-n1": "needs 4 GiB"}
 
 
-def test_converged_service_shows_no_placement_problems() -> None:
+async def test_converged_service_shows_no_placement_problems() -> None:
     """Its tasks must leave a draining node but fit nowhere else. The drain status reports that instead."""
     problem = ServiceProblem(service=WEB, message="the relocation waits", per_node={"host-n1": "is cordoned"})
     task = a_task(1)
 
-    (view,) = service_views(a_moment([task], [a_status(task)], replicas=1, problems={WEB: problem}))
+    (view,) = await service_views(a_moment([task], [a_status(task)], replicas=1, problems={WEB: problem}))
 
     assert (view.state, view.problem, view.per_node) == (ServiceState.CONVERGED, "", {})
 
 
 @pytest.mark.parametrize("phase", [Phase.PENDING, Phase.PULLING])
-def test_failed_image_pull_makes_a_service_stuck_even_while_retrying(phase: Phase) -> None:
+async def test_failed_image_pull_makes_a_service_stuck_even_while_retrying(phase: Phase) -> None:
     task = a_task(1)
     status = a_status(task, phase, Health.UNKNOWN, message="no such image")
 
-    (view,) = service_views(a_moment([task], [status], replicas=1))
+    (view,) = await service_views(a_moment([task], [status], replicas=1))
 
     assert (view.state, view.problem) == (ServiceState.STUCK, "no such image")
 
 
-def test_an_image_that_is_being_fetched_for_the_first_time_is_progress() -> None:
+async def test_an_image_that_is_being_fetched_for_the_first_time_is_progress() -> None:
     task = a_task(1)
 
-    (view,) = service_views(a_moment([task], [a_status(task, Phase.PULLING, Health.UNKNOWN)], replicas=1))
+    (view,) = await service_views(a_moment([task], [a_status(task, Phase.PULLING, Health.UNKNOWN)], replicas=1))
 
     assert view.state is ServiceState.PROGRESSING
 
 
-def test_a_crash_loop_makes_a_service_stuck() -> None:
+async def test_a_crash_loop_makes_a_service_stuck() -> None:
     task = a_task(1)
     looping = a_status(task, Phase.BACKOFF, Health.UNKNOWN, restarts=3, message="exited with status 1")
 
-    (view,) = service_views(a_moment([task], [looping], replicas=1))
+    (view,) = await service_views(a_moment([task], [looping], replicas=1))
 
     assert (view.state, view.problem) == (ServiceState.STUCK, "exited with status 1")
 
@@ -237,11 +241,11 @@ def test_node_problems_are_shown_only_while_it_is_alive() -> None:
     assert dead.problems == []
 
 
-def test_serving_tasks_of_any_revision_count_as_ready() -> None:
+async def test_serving_tasks_of_any_revision_count_as_ready() -> None:
     old = [a_task(number, revision=RevisionHash("old")) for number in (1, 2)]
     new = a_task(9, N2, slot=1)
 
-    (view,) = service_views(a_moment([*old, new], [a_status(task) for task in (*old, new)]))
+    (view,) = await service_views(a_moment([*old, new], [a_status(task) for task in (*old, new)]))
 
     assert (view.ready, view.updated, view.outdated, view.state) == (2, 1, 2, ServiceState.PROGRESSING)
 
@@ -257,7 +261,7 @@ def test_serving_tasks_of_any_revision_count_as_ready() -> None:
         ),
     ],
 )
-def test_service_has_not_converged_while_a_movable_task_violates_its_placement(
+async def test_service_has_not_converged_while_a_movable_task_violates_its_placement(
     mounts: tuple[Mount, ...], state: ServiceState, problem: str
 ) -> None:
     """A new constraint has just been deployed and no task has moved yet."""
@@ -273,7 +277,7 @@ def test_service_has_not_converged_while_a_movable_task_violates_its_placement(
 
     moment.state.put(changed.key, encode(changed), 8)
 
-    (view,) = service_views(replace(moment, observed=ObservedState(nodes)))
+    (view,) = await service_views(replace(moment, observed=ObservedState(nodes)))
 
     assert (view.state, view.ready, view.problem) == (state, 1, problem)
 
@@ -300,10 +304,20 @@ def test_networks_are_listed_with_their_services_and_aliases() -> None:
     ]
 
 
-def test_a_crash_loop_is_a_problem_also_while_the_task_is_ready() -> None:
+async def test_a_crash_loop_is_a_problem_also_while_the_task_is_ready() -> None:
     task = a_task(1)
 
-    (view,) = service_views(a_moment([task], [a_status(task, crash_looping=True)], replicas=1))
+    (view,) = await service_views(a_moment([task], [a_status(task, crash_looping=True)], replicas=1))
 
     assert (view.state, view.crash_looping) == (ServiceState.CONVERGED, 1)
     assert "crash loop: see 'swarmlet diagnose hello.web'" in view.problem
+
+
+async def test_long_listing_yields_to_the_event_loop_but_reads_one_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(agent_context, "SLICE_S", 0.0)
+    live = a_moment([], [])
+    before = live.state.revision
+    asyncio.get_running_loop().call_soon(setattr, live.state, "revision", before + 1)
+
+    assert await live.build_views(lambda snapshot, _: snapshot.state.revision, range(3)) == [before] * 3
+    assert live.state.revision == before + 1
