@@ -9,13 +9,13 @@ import time
 from pathlib import Path
 from random import Random
 
-from lab.dashboard import launch_browser, log_in, open_page
 from playwright.sync_api import Browser, Page
 
 from benchmarks.fleet_api import serve_fleet
 from benchmarks.fleet_state import TASKS_PER_SERVICE
 from benchmarks.report import Row, finish, row
 from lab.cluster import eventually, fetch_body
+from lab.dashboard import launch_browser, log_in, open_page
 from lab.ports import a_free_address
 from swarmlet.api.client import ApiClient
 from swarmlet.model.ids import Address

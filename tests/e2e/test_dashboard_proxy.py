@@ -6,10 +6,10 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from lab.dashboard import launch_browser, log_in, open_page
 from playwright.sync_api import Browser, Page, expect
 
 from lab.cluster import ROOT, Cluster, cluster, eventually
+from lab.dashboard import launch_browser, log_in, open_page
 from lab.ports import a_free_address
 from tests.e2e.api_valid_requests import provider_in_a_thread
 from tests.e2e.test_dashboard_access import COMPOSE
