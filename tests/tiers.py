@@ -40,7 +40,7 @@ EXPECTED_SKIPS = (
 
 AREAS = {
     "api": "access audit client dashboard dashboard_access dashboard_proxy openapi sessions ssh_addresses",
-    "cli": "top",
+    "cli": "migration top",
     "cluster": "addresses formation gossip identity join machines recovery sealed_backups stolen_node",
     "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls "
     "registry scanning upstream",

@@ -24,7 +24,8 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+import tempfile
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -49,6 +50,8 @@ BUSYBOX_NAMES = (
     "library/busybox:1.37-musl",
 )
 SERVICE_NETWORK, POD_NETWORK = "10.96.0.0/16", "10.98.0.0/24"
+SMALL_DISK = "/run/small"
+"""A file system of 1 MiB on the node."""
 START_DEADLINE_S = 300.0
 KEPT_VARIABLE = "SWARMLET_TEST_KUBERNETES"
 
@@ -86,6 +89,7 @@ kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address "$ADDRES
   --service-account-signing-key-file accounts.key --kubelet-preferred-address-types Hostname >api.log 2>&1 &
 """
 START_NODE = f"""
+mkdir {SMALL_DISK}; mount -t tmpfs -o size=1m tmpfs {SMALL_DISK}
 docker-registry serve registry.yml >registry.log 2>&1 &
 containerd --config containerd.toml >containerd.log 2>&1 &
 until [ -e api-ready ]; do sleep 0.2; done
@@ -185,6 +189,12 @@ class Kubernetes:
         argv = ("skopeo", "copy", "--src-tls-verify=false", "--dest-tls-verify=false", source)
         run(*argv, f"docker://{self.registry}/{name}", timeout_s=600, env=os.environ | self.environment)
 
+    def push_files(self, write_tar: Callable[[Path], object], *names: str) -> None:
+        """Publish an image whose only layer is the tar file that `write_tar` writes."""
+        archive = _build_image(Path(tempfile.mkdtemp(dir=self.directory)), write_tar)
+        for name in names:
+            self.push(f"docker-archive:{archive}", name)
+
     def show_logs(self) -> None:
         """Print the end of each component's log, which is deleted with the cluster."""
         for log in sorted(self.directory.glob("*.log")):
@@ -257,9 +267,7 @@ def _wait_until_ready(kubernetes: Kubernetes, process: subprocess.Popen[bytes], 
     storage = _make_storage(kubernetes.directory / "volumes", 0 if api_only else VOLUME_COUNT)
     kubernetes.kubectl("create", "--validate=false", "--filename=-", input_=yaml.safe_dump_all(storage))
     if not api_only:
-        archive = _build_busybox(kubernetes.directory / "busybox")
-        for name in BUSYBOX_NAMES:
-            kubernetes.push(f"docker-archive:{archive}", name)
+        kubernetes.push_files(image.build_archive, *BUSYBOX_NAMES)
         wait_for("the node is ready", "wait", "--for=condition=Ready", f"node/{NODE}")
         wait_for("the controllers run", "get", "serviceaccount/default")
 
@@ -320,10 +328,9 @@ def _make_storage(directory: Path, count: int) -> Iterator[dict[str, Any]]:
         yield {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec}
 
 
-def _build_busybox(directory: Path) -> Path:
-    """Return a Docker archive of the lab's image. Its command sleeps, as that of a pod's sandbox must."""
-    directory.mkdir()
-    image.build_archive(directory / "layer.tar")
+def _build_image(directory: Path, write_tar: Callable[[Path], object]) -> Path:
+    """Return a Docker archive of an image. Its command sleeps, as that of a pod's sandbox must."""
+    write_tar(directory / "layer.tar")
     digest = hashlib.sha256((directory / "layer.tar").read_bytes()).hexdigest()
     config = {
         "architecture": run("dpkg", "--print-architecture").strip(),

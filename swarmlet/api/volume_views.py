@@ -85,6 +85,8 @@ def _summarize_state(volume: Volume, operation: VolumeOperation | None, faults: 
         return operation.kind
     if any(fault.kind in health.UNAVAILABLE_KINDS for fault in faults):
         return "unavailable"
+    if volume.lock and volume.is_provisioned:
+        return "locked"
     if any(fault.kind in DEGRADING_KINDS for fault in faults):
         return "degraded"
     return "ready" if volume.is_provisioned else "pending"

@@ -12,9 +12,10 @@ from swarmlet.cli.completion import complete_names
 from swarmlet.cli.options import DRY_RUN, confirm, is_interactive
 from swarmlet.cli.output import ProgressPrinter, format_count, print_result
 from swarmlet.cli.waiting import poll_until_timeout
-from swarmlet.errors import ActionFailed, escape_unprintable
+from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 from swarmlet.model.quantities import format_size
 
+PROGRESS_INTERVAL_S = 1.0
 MANAGED_CLASSES = ("local", "replicated")
 VolumeArgument = Annotated[
     str, typer.Argument(metavar="VOLUME", help="The volume's name.", autocompletion=complete_names("volumes"))
@@ -29,6 +30,22 @@ NodeOption = Annotated[
         autocompletion=complete_names("nodes"),
     ),
 ]
+
+
+class ByteCounter:
+    """Counts the bytes of a transfer and shows them as progress."""
+
+    def __init__(self, progress: ProgressPrinter, label: str) -> None:
+        self._progress, self._label = progress, label
+        self._shown_s, self.total_bytes = progress.elapsed_s, 0
+
+    def count(self, chunk: bytes) -> bytes:
+        """Count a chunk, and return it."""
+        self.total_bytes += len(chunk)
+        if self._progress.elapsed_s - self._shown_s >= PROGRESS_INTERVAL_S:
+            self._shown_s = self._progress.elapsed_s
+            self._progress.update(f"{self._label} {format_size(self.total_bytes)}")
+        return chunk
 
 
 def wait_for_operation(
@@ -102,3 +119,16 @@ def remove_volumes(
         finished.append(wait_for_operation(client, started, progress))
         progress.update(started.reason or f"{volume.name}: removed")
     return finished
+
+
+def discard_snapshot(client: ApiClient, volume: str, operation: VolumeOperationView) -> None:
+    """Remove an export's snapshot, or cancel its operation. A failure to do so does not fail the export."""
+    try:
+        operation = client.latest.volumes.operation(operation.id)
+        if not operation.is_finished:
+            client.volumes.cancel(operation.id)
+        elif operation.step == "done":
+            client.volumes.remove_snapshot(volume, operation.snapshot)
+    except SwarmletError as error:
+        command = f"swarmlet volume rm {volume} --snapshot {operation.snapshot}"
+        print(f"warning: the export's snapshot was not removed ({error}): run '{command}'", file=sys.stderr)

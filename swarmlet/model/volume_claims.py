@@ -146,6 +146,8 @@ def blocking_operation(state: ClusterState, names: Iterable[str]) -> str:
     awaited = state.tables[VOLUMES].by["is_awaiting_restore"].get(True, {})
     for name in names:
         stored = state.volumes.get(name)
+        if stored and stored.value.lock:
+            return f"volume {name} is locked by a migration (see 'swarmlet stack unlock --help')"
         if stored and (others := [other for other in awaited if awaited[other].value.stack == stored.value.stack]):
             return f"volume {min(others)} is not restored yet (see 'swarmlet volume backup ls')"
         operation = state.operation_of(stored.value) if stored else None

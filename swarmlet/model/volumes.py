@@ -97,6 +97,8 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
     """The id of the operation in progress. A volume takes part in at most one at a time."""
     is_awaiting_restore: bool = False
     """Its stack is being restored and it still has its former content, so no task may use the stack's volumes."""
+    lock: str = ""
+    """The token of a migration that is copying the data elsewhere, or has done so. No task may use a locked volume."""
     last_loss: DataLoss | None = None
     is_external: bool = False
     """It was last declared `external`, or was created by hand and not declared since. `volume prune` keeps it."""

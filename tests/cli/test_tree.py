@@ -59,6 +59,7 @@ DESTROYING = {
     "cluster backup recipients": "--none",
     "cluster ca rotate": "",
     "stack restore": "",
+    "stack unlock": "",
     "volume import": "--replace",
     "volume restore": "--snapshot x",
 }

@@ -147,7 +147,14 @@ def _volume_faults(snapshot: ClusterSnapshot, service: Service) -> Iterator[Volu
     own = (found for replica, found in claims.items() if replica.service == service.id and replica.node in nodes)
     for name in sorted({claim.name for found in own for claim in found} & state.volumes.keys()):
         volume = state.volumes[name].value
-        if (operation := state.operation_of(volume)) and blocking_operation(state, [name]):
+        if volume.lock:
+            yield VolumeFaultFacts(
+                volume=name,
+                cause=RootCause.VOLUME_OPERATION,
+                summary=f"volume {name} is locked by a migration to Kubernetes",
+                advice=f"finish 'swarmlet stack migrate', or run 'swarmlet stack unlock {volume.stack}' to go back",
+            )
+        elif (operation := state.operation_of(volume)) and blocking_operation(state, [name]):
             yield VolumeFaultFacts(
                 volume=name,
                 cause=RootCause.VOLUME_OPERATION,

@@ -180,6 +180,16 @@ async def remove_snapshot(request: web.Request) -> web.Response:
     return json_response(WriteReply(revision=peer.consensus.store.revision), peer.consensus.store.revision)
 
 
+@routes.put("/v1/stacks/{stack}/volume-lock", body=schema.VolumeLockRequest)
+@requires_permission(Permission.DEPLOY, PermissionScope.STACK)
+async def set_volume_lock(request: web.Request) -> web.Response:
+    """Lock or unlock the volumes that only this stack uses. No task runs on a locked volume, even after a deploy."""
+    stack, wanted = StackName(request.match_info["stack"]), await parse_body(request, schema.VolumeLockRequest)
+    return await commit_and_respond(
+        request, lambda state: builders.build_lock(state, stack, wanted.lock, wanted.expected)
+    )
+
+
 @routes.get_view("/v1/volume-operations/{operation}")
 @requires_permission(Permission.READ, PermissionScope.STACK)
 def get_operation(snapshot: ClusterSnapshot, request: web.Request) -> VolumeOperationView:

@@ -77,7 +77,7 @@ class VolumeView(ApiModel):
     volume_class: str
     """`local`, `replicated`, `network` or `host`."""
     state: str
-    """`pending` (no data yet), `ready`, `degraded`, `unavailable`, or the kind of the operation in progress."""
+    """`pending` (no data yet), `ready`, `degraded`, `locked`, `unavailable`, or the kind of its current operation."""
     node: str
     """The primary. Empty for a network volume."""
     epoch: int
@@ -90,6 +90,8 @@ class VolumeView(ApiModel):
     used_by: list[str] = Field(default_factory=list)
     """The services and jobs that mount it or still have a task with it. Those of other stacks may be hidden."""
     is_external: bool = False
+    lock: str = ""
+    """The token of the migration that keeps tasks from using it."""
     is_prunable: bool = False
     """True if swarmlet manages its data, nothing refers to it, and it is not external."""
     copies: list[VolumeCopyView] = Field(default_factory=list)
@@ -158,3 +160,12 @@ class VolumeRestoreRequest(VolumeNodeRequest):
     """A request to replace a volume's content with one of its snapshots."""
 
     snapshot: str
+
+
+class VolumeLockRequest(RequestModel):
+    """A request to lock or unlock a stack's volumes."""
+
+    lock: str = Field(max_length=100, pattern=r"^[a-z0-9-]*$")
+    """A token that the caller chooses. Empty unlocks the volumes."""
+    expected: str | None = None
+    """Only if this is their present lock."""

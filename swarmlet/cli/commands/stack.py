@@ -29,6 +29,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.deployed_settings import DeployedSettingsOption, fetch_deployed_settings, show_settings
 from swarmlet.cli.failures import FAILURE_STATUS, USAGE_STATUS
 from swarmlet.cli.listing import listing_command, show_table
+from swarmlet.cli.migration.commands import migrate, unlock
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import (
     ProgressPrinter,
@@ -340,3 +341,7 @@ def restore(
             raise ActionFailed("NotRestored", f"volume {volume} was not restored: {view.restore_error}. {remedy}")
     wait_converged(partial(client.latest.stacks.get, stack), progress.elapsed_s + TIMEOUT_S, progress, reply.revisions)
     print_result(reply, f"{stack}: healthy after {progress.elapsed_s:.1f} s, {restored}")
+
+
+app.command()(migrate)
+app.command()(unlock)

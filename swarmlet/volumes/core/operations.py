@@ -151,9 +151,13 @@ def find_failures(state: ClusterState, kind: OperationKind, volume: Volume) -> l
 
 
 def is_instant_snapshot(state: ClusterState, operation: VolumeOperation) -> bool:
-    """Return whether an operation takes btrfs snapshots only, for which no task has to stop."""
-    classes = (volume.volume_class for volume in volumes_of(state, operation))
-    return operation.kind is OperationKind.SNAPSHOT and all(each is VolumeClass.REPLICATED for each in classes)
+    """Return whether an operation takes btrfs snapshots only, for which no task has to stop.
+
+    The snapshot of a locked volume must have its very last write, so it always waits until the tasks have stopped.
+    """
+    return operation.kind is OperationKind.SNAPSHOT and all(
+        volume.volume_class is VolumeClass.REPLICATED and not volume.lock for volume in volumes_of(state, operation)
+    )
 
 
 def are_volumes_readable(state: ClusterState) -> bool:

@@ -13,7 +13,7 @@ from swarmlet.model.ids import NO_NODE, NodeId, StackName, VolumeId
 from swarmlet.model.objects import SERVICES, STACKS, TASKS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, build_write
-from swarmlet.model.volume_claims import placement_group, users_of
+from swarmlet.model.volume_claims import VolumeUsage, placement_group, users_of
 from swarmlet.model.volumes import (
     CLUSTER_VOLUME_NAME_PATTERN,
     EXPORT_SNAPSHOT_PREFIX,
@@ -156,6 +156,25 @@ def build_snapshot(
     return start_operation(
         situation.state, OperationKind.SNAPSHOT, volumes, situation.now, target=volumes[0].node, snapshot=snapshot
     )
+
+
+def build_lock(state: ClusterState, stack: StackName, lock: str, expected: str | None) -> Transaction:
+    """Lock all of a stack's volumes that no other stack uses, or with an empty `lock` unlock them.
+
+    Unless `expected` is None, it must be their present lock. Repeating the request is harmless.
+    """
+    step = Transaction((), (), reason=f"{'lock' if lock else 'unlock'} the volumes of {stack}")
+    own, usage = (
+        [stored for _, stored in sorted(state.volumes.items()) if stored.value.stack == stack],
+        VolumeUsage(state),
+    )
+    present = max((stored.value.lock for stored in own), default="")
+    if own and expected is not None and present not in (expected, lock):
+        raise _refusal(own[0].value.name, "another command has locked or unlocked it: see 'swarmlet auth audit'")
+    for stored in own:
+        if stored.value.lock or (lock and all(user.stack == stack for user in usage.services_of(stored.value))):
+            step = step.merge(stored.build_update(lock=lock))
+    return step
 
 
 def build_promote(situation: ReconcileInput, name: str, node: NodeId = NO_NODE) -> NewOperation:

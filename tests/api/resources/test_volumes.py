@@ -170,3 +170,23 @@ async def test_deploy_and_metrics_report_volumes(api: GuardedApi) -> None:
     actions = {volume["name"]: volume["action"] for volume in json.loads(text)["volumes"]}
     assert actions == {"shop_data": "wait", "shop_logs": "create"}
     assert 'swarmlet_volume_fault{kind="node-lost",volume="shop_data"} 1.0' in (await api.ask(TOKEN, "GET /metrics"))[1]
+
+
+async def test_a_lock_covers_only_the_stack_s_own_volumes_and_changes_only_from_the_expected_one(
+    api: GuardedApi,
+) -> None:
+    await add_volume(api, "shop_shared")
+    assert (await api.deploy(TOKEN, "bank", MOUNTS, "volumes: {data: {name: shop_shared, external: true}}"))[0] == 200
+    own, other = await api.issue("deployer", "shop"), await api.issue("admin", "bank")
+
+    async def set_lock(token: str, lock: str, expected: str | None) -> tuple[int, dict[str, str]]:
+        status, _ = await api.ask(token, "PUT /v1/stacks/shop/volume-lock", json={"lock": lock, "expected": expected})
+        volumes = api.peer.consensus.replica.state.volumes
+        return status, {name: stored.value.lock for name, stored in volumes.items() if stored.value.lock}
+
+    assert await set_lock(other, "a", "") == (403, {})
+    assert await set_lock(own, "a", "") == await set_lock(own, "a", "") == (200, {"shop_data": "a"})
+    assert await set_lock(own, "b", "a") == (200, {"shop_data": "b"})
+    assert await set_lock(own, "", "a") == (409, {"shop_data": "b"})
+    assert await set_lock(own, "", None) == (200, {})
+    assert await set_lock(own, "c", "b") == (409, {})

@@ -283,6 +283,17 @@ def test_an_impossible_request_is_refused(build: Callable[[ReconcileInput], NewO
         build(sim.situation)
 
 
+@pytest.mark.parametrize(("lock", "waits"), [("", False), ("token", True)])
+def test_a_btrfs_snapshot_waits_for_the_writer_only_if_the_volume_is_locked(lock: str, waits: bool) -> None:
+    sim = cluster_with(2)
+    sim.commit(requests.build_lock(sim.state, STACK, lock, ""))
+
+    done = finish(sim, sim.request(lambda now: requests.build_snapshot(now, [DATA], "last")))
+
+    assert done.step is OperationStep.DONE
+    assert any("snapshot of data0: stopping" in line for line in sim.log) == waits
+
+
 def test_a_volume_takes_one_operation_at_a_time_and_a_cancelled_one_changes_nothing() -> None:
     sim = cluster_with(1)
     first, rival = requests.build_move(sim.situation, DATA, B), requests.build_move(sim.situation, DATA, C)

@@ -88,6 +88,12 @@ class VolumesApi(ResourceApi[ModeT]):
         return write_call("DELETE", path, WriteReply, shown_by=f"{SHOWN_BY} --snapshots")
 
     @call
+    def set_lock(self, stack: str, lock: str, *, expected: str | None = None) -> ApiCall[WriteReply]:
+        """Lock a stack's volumes with a token, or unlock them with an empty one, if they have `expected`."""
+        wanted = schema.VolumeLockRequest(lock=lock, expected=expected)
+        return write_call("PUT", api_path("stacks", stack, "volume-lock"), WriteReply, wanted)
+
+    @call
     def operation(self, operation: str) -> ApiCall[VolumeOperationView]:
         """Return an operation and its progress."""
         return get(api_path("volume-operations", operation), VolumeOperationView)

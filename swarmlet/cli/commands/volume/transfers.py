@@ -1,6 +1,5 @@
 """`swarmlet volume import` and `export`: stream a volume's content from and to this machine."""
 
-import sys
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, suppress
 from http import HTTPStatus
@@ -19,17 +18,18 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption
 from swarmlet.cli.output import ProgressPrinter, print_result
 from swarmlet.cli.volume_operations import (
+    ByteCounter,
     NodeOption,
     VolumeArgument,
     confirm_data_loss,
     describe_replacement,
+    discard_snapshot,
     wait_for_operation,
 )
 from swarmlet.cli.volume_sources import read_source
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.model.quantities import format_size
 
-PROGRESS_INTERVAL_S = 1.0
 NewVolumeArgument = Annotated[
     str, typer.Argument(metavar="VOLUME", help="The name. Compose calls the volume 'data' of stack 'shop' shop_data.")
 ]
@@ -51,21 +51,6 @@ class ExportResult(ApiModel):
     volume: str
     file: str
     size_bytes: int
-
-
-class _ByteCounter:
-    """Counts the bytes of a transfer and shows them as progress."""
-
-    def __init__(self, progress: ProgressPrinter, label: str) -> None:
-        self._progress, self._label = progress, label
-        self._shown_s, self.total_bytes = progress.elapsed_s, 0
-
-    def count(self, chunk: bytes) -> bytes:
-        self.total_bytes += len(chunk)
-        if self._progress.elapsed_s - self._shown_s >= PROGRESS_INTERVAL_S:
-            self._shown_s = self._progress.elapsed_s
-            self._progress.update(f"{self._label} {format_size(self.total_bytes)}")
-        return chunk
 
 
 def import_volume(
@@ -98,7 +83,7 @@ def import_volume(
     first = b"" if DRY_RUN.get() else next(chunks, b"")
     if not (first or DRY_RUN.get()):
         raise ActionFailed("SourceFailed", "the source is empty, so nothing was imported: expected a tar archive")
-    started, sent = client.volumes.start_import(wanted), _ByteCounter(progress, f"{volume}: sent")
+    started, sent = client.volumes.start_import(wanted), ByteCounter(progress, f"{volume}: sent")
     _upload(client, started, map(sent.count, chain([first], chunks)))
     done = wait_for_operation(client, started, progress)
     size = format_size(sent.total_bytes)
@@ -153,26 +138,13 @@ def export_volume(
         _ = client.volumes.start_export(volume) if snapshot is None else client.volumes.get(volume)
         print("dry run: exporting a snapshot changes nothing")
         return
-    received = _ByteCounter(progress, f"{volume}: received")
+    received = ByteCounter(progress, f"{volume}: received")
     with open_archive_output(file) as output, ExitStack() as cleanup:
         if snapshot is None:
             started = client.volumes.start_export(volume)
-            cleanup.callback(_discard_snapshot, client, volume, started)
+            cleanup.callback(discard_snapshot, client, volume, started)
             snapshot = wait_for_operation(client, started, progress).snapshot
         client.sessions.download_volume(volume, snapshot, lambda chunk: output.write(received.count(chunk)))
     if file != "-":
         result = ExportResult(volume=volume, file=file, size_bytes=received.total_bytes)
         print_result(result, f"{volume}: exported {format_size(result.size_bytes)} to {file}")
-
-
-def _discard_snapshot(client: ApiClient, volume: str, operation: VolumeOperationView) -> None:
-    """Remove an export's snapshot, or cancel its operation. A failure to do so does not fail the export."""
-    try:
-        operation = client.latest.volumes.operation(operation.id)
-        if not operation.is_finished:
-            client.volumes.cancel(operation.id)
-        elif operation.step == "done":
-            client.volumes.remove_snapshot(volume, operation.snapshot)
-    except SwarmletError as error:
-        command = f"swarmlet volume rm {volume} --snapshot {operation.snapshot}"
-        print(f"warning: the export's snapshot was not removed ({error}): run '{command}'", file=sys.stderr)

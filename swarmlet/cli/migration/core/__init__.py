@@ -1,0 +1,1 @@
+"""The decisions of a migration, as functions of both clusters' state."""
