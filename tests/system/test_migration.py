@@ -7,6 +7,7 @@ import re
 import secrets
 import signal
 import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -69,7 +70,7 @@ class Move:
             argv, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
         ) as process:
             for line in process.stdout or ():
-                print(line, end="", flush=True)
+                sys.stdout.write(line)
                 if at and at in line and at not in output:
                     do(process.pid)
                 output += line
