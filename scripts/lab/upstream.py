@@ -1,5 +1,6 @@
 """A lab's Docker Hub: Debian's `docker-registry` on the hosts' gateway, to which `registries.conf` maps `docker.io`."""
 
+import fcntl
 import hashlib
 import os
 import re
@@ -101,11 +102,13 @@ def stand_ins() -> Path:
     """Return cached registry content with the base images of the example application. Raises `CantBeHad`."""
     store = public_images.store()
     cached = store.with_name(f"registry-{hashlib.sha256(repr((STAND_INS, BASE, PIP)).encode()).hexdigest()[:16]}")
-    if not cached.exists():
-        with tempfile.TemporaryDirectory(dir="/tmp") as temporary:
-            _push_stand_ins(store, Path(temporary))
-            unfinished = shutil.move(Path(temporary, "images"), cached.with_suffix(f".{os.getpid()}"))
-        Path(unfinished).rename(cached)
+    with cached.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not cached.exists():
+            with tempfile.TemporaryDirectory(dir="/tmp") as temporary:
+                _push_stand_ins(store, Path(temporary))
+                unfinished = shutil.move(Path(temporary, "images"), cached.with_suffix(f".{os.getpid()}"))
+            Path(unfinished).rename(cached)
     return cached
 
 

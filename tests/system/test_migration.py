@@ -236,7 +236,7 @@ def test_a_copy_that_fills_the_disk_leaves_the_source_running(notes: Move) -> No
 
     assert "cannot copy volume notes_data" in output and re.search("No space left|Wrote only", output)
     assert add_note(notes.source, "second") == ["first", "second"]
-    assert notes.kubectl("get", "pods,deployments", "--output=name") == ""
+    assert notes.kubectl("get", "pods,statefulsets", "--output=name") == ""
     eventually("no snapshot is left", lambda: not notes.agent.get("/v1/volumes/notes_data")["snapshots"])
 
 
@@ -251,7 +251,7 @@ def test_a_stack_that_crashes_in_kubernetes_is_explained_and_rolled_back(notes: 
 
     assert "container web exited with status 3" in output and "log: wrong place" in output
     assert add_note(notes.source, "second") == ["first", "second"]
-    assert notes.kubectl("get", "pods,deployments", "--output=name") == ""
+    assert notes.kubectl("get", "pods,statefulsets", "--output=name") == ""
     assert "nodePort" not in notes.kubectl("get", "services", "--output=json")
 
 
@@ -263,7 +263,7 @@ def test_an_interrupted_migration_resumes_and_overwrites_no_write_of_either_side
     run("sh", "-ec", odd_files, "fill", str(notes.volume_path()))
     os.setxattr(notes.volume_path() / "sparse", "user.colour", b"red")
 
-    notes.migrate(at="waiting for deployment", do=lambda group: os.killpg(group, signal.SIGINT), status=130)
+    notes.migrate(at="waiting for statefulset", do=lambda group: os.killpg(group, signal.SIGINT), status=130)
     assert add_note(notes.source, "second") == ["first", "second"]
 
     notes.migrate(at="copied all", do=lambda group: os.killpg(group, signal.SIGKILL), status=-9)
@@ -278,7 +278,7 @@ def test_an_interrupted_migration_resumes_and_overwrites_no_write_of_either_side
         finally:
             os.killpg(group, signal.SIGCONT)
 
-    notes.migrate(at="waiting for deployment", do=take_over, status=1)
+    notes.migrate(at="waiting for statefulset", do=take_over, status=1)
 
     assert notes.project.cluster.tasks() == [], "the superseded command did not unlock the source"
     assert "stack unlock notes" in notes.agent.cli("diagnose", "notes", check=False).stdout

@@ -28,6 +28,12 @@ from swarmlet.cli.compose_files import (
 from swarmlet.cli.connection import connect
 from swarmlet.cli.deployed_settings import DeployedSettingsOption, fetch_deployed_settings, show_settings
 from swarmlet.cli.failures import FAILURE_STATUS, USAGE_STATUS
+from swarmlet.cli.kubernetes_options import (
+    AllowUnprotectedOption,
+    CertificateIssuerOption,
+    IngressClassOption,
+    StorageClassOption,
+)
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.migration.commands import migrate, unlock
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
@@ -262,12 +268,10 @@ def export(
     files: FilesOption = None,
     profile: ProfilesOption = None,
     registry: Annotated[str, typer.Option(metavar="PREFIX", help="Name all images as copies in this registry.")] = "",
-    storage_class: Annotated[str, typer.Option(metavar="NAME", help="The StorageClass, if not the default.")] = "",
-    ingress_class: Annotated[str, typer.Option(metavar="NAME", help="The IngressClass, if not the default.")] = "",
-    certificate_issuer: Annotated[str, typer.Option(metavar="NAME", help="A cert-manager ClusterIssuer.")] = "",
-    allow_unprotected: Annotated[
-        bool, typer.Option("--allow-unprotected", help="Include routes and workloads that lose their protection.")
-    ] = False,
+    storage_class: StorageClassOption = "",
+    ingress_class: IngressClassOption = "",
+    certificate_issuer: CertificateIssuerOption = "",
+    allow_unprotected: AllowUnprotectedOption = False,
 ) -> None:
     """Export a stack as Kubernetes manifests.
 
