@@ -1,5 +1,6 @@
 """The decisions of a migration, and its pipes. tests/system/test_migration.py runs it against a real Kubernetes."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from swarmlet.cli.migration.core.plan import (
     stamp_of,
 )
 from swarmlet.cli.migration.programs import run_program
+from swarmlet.cli.migration.volumes import PASSES
 from swarmlet.errors import ActionFailed
 from swarmlet.model.kubernetes import ExportedVolume
 
@@ -119,3 +121,16 @@ def test_claims_are_bound_together_only_if_pods_connect_them() -> None:
 def test_a_program_that_stops_reading_fails_the_stream(script: str, timeout_s: float, message: str) -> None:
     with pytest.raises(ActionFailed, match=message):
         run_program(["sh", "-c", script], "copy", lambda write: write(bytes(4 << 20)), timeout_s)
+
+
+@pytest.mark.parametrize("damage", ["echo b >rows; touch -r ../rows rows", "chmod 777 rows", "rm rows"])
+def test_the_second_pass_finds_a_damaged_copy(tmp_path: Path, damage: str) -> None:
+    def run(script: str) -> None:
+        run_program(["bash", "-eo", "pipefail", "-c", f"cd {tmp_path}; work=.; {script}"], "verify")
+
+    run(f"echo a >rows; mkdir new; tar --format=posix -cf archive rows; exec <archive; {PASSES['copied']}")
+    run(verify := f"exec <archive; {PASSES['verified']}")
+    run(f"cd new; {damage}")
+
+    with pytest.raises(ActionFailed, match="rows"):
+        run(verify)

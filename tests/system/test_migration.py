@@ -56,7 +56,7 @@ class Move:
 
     def volume_path(self) -> Path:
         volume = self.agent.get(f"/v1/volumes/{self.project.stack}_data")
-        return Path(f"{self.agent.data_directory}-volumes", volume["id"], "data")
+        return Path(f"{self.agent.data_directory}-volumes", volume["id"], "data").resolve()
 
     def migrate(
         self, *options: str, status: int = 0, at: str = "", do: Callable[[int], object] = lambda _: None
@@ -64,7 +64,7 @@ class Move:
         """Run the command and return its output. `do` gets its process group once it has printed `at`."""
         kubernetes, output = self.kubernetes, ""
         argv = [SWARMLET, "stack", "migrate", self.project.stack, f"--kubeconfig={kubernetes.kubeconfig}", "--yes"]
-        argv += [f"--registry={kubernetes.registry}/acme", f"--namespace={self.namespace}", *options]
+        argv += [f"--registry={kubernetes.registry}/{self.namespace}", f"--namespace={self.namespace}", *options]
         environment = os.environ | kubernetes.environment | {"SWARMLET_ADDR": f"unix://{self.agent.socket}"}
         with subprocess.Popen(
             argv, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
@@ -76,6 +76,20 @@ class Move:
                 output += line
         assert process.returncode == status and at in output, output
         return output
+
+    def overtake(self, at: str) -> str:
+        """Pause one command while a second one completes the migration, and return the second one's output."""
+        outputs = []
+
+        def run_another(group: int) -> None:
+            os.killpg(group, signal.SIGSTOP)
+            try:
+                outputs.append(self.migrate())
+            finally:
+                os.killpg(group, signal.SIGCONT)
+
+        self.migrate(at=at, do=run_another, status=1)
+        return outputs[0]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -193,8 +207,9 @@ def test_a_stateless_stack_keeps_running_and_takes_its_files_and_cached_platform
     (project.directory / "compose.yaml").write_text(json.dumps({"services": {"web": web}}))
     move = Move(project, kubernetes, 8080)
 
-    move.migrate()
+    move.overtake(at="pushing")
 
+    assert move.kubectl("get", "deployments", "--output=name"), "the superseded command deleted nothing"
     for address in (move.source, move.target()):
         assert eventually("it responds", partial(fetch_body, *address, "/pages/sub/a.txt"), DEADLINE_S) == "a page"
     move.kubectl("delete", "namespace", move.namespace, "--wait=false")
@@ -271,14 +286,7 @@ def test_an_interrupted_migration_resumes_and_overwrites_no_write_of_either_side
     assert notes.agent.get("/v1/volumes/notes_data")["state"] == "locked"
     assert "a migration to another cluster or namespace" in notes.migrate("--namespace=default", status=1)
 
-    def take_over(group: int) -> None:
-        os.killpg(group, signal.SIGSTOP)
-        try:
-            assert "notes_data: already copied" in notes.migrate()
-        finally:
-            os.killpg(group, signal.SIGCONT)
-
-    notes.migrate(at="waiting for statefulset", do=take_over, status=1)
+    assert "notes_data: already copied" in notes.overtake(at="waiting for statefulset")
 
     assert notes.project.cluster.tasks() == [], "the superseded command did not unlock the source"
     assert "stack unlock notes" in notes.agent.cli("diagnose", "notes", check=False).stdout

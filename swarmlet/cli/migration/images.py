@@ -1,6 +1,7 @@
 """Copy images to another registry with skopeo, which has the user's logins and registry settings."""
 
 import json
+import os
 import tempfile
 from contextlib import suppress
 from http import HTTPStatus
@@ -20,7 +21,7 @@ def check_registry(prefix: str) -> None:
     """Raise `ActionFailed` unless skopeo reaches a registry. Only a push can show that it may write there."""
     try:
         run_program(
-            ["skopeo", "inspect", "--raw", f"docker://{prefix.rstrip('/')}/probe"], f"reach the registry {prefix}"
+            [*_skopeo(), "inspect", "--raw", f"docker://{prefix.rstrip('/')}/probe"], f"reach the registry {prefix}"
         )
     except ActionFailed as error:
         if error.kind == "NotInstalled" or "pinging container registry" in str(error):
@@ -53,13 +54,19 @@ def copy_image(client: ApiClient, image: ExportedImage, progress: ProgressPrinte
             with Path(directory, name.removeprefix("sha256:")).open("wb") as file:
                 file.writelines(map(received.count, repository.read_blob(blob)))
         progress.update(f"{image.target}: pushing")
-        argv = ["skopeo", "copy", "--all", f"dir:{directory}", f"docker://{image.target}"]
+        argv = [*_skopeo(), "copy", "--all", f"dir:{directory}", f"docker://{image.target}"]
         run_program(argv, f"push {image.target} (check --registry and 'skopeo login')", None, TRANSFER_TIMEOUT_S)
+
+
+def _skopeo() -> list[str]:
+    """Return the command prefix. Unlike Podman, Debian 12's skopeo ignores this variable."""
+    settings = os.environ.get("CONTAINERS_REGISTRIES_CONF")
+    return ["skopeo", f"--registries-conf={settings}"] if settings else ["skopeo"]
 
 
 def _read_remote_manifest(name: str) -> bytes:
     with suppress(ActionFailed):  # registries report a missing repository in many ways, and a push shows real errors
-        return run_program(["skopeo", "inspect", "--raw", f"docker://{name}"], f"read {name}")
+        return run_program([*_skopeo(), "inspect", "--raw", f"docker://{name}"], f"read {name}")
     return b""
 
 
