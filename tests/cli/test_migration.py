@@ -41,7 +41,15 @@ def a_plan(mounted: str = "data", **fields: object) -> Plan:
     fields = {"volume_class": "local", "state": "ready", "epoch": 1, "id": "v", "used_by": ["shop.db"], **fields}
     volume = VolumeView(name="shop_data", stack="shop", node="a", created_at=0, **fields)
     entry = ExportedVolume(volume="shop_data", claim="data", sub_path="data")
-    export = ExportView(stack="shop", text="", notes=[], documents=[CLAIM, a_workload("db", mounted)], volumes=[entry])
+    export = ExportView(
+        stack="shop",
+        text="",
+        notes=[],
+        images=[],
+        files=[],
+        documents=[CLAIM, a_workload("db", mounted)],
+        volumes=[entry],
+    )
     return Plan(export, {"shop_data": volume}, (), Record(id="m"), {})
 
 

@@ -109,6 +109,7 @@ class Migration:
             self._set_lock(str(lock), plan.present_lock)
         for image in plan.export.images:
             copy_image(self._client, image, self._progress)
+        self._save()  # fails if another command has taken over meanwhile, whose workloads may be serving clients
         delete_workloads(kubectl, self._record.id, timeout_s)
         self._apply_prerequisites()
         if plan.volumes:
@@ -120,7 +121,7 @@ class Migration:
         source = self._client.latest
         export = retry(lambda: source.stacks.export_kubernetes(self._stack, self._options.export))
         if not is_source_unchanged(plan, lock, export, retry(lambda: source.volumes.list(self._stack))):
-            raise ActionFailed("SourceChanged", "the stack's images or volumes changed meanwhile: repeat this command")
+            raise ActionFailed("SourceChanged", "another command has changed the stack or its volumes: repeat this one")
         self._save(is_committed=True)
 
     def _apply_prerequisites(self) -> None:
@@ -150,8 +151,7 @@ class Migration:
         kubectl.apply(pods)
         wait_until_ready(kubectl, pods, self._progress, self._options.timeout_s)
         copiers = [VolumeCopier(kubectl, pod_of[copy.claim], copy, lock, self._record) for copy in self.plan.copies]
-        if not self.plan.present_lock:
-            self._set_lock(str(lock), "")
+        self._set_lock(str(lock), str(lock) if self.plan.present_lock else "")
         self._progress.update(f"{self._stack}: the volumes are locked")
         for copier in copiers:
             copier.copy(self._client, self._progress)
