@@ -4,12 +4,15 @@ import re
 import shlex
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from playwright.sync_api import Browser, Locator, Page, expect
 
-from lab.cluster import Cluster, cluster, eventually
+from lab.cluster import Cluster, cluster, eventually, fetch_body
 from lab.dashboard import expose_dashboard, find_accessibility_problems, launch_browser, log_in, open_page
+from lab.scanners import write_image
 from lab.webhook import Webhook
 from tests.cli.test_quoted_commands import problem
 
@@ -147,10 +150,8 @@ def test_overview_links_to_the_application(page: Page) -> None:
     expect(row(page, "shop.web")).to_contain_text("healthy3/3")
     expect(row(card(page, "Nodes"), "node1")).to_contain_text(re.compile(r"\d [KM]iB /"))
     expect(page.get_by_role("link", name="shop.test")).to_have_attribute("href", "https://shop.test/")
-    with page.context.expect_page() as opened:
-        page.get_by_role("link", name=":8080").click()
-    assert opened.value.url.endswith(":8080/")
-    opened.value.close()
+    link = urlsplit(page.get_by_role("link", name=":8080").get_attribute("href"))
+    eventually("the linked port responds", lambda: "node" in fetch_body(link.hostname, link.port))
 
 
 def test_editing_the_input_withdraws_the_plan(page: Page) -> None:
@@ -252,6 +253,14 @@ def test_job_run_shows_its_output(page: Page) -> None:
     check_page(page)
 
 
+def test_unscanned_image_is_not_shown_as_clean(page: Page, lab: Cluster, tmp_path: Path) -> None:
+    lab.agents[0].cli("image", "push", str(write_image(tmp_path, {"amd64": []})), "shop/api:1")
+    visit(page, "images")
+    page.get_by_role("link", name="shop/api:1").click()
+    expect(card(page, "Findings")).to_contain_text("no complete scan")
+    check_page(page)
+
+
 def test_markup_in_a_name_is_inert(page: Page) -> None:
     visit(page, f"volumes/{MARKUP}")
     expect(page.locator("h1")).to_have_text(MARKUP)
@@ -327,7 +336,7 @@ def test_alert_is_silenced(page: Page, lab: Cluster) -> None:
     if lab.agents[2].process:
         lab.agents[2].lose_host()
     visit(page, "alerts")
-    incident = row(card(page, "Incidents"), "node-down")
+    incident = row(card(page, "Incidents"), "node-lost")
     expect(incident).to_contain_text("firing", timeout=300_000)
 
     act(page, "Silence", incident, reason=MARKUP)

@@ -56,6 +56,7 @@ async def status(snapshot: ClusterSnapshot, request: web.Request) -> StatusView:
         node=peer.name,
         version=swarmlet.__version__,
         revision=revision,
+        compacted_revision=peer.consensus.store.compacted_revision,
         term=peer.consensus.raft.term,
         role=snapshot.roles.get(peer.node_id, RaftRole.NONE),
         leader=snapshot.node_name(snapshot.leader) if snapshot.leader else None,

@@ -163,6 +163,11 @@ class Store:
             objects.append(StoredObject(key, *self._rows[key][:3]))
         return objects
 
+    @property
+    def compacted_revision(self) -> int:
+        """The oldest revision that `changes_since` accepts."""
+        return self._history.floor
+
     def changes_since(self, revision: int) -> list[Change]:
         """Return all changes after a revision, in order. Empty if this replica has not reached it.
 

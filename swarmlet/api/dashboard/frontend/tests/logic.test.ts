@@ -68,10 +68,11 @@ test("a node that still holds a volume is not drained", () => {
 });
 
 test("a finding replaces the status messages that it explains, and no others", () => {
-  const findings = [{ subject: "a.db", affects: ["a.web"] }] as FailureCauseView[];
+  const findings = [{ subject: "a.db", verdict: "a.db is full", affects: ["a.web"] }] as FailureCauseView[];
   const services = [{ id: "a.db" }, { id: "a.web" }] as ServiceView[];
   const nodes = [{ id: "1", name: "node1", liveness: "dead" }] as NodeView[];
   const problems = listProblems(findings, ["a.web: exited", "no leader"], services, nodes);
+  equal(problems[0]?.verdict, "is full");
   deepEqual(
     problems.map(({ url, verdict }) => url ?? verdict),
     ["#/services/a.db/diagnosis", "#/nodes/1/diagnosis", "no leader"],

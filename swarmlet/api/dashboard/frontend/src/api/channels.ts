@@ -84,7 +84,8 @@ function receive(data: string | ArrayBuffer): void {
   deadline = receivedAt + SILENCE_MS_MAX;
   retryMs = RETRY_MS_MIN;
   if (!connection.peek().live) connection.value = { live: true, staleSince: null };
-  if (typeof data !== "string") return channels.get(new DataView(data).getUint32(0))?.onFrame?.(new Uint8Array(data, 4));
+  if (typeof data !== "string")
+    return channels.get(new DataView(data).getUint32(0))?.onFrame?.(new Uint8Array(data, 4));
   const message = JSON.parse(data) as Message;
   channels.get(message.id ?? 0)?.onMessage(message, message.error ? new ApiError(message.error) : null);
 }

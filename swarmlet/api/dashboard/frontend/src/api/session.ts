@@ -66,7 +66,7 @@ export async function loginWithOidc(onPrompt: (prompt: OidcPrompt) => void, abor
   const started = await request<Started>("POST", "/ui/device-code", {});
   const deadline = Date.now() + started.expires_in_s * 1000;
   onPrompt({ code: started.code, url: started.url });
-  for (let intervalS = started.interval_s; Date.now() < deadline; ) {
+  for (let intervalS = started.interval_s; Date.now() < deadline;) {
     await sleep(intervalS * 1000);
     if (abort?.aborted) return;
     const pending = await logIn({ device_code: started.device_code }).catch((error: ApiError) => {

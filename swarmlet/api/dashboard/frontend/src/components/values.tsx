@@ -68,3 +68,8 @@ export function Usage({
     </span>
   );
 }
+
+/** Show a message of the API, with its `quoted` parts as code. */
+export function Prose({ text = "" }: { text?: string }) {
+  return <>{text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? <code>{part}</code> : part))}</>;
+}

@@ -24,7 +24,13 @@ export function listProblems(
     ...services.map(({ id }) => [id, pageUrl("services", id, "diagnosis")] as const),
   ]);
   const explained = new Set(findings.flatMap((finding) => [finding.subject, ...finding.affects]));
-  const problems: Problem[] = findings.map((finding) => ({ ...finding, tone: "bad" }));
+  const problems: Problem[] = findings.map((finding) => ({
+    ...finding,
+    verdict: finding.verdict.startsWith(`${finding.subject} `)
+      ? finding.verdict.slice(finding.subject.length + 1)
+      : finding.verdict,
+    tone: "bad",
+  }));
   for (const { name, liveness } of nodes) {
     if (liveness === "dead" && !explained.has(name)) problems.push({ subject: name, verdict: "is down", tone: "bad" });
   }

@@ -24,14 +24,14 @@ const OUTCOMES: [string, string][] = [
 /** Follow the events, starting with the latest committed changes. The store keeps no times, so theirs are 0. */
 function useEvents(): ClusterEvent[] {
   const [events, setEvents] = useState<ClusterEvent[]>([]);
-  const revision = status.value.data?.revision;
+  const { revision, compacted_revision = 0 } = status.value.data ?? {};
   useEffect(() => {
     if (revision === undefined) return;
     function add(event: ClusterEvent) {
       const isReplayed = event.revision <= revision! && ["put", "delete"].includes(event.kind);
       setEvents((old) => [isReplayed ? { ...event, at: 0 } : event, ...old.slice(0, EVENTS_MAX - 1)]);
     }
-    return followEvents(add, Math.max(0, revision - REPLAYED_REVISIONS));
+    return followEvents(add, Math.max(compacted_revision, revision - REPLAYED_REVISIONS));
   }, [revision === undefined]);
   return events;
 }

@@ -53,7 +53,7 @@ function describeTarget({ denied, redirect, port, canary, canary_percent }: Ingr
 
 function certificateHealth({ valid_until, problem }: CertificateView): string {
   if (valid_until && valid_until < Date.now() / 1000) return "expired";
-  return problem ? "warning" : valid_until ? "valid" : "pending";
+  return problem ? "warning" : valid_until ? "valid" : "internal";
 }
 
 function Certificates() {

@@ -50,10 +50,10 @@ export function ServicePage({ id }: { id: string }) {
                 Logs: <Logs service={id} />,
                 Metrics: <Metrics service={id} />,
                 Diagnosis: (
-                  <>
+                  <div class="grid">
                     <Diagnosis target={id} />
                     <Crashes service={id} />
-                  </>
+                  </div>
                 ),
                 Revisions: !isJob(service) && <Revisions service={id} />,
                 Configuration: <Configuration service={id} />,

@@ -2,7 +2,7 @@
 import type { FailureCauseView } from "../api/schema";
 import { Command } from "../components/Command";
 import { Card, Loaded, Notice } from "../components/layout";
-import { Links, Time } from "../components/values";
+import { Links, Prose, Time } from "../components/values";
 import { useApi } from "../state/resource";
 
 export function Diagnosis({ target }: { target: string }) {
@@ -34,9 +34,7 @@ export function Diagnosis({ target }: { target: string }) {
 function Finding({ finding }: { finding: FailureCauseView }) {
   return (
     <article class="entry marked bad column tight">
-      <h3>
-        {finding.subject}: {finding.verdict}
-      </h3>
+      <h3>{finding.verdict}</h3>
       <p class="muted">
         {finding.confidence} confidence
         {finding.since && (
@@ -52,14 +50,14 @@ function Finding({ finding }: { finding: FailureCauseView }) {
         ))}
       </ul>
       {finding.chain.length > 0 && <p>{finding.chain.join(" → ")}</p>}
-      {finding.affects.length > 0 && (
+      {finding.affects.some((id) => id !== finding.subject) && (
         <p class="row">
           <strong>Affects:</strong> <Links to="services" ids={finding.affects} />
         </p>
       )}
       {finding.advice && (
         <p>
-          <strong>Next step:</strong> {finding.advice}
+          <strong>Next step:</strong> <Prose text={finding.advice} />
         </p>
       )}
       <Command text={finding.command} />

@@ -2,7 +2,7 @@
 import { useState } from "preact/hooks";
 import type { NodeView, ServiceView } from "../api/schema";
 import { Card, Notice } from "../components/layout";
-import { Time } from "../components/values";
+import { Prose, Time } from "../components/values";
 import { nodeHealth, serviceHealth } from "../logic/health";
 import { listProblems } from "../logic/problems";
 import { status } from "../state/cluster";
@@ -37,7 +37,9 @@ export function Problems({ services, nodes }: { services: ServiceView[]; nodes: 
             <p>
               <strong>{subject}</strong> {verdict}
             </p>
-            <p class="muted">{advice}</p>
+            <p class="muted">
+              <Prose text={advice} />
+            </p>
           </div>
           {since && (
             <span class="muted">

@@ -5,7 +5,7 @@ import { Card, Loaded } from "../components/layout";
 import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table";
 import { Bar, ExternalLink, ImageName, Link } from "../components/values";
 import { UNKNOWN } from "../logic/format";
-import { serviceHealth, toneOf, urgencyOf } from "../logic/health";
+import { isJob, serviceHealth, toneOf, urgencyOf } from "../logic/health";
 import { portUrl, routeUrl } from "../logic/urls";
 import { useApi, type Resource } from "../state/resource";
 
@@ -40,6 +40,7 @@ export function Services({ services }: { services: Resource<{ items: ServiceView
 }
 
 export function Readiness({ service }: { service: ServiceView }) {
+  if (isJob(service) && !service.wanted) return <span class="muted">{UNKNOWN}</span>;
   return (
     <span class="readiness">
       <Bar share={service.ready / service.wanted} tone={toneOf(serviceHealth(service))} />

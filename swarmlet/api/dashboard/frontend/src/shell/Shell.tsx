@@ -98,7 +98,7 @@ function Sidebar({ user, current }: { user: string; current: string }) {
         </div>
         <Notice tone="bad" text={error} />
         <small>
-          <a href="licenses.txt">Licences of swarmlet {cluster?.version}</a>
+          <a href="licenses.txt">{cluster?.version} · Licences</a>
         </small>
       </footer>
     </aside>
