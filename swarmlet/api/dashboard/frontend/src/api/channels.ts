@@ -68,6 +68,7 @@ function send(message: string | ArrayBuffer): void {
 
 function connect(): void {
   if (socket || session.peek().state !== "authenticated") return;
+  if (!localStorage.getItem(CSRF_TOKEN_KEY)) return; // a logout is about to update the session
   // A browser cannot add headers to a WebSocket, and proxies log URLs, so the token is sent as a subprotocol.
   const protocols = ["swarmlet", `csrf.${localStorage.getItem(CSRF_TOKEN_KEY)}`];
   socket = new WebSocket(new URL("socket", location.href).href.replace(/^http/, "ws"), protocols);
