@@ -194,7 +194,7 @@ def test_a_podman_volume_is_imported_with_its_owners(shell: Shell, tmp_path: Pat
 def test_a_locked_replicated_volume_is_exported_and_unlocked(shell: Shell) -> None:
     shell.run("volume import shop_data - --replicas 2", archive_of(ROWS))
     eventually("it is replicated", lambda: shell.volumes()["shop_data"]["state"] == "ready", 60)
-    shell.made.agents[2].request("PUT", "/v1/stacks/shop/volume-lock", {"lock": "token"})
+    shell.made.agents[0].request("PUT", "/v1/stacks/shop/volume-lock", {"lock": "token"})
 
     assert rows_in(shell.run("volume export shop_data -").stdout) == (ROWS, OWNER)
     assert [shell.volumes()["shop_data"][key] for key in ("volume_class", "state")] == ["replicated", "locked"]
