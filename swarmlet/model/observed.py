@@ -163,11 +163,6 @@ class TaskStatus(FrozenModel):
         return " ".join(strip_terminal_escapes(self.last_crash.verdict[:VERDICT_CHARS_MAX]).split())
 
     @property
-    def never_started(self) -> bool:
-        """Whether the task is known never to have had a container."""
-        return self.never_ready and not self.image_id and self.exit_code is None
-
-    @property
     def is_awaiting_container(self) -> bool:
         """Whether the task is still pending or pulling its image, with no container running."""
         return self.phase in (Phase.PENDING, Phase.PULLING) and not self.is_unobserved

@@ -212,7 +212,7 @@ def test_volumes_are_copied_with_their_owners_and_modes_from_inside_the_sandbox(
     program = f"{sys.executable} -P /copy_volumes.py %i {directory} {'replicated' if is_root else 'local'}"
     instead = f"[Service]\nType=oneshot\nRestart=no\nEnvironment=PYTHONPATH={ROOT}\nExecStart=\nExecStart={program}\n"
     host.path(f"{units}/copy@.service").write_text(sandbox + instead)
-    install = f"service.install_volume_helper(Path('{directory}'), service.SYSTEM_UNITS)"
+    install = f"service.install_volume_helper(Path('{directory}'), Path('/etc/systemd/system'))"
     imports = "from pathlib import Path; from swarmlet.machines.install import service"
     host.type(f'{sys.executable} -c "{imports}; {install}"' if is_root else "systemctl start user")
     host.type(f"{systemctl} daemon-reload; {inside} true", user)

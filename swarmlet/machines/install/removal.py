@@ -21,7 +21,7 @@ from swarmlet._util.systemd import BOOTED_WITH_SYSTEMD
 from swarmlet.errors import ActionFailed
 from swarmlet.machines.doctor.host.basics import program_search_path
 from swarmlet.machines.install.config_file import default_config_path
-from swarmlet.machines.install.service import SCOPE_DROP_IN, SYSTEM_UNITS
+from swarmlet.machines.install.service import SCOPE_DROP_IN
 from swarmlet.machines.release import layout
 from swarmlet.monitoring.crashes.signal_trace import TRACEFS_INSTANCE
 from swarmlet.network.host.privileges import DATA_PLANE_UID
@@ -78,7 +78,7 @@ def locate_data() -> HostData:
 
 def is_installed(data: HostData) -> bool:
     """Return whether this host has a release, a unit or any data."""
-    return bool(data.existing()) or any(map(Path.exists, (layout.ROOT, SYSTEM_UNITS / "swarmlet.service")))
+    return bool(data.existing()) or any(map(Path.exists, (layout.ROOT, layout.SYSTEM_UNITS / "swarmlet.service")))
 
 
 def uninstall_host(data: HostData, purge: bool, report: Callable[[str], None]) -> None:
@@ -113,11 +113,11 @@ def remove_sudo_rules(directory: Path) -> None:
 
 def _remove_units() -> None:
     has_systemd = BOOTED_WITH_SYSTEMD.is_dir()
-    units = [path.name for path in SYSTEM_UNITS.glob("swarmlet*") if path.is_file() and "@." not in path.name]
+    units = [path.name for path in layout.SYSTEM_UNITS.glob("swarmlet*") if path.is_file() and "@." not in path.name]
     if has_systemd and units:
         _run("systemctl", "stop", *units)
-    drop_in = SYSTEM_UNITS / SCOPE_DROP_IN
-    _delete([*SYSTEM_UNITS.glob("*.wants/swarmlet*"), *SYSTEM_UNITS.glob("swarmlet*"), drop_in])
+    drop_in = layout.SYSTEM_UNITS / SCOPE_DROP_IN
+    _delete([*layout.SYSTEM_UNITS.glob("*.wants/swarmlet*"), *layout.SYSTEM_UNITS.glob("swarmlet*"), drop_in])
     with suppress(OSError):  # it has other drop-ins
         drop_in.parent.rmdir()
     if has_systemd:

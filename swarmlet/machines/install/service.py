@@ -20,7 +20,6 @@ from swarmlet.node.runtime.podman.host_config import TASK_PROFILE, TASK_PROFILE_
 from swarmlet.volumes.storage import helper
 
 SYSTEMCTL_TIMEOUT_S = 30.0
-SYSTEM_UNITS = Path("/etc/systemd/system")
 SCOPE_DROP_IN = "libpod-.scope.d/swarmlet.conf"
 LOG_FILE = "agent.log"
 
@@ -51,14 +50,14 @@ def start_agent(config: Config) -> StartedAgent:
     if config.file.absolute() != default_config_path() or not sign_of_systemd.is_dir():
         return _start_detached(argv, config.data_dir / LOG_FILE)
     if is_root:
-        install_volume_helper(config.volumes.dir, SYSTEM_UNITS)
+        install_volume_helper(config.volumes.dir, layout.SYSTEM_UNITS)
         if needs_task_profile():  # even without crun, which Podman prefers as soon as it is installed
             TASK_PROFILE.write_text(TASK_PROFILE_SOURCE.read_text())
             _run_setup_command(["apparmor_parser", "--replace", str(TASK_PROFILE)])
         if layout.running_release_id():
-            write_release_units(config.volumes.dir, SYSTEM_UNITS)
+            write_release_units(config.volumes.dir, layout.SYSTEM_UNITS)
             _run_setup_command(["systemctl", "enable", "--now", "swarmlet-upgrade.path"])
-        return _start_systemd_service(argv, "swarmlet.service", SYSTEM_UNITS)
+        return _start_systemd_service(argv, "swarmlet.service", layout.SYSTEM_UNITS)
     return _start_systemd_service(argv, "swarmlet-user.service", Path.home() / ".config/systemd/user", "--user")
 
 

@@ -4,6 +4,7 @@
     /opt/swarmlet/current         a link to the release that new processes start from
     /opt/swarmlet/previous        a link to the release that was current before
     /opt/swarmlet/fallback        a link to the old release while an upgrade is on trial (`upgrade.guard`)
+    /opt/swarmlet/extras/         Python packages that the operator adds to all releases, such as Envoy
     /usr/local/bin/swarmlet       a link to current/bin/swarmlet
 
 A release's `bin/swarmlet` and `bin/python` start the interpreter by its path under `releases/`. A process that was
@@ -15,9 +16,8 @@ from pathlib import Path
 
 ROOT = Path("/opt/swarmlet")
 RELEASES, CURRENT, PREVIOUS = ROOT / "releases", ROOT / "current", ROOT / "previous"
-EXTRAS = ROOT / "extras"
-"""Python packages that the operator adds to all releases, such as Envoy."""
 COMMAND = Path("/usr/local/bin/swarmlet")
+SYSTEM_UNITS = Path("/etc/systemd/system")
 PACKAGED_ARCHIVE = Path("/usr/lib/swarmlet")
 """The unpacked archive that the .deb contains."""
 

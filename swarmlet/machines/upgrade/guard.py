@@ -25,7 +25,6 @@ from swarmlet.model.releases.upgrades import UpgradeOrder
 REQUEST = Path("/run/swarmlet/upgrade-request")
 FALLBACK, DIRECTORY = layout.ROOT / "fallback", layout.ROOT / "upgrade"
 STATUS, NEW_UNITS, OLD_UNITS = DIRECTORY / "status.json", DIRECTORY / "new-units", DIRECTORY / "old-units"
-SYSTEM_UNITS = Path("/etc/systemd/system")
 POLL_S, STOP_TIMEOUT_S, SYSTEMCTL_TIMEOUT_S, STAGE_TIMEOUT_S = 0.25, 5.0, 30.0, 840.0
 
 
@@ -77,7 +76,7 @@ def _stage(request: GuardRequest) -> None:
 
 def _run_trial(status: GuardStatus, switch: GuardRequest) -> None:
     units = _list_units()
-    _copy_units(units, SYSTEM_UNITS, OLD_UNITS)
+    _copy_units(units, layout.SYSTEM_UNITS, OLD_UNITS)
     _run(STAGE_TIMEOUT_S, "sync", "--file-system", DIRECTORY)  # the new directories must survive a power cut
     _link(layout.PREVIOUS, status.old)  # which the installer does not prune
     _link(FALLBACK, status.old)
@@ -94,7 +93,7 @@ def _run_trial(status: GuardStatus, switch: GuardRequest) -> None:
         if phase is Phase.REVERTING:
             return _revert(status, failure)
         if phase is Phase.KEPT:
-            _copy_units(units, NEW_UNITS, SYSTEM_UNITS)
+            _copy_units(units, NEW_UNITS, layout.SYSTEM_UNITS)
             _run(SYSTEMCTL_TIMEOUT_S, "systemctl", "daemon-reload")
         if phase is not status.phase:
             status = _save(status, phase=phase)
@@ -114,7 +113,7 @@ def _revert(status: GuardStatus, failure: str) -> None:
 def _activate(release: str, units: list[Path], source: Path) -> int:
     """Make a release current with its units, and restart the agent. Return the ID of the process that was stopped."""
     _link(layout.CURRENT, release)
-    _copy_units(units, source, SYSTEM_UNITS)
+    _copy_units(units, source, layout.SYSTEM_UNITS)
     _run(SYSTEMCTL_TIMEOUT_S, "systemctl", "daemon-reload")
     pid, deadline = _find_agent(), time.monotonic() + STOP_TIMEOUT_S
     _run(SYSTEMCTL_TIMEOUT_S, "systemctl", "restart", "--no-block", "swarmlet")

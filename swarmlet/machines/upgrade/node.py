@@ -115,7 +115,7 @@ class NodeUpgrader:
         """Return the host's target, or why it cannot be upgraded."""
         if not (self._release and "INVOCATION_ID" in os.environ):
             return None, "it is not a systemd service that the installer set up: upgrade it by hand"
-        if not (guard.SYSTEM_UNITS / "multi-user.target.wants/swarmlet-upgrade.path").exists():
+        if not (layout.SYSTEM_UNITS / "multi-user.target.wants/swarmlet-upgrade.path").exists():
             return None, "its guard is off: run 'systemctl enable --now swarmlet-upgrade.path' there"
         if layout.CURRENT.resolve().name != self._release:
             return None, "it has not started its installed release: run 'systemctl restart swarmlet' there"

@@ -3,9 +3,10 @@
 import sys
 from pathlib import Path
 
-from swarmlet.machines.install.service import SYSTEM_UNITS, write_release_units
+from swarmlet.machines.install.service import write_release_units
+from swarmlet.machines.release import layout
 
 if __name__ == "__main__":
     # Not from the configuration, which the agent can write.
-    socket = (SYSTEM_UNITS / "swarmlet-volumes.socket").read_text().partition("\nListenSequentialPacket=")[2]
+    socket = (layout.SYSTEM_UNITS / "swarmlet-volumes.socket").read_text().partition("\nListenSequentialPacket=")[2]
     write_release_units(Path(socket.splitlines()[0].replace("%%", "%")).parent, Path(sys.argv[1]))

@@ -28,7 +28,6 @@ from tests.api.api_builders import a_single_node_agent, an_api, cli_environment
 OWN = "services: {web: {image: web:1, secrets: [key]}}\nsecrets: {key: {environment: KEY}}\n"
 EXTERNAL = OWN.replace("environment: KEY", "external: true, name: db")
 VALUE = "hush-hush-hush!"
-ENCODED = b64encode(VALUE.encode()).decode()
 
 
 class Desk:
