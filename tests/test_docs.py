@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from benchmarks.report import row
 from docsite.references import api_page, cli_page, configuration_page
+from docsite.results import BENCHMARKS_PAGE, with_results
 from swarmlet.cli.main import app
 from tests.cli.cli_builders import all_commands
 
@@ -34,6 +36,18 @@ def test_the_api_reference_links_operations_to_schemas_that_it_defines() -> None
     assert "### `PUT /v1/stacks/{" in page
     assert "DeployRequest" in linked
     assert linked <= set(re.findall(r"\{#schema-(.+?)\}", page))
+
+
+def test_the_benchmarks_page_lists_main_targets_and_every_missed_target() -> None:
+    rows = [row("fast", [1], "s", at_most=2), row("slow", [3], "s", at_most=2), row("no target", [1], "s")]
+
+    page = with_results(BENCHMARKS_PAGE.read_text(), {"machines": rows, "dns": rows})
+
+    assert re.findall(r"(?m)^\| `.* (?:met|\*\*missed\*\*) \|.*", page) == [
+        "| `machines` | fast | 1 s | ≤ 2 s | met | 1 |",
+        "| `machines` | slow | 3 s | ≤ 2 s | **missed** | 1 |",
+        "| `dns` | slow | 3 s | ≤ 2 s | **missed** | 1 |",
+    ]
 
 
 def test_the_compose_file_in_the_readme_passes_stack_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

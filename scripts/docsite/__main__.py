@@ -1,7 +1,7 @@
 """Assemble the site's sources in the given directory, for `scripts/docs`.
 
 Zensical requires its configuration above the pages. Building from a copy keeps that file out of the repository's
-root, and the generated pages out of `docs/`. Only the Compose reference is updated in place.
+root, and the generated pages out of `docs/`. Only the Compose reference and the benchmarks are updated in place.
 """
 
 import re
@@ -11,11 +11,13 @@ from pathlib import Path
 
 from docsite.compose import COMPOSE_PAGE, with_current_tables
 from docsite.references import PAGES
+from docsite.results import update_benchmarks_page
 
 CONFIG = Path(__file__).with_name("zensical.toml")
 DOCS = Path(__file__).parents[2] / "docs"
 
 COMPOSE_PAGE.write_text(with_current_tables(COMPOSE_PAGE.read_text()))
+update_benchmarks_page()
 
 project = Path(sys.argv[1])
 pages = project / "docs"
