@@ -37,4 +37,4 @@ def is_same_content(before: bytes, after: bytes) -> bool:
 
 
 def _split_fields(response: bytes) -> dict[str, Raw]:
-    return msgspec.json.decode(response, type=dict[str, Raw])
+    return msgspec.json.decode(response, type=dict[str, Raw]) if response.startswith(b"{") else {}

@@ -25,3 +25,7 @@ def test_patch_rebuilds_the_listing_without_repeating_known_items(old: list, new
 def test_other_responses_have_no_patch() -> None:
     for response in (b'{"name":"a"}', b'{"items":3}', encode([[0, 1]])):
         assert compute_patch(response, response) is None
+
+
+def test_responses_that_are_not_objects_are_compared() -> None:
+    assert is_same_content(b"[1]", b"[1]") and not is_same_content(b"[1]", b"[2]")

@@ -1,10 +1,11 @@
 import { deepEqual, equal, throws } from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { test } from "node:test";
-import type { FailureCauseView, GrantView, NodeView, ServiceView } from "../src/api/schema";
+import type { FailureCauseView, GrantView, NodeView, PlanView, ServiceView } from "../src/api/schema";
 import { formatBytes, formatRelative, quote, shortenImage } from "../src/logic/format";
 import { nodeHealth, serviceHealth } from "../src/logic/health";
 import { ANY_STACK, hasPermission } from "../src/logic/permissions";
+import { isSamePlan } from "../src/logic/plans";
 import { listProblems } from "../src/logic/problems";
 import { mergeLines, parseVariables, stripEscapes } from "../src/logic/text";
 import { fillPath, pageUrl, parseHash, portUrl, routeUrl } from "../src/logic/urls";
@@ -82,6 +83,18 @@ test("a finding replaces the status messages that it explains, and no others", (
 test("log lines are merged by time, bounded and freed of escape sequences", () => {
   deepEqual(mergeLines([{ at: 1 }, { at: 3 }], [{ at: 2 }], 2), [{ at: 2 }, { at: 3 }]);
   equal(stripEscapes("\x1b[31mred\x1b]0;title\x07\u202e\t!"), "red\t!");
+});
+
+test("a plan differs if it changes other services, images or volumes, but not if only its forecast does", () => {
+  const web = { id: "a.web", action: "change", image: "web@sha256:1", fields: [] };
+  const plan = (changes: object) => ({ services: [web], volumes: [], ...changes }) as unknown as PlanView;
+  const matches = (changes: object) => isSamePlan(plan({}), plan(changes));
+  equal(matches({ revision: 9, services: [{ ...web, tasks_before: 2 }, { action: "unchanged" }] }), true);
+  equal(matches({ services: [web, { ...web, id: "a.db", action: "remove" }] }), false);
+  equal(matches({ services: [{ ...web, image: "web@sha256:2" }] }), false);
+  equal(matches({ services: [{ ...web, fields: [{ key: "linked_revisions.db" }] }] }), true);
+  equal(matches({ services: [{ ...web, fields: [{ key: "deploy.replicas" }] }] }), false);
+  equal(matches({ volumes: [{ name: "data", action: "move" }] }), false);
 });
 
 test("a malformed variable is reported with its line", () => {

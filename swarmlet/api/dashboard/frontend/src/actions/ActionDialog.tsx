@@ -8,7 +8,7 @@ import { Loaded, Notice } from "../components/layout";
 import { can, readOnlyReason } from "../state/cluster";
 import type { Resource } from "../state/resource";
 import type { Action, Call } from "./catalog";
-import { Plan } from "./Plan";
+import { Plan, requireSamePlan } from "./Plan";
 import { useSubmit } from "./useSubmit";
 
 const TOAST_MS = 4000;
@@ -48,7 +48,21 @@ function ActionDialog({ action }: { action: Action }) {
   const dialog = useRef<HTMLDialogElement>(null);
   const [values, setValues] = useState(action.fields?.map((field) => field.initial) ?? []);
   const call = action.build(...values);
+  const [plan, setPlan] = useState<Resource<PlanView>>({});
+  useEffect(() => {
+    if (!action.hasPlan) return;
+    fetchPlan(call).then(
+      (data) => setPlan({ data }),
+      (error: Error) => setPlan({ error: error.message }),
+    );
+  }, []);
   const { submit, isBusy, error } = useSubmit(async () => {
+    await action.verify?.();
+    if (plan.data) {
+      const current = await fetchPlan(call);
+      setPlan({ data: current });
+      requireSamePlan(plan.data, current);
+    }
     await request(call.method, call.path, call.body ?? {});
     toast.value = `${action.label} ${action.target}: accepted`;
     dialog.current?.close();
@@ -79,14 +93,17 @@ function ActionDialog({ action }: { action: Action }) {
             />
           </label>
         ))}
-        {action.hasPlan && <DryRun call={call} />}
+        {action.hasPlan && <Loaded from={plan}>{(data) => <Plan plan={data} />}</Loaded>}
         <Command text={call.command} />
         <Notice tone="bad" text={error || readOnlyReason.value} />
         <div class="row end">
           <button type="button" disabled={isBusy} onClick={() => dialog.current?.close()}>
             Cancel
           </button>
-          <button class={action.isDestructive ? "danger" : "primary"} disabled={isBusy || !!readOnlyReason.value}>
+          <button
+            class={action.isDestructive ? "danger" : "primary"}
+            disabled={isBusy || !!readOnlyReason.value || (action.hasPlan && !plan.data)}
+          >
             {action.label}
           </button>
         </div>
@@ -95,13 +112,5 @@ function ActionDialog({ action }: { action: Action }) {
   );
 }
 
-function DryRun({ call }: { call: Call }) {
-  const [plan, setPlan] = useState<Resource<PlanView>>({});
-  useEffect(() => {
-    request<PlanView>(call.method, call.path.replace("/v1/", "/v1/dry-run/"), call.body ?? {}).then(
-      (data) => setPlan({ data }),
-      (error: Error) => setPlan({ error: error.message }),
-    );
-  }, []);
-  return <Loaded from={plan}>{(data) => <Plan plan={data} />}</Loaded>;
-}
+const fetchPlan = (call: Call) =>
+  request<PlanView>(call.method, call.path.replace("/v1/", "/v1/dry-run/"), call.body ?? {});

@@ -3,12 +3,24 @@ import type { FieldChangeView, PlanView, TaskPlanView } from "../api/schema";
 import { Notice } from "../components/layout";
 import { Badge } from "../components/values";
 import { formatCount, shortenImage } from "../logic/format";
+import { isSamePlan } from "../logic/plans";
+
+/** Throw if the cluster has changed so that the confirmed plan no longer holds. */
+export function requireSamePlan(confirmed: PlanView, current: PlanView): void {
+  if (!isSamePlan(confirmed, current))
+    throw new Error("The plan has changed, so nothing was done. Review it and confirm again.");
+}
 
 export function Plan({ plan }: { plan: PlanView }) {
   return (
     <div class="column">
       {!plan.changes && <p>Nothing would change.</p>}
       <Notice text={plan.warnings} />
+      {plan.truncated ? (
+        <Notice text="Only the first steps are shown: the rollout is too long to simulate." />
+      ) : (
+        !plan.settled && <Notice text="The services would not reach their desired state." />
+      )}
       {plan.services.map((service) => (
         <div class="column tight">
           <div class="row">

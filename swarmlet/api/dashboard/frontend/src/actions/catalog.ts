@@ -1,4 +1,5 @@
 /** Every change that a button can make: its request, the permission that it needs and its CLI equivalent. */
+import { request } from "../api/http";
 import type * as api from "../api/schema";
 import { quote, stackOf } from "../logic/format";
 
@@ -14,6 +15,8 @@ export interface Action {
   hasPlan?: boolean;
   /** A field with `min` is a required integer. */
   fields?: { label: string; initial: string; min?: number }[];
+  /** Throw if the target has changed since the dialog opened. */
+  verify?(): Promise<void>;
   /** Build the request from the values of the fields. */
   build(...values: string[]): Call;
 }
@@ -69,13 +72,19 @@ const ROLLOUT_CONTROLS = {
   Abort: ["abort", "Stop the rollout and return to the last healthy revision."],
 } as const;
 
-export function controlRollout(id: string, label: keyof typeof ROLLOUT_CONTROLS): Action {
+export function controlRollout(id: string, shown: api.RolloutView, label: keyof typeof ROLLOUT_CONTROLS): Action {
   const [action, description] = ROLLOUT_CONTROLS[label];
   return {
     ...onService(id),
     label,
     description,
     isDestructive: action === "abort",
+    async verify() {
+      const { rollout } = await request<api.ServiceView>("GET", `/v1/services/${id}?consistency=linearizable`);
+      const isSameStep = rollout?.canary_percent === shown.canary_percent && rollout.state === shown.state;
+      if (rollout?.number !== shown.number || (action === "resume" && !isSameStep))
+        throw new Error("The rollout has changed, so nothing was done. Close this dialog and review it.");
+    },
     build: () => ({
       method: "POST",
       path: `/v1/services/${id}/rollout`,

@@ -109,6 +109,7 @@ export function Empty({ children, command = "" }: { children: Children; command?
 export function Loaded<T>({ from: { data, error }, children }: { from: Resource<T>; children: (data: T) => Children }) {
   return (
     <>
+      {error && data && <span class="outdated" hidden />}
       <Notice tone="bad" text={error && data ? `This may be out of date: ${error}` : error} />
       {data
         ? children(data)

@@ -1,6 +1,6 @@
 /** Deploys a pasted Compose file. Only the exact input whose plan is shown can be deployed. */
 import { useState } from "preact/hooks";
-import { Plan } from "../actions/Plan";
+import { Plan, requireSamePlan } from "../actions/Plan";
 import { useSubmit } from "../actions/useSubmit";
 import { request } from "../api/http";
 import type { DeployRequest, PlanView } from "../api/schema";
@@ -86,8 +86,12 @@ export function DeployPage() {
   );
 }
 
-function Confirmation({ draft, plan }: { draft: Draft; plan: PlanView }) {
+function Confirmation({ draft, plan: firstPlan }: { draft: Draft; plan: PlanView }) {
+  const [plan, setPlan] = useState(firstPlan);
   const { submit, isBusy, error } = useSubmit(async () => {
+    const current = await send<PlanView>("/v1/dry-run/stacks/{stack}", draft);
+    setPlan(current);
+    requireSamePlan(plan, current);
     await send("/v1/stacks/{stack}", draft);
     location.hash = pageUrl("stacks", draft.stack);
   });

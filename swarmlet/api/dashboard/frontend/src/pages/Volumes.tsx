@@ -9,6 +9,7 @@ import { Badge, Link, Links, Time } from "../components/values";
 import { formatBytes, formatDuration, quote, UNKNOWN } from "../logic/format";
 import { useApi } from "../state/resource";
 
+const volumeHealth = ({ state, problems }: VolumeView) => (state === "ready" && problems.length ? "warning" : state);
 const lagOf = (copy: VolumeCopyView) =>
   copy.is_available && copy.lag_s !== null ? `≤ ${formatDuration(Math.ceil(copy.lag_s))}` : "unknown";
 const replicaLags = ({ copies }: VolumeView) =>
@@ -26,9 +27,7 @@ export function VolumesPage() {
               empty="There are no volumes. Deploying a Compose file creates the volumes that it names."
               columns={[
                 linkColumn("Volume", "volumes", (volume) => volume.name),
-                badgeColumn("State", ({ state, problems }) =>
-                  state === "ready" && problems.length ? "warning" : state,
-                ),
+                badgeColumn("State", volumeHealth),
                 { title: "Class", value: (volume) => volume.volume_class },
                 linkColumn("Node", "nodes", (volume) => volume.node),
                 {
@@ -59,7 +58,7 @@ export function VolumePage({ id }: { id: string }) {
     <Page
       title={id}
       parent={<a href="#/volumes">Volumes</a>}
-      state={data?.state}
+      state={data && volumeHealth(data)}
       actions={data && <ActionButton action={backUp(data)} />}
     >
       <Loaded from={resource}>

@@ -17,10 +17,10 @@ export function Problems({ services, nodes }: { services: ServiceView[]; nodes: 
   const diagnosis = useSampledApi("/v1/diagnose", DIAGNOSIS_INTERVAL_MS, symptoms.join());
   const [showsAll, setShowsAll] = useState(false);
   const problems = listProblems(diagnosis.data?.findings ?? [], status.value.data?.problems ?? [], services, nodes);
-  const gap = diagnosis.error ?? diagnosis.data?.missing.slice(0, SHOWN_MAX).join("; ");
+  const gap = status.value.error ?? diagnosis.error ?? diagnosis.data?.missing.slice(0, SHOWN_MAX).join("; ");
   if (!problems.length) {
     if (gap) return <Notice text={`The diagnosis is incomplete: ${gap}`} />;
-    return diagnosis.data ? (
+    return diagnosis.data && status.value.data ? (
       <Notice tone="good" text="No problems found." />
     ) : (
       <Notice tone="neutral" text="Looking for problems…" />

@@ -12,8 +12,8 @@ export function Rollout({ service: { id, rollout, updated, outdated, wanted } }:
   const next = rollout.state === "paused" ? "Resume" : rollout.awaits_resume ? "Promote" : "Pause";
   const actions = (
     <>
-      <ActionButton action={controlRollout(id, next)} primary={rollout.awaits_resume} />
-      {rollout.number > 1 && !rollout.rollback && <ActionButton action={controlRollout(id, "Abort")} />}
+      <ActionButton action={controlRollout(id, rollout, next)} primary={rollout.awaits_resume} />
+      {rollout.number > 1 && !rollout.rollback && <ActionButton action={controlRollout(id, rollout, "Abort")} />}
     </>
   );
   const notes = [

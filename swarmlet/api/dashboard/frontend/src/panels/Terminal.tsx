@@ -10,6 +10,8 @@ import { taskOptions } from "./Tasks";
 
 interface Target {
   task: string;
+  /** Shown with the screen, because the selected task can change while the session stays. */
+  label: string;
   program: string;
 }
 
@@ -31,7 +33,11 @@ export function Terminal({ service }: { service: string }) {
               value={program}
               onInput={(event) => setProgram(event.currentTarget.value)}
             />
-            <button class="primary" disabled={!task || !program} onClick={() => setTarget({ task: task!.id, program })}>
+            <button
+              class="primary"
+              disabled={!task || !program}
+              onClick={() => setTarget({ task: task!.id, label: taskOptions([task!])[0]![1], program })}
+            >
               Connect
             </button>
             <span class="muted">Shift+Tab leaves the terminal.</span>
@@ -50,7 +56,7 @@ export function Terminal({ service }: { service: string }) {
   );
 }
 
-function Screen({ task, program }: Target) {
+function Screen({ task, label, program }: Target) {
   const element = useRef<HTMLDivElement>(null);
   const [ended, setEnded] = useState("");
   useEffect(() => {
@@ -62,7 +68,7 @@ function Screen({ task, program }: Target) {
   }, []);
   return (
     <>
-      <Notice tone="neutral" text={ended && `Session ended: ${ended}`} />
+      <Notice tone="neutral" text={ended ? `Session ended: ${ended}` : `Shell in ${label}`} />
       <div class="console tall">
         <div class="screen" ref={element} />
       </div>
