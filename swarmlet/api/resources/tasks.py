@@ -77,7 +77,8 @@ async def list_tasks(snapshot: ClusterSnapshot, request: web.Request) -> list[Ta
         and filters.node in (None, task.value.node, snapshot.node_name(task.value.node))
         and sees(task.value.service)
     ]
-    if not chosen:
+    # An error only for unknown names would reveal which names exist in other stacks.
+    if not chosen and all(sees(name) for name in (filters.stack, filters.service) if name is not None):
         _check_names(snapshot, filters)
     return await snapshot.build_views(task_view, _sort_tasks(chosen))
 

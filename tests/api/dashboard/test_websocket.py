@@ -53,6 +53,8 @@ async def test_scoped_viewer_sees_nothing_of_other_stacks(bank: GuardedApi) -> N
             message = await tab.read("watch", path)
             assert "bank" not in str(message.get("data")), path
             await tab.socket.send_json({"id": tab.last_id, "type": "close"})
+        for query in ("stack=bank", "stack=absent", "service=bank.web", "service=bank.absent"):
+            assert (await viewer.ask(f"GET /v1/tasks?{query}"))[1]["items"] == []
         for kind, route in (("stream", "logs"), ("terminal", "exec")):
             assert (await tab.read(kind, f"/v1/tasks/{BANKS_TASK}/{route}"))["error"]["status"] == 403
 
