@@ -10,6 +10,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from lab.cluster import ROOT, Cluster, cluster, eventually
 from lab.dashboard import launch_browser, log_in, open_page
+from lab.debian_programs import unpack_programs
 from lab.ports import a_free_address
 from tests.e2e.api_valid_requests import provider_in_a_thread
 from tests.e2e.test_dashboard_access import COMPOSE
@@ -41,9 +42,8 @@ def url(pair: Cluster) -> str:
         f"listen {address} ssl; ssl_certificate https.pem; ssl_certificate_key https.key;"
         f"proxy_read_timeout {PROXY_IDLE_S}s; {location.replace('127.0.0.1', pair.hosts[1].address)} }} }}"
     )
-    pair.workspace.spawn(
-        ["/usr/sbin/nginx", "-p", str(folder), "-c", "nginx.conf", "-e", "stderr"], folder / "nginx.log"
-    )
+    nginx = unpack_programs("usr/sbin", "nginx") / "nginx"
+    pair.workspace.spawn([str(nginx), "-p", str(folder), "-c", "nginx.conf", "-e", "stderr"], folder / "nginx.log")
     eventually("nginx listens", lambda: socket.create_connection(address)).close()
     return f"https://{address}/swarmlet"
 

@@ -11,9 +11,9 @@ import pytest
 import yaml
 
 from lab.cluster import ROOT, cluster, eventually, fetch_body
+from lab.debian_programs import unpack_programs
 from lab.hosts import why_no_namespaces
 from lab.ports import a_free_address
-from lab.prometheus import unpack_prometheus
 from lab.workspace import run
 from tests.api.api_builders import a_single_node_agent, an_api
 from tests.system.test_metrics import WEB, send_request
@@ -52,7 +52,7 @@ SCENARIOS = {
 
 @pytest.fixture
 def prometheus() -> Path:
-    return unpack_prometheus() / "prometheus"
+    return unpack_programs("usr/bin", "prometheus", "promtool") / "prometheus"
 
 
 async def test_rules_and_dashboard_use_only_exported_metrics(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Debian's Prometheus and promtool, unpacked into the lab's cache. Installing the package would start a service."""
+"""Servers from Debian's packages, unpacked into the lab's cache. Installing the packages would start a service."""
 
 import fcntl
 import platform
@@ -9,18 +9,18 @@ from lab.conda_tools import CACHE, INSTALL_TIMEOUT_S
 from lab.workspace import run
 
 
-def unpack_prometheus() -> Path:
-    """Return the directory with both programs, downloading them on first use."""
-    root = CACHE / f"prometheus-{platform.freedesktop_os_release()['VERSION_CODENAME']}"
+def unpack_programs(folder: str, *names: str) -> Path:
+    """Return the copy of a folder, such as `usr/bin`, with programs from the packages of the same names."""
+    root = CACHE / f"{names[0]}-{platform.freedesktop_os_release()['VERSION_CODENAME']}"
     CACHE.mkdir(parents=True, exist_ok=True)
-    with (CACHE / "prometheus.lock").open("w") as lock, tempfile.TemporaryDirectory(dir=CACHE) as directory:
+    with (CACHE / f"{names[0]}.lock").open("w") as lock, tempfile.TemporaryDirectory(dir=CACHE) as directory:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not root.exists():
             run("apt-get", "update", "-qq", check=False, timeout_s=INSTALL_TIMEOUT_S)  # needs root
             unpacked = Path(directory) / "root"
-            for name in ("prometheus", "promtool"):  # one package in Debian 12, two in Debian 13
-                if not (unpacked / "usr/bin" / name).exists():
+            for name in names:
+                if not (unpacked / folder / name).exists():  # an earlier package may include it
                     run("env", "-C", directory, "apt-get", "download", "-qq", name, timeout_s=INSTALL_TIMEOUT_S)
                     run("dpkg-deb", "--extract", str(next(Path(directory).glob(f"{name}_*.deb"))), str(unpacked))
             unpacked.rename(root)
-    return root / "usr/bin"
+    return root / folder
