@@ -10,7 +10,7 @@ import typer
 
 from swarmlet.api.client import ApiClient
 from swarmlet.api.schema import ApiModel
-from swarmlet.cli.arguments import build_validated_request
+from swarmlet.cli.arguments import build_validated_request, declare_timeout
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.kubernetes_options import (
@@ -55,7 +55,7 @@ def migrate(
     copy_image: Annotated[
         str, typer.Option(metavar="IMAGE", help="An image with bash and GNU tar, for the pods that receive the data.")
     ] = COPY_IMAGE,
-    timeout: Annotated[float, typer.Option(help="Seconds to wait for pods to become ready.")] = 300.0,
+    timeout: Annotated[float, declare_timeout("How long to wait for pods to become ready.")] = 300.0,
     dry_run: DryRunOption = False,
     yes: YesOption = False,
 ) -> None:
