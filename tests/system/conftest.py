@@ -91,12 +91,3 @@ def kubernetes() -> Iterator[Kubernetes]:
         pytest.skip(reason)
     with kubernetes_lab() as running:
         yield running
-
-
-@pytest.fixture(scope="module")
-def kubernetes_api() -> Iterator[Kubernetes]:
-    """A Kubernetes API server without a node."""
-    if reason := why_unavailable():
-        pytest.skip(reason)
-    with kubernetes_lab(api_only=True) as running:
-        yield running
