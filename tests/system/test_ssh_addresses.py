@@ -105,7 +105,7 @@ def test_commands_share_one_handshake_and_leave_no_process(one: Cluster, sshd_lo
 
     assert len(cli("image", "save", "shop/big:1", "--file", "-")) > len(content)
     assert cli("exec", "-i", APP, "--", "cat", stdin=content) == content
-    assert b"shop" in cli("top")
+    eventually("the task's usage is sampled", lambda: b"shop" in cli("top"), DEADLINE_S)
 
     assert sshd_log.read_text().count("Accepted publickey") == handshakes
     eventually("the relays have ended", lambda: count_relays(one) == 0, DEADLINE_S)
