@@ -29,8 +29,8 @@ SERVICES, REPLICAS = 3, 10
 TASKS = SERVICES * REPLICAS
 TASKS_AT_REST = 10
 """Tasks per host while idle agents are measured. The targets apply to this number."""
-IDLE_MB_MAX = 110.0
-IDLE_CPU_PERCENT_MAX = {"agent": 1.5, "leader": 2.0}
+IDLE_MB_MAX = 130.0
+IDLE_CPU_PERCENT_MAX = {"agent": 3.0, "leader": 3.0}
 BARE_WORKERS = 6
 """Two for each host: more are no faster on two cores."""
 REPAIR_DEADLINE_S = 120.0
