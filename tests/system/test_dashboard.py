@@ -31,7 +31,7 @@ services:
     deploy: {{replicas: 3, update_config: {{parallelism: 0, monitor: 1s}}}}
     x-swarmlet:
       ingress: shop.test
-      rollout: {{canary: {{steps: [34%], hold: manual}}}}
+      rollout: {{canary: {{steps: [33%], hold: manual}}}}
   worker:
     <<: *common
     command: [sh, -c, "${{WORKER:-exec counter}}"]
@@ -166,6 +166,7 @@ def test_canary_is_watched_and_promoted(page: Page) -> None:
     deploy(page)
     page.get_by_role("link", name="shop.web").click()
     expect(card(page, "Rollout of revision 2")).to_contain_text("1 of 3 updated")
+    expect(row(page, "earlier revision")).to_be_visible()
 
     act(page, "Promote")
 

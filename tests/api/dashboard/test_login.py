@@ -77,6 +77,13 @@ async def test_request_needs_the_cookie_the_csrf_token_and_the_origin_of_the_log
         assert (await visitor.ask("PUT /v1/stacks/shop", COMPOSE, changes))[0] == status, changes
 
 
+async def test_wrong_token_gets_advice_that_applies_in_a_browser(api: GuardedApi) -> None:
+    reply = str(await api.ask(None, "POST /ui/session", json={"token": "wrong"}, headers={"Origin": ORIGIN}))
+
+    assert "swarmlet auth token" in reply
+    assert "Authorization: Bearer" not in reply
+
+
 async def test_login_refuses_other_sites_and_bad_input(api: GuardedApi) -> None:
     async def post(token: str, **changes: str) -> int:
         return (await api.ask(None, "POST /ui/session", json={"token": token}, headers={"Origin": ORIGIN} | changes))[0]

@@ -16,14 +16,15 @@ export function OverviewPage() {
   const services = useApi("/v1/services");
   const nodes = useApi(can("read") && "/v1/nodes");
   const items = services.data?.items;
+  const states = items?.map(serviceHealth).filter((state) => state !== "stopped");
   const cluster = status.value.data;
   return (
     <Page title="Overview" actions={<DeployLink />}>
       <div class="tiles">
         <Tile
           label="Services healthy"
-          count={items?.filter((service) => urgencyOf(serviceHealth(service)) === urgencyOf("healthy")).length}
-          total={items?.length}
+          count={states?.filter((state) => urgencyOf(state) === urgencyOf("healthy")).length}
+          total={states?.length}
         />
         <Tile label="Tasks ready" count={cluster?.tasks_ready} total={cluster?.tasks_wanted} />
         <Tile label="Nodes up" count={cluster?.nodes_alive} total={cluster?.nodes_total} />

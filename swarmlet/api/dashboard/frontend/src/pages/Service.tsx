@@ -46,7 +46,7 @@ export function ServicePage({ id }: { id: string }) {
             <Tabs
               tabs={{
                 Runs: isJob(service) && <JobRuns job={id} />,
-                Tasks: <Tasks service={id} />,
+                Tasks: <Tasks service={id} currentRevision={service.revision} />,
                 Logs: <Logs service={id} />,
                 Metrics: <Metrics service={id} />,
                 Diagnosis: (

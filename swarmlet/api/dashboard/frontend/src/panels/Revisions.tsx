@@ -18,10 +18,10 @@ export function Rollout({ service: { id, rollout, updated, outdated, wanted } }:
   );
   const notes = [
     `${updated} of ${wanted} updated`,
-    `${outdated} on an earlier revision`,
+    outdated > 0 && `${outdated} on an earlier revision`,
     rollout.canary_percent !== null && `canary at ${rollout.canary_percent}%`,
     rollout.auto_rollback && "rolls back if it fails",
-    rollout.reason,
+    rollout.state === "paused" ? `paused: ${rollout.reason}` : rollout.reason,
   ];
   return (
     <Card title={`Rollout of revision ${rollout.number}`} actions={actions}>

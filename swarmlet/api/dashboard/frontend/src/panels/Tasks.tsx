@@ -18,7 +18,7 @@ export const taskOptions = (tasks: TaskView[]) =>
     `${task.service}.${task.slot} on ${task.node} (${task.id.slice(0, 6)}, ${task.phase})`,
   ]);
 
-const TASK_COLUMNS: Column<TaskView>[] = [
+const taskColumns = (currentRevision?: string): Column<TaskView>[] => [
   {
     title: "Task",
     value: (task) => `${task.service}.${task.slot} ${task.id}`,
@@ -38,7 +38,12 @@ const TASK_COLUMNS: Column<TaskView>[] = [
   {
     title: "Revision",
     value: (task) => task.revision,
-    cell: (task) => <code title={task.image}>{task.revision.slice(0, 7)}</code>,
+    cell: (task) => (
+      <>
+        <code title={task.image}>{task.revision.slice(0, 7)}</code>
+        {currentRevision && task.revision !== currentRevision && <small>earlier revision</small>}
+      </>
+    ),
   },
   {
     title: "CPU",
@@ -55,7 +60,7 @@ const TASK_COLUMNS: Column<TaskView>[] = [
   { title: "Details", wraps: true, cell: (task) => <TaskDetails task={task} /> },
 ];
 
-export function Tasks(scope: { service?: string; node?: string }) {
+export function Tasks({ currentRevision, ...scope }: { service?: string; node?: string; currentRevision?: string }) {
   const tasks = useApi("/v1/tasks", { ...scope, all: getParameter("all") });
   return (
     <Card
@@ -68,7 +73,7 @@ export function Tasks(scope: { service?: string; node?: string }) {
       }
     >
       <Loaded from={tasks}>
-        {({ items }) => <Table rows={items} columns={TASK_COLUMNS} empty="No tasks are running." />}
+        {({ items }) => <Table rows={items} columns={taskColumns(currentRevision)} empty="No tasks are running." />}
       </Loaded>
     </Card>
   );
