@@ -24,7 +24,7 @@ from swarmlet.errors import SwarmletError
 HELP_GROUPS = {
     "Common commands": ("deploy", "plan", "ps", "logs", "exec", "run", "status", "diagnose", "top", "dashboard"),
     "Workloads": ("stack", "service", "task", "job", "image", "volume", "secret", "config"),
-    "Cluster": ("machine", "node", "network", "metrics", "alert", "cluster"),
+    "Cluster": ("machine", "node", "network", "alert", "cluster"),
     "Access and security": ("context", "auth", "policy"),
     "Host setup": ("init", "join", "doctor", "agent", "uninstall"),
 }

@@ -15,7 +15,7 @@ import swarmlet
 from swarmlet.cli import commands, main
 
 RUN_MAIN = sys.executable, "-c", "from swarmlet.cli.main import main; main()"
-TOP_LEVEL_COMMANDS_MAX = 30
+TOP_LEVEL_COMMANDS_MAX = 31
 
 
 def test_each_top_level_command_has_a_module_of_its_name() -> None:

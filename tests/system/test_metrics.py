@@ -46,5 +46,5 @@ def test_any_node_merges_the_usage_and_requests_that_other_nodes_measured(three_
     assert step["requests_per_s"] < 2.5 and 0 < step["latency_p50_s"] <= step["latency_p99_s"]
     hosts = bystander.get(f"/v1/metrics/history?node={entry.name}")
     assert [name for name in (*BUSY, "disk_used_bytes") if not any(hosts["series"][name])] == []
-    shown = bystander.cli("metrics", "metered", "--since", "7d").stdout
+    shown = bystander.cli("cluster", "metrics", "metered", "--since", "7d").stdout
     assert "█" in shown and "deployed: metered.web revision 1" in shown and "incomplete" not in shown

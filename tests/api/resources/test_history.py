@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from swarmlet.api.schema.history import MetricsHistoryView
-from swarmlet.cli.commands.metrics import format_history
+from swarmlet.cli.commands.cluster.metrics import format_history
 from swarmlet.model.ids import Address
 from swarmlet.model.objects import Node, NodeStatus
 from swarmlet.model.observed import FACTS_KEY, NodeFacts

@@ -12,7 +12,7 @@ from swarmlet.api.client.resources.cluster import EventCursor
 from swarmlet.api.schema import cluster as schema
 from swarmlet.api.schema.cluster import EventView
 from swarmlet.cli.arguments import declare_timeout
-from swarmlet.cli.commands.cluster import backup, ca, join_token, kv, recovery, upgrade
+from swarmlet.cli.commands.cluster import backup, ca, join_token, kv, metrics, recovery, upgrade
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import WATCHING, listing_command, show_table
 from swarmlet.cli.options import DryRunOption
@@ -34,6 +34,7 @@ MISSED_EVENTS_MESSAGE = (
 app = typer.Typer(name="cluster", no_args_is_help=True, help="Manage upgrades, voters, join tokens, CA and backups.")
 app.add_typer(recovery.app)
 app.add_typer(upgrade.app)
+app.add_typer(metrics.app)
 app.add_typer(backup.app)
 app.add_typer(join_token.app)
 app.add_typer(ca.app)

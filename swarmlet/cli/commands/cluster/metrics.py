@@ -1,4 +1,4 @@
-"""`swarmlet metrics`: the metrics history as sparklines."""
+"""`swarmlet cluster metrics`: the metrics history as sparklines."""
 
 import math
 from collections.abc import Iterator
