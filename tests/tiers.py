@@ -39,7 +39,8 @@ EXPECTED_SKIPS = (
 )
 
 AREAS = {
-    "api": "access audit client dashboard dashboard_access dashboard_proxy dashboard_races openapi sessions ssh_addresses",
+    "api": "access audit client dashboard dashboard_access dashboard_proxy dashboard_races openapi sessions "
+    "ssh_addresses",
     "cli": "migration top",
     "cluster": "addresses formation gossip identity join machines recovery sealed_backups stolen_node",
     "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls "
