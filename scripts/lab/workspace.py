@@ -121,6 +121,8 @@ class Workspace:
             end_process(int(str(entry["pid"])), entry["start"])
         for child in self._children:
             child.wait()
+        for device in loops:  # agents on the process runtime mount their pools in this namespace
+            run("umount", "--lazy", "--all-targets", f"/dev/{device}", check=False)
         detach_loop_devices(loops)
         for entry in each("cgroup"):
             remove_cgroup_tree(Path(str(entry["path"])))
