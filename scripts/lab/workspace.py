@@ -115,14 +115,14 @@ class Workspace:
         kill_monitored(self.path)
         lose_secrets(self.path)
         loops = loop_devices(self.path)
+        for device in loops:  # agents on the process runtime mount their pools in this namespace
+            run("umount", "--lazy", "--all-targets", f"/dev/{device}", check=False)
         for entry in each("mount-namespace"):
             end_mount_namespace(int(str(entry["pid"])), entry["start"])
         for entry in each("engine"):
             end_process(int(str(entry["pid"])), entry["start"])
         for child in self._children:
             child.wait()
-        for device in loops:  # agents on the process runtime mount their pools in this namespace
-            run("umount", "--lazy", "--all-targets", f"/dev/{device}", check=False)
         detach_loop_devices(loops)
         for entry in each("cgroup"):
             remove_cgroup_tree(Path(str(entry["path"])))
