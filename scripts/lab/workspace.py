@@ -115,8 +115,7 @@ class Workspace:
         kill_monitored(self.path)
         lose_secrets(self.path)
         loops = loop_devices(self.path)
-        for device in loops:  # agents on the process runtime mount their pools in this namespace
-            run("umount", "--lazy", "--all-targets", f"/dev/{device}", check=False)
+        _unmount_loop_devices(loops)
         for entry in each("mount-namespace"):
             end_mount_namespace(int(str(entry["pid"])), entry["start"])
         for entry in each("engine"):
@@ -199,6 +198,12 @@ def detach_loop_devices(loops: dict[str, str]) -> list[str]:
     while attached() and time.monotonic() < deadline:
         time.sleep(0.02)
     return attached()
+
+
+def _unmount_loop_devices(loops: dict[str, str]) -> None:
+    """Unmount the pools that agents on the process runtime have mounted in this namespace."""
+    for device in loops:
+        run("umount", "--lazy", "--all-targets", f"/dev/{device}", check=False)
 
 
 def _backing_file(device: str) -> str:
