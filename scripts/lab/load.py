@@ -98,7 +98,8 @@ class Ask(asyncio.Protocol):
     def _answered(self) -> str | None:
         head, _, body = self._answer.decode("latin-1").partition("\r\n\r\n")
         if not head.startswith("HTTP/") or head.split()[1:2] != ["200"]:
-            return f"{self._place()}: answered {head[:60]!r}"
+            status, after_s = head.partition("\r\n")[0], time.monotonic() - self._sent_at
+            return f"{self._place()}: answered {status[:60]!r} {body[:200]!r} after {after_s:.2f} s"
         tally, number = self._tally, self._number
         tally.answered += 1
         tally.latencies_ms.append((time.monotonic() - self._sent_at) * 1000)

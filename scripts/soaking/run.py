@@ -198,7 +198,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--only", action="append", help="a fault's name; may be repeated (all of them by default)")
     parser.add_argument("--keep-logs", type=Path, help="copy the agents' logs there at the end")
-    parser.add_argument("--volumes", action="store_true", help="soak PostgreSQL on volumes instead")
+    parser.add_argument("--volumes", action="store_true", help="soak PostgreSQL on volumes, with images, instead")
     given = parser.parse_args()
     if reason := why_no_namespaces():
         print(f"soak: {reason}", file=sys.stderr)

@@ -1,7 +1,8 @@
 """Soak a local and a replicated PostgreSQL under deploys, drains, moves, reboots and partitions.
 
 Clients commit throughout. No database may start empty or run twice. After each round, each volume has exactly one
-primary, which has every acknowledged commit outside the windows that failovers have reported.
+primary, which has every acknowledged commit outside the windows that failovers have reported. Meanwhile a developer
+builds, pushes and prunes images, none of which may be lost (`images`).
 """
 
 import json
@@ -11,11 +12,12 @@ from contextlib import ExitStack, contextmanager, suppress
 from random import Random
 from typing import Any
 
-from lab.cluster import Agent, ApiFailure, Cluster
+from lab.cluster import Agent, ApiFailure, Cluster, NotYet, eventually
 from lab.hosts import NamespaceHost
 from lab.ledger import DATA, Ledger
 from lab.volumes import SETTLED_WITHIN_S, Volume
 from soaking.faults import Fault, agent_killed, cut_off, power_lost
+from soaking.images import Developer
 from soaking.timeline import Timeline, Violation
 
 STACK = "soak"
@@ -51,12 +53,14 @@ class VolumeSoak:
         self._volumes = {name: Volume(cluster, f"{STACK}_{name}") for name in REPLICAS}
         self._windows: set[tuple[float, float]] = set()
         self._version = 0
+        self._developer = Developer(cluster, seed, timeline)
 
     def run(self, duration_s: float) -> int:
         """Run rounds on a started cluster, at least one, and return their number. Raises `Violation`."""
         rounds, end = 0, time.monotonic() + duration_s
         try:
             self._deploy(self._cluster.agents[0])
+            self._developer.deploy()
             with ExitStack() as clients:
                 for name, ledger in self._ledgers.items():
                     ledger.create()
@@ -65,7 +69,8 @@ class VolumeSoak:
                 self._volumes["replicated"].wait_until_replicated()  # or a failover could lose the table
                 while not rounds or time.monotonic() < end:
                     rounds += 1
-                    self._cause_trouble()
+                    with self._developer.working():
+                        self._cause_trouble()
                     self._verify(rounds)
         except AssertionError as error:
             raise Violation(str(error)) from error
@@ -134,6 +139,13 @@ class VolumeSoak:
             lost = ledger.verify({*self._windows, *self._volumes[name].loss_windows()} if REPLICAS[name] > 1 else ())
             results.append(f"{name} on {primary.name} has {len(ledger.commits)} commits")
             results += [f"{len(lost)} were lost in a reported window"] if lost else []
+        eventually("every acknowledged image is stored twice", self._has_all_images, SETTLED_WITHIN_S, POLL_S)
+        self._developer.deploy()
         if stalls := self._cluster.stalls():
             raise Violation(f"an event loop stalled: {stalls[0]}")
         self._timeline.tell(f"round {number} is over: {', '.join(results)}")
+
+    def _has_all_images(self) -> bool:
+        if problems := self._developer.find_lost_images(self._cluster):
+            raise NotYet(*problems)
+        return True
