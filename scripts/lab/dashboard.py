@@ -3,8 +3,10 @@
 Playwright's blocking API runs an event loop in the calling thread, so close the browser before any asyncio test runs.
 """
 
+import os
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -14,6 +16,7 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from lab.cluster import ROOT, Agent
 from lab.workers import DEADLINE_FACTOR
+from lab.workspace import run
 
 TIMEOUT_MS = 60_000 * DEADLINE_FACTOR
 FLAGS = ("--disable-gpu", "--disable-quic", "--no-proxy-server", "--ignore-certificate-errors")
@@ -28,8 +31,12 @@ def launch_browser() -> Iterator[Browser]:
     program = shutil.which("chromium")
     assert program, "the dashboard's tests need Chromium: apt-get install chromium"
     expect.set_options(timeout=TIMEOUT_MS)
-    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=program, args=FLAGS) as browser:
-        yield browser
+    with tempfile.TemporaryDirectory() as directory, sync_playwright() as playwright:
+        library = f"{directory}/no_netlink.so"
+        run("cc", "-shared", "-fPIC", "-o", library, str(ROOT / "scripts/lab/no_netlink.c"))
+        environment = {**os.environ, "LD_PRELOAD": library}
+        with playwright.chromium.launch(executable_path=program, args=FLAGS, env=environment) as browser:
+            yield browser
 
 
 @contextmanager
