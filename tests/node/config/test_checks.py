@@ -207,10 +207,10 @@ def test_slow_podman_is_reported_as_slow_not_missing(tmp_path: Path, monkeypatch
     ("version", "told"),
     [
         ("5.4.2", "Podman 5.4.2"),
-        ("6.0.0", "Podman 6.0.0 (untested; tested with 4.3, 4.9, 5.4)"),
+        ("6.0.0", "Podman 6.0.0 (untested; tested with 4.3, 5.4)"),
         (
             "3.4.4",
-            "Podman 3.4.4 is too old: 4.0 or later is required (tested with 4.3, 4.9, 5.4): install",
+            "Podman 3.4.4 is too old: 4.0 or later is required (tested with 4.3, 5.4): install",
         ),
     ],
 )

@@ -46,5 +46,5 @@ def test_podman_4_9_responses_are_parsed() -> None:
 
 @pytest.mark.parametrize("body", [b"", b"{}", b"[]", b"null", b'{"Id": "c1", "State": "running"}', b"<html>"])
 def test_unexpected_response_raises_an_error_naming_the_known_versions(body: bytes) -> None:
-    with pytest.raises(ContainerFailed, match=r"unknown format .*tested with 4\.3, 4\.9, 5\.4"):
+    with pytest.raises(ContainerFailed, match=r"unknown format .*tested with 4\.3, 5\.4"):
         parse_response(ContainerInspection, body)

@@ -1,7 +1,7 @@
 """Check before agent startup that a supported Podman is available.
 
-The API used here is stable from 4.0 on; `answers.py` handles the differences between versions. `TESTED_VERSIONS` lists
-the versions that the tests run against or have recorded responses from.
+The API used here is stable from 4.0 on; `responses.py` handles the differences between versions. `TESTED_VERSIONS`
+lists the versions that the tests run against.
 """
 
 import re
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-TESTED_VERSIONS = ("4.3", "4.9", "5.4")
+TESTED_VERSIONS = ("4.3", "5.4")
 OLDEST_MAJOR = 4
 RESPONSE_TIMEOUT_S = 10.0
 """A socket-activated service needs some time for its first response."""
