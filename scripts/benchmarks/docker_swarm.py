@@ -1,11 +1,9 @@
 """Docker Swarm as a baseline: three managers, with a Docker daemon in each lab namespace."""
 
-import http.client
 import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import time
 from pathlib import Path
@@ -13,7 +11,7 @@ from typing import Any
 from urllib.parse import quote
 
 from lab import image
-from lab.cluster import eventually
+from lab.cluster import eventually, unix_connection
 from lab.hosts import NamespaceHost
 from lab.workspace import Workspace, end_process, run, start_time
 
@@ -66,7 +64,7 @@ class Daemon:
         return self._request("POST", path, json.dumps(body), timeout_s)
 
     def _request(self, method: str, path: str, body: str | None, timeout_s: float) -> Any:
-        connection = _Connection(self.socket, timeout_s)
+        connection = unix_connection(self.socket, timeout_s)
         try:
             connection.request(method, path, body, {"Host": "docker", "Content-Type": "application/json"})
             response = connection.getresponse()
@@ -81,17 +79,6 @@ class Daemon:
         """Return the service's running tasks, according to this manager."""
         filters = quote(json.dumps({"service": [service], "desired-state": ["running"]}))
         return [task for task in self.get(f"/tasks?filters={filters}") if task["Status"]["State"] == "running"]
-
-
-class _Connection(http.client.HTTPConnection):
-    def __init__(self, path: Path, timeout: float) -> None:
-        super().__init__("docker", timeout=timeout)
-        self._path = path
-
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.sock.settimeout(self.timeout)
-        self.sock.connect(str(self._path))
 
 
 class DockerSwarm:

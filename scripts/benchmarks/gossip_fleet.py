@@ -24,7 +24,7 @@ CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
 POLL_S = 0.01
 SCRIPTS = Path(__file__).resolve().parent.parent
 """The directory from which the agents import their module."""
-ALIVE, SUSPECT, DEAD, LEFT = "alive", "suspect", "dead", "left"
+ALIVE, DEAD, LEFT = "alive", "dead", "left"
 SERF_EVENTS = {"EventMemberJoin": ALIVE, "EventMemberFailed": DEAD, "EventMemberLeave": LEFT}
 SERF_LINE = re.compile(r"serf: (EventMember\w+): (\S+)")
 

@@ -83,7 +83,7 @@ class _UnixConnection(http.client.HTTPConnection):
 
 
 def unix_connection(path: Path, timeout_s: float) -> http.client.HTTPConnection:
-    """Return a connection to an agent's Unix socket, which works even if the host's network is cut."""
+    """Return a connection to a Unix socket, which works even if the host's network is cut."""
     return _UnixConnection(path, timeout_s)
 
 

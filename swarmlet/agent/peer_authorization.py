@@ -1,6 +1,6 @@
 """Authorization of agent-to-agent RPCs. `RPC_PERMISSIONS` lists every allowed call, stream and notification.
 
-A peer is identified by its certificate, once it has passed `security.peer_gate`. Its role comes from the cluster state,
+A peer is identified by its certificate, once it has passed `pki.peer_gate`. Its role comes from the cluster state,
 not the certificate, so a demotion takes effect immediately.
 """
 

@@ -1,7 +1,7 @@
 """Task template fields that are encrypted in the Raft log because users put passwords in them.
 
 Each has a companion field, `encrypted_NAME`, for the ciphertext. The field itself then holds a placeholder; a mapping
-keeps its keys. `drivers.secrets.templates` encrypts and decrypts them.
+keeps its keys. `workloads.secrets.templates` encrypts and decrypts them.
 """
 
 from collections.abc import Mapping

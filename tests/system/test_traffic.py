@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.full, pytest.mark.shared_cluster, pytest.mark.alone]
 
 RATE, REPLICAS, FLOWS = 30, 6, 500
 TALKS = 4
-"""The number of datagrams after which a flow no longer counts as a one-off query (`traffic.datagrams.flows`)."""
+"""The number of datagrams after which a flow no longer counts as a one-off query (`proxy.udp.flows`)."""
 WHO = ECHO.replace("SWARMLET_NODE_NAME", "SWARMLET_TASK")
 
 

@@ -1,7 +1,7 @@
 """Routes for the user key-value store, object listings and backups.
 
 Values are stored under `kv/`, apart from the cluster's own objects, and agents never interpret them. A value is the raw
-request body, within the store's size limits. Values are encrypted at rest (`security.state_keys`), so only voters can
+request body, within the store's size limits. Values are encrypted at rest (`secrets.state_keys`), so only voters can
 read them. A backup is streamed as it is produced, so no node holds it in memory at once.
 
 - `Swarmlet-Request: CLIENT:SEQUENCE` makes retries idempotent. A client numbers its writes in increasing order and

@@ -1,7 +1,7 @@
 """The TLS 1.3 connection over which a host without a certificate joins the cluster.
 
 The handshake proves only that the server holds its certificate's key. The client has no root CA yet, so it verifies the
-certificate afterwards (`security.identity.joining`), before sending anything. Messages have a four-byte length prefix.
+certificate afterwards (`pki.joining`), before sending anything. Messages have a four-byte length prefix.
 Callers set the timeouts.
 """
 

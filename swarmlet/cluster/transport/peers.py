@@ -1,6 +1,6 @@
 """An agent's interface to its peers: send requests by node ID and register handlers for theirs.
 
-- All traffic uses one TCP port with mTLS (`security.peer_tls`). A peer's certificate determines its node ID.
+- All traffic uses one TCP port with mTLS (`pki.peer_tls`). A peer's certificate determines its node ID.
 - Each agent dials its own RPC connection and serves those that peers dial, so two agents never need to agree on which
   connection to keep.
 - `notify` never blocks and may drop; `call`, `stream` and `open_relay` fail within a bounded time. Each peer has its

@@ -28,9 +28,9 @@ SNAPSHOT_FORMAT: Final = 2
 STATE_HASH_FORMAT: Final = 1
 """Format of the state hashes that replicas compare (`store.agreement`). Other formats are ignored."""
 RAFT_MESSAGE_VERSION: Final = 1
-"""Newest Raft message version. Each peer is sent the version it advertises (`raft.codec`)."""
+"""Newest Raft message version. Each peer is sent the version it advertises (`raft.core.codec`)."""
 GOSSIP_VERSIONS: Final = (1, 1)
-"""Lowest and highest supported gossip version. Nodes send one that all members support (`gossip.messages`)."""
+"""Lowest and highest supported gossip version. Nodes send one that all members support (`gossip.core.messages`)."""
 PEER_STREAM_VERSIONS: Final = (3, 3)
 """Lowest and highest supported version of the peer stream protocol (`mux.frames`)."""
 GOSSIP_ENCRYPTION_VERSION: Final = 4
@@ -39,8 +39,6 @@ DATA_DIRECTORY_FORMAT: Final = 2
 """Layout version of the data directory, recorded in its identity file (`storage.identity`)."""
 BACKUP_FORMAT: Final = 3
 """Format of backup files (`recovery.backup_file`)."""
-API_VERSION: Final = "v1"
-"""Path prefix of the HTTP API. Within a version, responses may gain fields but never lose them."""
 
 # The feature level
 

@@ -46,7 +46,7 @@ class ControlKind(StrEnum):
     CERTIFICATES = "certificates"
     """The node's certificate chain and the trusted CAs."""
     AUTHORIZED_PEERS = "gate"
-    """The peers that may connect (`security.peer_gate.PeerAuthorizer`)."""
+    """The peers that may connect (`pki.peer_gate.PeerAuthorizer`)."""
     RELAY_RESTRICTIONS = "guarded"
     """The tasks that accept relays only from certain nodes (`relay.RelayRestriction`)."""
     SERVICES = "services"

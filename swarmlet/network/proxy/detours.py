@@ -1,7 +1,7 @@
 """Selection of intermediate nodes for peers that are not directly reachable. The caller supplies time and randomness.
 
 A firewall may separate two nodes that both reach all others. The failure detector tolerates this through indirect
-probes (`gossip.detector`), so their tasks keep serving.
+probes (`gossip.core.detector`), so their tasks keep serving.
 """
 
 from collections.abc import Collection, Iterable

@@ -56,7 +56,7 @@ class ReconcileInput(Struct, frozen=True):
     listening_since: float | None = None
     """Since when this peer could have heard from every node. If None, unseen nodes are never marked down."""
     leases: ExclusiveTaskLeases = NO_LEASES
-    """Until when exclusive tasks may still run (`lease_book`)."""
+    """Until when exclusive tasks may still run (`lease_table`)."""
     settings: ControllerSettings = DEFAULT_SETTINGS
     idle_s: Mapping[ServiceId, float] = field(default_factory=dict)
     """Idle time of each scale-to-zero service (`scaling.sleep.IdleTracker`)."""

@@ -1,6 +1,6 @@
 """The client side of file copies: packs uploads, and safely unpacks archives from a possibly hostile task.
 
-Unpacking follows these rules, in addition to those of `sessions.archive`:
+Unpacking follows these rules, in addition to those of `node.exec.archive`:
 
 - The user chooses the destination. The archive's name for its root is ignored (CVE-2019-6111).
 - No symbolic link below the destination's directory is followed: each path component is opened relative to the previous

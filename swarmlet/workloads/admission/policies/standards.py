@@ -91,7 +91,7 @@ def _host_namespaces(spec: ServiceSpec) -> Iterator[RuleViolation]:
 
 
 def check_extra_hosts(spec: ServiceSpec, addresses: Container[str]) -> Iterator[RuleViolation]:
-    """Flag `extra_hosts` entries that name a node, which opens its ports to the task (`traffic.egress`)."""
+    """Flag `extra_hosts` entries that name a node, which opens its ports to the task (`policy.egress`)."""
     for line in spec.template.options.extra_hosts:
         if line.partition(":")[2] in addresses:
             yield RuleViolation("extra_hosts", f"{quote_for_message(line)} opens host ports to it; remove that line")

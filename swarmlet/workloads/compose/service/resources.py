@@ -3,7 +3,7 @@
 Limits may appear both in `deploy.resources` and in the equivalent service-level keys, if they agree.
 
 Devices are reserved through `reservations.devices`, `generic_resources` and `gpus`, and are counted by kind. Kinds are
-defined in the node configuration (`limits_and_reservations.devices`). The first of Compose's `capabilities` is the
+defined in the node configuration (`resources.devices`). The first of Compose's `capabilities` is the
 kind, so `[gpu]` requests devices of the kind `gpu`. As in Compose, omitting the count requests all devices, and
 `device_ids` requests exactly those devices.
 """

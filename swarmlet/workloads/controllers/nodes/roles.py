@@ -4,7 +4,7 @@
   once.
 - Peers reject a removed voter before Raft has dropped it, so the other voters must form a live majority.
 - Each change is guarded by all voters' identities, so concurrent changes cannot remove too many.
-- A former voter knows the current CA keys. Its identity records which (`security.peer_gate`).
+- A former voter knows the current CA keys. Its identity records which (`pki.peer_gate`).
 """
 
 from collections.abc import Iterable, Mapping

@@ -4,57 +4,19 @@ A node qualifies if the scheduler's filters accept every member in turn, each wi
 booked. The members' current tasks, stopping tasks and tasks that the group may preempt do not count against it.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import PlacementGroup, Replica
-from swarmlet.workloads.controllers.isolation import run_with_fault_isolation
 from swarmlet.workloads.controllers.nodes.records import build_placement_request
-from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.placement.allocations import Allocation, build_allocations
-from swarmlet.workloads.controllers.plans import ReconcilePlans
-from swarmlet.workloads.controllers.view.cluster import ClusterView
-from swarmlet.workloads.controllers.volumes.waits import immovable_reason
-from swarmlet.workloads.scheduler import ClusterCapacity, PlacementRequest, explain_node_verdicts
+from swarmlet.workloads.controllers.placement.allocations import Allocation
+from swarmlet.workloads.scheduler import ClusterCapacity, PlacementRequest
 
 _NO_TASK = PlacementRequest(ServiceId(""))
 """Stands in for the members of a group that has none, which still needs a node that is up and not cordoned."""
-
-
-class GroupCandidates(Struct, frozen=True):
-    """The nodes that could take over a placement group."""
-
-    group: PlacementGroup
-    nodes: tuple[NodeId, ...]
-    """Best first. The current primary is judged like any other node."""
-    refusals: Mapping[NodeId, str]
-    """Why each of the other nodes cannot."""
-
-
-def rank_nodes_for_group(situation: ReconcileInput, volumes: Collection[str]) -> GroupCandidates:
-    """Return the nodes that could run everything that is connected to the named volumes, which need not exist.
-
-    This builds the whole cluster's ledger, so call it for a decision, not on every event.
-    """
-
-    def rank(aside: Mapping[ServiceId, str]) -> GroupCandidates:
-        view = ClusterView.from_input(replace(situation, aside=aside))
-        group, allocations = view.volumes.usage.group_of(volumes), build_allocations(view, ReconcilePlans())
-        ledger, existing = allocations.build_cluster_capacity(view), allocations.all(view)
-        refusals = group_refusals(view.state, group, ledger, existing, may_preempt=True)
-        if why := immovable_reason(view.state, group):
-            homes = {view.state.volumes[name].value.node for name in group.volumes if name in view.state.volumes}
-            refusals |= dict.fromkeys(view.nodes.keys() - homes, why)
-        crowded = group_refusals(view.state, group, ledger, existing, may_preempt=False)
-        verdicts = explain_node_verdicts(_requests(view.state, group)[0], ledger.cluster)
-        nodes = sorted((each.node for each in verdicts if each.node not in refusals), key=crowded.__contains__)
-        return GroupCandidates(group, tuple(nodes), refusals)
-
-    return run_with_fault_isolation(rank)
 
 
 def group_refusals(

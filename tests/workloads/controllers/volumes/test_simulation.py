@@ -17,11 +17,13 @@ from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.service.rollout import Canary, RolloutPolicy
 from swarmlet.model.spec import Mount, VolumeMode
 from swarmlet.model.transaction import Transaction
+from swarmlet.model.volume_claims import placement_group
+from swarmlet.volumes.core.cluster import find_refusals
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.placement.groups import rank_nodes_for_group
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.volumes.fencing import check_fencing
+from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack, a_template
 from tests.workloads.controllers.leader_builders import SlowLeaders
@@ -91,7 +93,9 @@ class VolumeLife(SlowLeaders):
             if names := sorted(name for name, stored in state.volumes.items() if stored.value.is_provisioned):
                 begin_move(cluster, [random.choice(names)])
         elif check_fencing(situation, moving).is_fenced:
-            target = random.choice([*rank_nodes_for_group(situation, [moving[0].name]).nodes, moving[0].node])
+            group = placement_group(state, moving[0])
+            refusals = {} if immovable_reason(state, group) else find_refusals(situation, group)
+            target = random.choice([*sorted(node for node in refusals if not refusals[node]), moving[0].node])
             finish_move(cluster, target)
             self.data |= {key: (id_, target) for key, (id_, _) in self.data.items() if id_ == moving[0].id}
 

@@ -9,12 +9,14 @@ from swarmlet.model.revisions import RolloutState
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.service.rollout import Canary, RolloutPolicy
 from swarmlet.model.spec import MaxUnavailable, Mount, MountKind, ServiceSpec, VolumeMode
+from swarmlet.model.volume_claims import placement_group
 from swarmlet.model.volumes import OperationStep, VolumeOptions
+from swarmlet.volumes.core.cluster import find_refusals
 from swarmlet.workloads.controllers.jobs.one_off import start_one_off_run
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.controllers.placement.groups import rank_nodes_for_group
 from swarmlet.workloads.controllers.services.lease_table import LeaseTable
 from swarmlet.workloads.controllers.volumes.fencing import FencingStatus, check_fencing
+from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 from tests.workloads.controllers.controllers_builders import APP, FakeCluster, a_service, a_stack, a_template
 from tests.workloads.controllers.volume_builders import (
     ANONYMOUS,
@@ -234,16 +236,14 @@ def test_candidate_nodes_suit_the_whole_group() -> None:
     cluster.add_node("small", memory_mib=2_048)
     cluster.settle()
 
-    found = rank_nodes_for_group(ReconcileInput(cluster.state, cluster.observed, cluster.now), ["web_data"])
+    group = placement_group(cluster.state, volume(cluster))
+    refusals = find_refusals(ReconcileInput(cluster.state, cluster.observed, cluster.now), group)
 
-    assert found.nodes == ("n1", "n3", "n2")
-    assert "of memory" in found.refusals[NodeId("small")]
+    assert {node for node, reason in refusals.items() if not reason} == {"n1", "n2", "n3"}
+    assert "of memory" in refusals[NodeId("small")]
 
 
 def test_a_group_with_a_host_path_has_no_other_candidate() -> None:
     cluster = deployed(mounting(VOLUME, PATH.model_copy(update={"target": "/host"})))
 
-    found = rank_nodes_for_group(ReconcileInput(cluster.state, cluster.observed, cluster.now), ["web_data"])
-
-    assert found.nodes == ("n2",)
-    assert "cannot be moved" in found.refusals[NodeId("n1")]
+    assert "cannot be moved" in immovable_reason(cluster.state, placement_group(cluster.state, volume(cluster)))
