@@ -11,7 +11,7 @@
 - It cannot change this machine by accident: /sys and /proc/sys (except `net`) are read-only, and the Debian packages
   are only unpacked, so no service starts.
 
-`PYTHONPATH=scripts python -m lab.kubernetes [--api-only]` keeps a cluster until it is interrupted. Tests use it instead
+`PYTHONPATH=scripts python -m lab.kubernetes` keeps a cluster until it is interrupted. Tests use it instead
 of starting their own if `SWARMLET_TEST_KUBERNETES` is set as it prints.
 """
 
@@ -23,7 +23,6 @@ import secrets
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -209,8 +208,8 @@ def why_unavailable() -> str | None:
 
 
 @contextmanager
-def kubernetes_lab(*, api_only: bool = False) -> Iterator[Kubernetes]:
-    """Yield a ready cluster, and remove it afterwards. With `api_only`, it validates and stores but runs nothing."""
+def kubernetes_lab() -> Iterator[Kubernetes]:
+    """Yield a ready cluster, and remove it afterwards."""
     if kept := os.environ.get(KEPT_VARIABLE):
         yield Kubernetes(Path(kept))
         return
@@ -220,9 +219,9 @@ def kubernetes_lab(*, api_only: bool = False) -> Iterator[Kubernetes]:
         (workspace.path / "address").write_text(network.address(1))
         kubernetes = Kubernetes(workspace.path)
         _write_configuration(kubernetes)
-        process = _boot(workspace, network, ISOLATE + START_API + ("" if api_only else START_NODE) + "wait")
+        process = _boot(workspace, network, ISOLATE + START_API + START_NODE + "wait")
         try:
-            _wait_until_ready(kubernetes, process, api_only)
+            _wait_until_ready(kubernetes, process)
         except Exception:
             kubernetes.show_logs()
             raise
@@ -257,19 +256,18 @@ def _boot(workspace: Workspace, network: Network, script: str) -> subprocess.Pop
     return workspace.spawn(argv, workspace.path / "boot.log", env=variables)
 
 
-def _wait_until_ready(kubernetes: Kubernetes, process: subprocess.Popen[bytes], api_only: bool) -> None:
+def _wait_until_ready(kubernetes: Kubernetes, process: subprocess.Popen[bytes]) -> None:
     def wait_for(what: str, *arguments: str) -> None:
         eventually(what, lambda: process.poll() is not None or kubernetes.kubectl(*arguments), START_DEADLINE_S, 1.0)
         assert process.poll() is None, "Kubernetes did not start"
 
     wait_for("the API server is ready", "get", "--raw=/readyz")
     (kubernetes.directory / "api-ready").touch()
-    storage = _make_storage(kubernetes.directory / "volumes", 0 if api_only else VOLUME_COUNT)
+    storage = _make_storage(kubernetes.directory / "volumes")
     kubernetes.kubectl("create", "--validate=false", "--filename=-", input_=yaml.safe_dump_all(storage))
-    if not api_only:
-        kubernetes.push_files(image.build_archive, *BUSYBOX_NAMES)
-        wait_for("the node is ready", "wait", "--for=condition=Ready", f"node/{NODE}")
-        wait_for("the controllers run", "get", "serviceaccount/default")
+    kubernetes.push_files(image.build_archive, *BUSYBOX_NAMES)
+    wait_for("the node is ready", "wait", "--for=condition=Ready", f"node/{NODE}")
+    wait_for("the controllers run", "get", "serviceaccount/default")
 
 
 def _write_configuration(kubernetes: Kubernetes) -> None:
@@ -306,7 +304,7 @@ def _write_configuration(kubernetes: Kubernetes) -> None:
         (directory / name).write_text(text)
 
 
-def _make_storage(directory: Path, count: int) -> Iterator[dict[str, Any]]:
+def _make_storage(directory: Path) -> Iterator[dict[str, Any]]:
     """Create the volumes' directories, and yield the storage class and its volumes."""
     yield {
         "apiVersion": "storage.k8s.io/v1",
@@ -316,7 +314,7 @@ def _make_storage(directory: Path, count: int) -> Iterator[dict[str, Any]]:
         "volumeBindingMode": "WaitForFirstConsumer",
     }
     on_node = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [NODE]}]}
-    for name in (f"volume-{index}" for index in range(count)):
+    for name in (f"volume-{index}" for index in range(VOLUME_COUNT)):
         (directory / name / "lost+found").mkdir(0o700, parents=True)
         spec = {
             "storageClassName": STORAGE_CLASS,
@@ -362,6 +360,6 @@ def _unpack_packages() -> Path:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with suppress(KeyboardInterrupt), kubernetes_lab(api_only="--api-only" in sys.argv) as running:
+    with suppress(KeyboardInterrupt), kubernetes_lab() as running:
         print(f"export {KEPT_VARIABLE}={running.directory} KUBECONFIG={running.kubeconfig}", flush=True)
         signal.pause()
