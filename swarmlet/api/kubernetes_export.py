@@ -20,7 +20,8 @@ async def export_stack(
     peer: AgentContext, snapshot: ClusterSnapshot, stack: StackName, options: ExportOptions
 ) -> ExportView:
     """Export a stack on a voter. The result has the names of mounted files, but never their contents."""
-    state, deadline = snapshot.state, asyncio.get_running_loop().time() + INSPECTION_TIMEOUT_S
+    state = snapshot.state.copy()  # the live state keeps changing
+    deadline = asyncio.get_running_loop().time() + INSPECTION_TIMEOUT_S
     own = services_of_stack(state, stack)
     specs = [decrypt_spec(state, peer.vault, id_, stored.value.spec) for id_, stored in own.items()]
     templates = [spec.template for spec in specs]

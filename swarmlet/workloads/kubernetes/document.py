@@ -118,6 +118,10 @@ class _Dumper(yaml.SafeDumper):
         """Disable YAML anchors for every value."""
         return True
 
+    def represent_scalar(self, tag: str, value: str, style: str | None = None) -> yaml.ScalarNode:
+        """Escape U+0085, which a parser would take for a line break and fold into a space."""
+        return super().represent_scalar(tag, value, '"' if "\x85" in value else style)
+
 
 # kubectl reads `y`, `1e3` and `089` as booleans and numbers. The dumper quotes strings that resolve to another type.
 _Dumper.add_implicit_resolver("tag:yaml.org,2002:float", re.compile(r"([yYnN]|[-+.]*\d[-+.\w]*)$"), None)

@@ -12,7 +12,7 @@ from swarmlet.model.spec import Mount, MountKind, ServiceMode, ServiceSpec, Volu
 from swarmlet.model.volume_claims import SLOT_PLACEHOLDER, host_path_of, path_label
 from swarmlet.model.volumes import VolumeOptions
 from swarmlet.workloads.kubernetes.document import BREAKS, OPENS, Document, format_byte_quantity, omit_empty
-from swarmlet.workloads.kubernetes.names import to_dns_label
+from swarmlet.workloads.kubernetes.names import short_hash, to_dns_label
 from swarmlet.workloads.kubernetes.pod_groups import PodGroup, PodMember
 from swarmlet.workloads.kubernetes.preparation import (
     DATA_DIRECTORY,
@@ -193,7 +193,9 @@ def _note_volume(member: PodMember, mount: Mount, volume: str) -> None:
 
 def _add_claim_template(member: PodMember, storage: PodVolumes, volume: str) -> str:
     """Add a StatefulSet's claim template, and the claims that it would create, so that they can be filled first."""
-    name, workload = to_dns_label(member.names.volumes[volume], 24), storage.group.primary_member.names.name
+    # Without the hash, the volume `a-b` of `c` and the volume `a` of `b-c` would get the same claims.
+    name = f"{to_dns_label(volume)[:17].rstrip('-')}-{short_hash(volume)}"
+    workload = storage.group.primary_member.names.name
     storage.claim_templates[name] = _build_claim(member, name, SLOT_PLACEHOLDER.sub("1", volume), is_shared=False)
     for slot in sorted({*range(1, member.spec.replicas + 1), *(v.slot or 1 for v in member.facts.volumes.values())}):
         copy, has_placeholder = SLOT_PLACEHOLDER.subn(str(slot), volume)

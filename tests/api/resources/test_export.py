@@ -10,10 +10,14 @@ from typing import Any
 import pytest
 import yaml
 from aiohttp.test_utils import TestClient
+from msgspec.structs import replace
 from typer.testing import CliRunner
 
+from swarmlet.api.kubernetes_export import export_stack
 from swarmlet.api.requests import PEER
 from swarmlet.cli.main import app
+from swarmlet.model.ids import StackName
+from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import Volume
@@ -99,9 +103,24 @@ async def test_every_volume_is_listed_with_a_claim_of_its_own(api: TestClient[An
     view = await (await api.get("/v1/stacks/shop/export/kubernetes")).json()
 
     claims = {volume["volume"]: volume["claim"] for volume in view["volumes"]}
-    assert (claims.pop("shop_unused"), claims["shop_d~3"], len(claims)) == ("", "shop-d-db-3", 5)
+    assert (claims.pop("shop_unused"), len(claims)) == ("", 5)
+    assert re.fullmatch(r"shop-d-\w+-db-3", claims["shop_d~3"])
     exported = [item["metadata"]["name"] for item in view["documents"] if item["kind"] == "PersistentVolumeClaim"]
     assert sorted(claims.values()) == sorted(exported)
+
+
+async def test_an_export_ignores_changes_made_while_it_reads_images(api: TestClient[Any, Any]) -> None:
+    await push_image(api, "web", a_layer(ACCOUNTS))
+    await deploy_and_export(api, "services: {web: {image: swarmlet.internal/shop/web}}")
+    peer = api.app[PEER]
+    snapshot = replace(peer.take_snapshot(), state=peer.consensus.replica.state.copy())
+    await peer.consensus.submit(build_write(Volume(name="late", id="v", stack="shop", node="n", created_at=0), None))
+    for prefix, table in peer.consensus.replica.state.tables.items():
+        asyncio.get_running_loop().call_soon(snapshot.state.tables[prefix].copy_from, table)
+
+    view = await export_stack(peer, snapshot, StackName("shop"), ExportOptions())
+
+    assert "late" in snapshot.state.volumes and not view.volumes
 
 
 async def test_a_mounted_directory_is_listed_without_its_contents(api: TestClient[Any, Any], tmp_path: Path) -> None:

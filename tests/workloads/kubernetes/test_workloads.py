@@ -524,3 +524,22 @@ def test_only_clustered_replicas_are_named_before_they_are_ready(
     spec = only_manifest(export_web(f"deploy: {{replicas: 3}}\n{keys}"), "Service")["spec"]
 
     assert ("publishNotReadyAddresses" in spec, "clusterIP" in spec) == (includes_unready, is_headless)
+
+
+def test_different_volumes_never_get_the_same_claim() -> None:
+    """kubernetes/kubernetes#41153: a claim is named TEMPLATE-WORKLOAD-ORDINAL."""
+    found = exported(
+        """
+        services:
+          db: {image: x, volumes: ['data_old:/d'], x-swarmlet: {volume_mode: per-replica}}
+          old-db: {image: x, volumes: ['data:/d'], x-swarmlet: {volume_mode: per-replica}}
+          web: {image: x, volumes: ['data_old_db_1:/d']}
+        volumes: {data: , data_old: , data_old_db_1: }
+        """
+    )
+
+    assert kinds(found).count("PersistentVolumeClaim") == 3
+
+
+def test_unicode_line_breaks_survive_as_yaml() -> None:
+    assert r'"a\Nb"' in kubernetes.render_export_yaml(export_web(r'environment: {TEXT: "a\x85b"}'))
