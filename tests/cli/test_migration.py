@@ -1,6 +1,9 @@
 """The decisions of a migration, and its pipes. tests/system/test_migration.py runs it against a real Kubernetes."""
 
+import os
+import tarfile
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,13 +24,14 @@ from swarmlet.cli.migration.core.plan import (
     stamp_of,
 )
 from swarmlet.cli.migration.programs import run_program
-from swarmlet.cli.migration.volumes import PASSES
+from swarmlet.cli.migration.volumes import PASSES, VolumeCopier
 from swarmlet.errors import ActionFailed
 from swarmlet.model.kubernetes import ExportedVolume
 
 CLASSES = [{"metadata": {"name": "local", "annotations": {DEFAULT_CLASS_ANNOTATION: "true"}}}]
 CLAIM = {"kind": objects.CLAIM, "metadata": {"name": "data"}, "spec": {}}
 OWN_CLAIM = {objects.name_of(CLAIM): objects.mark_owner(CLAIM, "m")}
+INGRESS = {"kind": "Ingress", "metadata": {"name": "web"}}
 LOCK = Lock("m", "first", "first")
 
 
@@ -75,6 +79,7 @@ def test_data_is_left_behind_only_on_request(plan: Plan, message: str) -> None:
     [
         ({"skipped": ["typo"]}, "no such volume"),
         ({"existing": OWN_CLAIM, "record": Record(id="new")}, "not from this migration"),
+        ({"existing": {"ingress/web": INGRESS}, "record": Record(id="m", is_committed=True)}, "not from this"),
         ({"existing": OWN_CLAIM, "record": Record(id="m", claims=["data"]), "skipped": ["shop_data"]}, "outdated copy"),
         ({"record": Record(id="m", started=["stamp"], is_committed=True)}, "both sides"),
     ],
@@ -142,3 +147,41 @@ def test_the_second_pass_finds_a_damaged_copy(tmp_path: Path, damage: str) -> No
 
     with pytest.raises(ActionFailed, match="rows"):
         run(verify)
+
+
+def test_a_dropped_connection_is_not_taken_for_an_empty_claim() -> None:
+    """kubernetes/kubernetes#73056: kubectl then exits like `true`."""
+    kubectl: Any = SimpleNamespace(argv=["true"])
+
+    with pytest.raises(ActionFailed, match="connection to the pod"):
+        VolumeCopier(kubectl, "pod", a_plan().copies[0], LOCK, Record(id="m"))
+
+
+def unpack(directory: Path, headers: dict[str, str], *wrapper: str) -> None:
+    """Copy one file with these pax headers into `new`."""
+    (directory / "new").mkdir()
+    with tarfile.open(directory / "archive", "w") as archive:
+        entry = tarfile.TarInfo("Cannot set: rows")
+        entry.pax_headers = headers
+        archive.addfile(entry)
+    script = f"cd {directory}; work=.; exec <archive; {PASSES['copied']}"
+    run_program([*wrapper, "bash", "-eo", "pipefail", "-c", script], "copy")
+
+
+@pytest.mark.parametrize(
+    "headers", [{"SCHILY.xattr.user.large": "x" * 70_000}, {"SCHILY.acl.access": "user::rw-,user:70:rw-"}]
+)
+def test_an_attribute_that_the_claim_refuses_fails_the_copy(tmp_path: Path, headers: dict[str, str]) -> None:
+    with pytest.raises(ActionFailed, match=r"(?s)rows.*storage class"):
+        unpack(tmp_path, headers)
+
+
+def test_the_source_node_s_labels_and_clock_do_not_matter(tmp_path: Path) -> None:
+    unpack(tmp_path, {"SCHILY.xattr.trusted.label": "x", "mtime": "4000000000"})
+
+    assert "trusted.label" not in os.listxattr(next((tmp_path / "new").iterdir()))
+
+
+@pytest.mark.cluster
+def test_files_without_acls_need_no_support_for_them(tmp_path: Path) -> None:
+    unpack(tmp_path, {}, "unshare", "--mount", "sh", "-ec", f'mount -t ramfs ramfs {tmp_path}/new; "$@"', "sh")

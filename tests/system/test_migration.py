@@ -29,7 +29,7 @@ from swarmlet.cli.migration.commands import COPY_IMAGE
 
 pytestmark = pytest.mark.full
 
-COPY_PROGRAMS = ("bash", "cat", "chmod", "mkdir", "mv", "rm", "sha256sum", "sleep", "sync", "tar", "tee")
+COPY_PROGRAMS = ("awk", "bash", "cat", "chmod", "mkdir", "mv", "rm", "sha256sum", "sleep", "sync", "tar", "tee")
 DEADLINE_S = 180.0
 
 
@@ -213,6 +213,34 @@ def test_a_stateless_stack_keeps_running_and_takes_its_files_and_cached_platform
     for address in (move.source, move.target()):
         assert eventually("it responds", partial(fetch_body, *address, "/pages/sub/a.txt"), DEADLINE_S) == "a page"
     move.kubectl("delete", "namespace", move.namespace, "--wait=false")
+
+
+def test_several_volumes_reach_their_own_pods_and_a_late_foreign_object_is_kept(notes: Move) -> None:
+    compose = json.loads((file := notes.project.directory / "compose.yaml").read_text())
+    compose["volumes"]["shards"] = {}
+    compose["services"]["db"] = {
+        "build": ".",
+        "stop_grace_period": "1s",
+        "volumes": ["shards:/shard", "/anonymous"],
+        "deploy": {"replicas": 2},
+        "x-swarmlet": {"volume_mode": "per-replica"},
+    }
+    file.write_text(json.dumps(compose))
+    notes.project.deploy()
+    for slot in (1, 2):
+        notes.agent.cli("exec", f"notes.db.{slot}", "sh", "-c", f"echo s{slot} >/shard/f; echo a{slot} >/anonymous/f")
+    create = ("create", "service", "clusterip", "web-published", "--tcp=81")
+
+    output = notes.migrate(at="copied all", do=lambda _: notes.kubectl(*create), status=1)
+
+    assert "service/web-published exists and is not from this migration" in output
+    assert "nodePort" not in notes.kubectl("get", "services", "--output=json")
+    assert add_note(notes.source, "second") == ["first", "second"]
+    notes.kubectl("delete", "service/web-published")
+    notes.migrate()
+    assert add_note(notes.target(), "third") == ["first", "second", "third"]
+    for slot in (1, 2):
+        assert notes.kubectl("exec", f"db-{slot}", "--", "cat", "/shard/f", "/anonymous/f") == f"s{slot}\na{slot}\n"
 
 
 def test_preflight_errors_change_nothing(notes: Move, tmp_path: Path) -> None:

@@ -53,7 +53,7 @@ def migrate(
         list[str] | None, typer.Option(metavar="VOLUME", help="Migrate without this volume's data. Repeatable.")
     ] = None,
     copy_image: Annotated[
-        str, typer.Option(metavar="IMAGE", help="An image with bash and GNU tar, for the pods that receive the data.")
+        str, typer.Option(metavar="IMAGE", help="An image with bash, awk and GNU tar, for the receiving pods.")
     ] = COPY_IMAGE,
     timeout: Annotated[float, declare_timeout("How long to wait for pods to become ready.")] = 300.0,
     dry_run: DryRunOption = False,

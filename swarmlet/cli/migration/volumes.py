@@ -20,6 +20,8 @@ from swarmlet.model.quantities import format_size
 SNAPSHOT_PREFIX, WORK_DIRECTORY = "stack-migrate-", ".swarmlet-migration"
 STALL_TIMEOUT_S = 600.0
 ENTER = f'cd "$1"; data=$2 stamp=$3 work={WORK_DIRECTORY}\n'
+END_MARKER = "end-of-script"
+"""Proves that a script has succeeded: kubectl may exit with 0 if its connection drops (kubernetes/kubernetes#73056)."""
 READ_STAMP = 'if [ -e "$data" ]; then cat $work/stamp || echo foreign; fi'
 CLEAR = {
     CopyAction.REPLACE: 'rm -rf $work/new; [ ! -e "$data" ] || mv -T "$data" $work/new',
@@ -27,9 +29,21 @@ CLEAR = {
 }
 PREPARE = "; rm -rf $work/new; mkdir -p $work/new; chmod g-s $work/new"
 # tar accepts an archive that was cut between two files, so the pod also reports the digest of what it received.
-TAR = "{{ tee /dev/fd/3 | tar {} --file=- --ignore-zeros --numeric-owner --directory=$work/new >&2; }} 3>&1 | sha256sum"
+TAR = "{{ tee /dev/fd/3 | LC_ALL=C tar -f - --ignore-zeros --numeric-owner -C $work/new {} >&2; }} 3>&1 | sha256sum"
+ATTRIBUTES = "--acls --xattrs --xattrs-include='user.*' --xattrs-include=security.capability"
+# tar only warns about an attribute that it cannot set, and never compares them. A lost ACL gives its mask to the group.
+# A file system without ACLs causes that warning for every file, so it counts only if the listing has a `+`.
+CHECK_ATTRIBUTES = """awk '
+  !/^tar: / { if (substr($0, 11, 1) == "+") has_acls = 1; next }
+  /^tar: acl_[a-z_]*_at: / { refused = $0; next }
+  /^tar: l?setxattrat: |: Cannot acl_/ { lost = $0; next }
+  { print }
+  END {
+    if (has_acls && refused) lost = refused
+    if (lost) { print lost; print "use a storage class with ACLs and extended attributes, or remove them"; exit 1 }
+  }'"""
 PASSES = {
-    "copied": TAR.format("--extract --preserve-permissions --acls --xattrs --xattrs-include='*'"),
+    "copied": TAR.format(f"--extract -vv --preserve-permissions {ATTRIBUTES} 2>&1 | {CHECK_ATTRIBUTES}"),
     "verified": TAR.format("--compare"),
 }
 FINISH = 'echo "$stamp" >$work/stamp; sync -f .; mv -T $work/new "$data"; sync -f .'
@@ -86,6 +100,10 @@ class VolumeCopier:
 
     def _run(self, script: str, feed: Callable[[Write], None] | None = None) -> str:
         volume, claim, sub_path = self._copy
-        command = ["bash", "-euo", "pipefail", "-c", ENTER + script, "copy", f"{CLAIMS_PATH}/{claim}", sub_path]
+        script = f"{ENTER}{script}\necho {END_MARKER}"
+        command = ["bash", "-euo", "pipefail", "-c", script, "copy", f"{CLAIMS_PATH}/{claim}", sub_path]
         purpose = f"copy volume {volume.name} to claim {claim}"
-        return run_program([*self._exec, *command, self._stamp], purpose, feed, STALL_TIMEOUT_S).decode().strip()
+        output = run_program([*self._exec, *command, self._stamp], purpose, feed, STALL_TIMEOUT_S).decode().strip()
+        if not output.endswith(END_MARKER):
+            raise ActionFailed("CopyFailed", f"cannot {purpose}: the connection to the pod was lost: try again")
+        return output.removesuffix(END_MARKER).strip()

@@ -11,7 +11,7 @@ and the lock change only by compare-and-swap, so a command that another has take
 
 import secrets
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -25,6 +25,7 @@ from swarmlet.cli.migration.core.plan import (
     Plan,
     Record,
     choose_lock,
+    find_foreign_objects,
     find_problems,
     is_source_unchanged,
     stamp_of,
@@ -79,7 +80,7 @@ class Migration:
                 self._roll_back(lock)
                 raise
         if not self._record.is_complete:
-            self._kubectl.apply(filter(objects.is_entry_point, self._documents))
+            self._apply(filter(objects.is_entry_point, self._documents))
             self._save(is_complete=True)
 
     def _make_plan(self) -> Plan:
@@ -116,13 +117,22 @@ class Migration:
             self._copy_volumes(lock)
         self._save(started=sorted({*self._record.started, *(stamp_of(copy.volume, lock) for copy in plan.copies)}))
         workloads = [document for document in self._documents if document["kind"] in WORKLOAD_KINDS]
-        kubectl.apply(workloads)
+        self._apply(workloads)
         wait_until_ready(kubectl, workloads, self._progress, timeout_s, STABLE_S)
         source = self._client.latest
         export = retry(lambda: source.stacks.export_kubernetes(self._stack, self._options.export))
         if not is_source_unchanged(plan, lock, export, retry(lambda: source.volumes.list(self._stack))):
             raise ActionFailed("SourceChanged", "another command has changed the stack or its volumes: repeat this one")
         self._save(is_committed=True)
+
+    def _apply(self, documents: Iterable[Object]) -> None:
+        """Apply objects unless their names have been taken since the plan, which may be hours old."""
+        wanted = list(documents)
+        # While a rollback is possible, look ahead to the later steps.
+        names = list(map(name_of, wanted if self._record.is_committed else self._documents))
+        if names and (problems := list(find_foreign_objects(self._kubectl.get(*names), self._record))):
+            raise ActionFailed("CannotMigrate", "\n".join(problems))
+        self._kubectl.apply(wanted)
 
     def _apply_prerequisites(self) -> None:
         """Apply all that runs nothing and admits no client."""
@@ -134,7 +144,7 @@ class Migration:
         claims = self._kubectl.get("pvc", f"--selector={objects.OWNER_LABEL}={self._record.id}")
         bound = {name_of(claim) for claim in claims if objects.is_bound(claim)}
         self._kubectl.send("delete the unbound claims", (c for c in claims if name_of(c) not in bound), "delete")
-        self._kubectl.apply(
+        self._apply(
             objects.fill_files(document, values)
             for document in self._documents
             if not (

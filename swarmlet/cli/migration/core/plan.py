@@ -4,7 +4,7 @@ Its state is in three places, so that any machine can resume it: the `Record` in
 volumes, and a stamp beside each copy. A copy is current only if the volumes have been locked ever since it was made.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -101,10 +101,10 @@ def find_problems(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str
                 f"{stack} was migrated to this namespace and then unlocked, so both sides may have new data: "
                 "to migrate again, use an empty namespace"
             )
+        if not plan.record.is_complete:
+            yield from find_foreign_objects(filter(is_entry_point, plan.existing.values()), plan.record)
         return
-    for name, found in plan.existing.items():
-        if found["metadata"].get("labels", {}).get(OWNER_LABEL) != plan.record.id:
-            yield f"{name} exists and is not from this migration: delete it, or pass another --namespace"
+    yield from find_foreign_objects(plan.existing.values(), plan.record)
     for name in sorted(set(plan.skipped) - {entry.volume for entry in plan.export.volumes}):
         yield f"--skip-volume {name}: the stack uses no such volume: see 'swarmlet volume ls {stack}'"
     mounted = {claim for _, claims in list_pods(plan.export.documents) for claim in claims}
@@ -116,6 +116,14 @@ def find_problems(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str
     for name in sorted({f"{CLAIM.lower()}/{claim}" for claim in {*plan.record.claims} - refreshed} & {*plan.existing}):
         yield f"{name} may have an outdated copy from an earlier attempt: delete it"
     yield from dict.fromkeys(_check_storage(plan, storage_classes))
+
+
+def find_foreign_objects(existing: Iterable[Object], record: Record) -> Iterator[str]:
+    """Yield a problem for each object that the migration must not overwrite."""
+    remedy = "delete it" if record.is_committed else "delete it, or pass another --namespace"
+    for found in existing:
+        if found["metadata"].get("labels", {}).get(OWNER_LABEL) != record.id:
+            yield f"{name_of(found)} exists and is not from this migration: {remedy}"
 
 
 def _find_obstacle(volume: VolumeView | None, *, is_mounted: bool) -> str:
