@@ -79,7 +79,10 @@ def test_shared_forward_auth_protects_another_stack_on_every_node(made: Cluster)
     expect(403)
 
 
+@pytest.mark.cluster
+@pytest.mark.alone
 def test_no_request_fails_while_an_agent_is_upgraded(made: Cluster) -> None:
+    eventually("all nodes respond", lambda: all(status(address, NAME) == 200 for address in made.addresses))
     agent = made.agents[0]
     before = data_plane_pids(agent.data_directory)
 

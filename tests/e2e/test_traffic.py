@@ -54,6 +54,8 @@ def restart(made: Cluster, agent: Agent, how: str) -> None:
     made.wait_converged("hello", asked=agent)
 
 
+@pytest.mark.cluster
+@pytest.mark.alone
 @pytest.mark.parametrize("how", ["stop", "crash"])
 def test_agent_restart_does_not_affect_clients(made: Cluster, how: str) -> None:
     for agent in (made.leader(), next(each for each in made.agents if each is not made.leader())):
@@ -66,6 +68,8 @@ def test_agent_restart_does_not_affect_clients(made: Cluster, how: str) -> None:
         assert data_plane_pids(agent.data_directory) == serving
 
 
+@pytest.mark.cluster
+@pytest.mark.alone
 def test_agent_upgrade_does_not_affect_clients(made: Cluster) -> None:
     agent = made.agents[0]
     (old,) = data_plane_pids(agent.data_directory)

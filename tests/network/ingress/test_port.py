@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import closing
 
+import pytest
+
 from swarmlet.model.ids import TaskId
 from swarmlet.network.protocol.table import Route, backend_route_key
 from tests.network.ingress.ingress_builders import (
@@ -38,6 +40,25 @@ async def test_remote_task_is_reached_over_a_reused_relay() -> None:
 
         assert web.asked[1].endswith(BIG)
         assert len(web.connections) == 1
+
+
+@embedded_alone
+@pytest.mark.parametrize("does_close", [True, False])
+async def test_peer_connection_is_reused_once_a_task_without_keep_alive_has_closed(does_close: bool) -> None:
+    response = b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\nok"
+    async with two_nodes() as nodes, a_service(response) as web, an_ingress(proxy=nodes.proxy) as served:
+        nodes.serving[TaskId("t1"), 80] = web.address
+        served.ingress.update_routes(
+            {backend_route_key("shop.web", 80): Route("shop.web", (an_endpoint("t1", node=BOB),))}
+        )
+
+        for _ in range(2):
+            assert (await served.ask(a_request("/", "GET", HOST, CLOSE))).endswith(b"ok")
+            if does_close:
+                web.connections[-1].close()
+            await until(lambda: not served.ingress.upstreams and not nodes.relay_server.connection_count)
+
+        assert nodes.alice.counters.relays.reused == int(does_close)
 
 
 @embedded_alone

@@ -1,5 +1,6 @@
 """An HTTP/1.1 connection to a task, reused for further requests as long as message framing is unambiguous."""
 
+import asyncio
 import re
 from typing import TYPE_CHECKING
 
@@ -28,6 +29,8 @@ HEAD_BYTES_MAX = 256 << 10
 HEAD_END = re.compile(rb"\n\r?\n")
 METHODS_WITH_BODY = frozenset({b"POST", b"PUT", b"PATCH"})
 """Methods for which servers expect Content-Length even with an empty body (RFC 9110, 8.6)."""
+LINGER_S = 2.0
+"""How long a half-closed connection to a remote task waits for the task to close its side."""
 
 
 class Http1Upstream(TaskConnection, Http1Connection):
@@ -88,7 +91,14 @@ class Http1Upstream(TaskConnection, Http1Connection):
     def close(self) -> None:
         """Close the connection to the task, detaching it from the current request."""
         self._detach_exchange()
-        super().close()
+        is_idle = self._is_request_sent and self._is_response_complete
+        if is_idle and self.load.endpoint.local_address is None and not self._has_sent_eof:
+            # A relay's peer connection is reused only if both sides have ended. Closing at once would cost a
+            # task without keep-alive one mTLS handshake per request.
+            self._end_raw()
+            asyncio.get_running_loop().call_later(LINGER_S, self.close)
+        else:
+            super().close()
 
     def _detach_exchange(self) -> "HttpExchange | None":
         exchange, self._exchange = self._exchange, None
@@ -212,7 +222,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
         if self._is_reusable and self._is_request_sent:
             self._pool.release_connection(self)
         else:
-            super().close()
+            self.close()
         if exchange is not None:
             exchange.end_response(self._trailers)
 
