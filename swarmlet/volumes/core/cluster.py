@@ -18,11 +18,10 @@ from swarmlet.workloads.controllers.nodes.records import (
 )
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.scheduler import ClusterTopology, PlacementRequest
-from swarmlet.workloads.scheduler.filters import FILTERS, service_affinity
+from swarmlet.workloads.scheduler.filters import FILTERS
 from swarmlet.workloads.scheduler.rules import PreparedRules, SchedulerRules
 
-_RULES = SchedulerRules([rule for rule in FILTERS if rule is not service_affinity], ())
-"""An affinity usually names a service of the same group, which is not on the target yet."""
+_RULES = SchedulerRules(FILTERS, ())
 
 
 def node_name(state: ClusterState, node: NodeId) -> str:
@@ -117,4 +116,7 @@ def _build_request(state: ClusterState, group: PlacementGroup) -> PlacementReque
     if not services:
         return PlacementRequest(service=ServiceId(""))
     first = services[0]
-    return merge_pod_request(build_placement_request(first.id, first.spec.template, first.spec), services)
+    request = merge_pod_request(build_placement_request(first.id, first.spec.template, first.spec), services)
+    # The other members are not on the target yet, but they move along.
+    affinities = tuple(rule for rule in request.placement.affinities if rule.anti or rule.service not in group.services)
+    return replace(request, placement=request.placement.model_copy(update={"affinities": affinities}))

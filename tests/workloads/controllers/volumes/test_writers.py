@@ -7,6 +7,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.service.job import JobPolicy
+from swarmlet.model.service.placement import Placement, ServiceAffinity
 from swarmlet.model.service.rollout import Canary, RolloutPolicy
 from swarmlet.model.spec import MaxUnavailable, Mount, MountKind, ServiceSpec, VolumeMode
 from swarmlet.model.volume_claims import placement_group
@@ -247,3 +248,17 @@ def test_a_group_with_a_host_path_has_no_other_candidate() -> None:
     cluster = deployed(mounting(VOLUME, PATH.model_copy(update={"target": "/host"})))
 
     assert "cannot be moved" in immovable_reason(cluster.state, placement_group(cluster.state, volume(cluster)))
+
+
+@pytest.mark.parametrize(
+    ("other", "candidates"),
+    [(a_service(name="other"), {"n2"}), (stateful(name="other"), {"n1", "n2", "n3"})],
+    ids=["outside", "member"],
+)
+def test_only_an_affinity_outside_the_group_limits_its_candidates(other: ServiceSpec, candidates: set[str]) -> None:
+    cluster = deployed(other, stateful(placement=Placement(affinities=(ServiceAffinity(service=OTHER),))))
+
+    group = placement_group(cluster.state, volume(cluster))
+    refusals = find_refusals(ReconcileInput(cluster.state, cluster.observed, cluster.now), group)
+
+    assert {node for node, reason in refusals.items() if not reason} == candidates
