@@ -114,6 +114,15 @@ def test_foreign_data_in_a_claim_is_never_replaced() -> None:
         choose_copy_action("data", "other-first-v-1", "m-first-v-1", Record(id="m"))
 
 
+def test_application_images_get_neither_privileges_nor_data_in_a_copier() -> None:
+    (pod,) = objects.build_copiers([a_workload("one", "a")], ["a"], "tar", "run")
+
+    _, pull = pod["spec"]["containers"]
+
+    assert pull["securityContext"]["runAsUser"] != 0 and pull["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+    assert "volumeMounts" not in pull
+
+
 def test_claims_are_bound_together_only_if_pods_connect_them() -> None:
     per_replica = {"ordinals": {"start": 1}, "volumeClaimTemplates": [{"metadata": {"name": name}} for name in "xy"]}
     workloads = [a_workload("one", "a", "b"), a_workload("two", "c", "b"), a_workload("db", **per_replica)]

@@ -13,6 +13,14 @@ CLAIM = "PersistentVolumeClaim"
 WORKLOAD_KINDS = ("Deployment", "StatefulSet", "DaemonSet", "Job")
 DEFERRED_KINDS = ("Ingress", "CronJob", "HorizontalPodAutoscaler")
 COPY_CONTAINER, CLAIMS_PATH = "copy", "/claims"
+UNPRIVILEGED = {
+    "runAsUser": 65534,
+    "runAsGroup": 65534,
+    "allowPrivilegeEscalation": False,
+    "capabilities": {"drop": ["ALL"]},
+    "seccompProfile": {"type": "RuntimeDefault"},
+}
+"""The security context for pulling an application's image, whose `true` may be any program."""
 
 
 def name_of(document: Object) -> str:
@@ -94,7 +102,10 @@ def _build_copier(name: str, claims: Sequence[str], users: Sequence[Object], ima
     images = sorted(
         {container["image"] for pod in users for container in pod["containers"] + pod.get("initContainers", [])}
     )
-    pulls = [{"name": f"pull-{index}", "image": pulled, "command": ["true"]} for index, pulled in enumerate(images)]
+    pulls = [
+        {"name": f"pull-{index}", "image": pulled, "command": ["true"], "securityContext": UNPRIVILEGED}
+        for index, pulled in enumerate(images)
+    ]
     apart = {"labelSelector": {"matchLabels": {COPIER_LABEL: "true"}}, "topologyKey": "kubernetes.io/hostname"}
     spread = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": apart}]}
     affinity = {key: value for pod in users for key, value in pod.get("affinity", {}).items() if key == "nodeAffinity"}
