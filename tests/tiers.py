@@ -46,7 +46,7 @@ AREAS = {
     "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls "
     "registry scanning upstream",
     "machines": "bootstrap doctor getting_started provisioning installation readme servers setup_script "
-    "cluster_upgrade node_pools pools systemd tutorial upgrade",
+    "cluster_upgrade node_pools pools python_packages systemd tutorial upgrade",
     "monitoring": "alerts deaths diagnose metrics prometheus",
     "network": "certificates connections datagrams egress ingress isolation links names names_quorum ports reach "
     "traffic vip",
