@@ -40,6 +40,8 @@ def made() -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def docker(made: Cluster) -> Iterator[Daemon]:
     """A daemon with the base image. It changes its host's firewall, so its tests come last."""
+    if not shutil.which("dockerd"):
+        pytest.skip("Docker is not installed")
     host = made.hosts[0]
     assert isinstance(host, NamespaceHost)
     daemon = Daemon(host)
