@@ -163,7 +163,7 @@ def test_each_node_limit_rejects_excess_tasks(three_hosts: Cluster, tmp_path: Pa
     for name in ("port", "single", "large"):
         eventually(f"{name}: one on each", lambda name=name: len(where(three_hosts, f"full.{name}")) == 3, 30)
         assert where(three_hosts, f"full.{name}") == ["node1", "node2", "node3"]
-        problem = agent.get(f"/v1/services/full.{name}")["problem"]
+        problem = eventually("the leader reports why", lambda n=name: agent.get(f"/v1/services/full.{n}")["problem"])
         assert problem.startswith("no node can run 1 of 4 tasks"), problem
     assert where(three_hosts, "full.alien") == []
     for name, rule in {
