@@ -7,7 +7,7 @@ import typer
 
 from swarmlet.api.client import ApiClient
 from swarmlet.model.images import UNBUILT_DIGEST
-from swarmlet.workloads.compose import ComposeInputs, check_stack
+from swarmlet.workloads.compose import ComposeInputs, check_stack, parse_stack
 
 RemoteOption = Annotated[
     bool, typer.Option("--remote", help="Build on a node, not with this machine's Docker or Podman.")
@@ -26,6 +26,7 @@ def with_built_images(
     parsed = check_stack(stack, given)
     if parsed.errors or not parsed.builds:  # the agent reports the errors
         return replace(given, built=dict.fromkeys(parsed.builds, UNBUILT_DIGEST))
+    parse_stack(stack, given)  # reports missing secrets and files now, not after minutes of building
     from swarmlet.cli.building import StackBuilder
 
     builder = StackBuilder(client, parsed, given, is_remote=is_remote)

@@ -55,7 +55,8 @@ def print_error(error: SwarmletError) -> None:
     """Print an error and its suggested next step to standard error, in the selected output format."""
     errors = sys.modules.get("swarmlet.api.client.errors")  # already imported if the error came from the API client
     problem = error.problem if errors and isinstance(error, errors.ApiError) else None
-    refusals, message = (problem.refusals or []) if problem else [], str(error)
+    refusals = (problem.refusals or []) if problem else []
+    message = "\n".join(map(str, (error, *getattr(error, "others", ()))))  # `ComposeError` is too slow to import here
     kind = error.kind if isinstance(error, ActionFailed) else type(error).__name__
     next_step = NEXT_STEPS.get(problem.status if problem else kind)
     if message in UNKNOWN_ROUTE_MESSAGES:

@@ -8,8 +8,9 @@ import pytest
 from typer.testing import CliRunner
 
 from swarmlet.cli.compose_files import find_default_compose_files, read_compose_files
+from swarmlet.cli.failures import print_error
 from swarmlet.cli.main import app
-from swarmlet.errors import ActionFailed
+from swarmlet.errors import ActionFailed, SwarmletError
 from tests.cli.cli_builders import RawPeer, an_http_response
 
 WEB = "services: {web: {image: 'web:1'}}\n"
@@ -161,3 +162,15 @@ def test_variables_come_from_the_same_env_files_as_in_compose(
     project = read_compose_files(find_default_compose_files(shell), environment=shell)
 
     assert project.given.variables.get("A") == value
+
+
+def test_deploy_reports_all_missing_secrets_before_it_builds(capsys: pytest.CaptureFixture[str]) -> None:
+    secrets = "secrets: {a: {environment: UNSET_PASSWORD}, b: {file: absent.txt}}"
+    write({"compose.yaml": "services: {web: {build: ., secrets: [a, b]}}\n" + secrets, "Dockerfile": "FROM scratch"})
+
+    done = CliRunner().invoke(app, "deploy", env={"SWARMLET_ADDR": "unix:///absent.sock"})
+
+    assert isinstance(done.exception, SwarmletError)
+    print_error(done.exception)
+    errors = capsys.readouterr().err
+    assert "'UNSET_PASSWORD' is not set" in errors and "absent.txt is missing" in errors
