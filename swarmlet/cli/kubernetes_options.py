@@ -1,5 +1,6 @@
 """The options that `stack export` and `stack migrate` share."""
 
+import sys
 from typing import Annotated
 
 import typer
@@ -10,3 +11,9 @@ CertificateIssuerOption = Annotated[str, typer.Option(metavar="NAME", help="A ce
 AllowUnprotectedOption = Annotated[
     bool, typer.Option("--allow-unprotected", help="Include routes and workloads that lose their protection.")
 ]
+
+
+def announce_inspection(stack: str) -> None:
+    """Explain the wait for an export to a user at a terminal."""
+    if sys.stderr.isatty():
+        print(f"{stack}: inspecting its images, which can take minutes", file=sys.stderr)

@@ -33,6 +33,7 @@ from swarmlet.cli.kubernetes_options import (
     CertificateIssuerOption,
     IngressClassOption,
     StorageClassOption,
+    announce_inspection,
 )
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.migration.commands import migrate, unlock
@@ -288,6 +289,7 @@ def export(
             allow_unprotected=allow_unprotected,
         )
     if stack is not None and not files:
+        announce_inspection(stack)
         view = connect().stacks.export_kubernetes(stack, options)
     else:
         view = _export_compose_files(stack, files or find_default_compose_files(), profile or [], options)

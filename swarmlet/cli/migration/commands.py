@@ -18,6 +18,7 @@ from swarmlet.cli.kubernetes_options import (
     CertificateIssuerOption,
     IngressClassOption,
     StorageClassOption,
+    announce_inspection,
 )
 from swarmlet.cli.options import DryRunOption, YesOption
 from swarmlet.cli.output import print_result
@@ -76,6 +77,7 @@ def migrate(
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:  # nohup ignores SIGHUP
             signal.signal(number, signal.default_int_handler)
+    announce_inspection(stack)
     try:
         migration = Migration(client, kubectl, stack, MigrationOptions(export, skip_volume or (), copy_image, timeout))
         place, steps = f"namespace {kubectl.namespace} at {kubectl.server}", list(describe_plan(migration.plan))

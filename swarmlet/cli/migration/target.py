@@ -11,9 +11,11 @@ from swarmlet.cli.migration.core.objects import OWNER_LABEL, WORKLOAD_KINDS, Obj
 from swarmlet.cli.migration.core.plan import Record
 from swarmlet.cli.migration.programs import REQUEST_TIMEOUT_S, Kubectl
 from swarmlet.cli.output import ProgressPrinter
-from swarmlet.errors import ActionFailed
+from swarmlet.errors import ActionFailed, escape_unprintable
 
 POLL_S, REASONS_MAX = 2.0, 4
+EXPLAIN_INTERVAL_S = 60.0
+"""The stack may be down during a wait, so the user must learn its reasons before the timeout."""
 
 
 class RecordStore:
@@ -51,16 +53,21 @@ def wait_until_ready(
 ) -> None:
     """Wait until objects have been ready for `stable_s`. Raises `ActionFailed` with the reasons after the timeout."""
     names, began = [name_of(document) for document in documents], time.monotonic()
-    last_unready = began
+    last_unready = last_explained = began
     while names:
         found = {name_of(document): document for document in kubectl.get(*names)}
         if waiting := [name for name in names if name not in found or not readiness.is_ready(found[name])]:
             last_unready = time.monotonic()
             progress.update(f"waiting for {', '.join(waiting)}")
+            unready = [found[name] for name in waiting if name in found]
             if last_unready - began >= timeout_s:
-                reasons = _explain(kubectl, [found[name] for name in waiting if name in found])
                 summary = f"not ready after {timeout_s:g} s: {', '.join(waiting)}"
-                raise ActionFailed("NotReady", "\n".join((summary, *reasons)))
+                raise ActionFailed("NotReady", "\n".join((summary, *_explain(kubectl, unready))))
+            if last_unready - last_explained >= EXPLAIN_INTERVAL_S:
+                last_explained = last_unready
+                with suppress(ActionFailed):
+                    for reason in _explain(kubectl, unready):
+                        progress.update(escape_unprintable(reason))
         elif time.monotonic() - last_unready >= stable_s:
             return
         time.sleep(POLL_S)

@@ -85,10 +85,10 @@ class Migration:
 
     def _make_plan(self) -> Plan:
         kubectl, source, namespace = self._kubectl, self._client.latest, self._kubectl.namespace
-        export = source.stacks.export_kubernetes(self._stack, self._options.export)
         kubectl.run(f"reach Kubernetes at {kubectl.server}", "get", "--raw=/api", "--request-timeout=20s")
         if not kubectl.get("namespace", namespace):
             raise ActionFailed("NoNamespace", f"no such namespace: run 'kubectl create namespace {namespace}'")
+        export = source.stacks.export_kubernetes(self._stack, self._options.export)
         if not export.documents:
             raise ActionFailed("CannotMigrate", f"the export is empty: see 'swarmlet stack export {self._stack}'")
         record = self._store.read() or Record(id=secrets.token_hex(6))
