@@ -27,7 +27,8 @@ class NoPeer(SwarmletError):
         summary = "no agent responded in time" if was_slow else "cannot connect to any agent"
         next_step = (
             "is an agent running? It takes a few seconds to start; "
-            f"for a remote agent, set {ADDRESS_VARIABLE} to its address, and expose its API (api.listen)"
+            f"for a remote cluster, run 'swarmlet context create NAME ssh://USER@HOST', or set {ADDRESS_VARIABLE} and "
+            "expose its API (api.listen); for a new cluster, see 'swarmlet machine init --help'"
         )
         if was_distrusted:
             next_step = "was the credential issued by this cluster, after its last restore?"

@@ -36,7 +36,7 @@ class ProviderFile(ApiModel):
             except (KeyError, OSError, ValueError, RuntimeError):
                 problem = "its file cannot be read" if path else "its environment variable is not set"
                 raise ActionFailed(
-                    "NoCredential", f"{file}: credentials[{index}]: {problem}: use NAME or NAME=FILE"
+                    "NoCredential", f"{file}: credentials[{index}]: {problem}: export the variable, or write NAME=FILE"
                 ) from None
         # A token's file usually ends with a newline, but an SSH key needs its own.
         return {name: value if "\n" in value.strip() else value.strip() for name, value in values.items()}
