@@ -15,8 +15,9 @@ from swarmlet.workloads.compose.service import service as compose_service
 ROOT = Path(__file__).resolve().parents[2]
 STARTER = """\
 #!{python}
-import sys
+import os, sys
 sys.path.insert(0, "{source}")
+os.environ["PYTHONPATH"] = "{source}"  # for the agent's child processes
 from swarmlet.cli.main import main
 sys.exit(main())
 """
