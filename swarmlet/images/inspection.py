@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 ACCOUNT_FILES, PROGRAM_DIRECTORIES = ("/etc/passwd", "/etc/group"), ("/bin", "/usr/bin")
 FILE_BYTES_MAX = 1 << 20
+CACHED_IMAGES_MAX = 32
+"""Reading layers can take minutes, and a migration repeats its export during the downtime."""
 _PROCESS = LimitedProcess(
     ProcessLimits(cpu_s=120, memory_bytes=512 << 20, result_bytes=4 << 20, timeout_s=240, idle_s=5)
 )
@@ -53,10 +55,18 @@ async def inspect_image(images: "ImageServices", name: str, *, needs_files: bool
             facts = await asyncio.to_thread(_parse_config, content)
             if not needs_files and not facts.volumes:
                 return facts
+            key, cache = tuple(blob.digest for blob in (config, *layers)), images.inspected
+            if key in cache:
+                return cache[key]
             for layer in layers:
                 await blobs.ensure(repository, layer.digest)
             paths = [images.store.path_of(layer.digest) for layer in layers]
-            return await _PROCESS.call(repository, partial(read_layers, facts, paths))
+            facts = await _PROCESS.call(repository, partial(read_layers, facts, paths))
+            if not facts.problem:
+                cache[key] = facts
+                if len(cache) > CACHED_IMAGES_MAX:
+                    del cache[next(iter(cache))]
+            return facts
     except (SwarmletError, TimeoutError) as error:
         return replace(facts, problem=str(error) or "reading it took too long: try again")
     except (ValueError, TypeError, AttributeError, RecursionError):

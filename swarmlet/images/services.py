@@ -1,6 +1,7 @@
 """The image subsystems of one agent, as the API and the other components use them."""
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.pki.vault import Vault
@@ -11,6 +12,9 @@ from swarmlet.images.distribution.maintenance import BlobMaintenance
 from swarmlet.images.store import BlobStore
 from swarmlet.images.upstream.preloaded import PreloadedImages
 from swarmlet.images.upstream.resolver import ImageResolver
+
+if TYPE_CHECKING:
+    from swarmlet.workloads.kubernetes.facts import ImageFacts
 
 
 class ImageServices:
@@ -30,6 +34,8 @@ class ImageServices:
         self.resolver = ImageResolver(self.distributor, vault)
         self.preloaded = PreloadedImages(self.distributor.calls)
         self.maintenance = BlobMaintenance(self.distributor)
+        self.inspected: dict[tuple[str, ...], ImageFacts] = {}
+        """The cache of `inspect_image`, by the digests of an image's configuration and layers, oldest first."""
 
     async def close(self) -> None:
         """Cancel all transfers."""

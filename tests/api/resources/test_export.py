@@ -1,6 +1,7 @@
 """`GET /v1/stacks/X/export/kubernetes` and `swarmlet stack export`, from an agent and from files."""
 
 import asyncio
+import gzip
 import json
 import re
 from collections.abc import AsyncIterator
@@ -16,6 +17,7 @@ from typer.testing import CliRunner
 from swarmlet.api.kubernetes_export import export_stack
 from swarmlet.api.requests import PEER
 from swarmlet.cli.main import app
+from swarmlet.images.catalog.manifests import compute_digest
 from swarmlet.model.ids import StackName
 from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.model.transaction import build_write
@@ -75,6 +77,17 @@ async def test_users_probes_and_volumes_come_from_the_image(api: TestClient[Any,
     assert container["image"] == image["target"] == f"r.example/acme/shop/web:latest-{image['source'][-64:][:12]}"
     assert workload["template"]["spec"]["initContainers"][-1]["command"][-2:] == ["", "1000:1001"], "it has no /data"
     assert "# Breaks" not in view["text"]
+
+
+async def test_a_second_export_does_not_read_the_layers_again(api: TestClient[Any, Any]) -> None:
+    await push_image(api, "web", layer := a_layer(ACCOUNTS))
+    first = await deploy_and_export(api, "services: {web: {image: swarmlet.internal/shop/web, user: app}}")
+    blob = gzip.compress(layer, 1, mtime=0)
+    stored = api.app[PEER].images.store.path_of(compute_digest(blob))
+    stored.unlink()
+    stored.write_bytes(b"x" * len(blob))
+
+    assert await (await api.get("/v1/stacks/shop/export/kubernetes")).json() == first
 
 
 @pytest.mark.parametrize(
