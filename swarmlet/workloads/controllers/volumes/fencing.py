@@ -18,20 +18,12 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 
 class FencingStatus(Struct, frozen=True):
-    """The tasks that may still have some volumes mounted, and how long they can have written to them."""
+    """The tasks that may still have some volumes mounted."""
 
     pending: tuple[TaskId, ...]
     """Tasks that will provably stop soon: their node is alive, or their lease is running out."""
     unreachable: tuple[TaskId, ...]
     """Tasks without a lease on a node that is not alive. Nothing will be known about them until it returns."""
-    last_write_at: float
-    """An upper bound on the Unix time of the last write. Final only once `is_fenced`."""
-    is_last_write_known: bool
-    """The bound is the end of a lease that this leader granted.
-
-    Otherwise it may be far too late. After a leader change it is one lease after the election, which is close if the
-    primary was the old leader, but arbitrary if all hosts were down.
-    """
     recheck_at: float | None = None
     """When the status may change without any event."""
 
@@ -44,28 +36,24 @@ class FencingStatus(Struct, frozen=True):
 def check_fencing(situation: ReconcileInput, volumes: Collection[Volume]) -> FencingStatus:
     """Return whether all tasks that mount the volumes are stopped or fenced.
 
-    The result stays valid only if an operation on the volumes `blocks_tasks` in `situation.state`.
+    The result stays valid only if an operation on the volumes `blocks_tasks` in `situation.state`. A task without a
+    lease is missed if it was deleted while its node was lost, so a move relies on its source's confirmation instead.
 
     Args:
         situation: Its `leases` must come from the current leader's lease table.
         volumes: The volumes as they are now. Tasks on an earlier primary are ignored, since their copy is stale.
     """
-    now, leases = situation.now, situation.leases
     tasks = [task for task in tasks_using(situation.state, (v.name for v in volumes)) if _mounts_any(task, volumes)]
     pending, unreachable, timers = _unassigned_tasks(situation, volumes), list[TaskId](), list[float]()
     for task in tasks:
         stopped_at = _stopped_at(situation, task)
-        if stopped_at is not None and stopped_at <= now:
+        if stopped_at is not None and stopped_at <= situation.now:
             continue
         timers += [] if stopped_at is None else [stopped_at]
         node = situation.observed.nodes.get(task.node)
         is_alive = node is not None and node.liveness is Liveness.ALIVE
         (pending if is_alive or task.template.needs_lease else unreachable).append(task.id)
-    last_write_at, is_known = now, False
-    if tasks and not pending and not unreachable and all(task.template.needs_lease for task in tasks):
-        last = max(tasks, key=lambda task: leases.expiry_of(task.id))
-        last_write_at, is_known = min(now, leases.expiry_of(last.id)), last.id in leases.granted
-    return FencingStatus(tuple(pending), tuple(unreachable), last_write_at, is_known, min(timers, default=None))
+    return FencingStatus(tuple(pending), tuple(unreachable), min(timers, default=None))
 
 
 def _mounts_any(task: Task, volumes: Collection[Volume]) -> bool:

@@ -92,6 +92,8 @@ class VolumeLife(SlowLeaders):
         if not moving:
             if names := sorted(name for name, stored in state.volumes.items() if stored.value.is_provisioned):
                 begin_move(cluster, [random.choice(names)])
+        elif cluster.nodes[moving[0].node].liveness is not Liveness.ALIVE:
+            return  # a real move waits until its source has sealed the copy
         elif check_fencing(situation, moving).is_fenced:
             group = placement_group(state, moving[0])
             refusals = {} if immovable_reason(state, group) else find_refusals(situation, group)
@@ -155,3 +157,17 @@ VolumeLife.TestCase.settings = settings(
     max_examples=scaled(30), stateful_step_count=25, suppress_health_check=list(HealthCheck)
 )
 TestVolumeLife = VolumeLife.TestCase
+
+
+def test_move_waits_for_a_partitioned_source_whose_stack_was_removed() -> None:
+    life = VolumeLife()
+    life.start((VOLUME,), has_started=True)
+    life.remove()
+    life.a_move_advances(Random(0))
+    life.change_liveness("n1", Liveness.DEAD)
+    life.the_cluster_works(1, is_slow_to_stop=True)
+
+    life.a_move_advances(Random(0))
+
+    life.tasks_run_on_their_data_and_write_alone()
+    life.teardown()

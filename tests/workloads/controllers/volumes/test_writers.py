@@ -204,7 +204,6 @@ def test_a_task_with_a_lease_is_fenced_when_that_expires(is_same_leader: bool) -
     cluster.now += 100
     fenced = fencing(cluster, leases())
     assert fenced.is_fenced
-    assert (fenced.last_write_at, fenced.is_last_write_known) == (waiting.recheck_at, is_same_leader)
 
 
 def test_all_shared_replicas_get_leases_until_the_epoch_changes() -> None:
