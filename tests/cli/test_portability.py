@@ -24,7 +24,7 @@ LINUX_ONLY = {
     "fcntl": "F_SETPIPE_SZ F_GETPIPE_SZ F_ADD_SEALS",
 }
 AS_ON_MACOS = f"""
-import asyncio, socket, sys, urllib.request  # first, or they would look for parts that only macOS has
+import asyncio, socket, sys, urllib.request, zoneinfo  # first, or they would look for parts that only macOS has
 socket.TCP_KEEPALIVE = socket.TCP_KEEPIDLE
 for module, names in {LINUX_ONLY}.items():
     for name in names.split():
