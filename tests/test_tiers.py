@@ -74,3 +74,10 @@ def test_every_module_of_real_agents_has_an_area() -> None:
     modules = [*TESTS.glob("e2e/test_*.py"), *TESTS.glob("system/test_*.py")]
 
     assert [str(path) for path in modules if len(areas_of(path)) < 2] == [], "add them to AREAS in tests/tiers.py"
+
+
+def test_paths_in_the_test_script_exist() -> None:
+    paths = re.findall(r"\btests/\w[\w/{},.]+", (ROOT / "scripts/test").read_text())
+
+    assert len(paths) > 3
+    subprocess.run(["bash", "-c", f"ls -d {' '.join(paths)}"], cwd=ROOT, check=True)
