@@ -14,6 +14,6 @@ AllowUnprotectedOption = Annotated[
 
 
 def announce_inspection(stack: str) -> None:
-    """Explain the wait for an export to a user at a terminal."""
+    """Print a notice that image inspection may be slow, if standard error is a terminal."""
     if sys.stderr.isatty():
         print(f"{stack}: inspecting its images, which can take minutes", file=sys.stderr)

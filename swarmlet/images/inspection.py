@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 ACCOUNT_FILES, PROGRAM_DIRECTORIES = ("/etc/passwd", "/etc/group"), ("/bin", "/usr/bin")
 FILE_BYTES_MAX = 1 << 20
 CACHED_IMAGES_MAX = 32
-"""Reading layers can take minutes, and a migration repeats its export during the downtime."""
+"""The number of cached inspections. One can take minutes, and a migration repeats them during its downtime."""
 _PROCESS = LimitedProcess(
     ProcessLimits(cpu_s=120, memory_bytes=512 << 20, result_bytes=4 << 20, timeout_s=240, idle_s=5)
 )

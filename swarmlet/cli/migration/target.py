@@ -15,7 +15,7 @@ from swarmlet.errors import ActionFailed, escape_unprintable
 
 POLL_S, REASONS_MAX = 2.0, 4
 EXPLAIN_INTERVAL_S = 60.0
-"""The stack may be down during a wait, so the user must learn its reasons before the timeout."""
+"""How often a wait prints why objects are not ready, since the stack may be down until the timeout."""
 
 
 class RecordStore:
