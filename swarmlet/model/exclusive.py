@@ -42,8 +42,6 @@ class ExclusiveTaskLeases(Struct, frozen=True):
     ends: Mapping[TaskId, float] = field(default_factory=dict)
     default_expiry: float = 0.0
     """Expiry time for tasks to which this leader has granted no lease."""
-    granted: frozenset[TaskId] = frozenset()
-    """The tasks to which this leader has granted a lease, so that their expiry is exact rather than an upper bound."""
 
     def expiry_of(self, task: TaskId) -> float:
         """Return the Unix time at which a task's lease expires."""

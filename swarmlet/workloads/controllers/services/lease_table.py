@@ -56,7 +56,6 @@ class LeaseTable:
         return ExclusiveTaskLeases(
             {id_: wall_now + end - now for id_, end in ends.items()},
             wall_now + self._previous_term_expiry() - now,
-            frozenset(self._granted),
         )
 
     def _observe(self, tasks: Tasks, now: float) -> dict[TaskId, Task]:
