@@ -44,7 +44,7 @@ def agents_rows(agents: int, tasks: int) -> list[Row]:
 
 
 def _has_converged(fleet: Cluster) -> bool:
-    return bool(fleet.agents[0].get(f"/v1/stacks/{STACK}")["state"] == "converged")
+    return bool(fleet.agents[0].get(f"/v1/stacks/{STACK}")["state"] == "healthy")
 
 
 def _form(fleet: Cluster) -> None:

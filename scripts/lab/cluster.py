@@ -286,7 +286,7 @@ class Cluster:
     def wait_converged(self, stack: str, timeout_s: float = 30.0, asked: Agent | None = None) -> None:
         agent = asked or self.alive()[0]
         eventually(
-            f"stack {stack} converges", lambda: agent.get(f"/v1/stacks/{stack}")["state"] == "converged", timeout_s
+            f"stack {stack} converges", lambda: agent.get(f"/v1/stacks/{stack}")["state"] == "healthy", timeout_s
         )
 
     def tasks(self, service: str = "", asked: Agent | None = None, everything: bool = False) -> list[dict[str, Any]]:

@@ -127,7 +127,7 @@ def deploy(cluster: Cluster, stack: str, services: dict[str, Any], **keys: Any) 
 
     def is_converged() -> bool:
         path = f"/v1/stacks/{stack}?consistency=linearizable"
-        return all(agent.get(path)["state"] == "converged" for agent in cluster.alive())
+        return all(agent.get(path)["state"] == "healthy" for agent in cluster.alive())
 
     eventually(f"stack {stack} converges", is_converged, DEPLOYED_WITHIN_S, pause_s=0.25)
 

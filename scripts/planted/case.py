@@ -51,7 +51,7 @@ class Sign(Struct, frozen=True, forbid_unknown_fields=True, repr_omit_defaults=T
 class Step(Struct, frozen=True, forbid_unknown_fields=True):
     """One action in a case. Exactly one field is set."""
 
-    wait: Sign | Literal["converged"] | None = None
+    wait: Sign | Literal["healthy"] | None = None
     update: dict[str, dict[str, Any] | None] = field(default_factory=dict)
     """Deploy again, with these keys of these services replaced; null removes a service."""
     kill: str = ""

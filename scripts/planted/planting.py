@@ -113,7 +113,7 @@ def _take(made: Cluster, case: Case, services: Services, step: Step) -> None:
 def _await_convergence(made: Cluster, case: Case) -> None:
     def has_converged() -> bool:
         stack = made.agents[0].get(f"/v1/stacks/{case.stack}")
-        if stack["state"] != "converged":
+        if stack["state"] != "healthy":
             raise NotYet([(each["name"], each["state"], each["problem"]) for each in stack["services"]])
         return True
 

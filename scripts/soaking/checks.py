@@ -56,7 +56,7 @@ def unrest(cluster: Cluster) -> list[str]:
     found += [
         f"{service['name']} is {service['state']}: {service.get('problem')}"
         for service in stack["services"]
-        if service["state"] not in ("converged", "running")
+        if service["state"] not in ("healthy", "running")
     ]
     closer_looks = (_containers, _remains, _probes, _ports)
     return found or [each for look in closer_looks for each in look(cluster)]

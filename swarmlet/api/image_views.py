@@ -20,6 +20,7 @@ from swarmlet.model.access import Permission, Principal
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import CLUSTER_REGISTRY, ImageManifest, is_pushed, owning_stack
+from swarmlet.model.releases.archives import RELEASE_REPOSITORY
 
 
 class VisibleImages:
@@ -53,7 +54,7 @@ class VisibleImages:
     def list(self, stack: str | None) -> Iterator[ImageView]:
         """Yield the tags, except those of attached artifacts, and the images in use that have no tag."""
         for repository, manifests in sorted(self._state.image_manifests.items()):
-            if stack in (None, owning_stack(repository)):
+            if repository != RELEASE_REPOSITORY and stack in (None, owning_stack(repository)):
                 tags = sorted(self._state.image_tags.get(repository, {}).items())
                 named = [(tag.value.digest, name) for name, tag in tags if not name.startswith("sha256-")]
                 untagged = {digest for digest in manifests if (repository, digest) in self._users} - dict(named).keys()

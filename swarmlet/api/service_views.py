@@ -72,20 +72,20 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         and is_done
         and not _has_misplaced_tasks(snapshot, service, current)
     ):
-        state, problem = ServiceState.CONVERGED, placement.message if _on_draining_node(snapshot, running) else ""
+        state, problem = ServiceState.HEALTHY, placement.message if _on_draining_node(snapshot, running) else ""
     else:
         state = (
-            ServiceState.STUCK if problem and _is_failing(snapshot, current, placement) else ServiceState.PROGRESSING
+            ServiceState.FAILING if problem and _is_failing(snapshot, current, placement) else ServiceState.PROGRESSING
         )
     looping = sum(status.crash_looping for status in map(snapshot.task_status, current) if status)
-    if looping and not job and state is ServiceState.CONVERGED:
+    if looping and not job and state is ServiceState.HEALTHY:
         problem = f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
     template = service.spec.template
     notes = (
         describe_node_inconsistencies(snapshot.observed, service, current, snapshot.http_ports),
         describe_nodes_pinned_by_volumes(snapshot, service),
     )
-    return ServiceView.from_sources(
+    view = ServiceView.from_sources(
         service,
         name=service.spec.name,
         image=template.image,
@@ -105,6 +105,30 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         unplaceable=unplaceable_views(placement),
         rollout=rollout,
     )
+    view.status = _name_status(view)
+    return view
+
+
+def _name_status(view: ServiceView) -> str:
+    """Return the word by which every interface shows a service's state."""
+    rollout, is_job = view.rollout, view.mode.endswith("-job")
+    if view.crash_looping:
+        return "crash loop"
+    if view.state is ServiceState.FAILING:
+        return "failing"
+    if rollout is not None and rollout.awaits_resume:
+        return "paused" if rollout.state == RolloutState.PAUSED else "awaiting promotion"
+    if rollout is not None and rollout.state == RolloutState.RUNNING:
+        return "rolling back" if rollout.rollback else "updating" if rollout.number > 1 else "starting"
+    if view.state is ServiceState.PROGRESSING:
+        if is_job:
+            return "running"
+        return "degraded" if rollout is not None and view.ready < view.wanted else "updating"
+    if view.problem:
+        return "warning"
+    if is_job:
+        return "succeeded" if view.wanted else "scheduled"
+    return "asleep" if view.asleep else "healthy" if view.wanted else "stopped"
 
 
 def unplaceable_views(problem: ServiceProblem) -> list[UnplaceableTasksView]:
@@ -258,16 +282,16 @@ def job_progress(state: ClusterState, service: Service) -> JobProgress:
     policy = service.spec.job
     assert policy is not None, f"{service.id} is not a job"
     if policy.schedule:
-        return JobProgress(0, 0, ServiceState.CONVERGED)
+        return JobProgress(0, 0, ServiceState.HEALTHY)
     run = job_run_awaited_by_deploy(state, service)
     if run is None:
         return JobProgress(policy.completions, 0, None)
     match run.state:
         case RunState.SUCCEEDED:
-            return JobProgress(run.completions, run.succeeded, ServiceState.CONVERGED)
+            return JobProgress(run.completions, run.succeeded, ServiceState.HEALTHY)
         case RunState.FAILED | RunState.CANCELLED:
             why = f"run {run.number} {'has' if run.state is RunState.FAILED else 'was'} {run.state}: {run.reason}"
-            return JobProgress(run.completions, run.succeeded, ServiceState.STUCK, why)
+            return JobProgress(run.completions, run.succeeded, ServiceState.FAILING, why)
         case RunState.PENDING | RunState.RUNNING:
             return JobProgress(run.completions, run.succeeded, None)
 

@@ -26,9 +26,10 @@ WATCHING: ContextVar[bool] = ContextVar("--watch", default=False)
 IMAGE_DIGEST = re.compile(r"(@sha256:[0-9a-f]{12})[0-9a-f]{52}")
 """Tables show only the start of the digest in an image name, except with `-o wide`."""
 STATE_STYLES = {
-    "alive": "green", "up": "green", "converged": "green", "healthy": "green", "ready": "green", "running": "green",
+    "alive": "green", "up": "green", "healthy": "green", "ready": "green", "running": "green", "succeeded": "green",
     "suspect": "yellow", "progressing": "yellow", "backoff": "yellow", "pulling": "yellow", "starting": "yellow",
-    "dead": "red", "down": "red", "stuck": "red", "unhealthy": "red", "left": "dim", "stopped": "dim", "exited": "dim",
+    "updating": "yellow", "degraded": "yellow", "warning": "yellow", "left": "dim", "stopped": "dim", "exited": "dim",
+    "dead": "red", "down": "red", "failing": "red", "crash loop": "red", "unhealthy": "red",
 }  # fmt: skip
 
 

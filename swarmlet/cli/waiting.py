@@ -112,14 +112,14 @@ def wait_converged(
         progress.update("  ".join(_format_progress(service, problems) for service in services))
         for service in services:
             _check_rollout_continues(service, expected_revisions.setdefault(service.id, service.revision))
-        if all(service.state is ServiceState.CONVERGED for service in services):
+        if all(service.state is ServiceState.HEALTHY for service in services):
             return view
         stuck_since = (stuck_since or progress.elapsed_s) if _is_stuck(services) else None
         if stuck_since is not None and progress.elapsed_s - stuck_since >= STUCK_TIMEOUT_S:
             break
     # The message must make clear that the cluster keeps trying after the command exits.
     reasons = "; ".join(
-        _format_unconverged_reason(service) for service in services if service.state is not ServiceState.CONVERGED
+        _format_unconverged_reason(service) for service in services if service.state is not ServiceState.HEALTHY
     )
     raise NotConverged(f"not healthy after {progress.elapsed_s:.0f} s, still retrying: {reasons}")
 
@@ -149,7 +149,7 @@ def _is_stuck(services: list[ServiceView]) -> bool:
     """
     if any(service.stopping for service in services):
         return False
-    stuck = [service for service in services if service.state is ServiceState.STUCK]
+    stuck = [service for service in services if service.state is ServiceState.FAILING]
     return any(service.rollout is None or not service.rollout.auto_rollback for service in stuck)
 
 

@@ -65,7 +65,7 @@ def test_a_revision_that_is_rolled_back_fails_the_command_with_its_reason(
 ) -> None:
     """This also holds if the response did not name the revision, as for a restart."""
     peer.services = [
-        *[a_service(ServiceState.STUCK, auto_rollback=True)] * 10,
+        *[a_service(ServiceState.FAILING, auto_rollback=True)] * 10,
         a_service(
             ServiceState.PROGRESSING, OLD, rollback=True, reverts=NEW, reason="back to revision 1: 1 new task failed"
         ),
@@ -76,7 +76,7 @@ def test_a_revision_that_is_rolled_back_fails_the_command_with_its_reason(
 
 
 def test_stuck_rollout_without_rollback_fails_the_command(peer: OneStack) -> None:
-    peer.services = [a_service(ServiceState.STUCK)]
+    peer.services = [a_service(ServiceState.FAILING)]
 
     with pytest.raises(NotConverged, match="0 of 3 new tasks ready, exits at once"):
         wait()
@@ -84,14 +84,14 @@ def test_stuck_rollout_without_rollback_fails_the_command(peer: OneStack) -> Non
 
 def test_stuck_service_is_waited_for_while_tasks_are_stopping(peer: OneStack) -> None:
     """Its host port is about to be free."""
-    stuck = a_service(ServiceState.STUCK).model_copy(update={"stopping": 1})
-    peer.services = [*[stuck] * 20, a_service(ServiceState.CONVERGED)]
+    stuck = a_service(ServiceState.FAILING).model_copy(update={"stopping": 1})
+    peer.services = [*[stuck] * 20, a_service(ServiceState.HEALTHY)]
 
     assert wait()
 
 
 def test_concurrent_deploy_is_reported(peer: OneStack) -> None:
-    peer.services = [a_service(ServiceState.CONVERGED, OLD)]
+    peer.services = [a_service(ServiceState.HEALTHY, OLD)]
 
     with pytest.raises(NotConverged, match="superseded by another deployment"):
         wait()
@@ -114,6 +114,6 @@ def test_rollout_that_waits_for_the_user_fails_and_names_the_resume_command(
 
 
 def test_converged_service_is_returned(peer: OneStack) -> None:
-    peer.services = [a_service(ServiceState.PROGRESSING), a_service(ServiceState.CONVERGED)]
+    peer.services = [a_service(ServiceState.PROGRESSING), a_service(ServiceState.HEALTHY)]
 
-    assert [service.state for service in wait()] == [ServiceState.CONVERGED]
+    assert [service.state for service in wait()] == [ServiceState.HEALTHY]

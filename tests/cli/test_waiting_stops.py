@@ -18,7 +18,7 @@ from tests.cli.cli_builders import JsonServer, a_task, cli_pointed_at
 
 SCALED = ServiceView(
     id="shop.web", stack="shop", name="web", image="web:1", mode="replicated", wanted=0, ready=0, outdated=0,
-    revision="r", ports=[], state=ServiceState.CONVERGED,
+    revision="r", ports=[], state=ServiceState.HEALTHY,
 )  # fmt: skip
 
 

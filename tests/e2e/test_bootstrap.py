@@ -234,3 +234,8 @@ def test_user_data_contains_the_exact_script_and_fits_ec2(client: ApiClient, cur
 
     assert yaml.safe_load(document)["write_files"][0]["content"] == render_setup_script(*arguments)
     assert len(document.encode()) < 16_000
+
+
+@pytest.mark.usefixtures("current")
+def test_releases_are_not_listed_as_images(client: ApiClient) -> None:
+    assert RELEASE_REPOSITORY not in {image.repository for image in client.latest.images.list()}

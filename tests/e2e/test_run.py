@@ -55,7 +55,7 @@ def test_output_is_streamed_the_task_gets_no_traffic_and_ctrl_c_stops_it(shop: C
             assert running.stdout is not None and running.stdout.readline() == "begun\n"
             eventually("it is ready", lambda: [task for task in one_off_tasks(shop) if task["ready"]], 60)
             service = agent.get(f"/v1/services/{WEB}")
-            assert (service["state"], service["ready"]) == ("converged", 1)
+            assert (service["state"], service["ready"]) == ("healthy", 1)
             assert {each["task"] for each in agent.get("/v1/traffic")["items"]} == {replica["id"]}
             running.send_signal(signal.SIGINT)
             assert running.wait(60) == 130

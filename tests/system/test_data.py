@@ -61,7 +61,7 @@ def test_a_service_never_starts_on_an_empty_copy_of_its_volume(three_hosts: Clus
         eventually(f"it says {text!r}", lambda: text in asked.get(f"/v1/services/{DB}")["problem"], 90)
 
     def check_rows(version: str) -> None:
-        eventually("it is converged", lambda: asked.get(f"/v1/services/{DB}")["state"] == "converged", 120)
+        eventually("it is converged", lambda: asked.get(f"/v1/services/{DB}")["state"] == "healthy", 120)
         assert [task["node"] for task in tasks()] == [home.name]
         assert asked.cli("exec", DB, "sh", "-c", "cat /data/rows; echo $VERSION").stdout.split() == ["monday", version]
 

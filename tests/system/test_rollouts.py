@@ -99,7 +99,7 @@ def test_a_version_that_fails_is_rolled_back_and_its_deploy_says_so(three_hosts:
 
     with three_hosts.under_load(50) as load:
         done = roll.deploy("2", "echo cannot start; exit 7")
-        eventually("the old version is whole again", lambda: roll.service()["state"] == "converged", 30)
+        eventually("the old version is whole again", lambda: roll.service()["state"] == "healthy", 30)
 
     assert done.returncode == 1
     assert "rolled back to revision 1" in done.stderr
@@ -188,7 +188,7 @@ def test_stop_first_starts_no_new_task_before_its_old_one_is_gone(three_hosts: C
             nonlocal most
             tasks = three_hosts.tasks(WEB, everything=True)
             most = max(most, sum(task["phase"] in ("starting", "running", "stopping") for task in tasks))
-            return bool(roll.service()["state"] == "converged")
+            return bool(roll.service()["state"] == "healthy")
 
         eventually("the new version runs", done, 60)
 

@@ -16,7 +16,7 @@ from swarmlet.api.schema.stacks import DeployRequest
 
 def wait_until_converged(client: ApiClient, stack: str, timeout_s: float = 120) -> None:
     deadline = time.monotonic() + timeout_s
-    while (view := client.latest.stacks.get(stack)).state is not ServiceState.CONVERGED:
+    while (view := client.latest.stacks.get(stack)).state is not ServiceState.HEALTHY:
         if time.monotonic() > deadline:
             sys.exit(f"{stack} is {view.state}: {[service.problem for service in view.services]}")
         time.sleep(0.2)

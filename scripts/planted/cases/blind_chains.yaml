@@ -23,7 +23,7 @@ bad-option-stops-store-api-front:
   blames: store
   ask: front
   services: {store: {image: "redis:7-alpine", deploy: *replaced}, api: *api, front: *front}
-  steps: [wait: converged, update: {store: {command: [--maxmemory-policy, allkeys-lur]}}]
+  steps: [wait: healthy, update: {store: {command: [--maxmemory-policy, allkeys-lur]}}]
   proof:
     - {service: store, restarts: 2, log: FATAL CONFIG}
     - {service: api, ready: false}
@@ -35,7 +35,7 @@ store-scaled-to-zero-api-front:
   blames: store
   ask: front
   services: {store: {image: "redis:7-alpine"}, api: *api, front: *front}
-  steps: [wait: converged, update: {store: {deploy: {replicas: 0}}}]
+  steps: [wait: healthy, update: {store: {deploy: {replicas: 0}}}]
   proof: [{service: api, ready: false, log: redis.exceptions}, {service: front, ready: false}]
 
 store-at-maxmemory-api-front:
@@ -45,7 +45,7 @@ store-at-maxmemory-api-front:
   ask: front
   services: {store: {image: "redis:7-alpine", command: [--maxmemory, 4mb]}, api: *api, front: *front}
   steps:
-    - wait: converged
+    - wait: healthy
     - update: {import: {sh: "redis-cli -h store setrange catalogue 8000000 x; exec sleep 1d"}}
   proof: [{service: api, ready: false, log: maxmemory}, {service: front, ready: false}]
 
@@ -58,7 +58,7 @@ store-cannot-save-api:
     store: {image: "redis:7-alpine", command: [--save, "1 1", --dir, /srv], tmpfs: ["/srv:size=1m"]}
     api: *api
   steps:
-    - wait: converged
+    - wait: healthy
     - update: {import: {sh: "head -c 3M /dev/urandom | redis-cli -h store -x set photo; exec sleep 1d"}}
   proof: [{service: store, log: No space left}, {service: api, ready: false, log: MISCONF}]
 
@@ -115,5 +115,5 @@ api-lost-a-variable-front:
         pathlib.Path("/tmp/index.html").write_text(os.getenv("REGION").upper())
         os.execlp("busybox", "httpd", "-f", "-p", "8000", "-h", "/tmp")
     front: *front
-  steps: [wait: converged, update: {api: {environment: {ZONE: north}}}]
+  steps: [wait: healthy, update: {api: {environment: {ZONE: north}}}]
   proof: [{service: api, restarts: 2, log: NoneType}, {service: front, ready: false}]

@@ -84,18 +84,18 @@ scaled-to-zero-and-unused:
 scaled-down:
   kind: healthy
   services: {api: {<<: *small, deploy: {replicas: 3}}}
-  steps: [wait: converged, update: {api: {deploy: {replicas: 1}}}]
+  steps: [wait: healthy, update: {api: {deploy: {replicas: 1}}}]
 
 one-old-restart:
   kind: healthy
   services: {api: {sh: 'for n in $(seq 9999); do echo "round $n"; sleep 1; done'}}
-  steps: [wait: converged, kill: api]
+  steps: [wait: healthy, kill: api]
   proof: [{service: api, restarts: 1, log: round 35}]
 
 updated:
   kind: healthy
   services: {web: *site}
-  steps: [wait: converged, update: {web: {environment: {RELEASE: "2"}}}]
+  steps: [wait: healthy, update: {web: {environment: {RELEASE: "2"}}}]
   proof: [{service: web, phase: stopped}]
 
 mended-by-an-update:

@@ -146,7 +146,7 @@ stop-signal-ignored:
   blames: worker
   services:
     worker: {command: [sleep, infinity], stop_grace_period: 2s}
-  steps: [wait: converged, update: {worker: {environment: {RELEASE: "2"}}}]
+  steps: [wait: healthy, update: {worker: {environment: {RELEASE: "2"}}}]
   proof: [{service: worker, phase: stopped, exit_code: 137}]
 
 mistyped-directive:
@@ -159,7 +159,7 @@ mistyped-directive:
       command: [redis-server, /etc/cache.conf]
       healthcheck: {test: redis-cli ping}
       files: {/etc/cache.conf: "maxmemory 10mb\n"}
-  steps: [wait: converged, update: {cache: {files: {/etc/cache.conf: "max-memory 20mb\n"}}}]
+  steps: [wait: healthy, update: {cache: {files: {/etc/cache.conf: "max-memory 20mb\n"}}}]
   proof: [{service: cache, phase: stopped, exit_code: 1}]
 
 slow-upstream:

@@ -207,7 +207,7 @@ reports-take-all-connections-orders-edge:
   ask: edge
   services: {db: {<<: *postgres, command: [postgres, -c, max_connections=10]}, orders: *orders, edge: *edge}
   steps:
-    - wait: converged
+    - wait: healthy
     - update:
         reports:
           environment: *login
@@ -221,7 +221,7 @@ database-with-a-wrong-unit-orders-edge:
   ask: edge
   services: {db: {<<: *postgres, deploy: *replaced}, orders: *orders, edge: *edge}
   steps:
-    - wait: converged
+    - wait: healthy
     - update:
         db:
           command: [postgres, -c, config_file=/etc/db.conf]
@@ -242,7 +242,7 @@ orders-lacks-a-secret-edge:
       files: {/app/index.php: "<?php echo 'ok';"}
     edge: *edge
   steps:
-    - wait: converged
+    - wait: healthy
     - update:
         orders:
           files:
@@ -259,7 +259,7 @@ orders-lacks-its-worker-class-edge:
   services:
     orders: {command: [gunicorn, -b, ":8000", "wsgiref.simple_server:demo_app"], deploy: *replaced}
     edge: *edge
-  steps: [wait: converged, update: {orders: {environment: {GUNICORN_CMD_ARGS: -k uvicorn.workers.UvicornWorker}}}]
+  steps: [wait: healthy, update: {orders: {environment: {GUNICORN_CMD_ARGS: -k uvicorn.workers.UvicornWorker}}}]
   proof: [{service: orders, restarts: 2, log: uvicorn}, {service: edge, ready: false}]
 
 database-admits-only-others-orders-edge:
@@ -268,7 +268,7 @@ database-admits-only-others-orders-edge:
   blames: [db, orders]
   ask: edge
   services: {db: *postgres, orders: *orders, edge: *edge, backup: {sh: exec sleep 1d}}
-  steps: [wait: converged, update: {db: {x-swarmlet: {allow_from: [backup]}}}]
+  steps: [wait: healthy, update: {db: {x-swarmlet: {allow_from: [backup]}}}]
   proof: [{service: orders, ready: false, log: OperationalError}, {service: edge, ready: false}]
 
 broker-with-an-unknown-tag-celery:
@@ -305,7 +305,7 @@ prices-outgrows-its-memory-orders-edge:
             return [prices]
         wsgiref.simple_server.make_server("", 8000, application).serve_forever()
     edge: *edge
-  steps: [wait: converged, update: {prices: {environment: {ARTICLES: "2000000"}}}]
+  steps: [wait: healthy, update: {prices: {environment: {ARTICLES: "2000000"}}}]
   proof: [{service: prices, restarts: 2}, {service: orders, ready: false}, {service: edge, ready: false}]
 
 vault-with-an-old-certificate-billing:

@@ -102,7 +102,7 @@ def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
     services = [service_view(snapshot, snapshot.state.services[id_].value) for id_ in own]
     states = {view.state for view in services}
     state = next(
-        (worst for worst in (ServiceState.STUCK, ServiceState.PROGRESSING) if worst in states), ServiceState.CONVERGED
+        (worst for worst in (ServiceState.FAILING, ServiceState.PROGRESSING) if worst in states), ServiceState.HEALTHY
     )
     return StackView.from_sources(stored.value, revision=stored.revision, state=state, services=services)
 

@@ -43,8 +43,7 @@ async def status(snapshot: ClusterSnapshot, request: web.Request) -> StatusView:
     with_problems = [
         view
         for view in services
-        if view.problem
-        and (view.state is not ServiceState.CONVERGED or view.crash_looping or view.mode.endswith("-job"))
+        if view.problem and (view.state is not ServiceState.HEALTHY or view.crash_looping or view.mode.endswith("-job"))
     ]
     service_problems = [f"{view.id}: {view.problem}" for view in with_problems]
     for stack in filter(principal.can_read, sorted(snapshot.state.stacks)):

@@ -91,10 +91,10 @@ class RolloutRequest(RequestModel):
 class ServiceState(StrEnum):
     """Whether a service has reached its desired state."""
 
-    CONVERGED = "converged"
+    HEALTHY = "healthy"
     """All desired tasks are ready, up to date and on suitable nodes, and no others are running."""
     PROGRESSING = "progressing"
-    STUCK = "stuck"
+    FAILING = "failing"
     """The service cannot make progress; `problem` gives the reason. Retries continue."""
 
 
@@ -180,6 +180,13 @@ class ServiceView(ApiModel):
     revision: str
     ports: list[PortView]
     state: ServiceState
+    status: str = ""
+    """The state in more detail, as the CLI and the dashboard show it.
+
+    A healthy service is `healthy`, `warning`, `asleep` or `stopped`, and a job `succeeded` or `scheduled`. A
+    progressing one is `starting`, `updating`, `rolling back`, `paused`, `awaiting promotion` or `degraded`, and a job
+    `running`. A failing one is `failing`. `crash loop` takes precedence over all of them.
+    """
     problem: str = ""
     verdict: str = ""
     """The most frequent failure cause among its tasks."""

@@ -69,7 +69,7 @@ async def test_scheduled_job_converges_immediately_and_shows_its_next_run(tmp_pa
         stack = await the_stack(client)
 
     assert job.runs == [] and job.next_at is not None
-    assert stack.state == "converged"
+    assert stack.state == "healthy"
 
 
 async def test_schedule_problem_appears_in_the_status(tmp_path: Path) -> None:
@@ -83,7 +83,7 @@ async def test_schedule_problem_appears_in_the_status(tmp_path: Path) -> None:
 
     assert job.problem == "the clock is behind"
     assert status.problems == ["shop.work: the clock is behind"]
-    assert stack.state == "converged"
+    assert stack.state == "healthy"
 
 
 async def test_redeployed_earlier_revision_converges_after_running_again(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ async def test_redeployed_earlier_revision_converges_after_running_again(tmp_pat
         for text in (ONCE, ONCE.replace("work:1", "work:2")):
             await deploy(client, peer, text)
             await end_runs(peer)
-        assert (await the_stack(client)).state == "converged"
+        assert (await the_stack(client)).state == "healthy"
         assert (await client.put("/v1/stacks/shop", data=ONCE, headers=YAML)).status == 200
         before = await the_stack(client)
         await the_leader_looks(peer)
@@ -99,7 +99,7 @@ async def test_redeployed_earlier_revision_converges_after_running_again(tmp_pat
         await end_runs(peer)
         after = await the_stack(client)
 
-    assert [each.state for each in (before, meanwhile, after)] == ["progressing", "progressing", "converged"]
+    assert [each.state for each in (before, meanwhile, after)] == ["progressing", "progressing", "healthy"]
 
 
 async def test_run_starts_once_per_idempotency_token_and_can_be_cancelled(tmp_path: Path) -> None:

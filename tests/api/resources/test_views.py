@@ -97,7 +97,8 @@ async def test_a_service_has_converged_when_every_wanted_task_is_ready() -> None
 
     (view,) = await service_views(a_moment(tasks, [a_status(task) for task in tasks]))
 
-    assert (view.state, view.ready, view.wanted, view.problem) == (ServiceState.CONVERGED, 2, 2, "")
+    assert (view.state, view.ready, view.wanted, view.problem) == (ServiceState.HEALTHY, 2, 2, "")
+    assert view.status == "healthy"
 
 
 async def test_a_task_on_a_suspected_node_does_not_count_as_ready() -> None:
@@ -124,7 +125,7 @@ async def test_task_that_exited_successfully_counts_as_converged() -> None:
         a_moment([task], [a_status(task, Phase.EXITED, Health.UNKNOWN, exit_code=0)], replicas=1)
     )
 
-    assert view.state is ServiceState.CONVERGED
+    assert view.state is ServiceState.HEALTHY
 
 
 async def test_failed_task_that_is_not_restarted_makes_a_service_stuck() -> None:
@@ -133,7 +134,7 @@ async def test_failed_task_that_is_not_restarted_makes_a_service_stuck() -> None
 
     (view,) = await service_views(a_moment([task], [failed], replicas=1))
 
-    assert (view.state, view.ready, view.problem) == (ServiceState.STUCK, 0, "exited with status 3")
+    assert (view.state, view.ready, view.problem) == (ServiceState.FAILING, 0, "exited with status 3")
 
 
 async def test_a_global_service_wants_a_task_on_every_node_that_is_up() -> None:
@@ -147,7 +148,7 @@ async def test_a_service_that_cant_be_placed_is_stuck_and_says_why_per_node() ->
 
     (view,) = await service_views(a_moment([], [], problems={WEB: problem}))
 
-    assert view.state is ServiceState.STUCK
+    assert view.state is ServiceState.FAILING
     assert view.per_node == {"host-n1": "needs 4 GiB"}
 
 
@@ -158,7 +159,7 @@ async def test_converged_service_shows_no_placement_problems() -> None:
 
     (view,) = await service_views(a_moment([task], [a_status(task)], replicas=1, problems={WEB: problem}))
 
-    assert (view.state, view.problem, view.per_node) == (ServiceState.CONVERGED, "", {})
+    assert (view.state, view.problem, view.per_node) == (ServiceState.HEALTHY, "", {})
 
 
 @pytest.mark.parametrize("phase", [Phase.PENDING, Phase.PULLING])
@@ -168,7 +169,7 @@ async def test_failed_image_pull_makes_a_service_stuck_even_while_retrying(phase
 
     (view,) = await service_views(a_moment([task], [status], replicas=1))
 
-    assert (view.state, view.problem) == (ServiceState.STUCK, "no such image")
+    assert (view.state, view.problem) == (ServiceState.FAILING, "no such image")
 
 
 async def test_an_image_that_is_being_fetched_for_the_first_time_is_progress() -> None:
@@ -185,7 +186,7 @@ async def test_a_crash_loop_makes_a_service_stuck() -> None:
 
     (view,) = await service_views(a_moment([task], [looping], replicas=1))
 
-    assert (view.state, view.problem) == (ServiceState.STUCK, "exited with status 1")
+    assert (view.state, view.problem) == (ServiceState.FAILING, "exited with status 1")
 
 
 def test_a_task_of_a_dead_node_has_an_unknown_phase() -> None:
@@ -256,7 +257,7 @@ async def test_serving_tasks_of_any_revision_count_as_ready() -> None:
         ((), ServiceState.PROGRESSING, ""),
         (
             (Mount(kind=MountKind.VOLUME, target="/data", source="web_data"),),
-            ServiceState.CONVERGED,
+            ServiceState.HEALTHY,
             "stays on host-n1, which its placement excludes: its data is there",
         ),
     ],
@@ -309,7 +310,7 @@ async def test_a_crash_loop_is_a_problem_also_while_the_task_is_ready() -> None:
 
     (view,) = await service_views(a_moment([task], [a_status(task, crash_looping=True)], replicas=1))
 
-    assert (view.state, view.crash_looping) == (ServiceState.CONVERGED, 1)
+    assert (view.state, view.status, view.crash_looping) == (ServiceState.HEALTHY, "crash loop", 1)
     assert "crash loop: see 'swarmlet diagnose hello.web'" in view.problem
 
 

@@ -27,14 +27,14 @@ def table(raw_peer: Callable[..., RawPeer], monkeypatch: pytest.MonkeyPatch) -> 
 def a_job(name: str, tasks: int) -> ServiceView:
     return ServiceView(
         id=f"shop.{name}", stack="shop", name=name, image="job:1", mode="replicated-job", wanted=tasks, ready=tasks,
-        outdated=0, revision="r", ports=[], state=ServiceState.CONVERGED,
+        outdated=0, revision="r", ports=[], state=ServiceState.HEALTHY, status="succeeded" if tasks else "scheduled",
     )  # fmt: skip
 
 
-def test_job_is_shown_as_done_or_scheduled(table: Table) -> None:
+def test_job_is_shown_as_succeeded_or_scheduled(table: Table) -> None:
     ended, waiting = table("service ls", Listing[ServiceView](revision=3, items=[a_job("once", 2), a_job("daily", 0)]))
 
-    assert ended[:3] == ["shop.once", "done", "2/2"]
+    assert ended[:3] == ["shop.once", "succeeded", "2/2"]
     assert waiting[:2] == ["shop.daily", "scheduled"] and "0/0" not in waiting
 
 

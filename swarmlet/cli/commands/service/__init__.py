@@ -41,9 +41,8 @@ def list_services(
     """List services with their ready tasks and problems."""
     show_table(
         connect().services.list(stack),
-        "service=id state ready mode image ports problem | updated outdated revision",
+        "service=id state=status ready mode image ports problem | updated outdated revision",
         empty="no service is deployed: run 'swarmlet deploy STACK -f compose.yaml'",
-        state=_state_text,
         ready=lambda service: "" if is_idle_scheduled_job(service) else f"{service.ready}/{service.wanted}",
         ports=lambda service: " ".join(map(str, service.ports)),
         problem=lambda service: "; ".join(
@@ -53,15 +52,6 @@ def list_services(
             ]
         ),
     )
-
-
-def _state_text(service: schema.ServiceView) -> str:
-    """Format a service's state, showing a converged job as 'scheduled' or 'done' and a sleeping service as 'asleep'."""
-    if is_job(service) and service.state == schema.ServiceState.CONVERGED:
-        return "scheduled" if is_idle_scheduled_job(service) else "done"
-    if service.asleep and service.state == schema.ServiceState.CONVERGED:
-        return "asleep"
-    return service.state
 
 
 @app.command()

@@ -3,7 +3,7 @@ import { execFileSync } from "node:child_process";
 import { test } from "node:test";
 import type { FailureCauseView, GrantView, NodeView, PlanView, ServiceView } from "../src/api/schema";
 import { formatBytes, formatRelative, quote, shortenImage } from "../src/logic/format";
-import { nodeHealth, serviceHealth } from "../src/logic/health";
+import { nodeHealth } from "../src/logic/health";
 import { ANY_STACK, hasPermission } from "../src/logic/permissions";
 import { isSamePlan } from "../src/logic/plans";
 import { listProblems } from "../src/logic/problems";
@@ -56,11 +56,6 @@ test("links lead to the address and port that serve an application", () => {
   equal(routeUrl(route, { http_port: 80, https_port: 8443 }), "https://a.example:8443/api");
   equal(routeUrl(route, { http_port: 80, https_port: 0 }), "http://a.example/api");
   equal(routeUrl({ ...route, host: "*.example" }, { http_port: 80, https_port: 443 }), undefined);
-});
-
-test("a service that is ready between crashes is not healthy", () => {
-  const service = { state: "converged", mode: "replicated", wanted: 1, ready: 1 } as ServiceView;
-  deepEqual([service, { ...service, crash_looping: 1 }].map(serviceHealth), ["healthy", "crash loop"]);
 });
 
 test("a node that still holds a volume is not drained", () => {

@@ -17,23 +17,6 @@ export const toneOf = (state: string): Tone => TONES.get(state) ?? "neutral";
 export const urgencyOf = (state: string) => ({ bad: 0, warn: 1, busy: 2, good: 3, neutral: 3 })[toneOf(state)];
 export const isJob = (service: ServiceView) => service.mode.endsWith("-job");
 
-export function serviceHealth(service: ServiceView): string {
-  const { rollout } = service;
-  if (service.crash_looping) return "crash loop";
-  if (service.state === "stuck") return "failing";
-  if (rollout?.state === "paused") return "paused";
-  if (rollout?.awaits_resume) return "awaiting promotion";
-  if (rollout?.state === "running")
-    return rollout.rollback ? "rolling back" : rollout.number > 1 ? "updating" : "starting";
-  if (service.state === "progressing") {
-    if (isJob(service)) return "running";
-    return rollout && service.ready < service.wanted ? "degraded" : "updating";
-  }
-  if (service.problem) return "warning";
-  if (isJob(service)) return service.wanted ? "succeeded" : "scheduled";
-  return service.asleep ? "asleep" : service.wanted ? "healthy" : "stopped";
-}
-
 export function taskHealth(task: TaskView): string {
   if (task.ready) return "ready";
   if (task.phase === "exited") return task.exit_code === 0 ? "succeeded" : "failed";

@@ -1,7 +1,7 @@
 /** The whole cluster on one page, and the same for one stack. Neither loads any tasks. */
 import { Loaded, Page, Tabs, Card } from "../components/layout";
 import { Bar } from "../components/values";
-import { serviceHealth, urgencyOf } from "../logic/health";
+import { urgencyOf } from "../logic/health";
 import { Diagnosis } from "../panels/Diagnosis";
 import { Logs } from "../panels/Logs";
 import { Metrics } from "../panels/Metrics";
@@ -16,7 +16,7 @@ export function OverviewPage() {
   const services = useApi("/v1/services");
   const nodes = useApi(can("read") && "/v1/nodes");
   const items = services.data?.items;
-  const states = items?.map(serviceHealth).filter((state) => state !== "stopped");
+  const states = items?.map((service) => service.status).filter((state) => state !== "stopped");
   const cluster = status.value.data;
   return (
     <Page title="Overview" actions={<DeployLink />}>
@@ -52,10 +52,16 @@ function Tile({ label, count, total = 0 }: { label: string; count?: number; tota
   );
 }
 
+export const StacksPage = () => (
+  <Page title="Stacks" actions={<DeployLink />}>
+    <Services services={useApi("/v1/services")} />
+  </Page>
+);
+
 export function StackPage({ id }: { id: string }) {
   const services = useApi("/v1/services", { stack: id });
   return (
-    <Page title={id} parent={<a href="#/">Overview</a>} actions={<DeployLink stack={id} />}>
+    <Page title={id} parent={<a href="#/stacks">Stacks</a>} actions={<DeployLink stack={id} />}>
       <Tabs
         tabs={{
           Services: <Services services={services} />,

@@ -7,7 +7,7 @@ import { Card, Facts, Loaded, Notice, Page, Tabs } from "../components/layout";
 import { Table } from "../components/Table";
 import { ImageName, Link, Links, Time } from "../components/values";
 import { stackOf } from "../logic/format";
-import { isJob, serviceHealth } from "../logic/health";
+import { isJob } from "../logic/health";
 import { Crashes } from "../panels/Crashes";
 import { Diagnosis } from "../panels/Diagnosis";
 import { Logs } from "../panels/Logs";
@@ -27,7 +27,7 @@ export function ServicePage({ id }: { id: string }) {
     <Page
       title={id}
       parent={<Link to="stacks" id={stackOf(id)} />}
-      state={data && serviceHealth(data)}
+      state={data?.status}
       actions={data && <Actions service={data} />}
     >
       <Loaded from={resource}>

@@ -3,7 +3,7 @@ import { useState } from "preact/hooks";
 import type { NodeView, ServiceView } from "../api/schema";
 import { Card, Notice } from "../components/layout";
 import { Prose, Time } from "../components/values";
-import { nodeHealth, serviceHealth } from "../logic/health";
+import { nodeHealth } from "../logic/health";
 import { listProblems } from "../logic/problems";
 import { status } from "../state/cluster";
 import { useSampledApi } from "../state/resource";
@@ -13,7 +13,7 @@ const DIAGNOSIS_INTERVAL_MS = 30_000;
 
 export function Problems({ services, nodes }: { services: ServiceView[]; nodes: NodeView[] }) {
   // Diagnosing the whole cluster makes every node read logs.
-  const symptoms = [...services.map((service) => serviceHealth(service) + !service.verdict), ...nodes.map(nodeHealth)];
+  const symptoms = [...services.map((service) => service.status + !service.verdict), ...nodes.map(nodeHealth)];
   const diagnosis = useSampledApi("/v1/diagnose", DIAGNOSIS_INTERVAL_MS, symptoms.join());
   const [showsAll, setShowsAll] = useState(false);
   const problems = listProblems(diagnosis.data?.findings ?? [], status.value.data?.problems ?? [], services, nodes);

@@ -5,7 +5,7 @@ import { Card, Loaded } from "../components/layout";
 import { badgeColumn, linkColumn, Table, timeColumn } from "../components/Table";
 import { Bar, ExternalLink, ImageName, Link } from "../components/values";
 import { UNKNOWN } from "../logic/format";
-import { isJob, serviceHealth, toneOf, urgencyOf } from "../logic/health";
+import { isJob, toneOf, urgencyOf } from "../logic/health";
 import { portUrl, routeUrl } from "../logic/urls";
 import { useApi, type Resource } from "../state/resource";
 
@@ -16,12 +16,12 @@ export function Services({ services }: { services: Resource<{ items: ServiceView
       <Loaded from={services}>
         {({ items }) => (
           <Table<ServiceView>
-            rows={[...items].sort((a, b) => urgencyOf(serviceHealth(a)) - urgencyOf(serviceHealth(b)))}
+            rows={[...items].sort((a, b) => urgencyOf(a.status) - urgencyOf(b.status))}
             empty="Nothing is deployed yet. Deploy a Compose file here or from its directory."
             command="swarmlet deploy"
             columns={[
               linkColumn("Service", "services", (service) => service.id),
-              badgeColumn("Status", serviceHealth),
+              badgeColumn("Status", (service) => service.status),
               { title: "Ready", value: (service) => service.ready, cell: (service) => <Readiness service={service} /> },
               { title: "Endpoints", cell: (service) => <Endpoints service={service} ingress={ingress} /> },
               { title: "Image", value: (service) => service.image, cell: ({ image }) => <ImageName image={image} /> },
@@ -43,7 +43,7 @@ export function Readiness({ service }: { service: ServiceView }) {
   if (isJob(service) && !service.wanted) return <span class="muted">{UNKNOWN}</span>;
   return (
     <span class="readiness">
-      <Bar share={service.ready / service.wanted} tone={toneOf(serviceHealth(service))} />
+      <Bar share={service.ready / service.wanted} tone={toneOf(service.status)} />
       {service.ready}/{service.wanted}
     </span>
   );

@@ -25,7 +25,7 @@ export function Shell({ user }: { user: string }) {
   }, [path, id]);
   return (
     <div class={connection.value.staleSince ? "shell stale" : "shell"}>
-      <Sidebar user={user} current={path} />
+      <Sidebar user={user} current={SECTIONS.find((section) => section.path === path)?.parent ?? path} />
       <main class="column" tabIndex={-1}>
         <div class="banner">
           <Notice tone="bad" text={readOnlyReason.value} />

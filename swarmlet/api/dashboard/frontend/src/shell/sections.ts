@@ -8,7 +8,7 @@ import { ImagePage, ImagesPage } from "../pages/Images";
 import { IngressPage } from "../pages/Ingress";
 import { JobsPage, RunPage } from "../pages/Jobs";
 import { NodePage, NodesPage } from "../pages/Nodes";
-import { MetricsPage, OverviewPage, StackPage } from "../pages/Overview";
+import { MetricsPage, OverviewPage, StackPage, StacksPage } from "../pages/Overview";
 import { ServicePage } from "../pages/Service";
 import { VolumePage, VolumesPage } from "../pages/Volumes";
 
@@ -18,12 +18,15 @@ interface Section {
   detail?: ComponentType<{ id: string }>;
   /** Its entry in the navigation. */
   title?: keyof typeof ICONS;
+  /** The path of the entry to highlight, for a page without its own. */
+  parent?: string;
   /** The cluster-wide permission without which that entry is hidden. */
   needs?: Permission;
 }
 
 export const SECTIONS: Section[] = [
   { path: "", title: "Overview", page: OverviewPage },
+  { path: "stacks", title: "Stacks", page: StacksPage, detail: StackPage },
   { path: "nodes", title: "Nodes", page: NodesPage, detail: NodePage, needs: "read" },
   { path: "volumes", title: "Volumes", page: VolumesPage, detail: VolumePage },
   { path: "images", title: "Images", page: ImagesPage, detail: ImagePage },
@@ -33,15 +36,15 @@ export const SECTIONS: Section[] = [
   { path: "alerts", title: "Alerts", page: AlertsPage },
   { path: "events", title: "Events", page: EventsPage },
   { path: "audit", title: "Audit", page: AuditPage, needs: "operate" },
-  { path: "deploy", page: DeployPage },
-  { path: "stacks", detail: StackPage },
-  { path: "services", detail: ServicePage },
-  { path: "runs", detail: RunPage },
+  { path: "deploy", page: DeployPage, parent: "stacks" },
+  { path: "services", detail: ServicePage, parent: "stacks" },
+  { path: "runs", detail: RunPage, parent: "jobs" },
 ];
 
 /** SVG paths on a grid of 24 by 24. */
 export const ICONS = {
   Overview: "M4 4h6v6H4zM14 4h6v6h-6zM4 14h6v6H4zM14 14h6v6h-6z",
+  Stacks: "m12 3 9 5-9 5-9-5zM3 12l9 5 9-5M3 16l9 5 9-5",
   Nodes: "M3 4h18v6H3zM3 14h18v6H3zM7 7h.1M7 17h.1",
   Volumes: "M4 6a8 3 0 0 0 16 0A8 3 0 0 0 4 6v12a8 3 0 0 0 16 0V6M4 12a8 3 0 0 0 16 0",
   Images: "m12 3 8 4v10l-8 4-8-4V7zM4 7l8 4 8-4M12 11v10",
