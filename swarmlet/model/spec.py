@@ -400,6 +400,11 @@ class TaskTemplate(FrozenModel):
     """Random, so that the public revision hash reveals nothing about secrets in the template (see `stacks.deploy`)."""
 
     @property
+    def writes_data(self) -> bool:
+        """Whether it has a writable volume or host path. The image may declare further volumes."""
+        return any(mount.volume_class is not None and not mount.read_only for mount in self.mounts)
+
+    @property
     def needs_lease(self) -> bool:
         """Whether the task runs only while its node holds a lease for it (see `exclusive`)."""
         return self.exclusive or any(mount.needs_lease for mount in self.mounts)

@@ -15,7 +15,7 @@ from swarmlet.model.ids import NodeId, RevisionHash, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Endpoint, Health, Phase, TaskStatus
 from swarmlet.model.service.container import ContainerOptions, NetworkMode, PullPolicy
-from swarmlet.model.spec import CommandProbe, HealthCheck, ImageHealthCheck, PublishedPort
+from swarmlet.model.spec import CommandProbe, HealthCheck, ImageHealthCheck, Mount, MountKind, PublishedPort
 from swarmlet.node.coalesced_calls import FRESH_S, SharedImagePuller
 from swarmlet.node.loop import NoContainerYet, NodeReconciler, NothingToRetry, UnknownTask
 from swarmlet.node.runtime.interface import ContainerId, ContainerSpec, ContainerState, ExecResult, ImageUnavailable
@@ -145,6 +145,35 @@ async def test_an_assigned_task_runs_with_its_environment() -> None:
         assert container.spec.template.environment == written | {"ID": "3@alpha"}
         assert container.spec.name == "swarmlet-demo.web-t1"
         assert (T1, status) in node.published
+
+
+DATA = Mount(kind=MountKind.VOLUME, source="demo_data", target="/data")
+
+
+@pytest.mark.parametrize(
+    ("mounts", "image_volumes", "changes", "host_name"),
+    [
+        ((DATA,), (), {}, "web-3"),
+        ((Mount(kind=MountKind.VOLUME, target="/anonymous"),), (), {}, "web-3"),
+        ((Mount(kind=MountKind.BIND, source="/srv/data", target="/data"),), (), {}, "web-3"),
+        ((), ("/data",), {}, "web-3"),
+        ((DATA,), (), {"slot": 0}, "web-alpha"),
+        ((DATA,), (), {"run": "r1", "is_one_off": True}, ""),
+        ((DATA.model_copy(update={"read_only": True}), Mount(kind=MountKind.TMPFS, target="/tmp")), (), {}, ""),
+    ],
+)
+async def test_only_a_replica_with_data_gets_a_lasting_host_name(
+    mounts: tuple[Mount, ...], image_volumes: tuple[str, ...], changes: dict[str, object], host_name: str
+) -> None:
+    async with a_node() as node:
+        task = a_task(slot=3)
+        node.runtime.image_volumes[task.template.image] = image_volumes
+        template = task.template.model_copy(update={"mounts": mounts})
+        node.loop.set_desired_tasks([task.model_copy(update={"template": template, **changes})])
+        await node.until_phase(Phase.RUNNING)
+
+        [container] = node.runtime.containers.values()
+        assert container.spec.replica_host_name == host_name
 
 
 async def test_task_changes_are_counted() -> None:

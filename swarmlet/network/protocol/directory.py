@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import AddressValueError, IPv4Address, IPv4Network
 from typing import NamedTuple
 
+from swarmlet.model.host_names import host_name_prefix
 from swarmlet.model.ids import ServiceId
 from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, RoutedEndpoint, RoutesByPort
 
@@ -97,7 +98,12 @@ class ServiceDirectory:
         for service in (service for service in ordered if service.hostname):
             for network in service.networks:
                 self._by_network_name.setdefault((network, service.hostname), []).append(service)
-        self._with_hostname_template = [service for service in ordered if "{{" in service.hostname]
+        self._host_name_prefixes = [
+            (service.hostname.partition("{{")[0] if service.hostname else host_name_prefix(service.names[1]), service)
+            for service in ordered
+            if "{{" in service.hostname or not service.hostname
+        ]
+        """The services whose tasks have host names of their own, each with the start of those names."""
 
     def service_of_task_ip(self, address: str) -> ServiceEntry | None:
         """Return the service of the local task with this IP, or None if it is unknown.
@@ -144,8 +150,8 @@ class ServiceDirectory:
                 for service in self._joined_candidates(parts[1], parts[2], client):
                     if self.may_reach(client, service):
                         return parts[3], service
-            task = TASK_ID.fullmatch(short)
-            for service in self._services.values() if task else self._with_hostname_template:
+            named = (service for prefix, service in self._host_name_prefixes if short.startswith(prefix))
+            for service in self._services.values() if TASK_ID.fullmatch(short) else _own_stack_first(named, client):
                 for endpoint in list_task_endpoints(service, routes) if self.may_reach(client, service) else ():
                     own_names = endpoint.task, f"{'_'.join(service.names)}.{endpoint.slot}.{endpoint.task}"
                     if short in own_names or short == endpoint.hostname != "":

@@ -54,7 +54,7 @@ class RoutedEndpoint(NamedTuple):
     """When it became ready, in seconds by its node's clock. 0 if unready, and for published ports."""
     weight: float = 1.0
     hostname: str = ""
-    """The task's lowercase host name, if it comes from a template."""
+    """The task's lowercase host name, unless all tasks of its service share one."""
 
 
 class BalancingOptions(NamedTuple):

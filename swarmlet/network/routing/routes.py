@@ -26,6 +26,7 @@ from typing import NamedTuple
 from msgspec import Struct, field
 
 from swarmlet.model.change_tracking import ChangeTracker
+from swarmlet.model.host_names import replica_host_name
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId, service_id
 from swarmlet.model.objects import ADDRESSES, SUBNETS, DesiredTaskState, Task
 from swarmlet.model.observed import ZONE_LABEL, Health, Liveness, ObservedState, Phase, TaskStatus
@@ -365,17 +366,23 @@ def _build_service_ip_route(
                 targets = {ANY_PORT: Address(status.address, ANY_PORT)}
             is_doubtful = observed.liveness(task.node) is not Liveness.ALIVE
             own = _task_ip(task, status, state, observed)
+            hostname = _own_host_name(task, observed.nodes[task.node].name) if own else ""
             for port, target in targets.items():
                 here = target if task.node == local else None
                 routed = RoutedEndpoint(task.node, task.id, port, here, is_doubtful, own, task.slot if own else 0)
                 expects, ready_at = task.template.proxy_protocol, int(status.changed_at) if status.ready else 0
                 routed = routed._replace(is_unready=not status.ready, proxy_protocol_ports=expects, ready_at=ready_at)
-                if "{{" in (hostname := task.template.options.hostname):
-                    node_name = observed.nodes[task.node].name
-                    variables = build_task_variables(task.id, service, task.slot, task.node, node_name)
-                    routed = routed._replace(hostname=expand_placeholders(hostname, variables).lower())
-                endpoints.append(routed)
+                endpoints.append(routed._replace(hostname=hostname))
     return Route(service, tuple(endpoints), tuple(unreported))
+
+
+def _own_host_name(task: Task, node_name: str) -> str:
+    """Return the host name that resolves to this task alone, or "" if all tasks of its service share one."""
+    hostname = task.template.options.hostname
+    if not hostname:  # only the task's node knows whether its image has volumes, so every replica gets the record
+        return replica_host_name(task.service.partition(".")[2], task.slot, node_name)
+    variables = build_task_variables(task.id, task.service, task.slot, task.node, node_name)
+    return expand_placeholders(hostname, variables).lower() if "{{" in hostname else ""
 
 
 def _is_reachable_while_starting(task: Task, status: TaskStatus) -> bool:

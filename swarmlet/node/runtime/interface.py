@@ -116,6 +116,8 @@ class ContainerSpec(Struct, frozen=True):
     """
     files_dir: str = ""
     """Directory with the task's decrypted secrets and configs (`secret_files`), or empty."""
+    replica_host_name: str = ""
+    """The default host name of a replica with data (`model.host_names`). Empty for other tasks."""
 
 
 class Container(Struct, frozen=True):

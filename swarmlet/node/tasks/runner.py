@@ -14,7 +14,9 @@ from typing import Protocol, assert_never
 
 import structlog
 from msgspec import Struct
+from msgspec.structs import replace
 
+from swarmlet.model.host_names import replica_host_name
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase, TaskStatus
@@ -314,6 +316,10 @@ class TaskRunner:
             network=context.network(task.service),
             files_dir=await context.provide_files(task),
         )
+        # Tasks without data may overlap with their successors, and so must not share a name with them.
+        if (template.writes_data or described.volumes) and not task.run:
+            name = replica_host_name(task.service.partition(".")[2], task.slot, context.node_name)
+            spec = replace(spec, replica_host_name=name)
         if context.volumes is not None:
             spec = await context.volumes.prepare(task, spec, described.volumes)
         return events.ContainerCreated(await context.devices.create(spec, task.devices), check)

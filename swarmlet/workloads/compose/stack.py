@@ -45,6 +45,7 @@ from swarmlet.workloads.compose.validation import (
     Services,
     check_conflicting_keys,
     check_fixed_addresses,
+    check_host_names,
     check_pods,
     resolve_allowed_callers,
     resolve_dependencies,
@@ -214,6 +215,7 @@ def _parse_stack_services(
         name: service.spec_with_dependencies(depends_on[name], (name, DependencyCondition.COMPLETED) in conditions)
         for name, service in active.items()
     }
+    check_host_names(active, reading)
     check_pods(active, specs.values(), reading)
     return parsed, specs, builds
 

@@ -359,6 +359,17 @@ def check_fixed_addresses(services: Services, reading: ParseContext) -> None:
                 attachment.report_error("ipv4_address", message)
 
 
+def check_host_names(services: Services, reading: ParseContext) -> None:
+    """Warn about a service that is named like another service's replica, which would resolve that name to itself."""
+    for name, service in services.items():
+        owner, _, slot = name.rpartition("-")
+        if owner in services and slot.isdecimal():
+            spec = services[owner].spec
+            if 0 < int(slot) <= spec.replicas and not spec.template.options.hostname:
+                message = f"this is also the host name of a replica of '{owner}' if that has data: set 'hostname' there"
+                reading.warn(service.keys.node, message)
+
+
 def check_pods(services: Services, specs: Iterable[ServiceSpec], reading: ParseContext) -> None:
     """Record an error for each service that conflicts with the other members of its pod."""
     for problem in find_pod_problems(specs):

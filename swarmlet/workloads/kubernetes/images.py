@@ -2,12 +2,12 @@
 
 from posixpath import normpath
 
+from swarmlet.model.host_names import short_hash
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import is_pushed
 from swarmlet.model.spec import Mount, MountKind, ServiceSpec
 from swarmlet.workloads.kubernetes.document import BREAKS, OPENS
 from swarmlet.workloads.kubernetes.facts import UNINSPECTED, ClusterFacts
-from swarmlet.workloads.kubernetes.names import short_hash
 from swarmlet.workloads.kubernetes.pod_groups import PodMember
 
 

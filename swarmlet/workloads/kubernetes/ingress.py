@@ -6,11 +6,11 @@ omitted, and so are the routes that would then receive their requests: `/` must 
 
 from collections.abc import Mapping, Sequence
 
+from swarmlet.model.host_names import short_hash
 from swarmlet.model.ids import is_ip_address
 from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, PlainHttpMode, SharedMiddleware
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.workloads.kubernetes.document import BREAKS, DIFFERS, OPENS, Document, omit_empty
-from swarmlet.workloads.kubernetes.names import short_hash
 from swarmlet.workloads.kubernetes.pod_groups import PodMember
 from swarmlet.workloads.kubernetes.services import build_service
 

@@ -11,10 +11,10 @@ requires both to match, like Debian's cron, whereas Kubernetes accepts either.
 
 import json
 
+from swarmlet.model.host_names import short_hash
 from swarmlet.model.service.job import ConcurrencyPolicy, JobPolicy
 from swarmlet.model.spec import RestartCondition, ServiceMode
 from swarmlet.workloads.kubernetes.document import BREAKS, Document, ExportNotes, ceil_seconds, omit_empty
-from swarmlet.workloads.kubernetes.names import short_hash
 from swarmlet.workloads.kubernetes.pod_groups import PodGroup, PodMember
 
 KUBERNETES_BACKOFF_S = 10.0

@@ -7,7 +7,6 @@ that or truncation causes a collision, the later name gets a hash suffix. The sa
 Objects carry Kubernetes' recommended labels, two of which select a service's pods.
 """
 
-import hashlib
 import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
@@ -15,15 +14,13 @@ from typing import Any
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from swarmlet.model.host_names import LABEL_CHARS_MAX, SERVICE_LABEL_CHARS_MAX, short_hash, to_dns_label
 from swarmlet.workloads.kubernetes.document import Document, omit_empty
 
 NAME_LABEL = "app.kubernetes.io/name"
 STACK_LABEL = "app.kubernetes.io/part-of"
 MANAGER_LABEL = "app.kubernetes.io/managed-by"
 REVISION_ANNOTATION = "swarmlet/revision"
-LENGTH_MAX = 63
-SUFFIX_CHARS_MAX = 16
-"""Characters reserved for the suffixes of derived names, such as `-published`."""
 _LABEL_KEY = re.compile(r"([a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
 _LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")
 
@@ -50,7 +47,7 @@ class KubernetesNames(Struct, frozen=True):
     def name_with_suffix(self, suffix: str) -> str:
         """Return a unique name for an auxiliary object of the service, such as `web-published`."""
         name = f"{self.name}-{suffix}"
-        return unique_dns_labels([name], LENGTH_MAX, self.taken)[name]
+        return unique_dns_labels([name], LABEL_CHARS_MAX, self.taken)[name]
 
     def metadata(self, name: str | None = None) -> Document:
         """Return an object's `metadata` with the standard labels. The name defaults to the service's."""
@@ -67,16 +64,8 @@ class KubernetesNames(Struct, frozen=True):
         return replace(self, name=self.pod) if self.pod else self
 
 
-def to_dns_label(text: str, length_max: int = LENGTH_MAX) -> str:
-    """Convert text to a DNS label that starts with a letter. Long names are truncated and get a hash suffix."""
-    plain = re.sub(r"[^a-z0-9-]+", "-", text.lower()).strip("-")
-    if not plain or not plain[0].isalpha():
-        plain = f"x-{plain}".rstrip("-")
-    return plain if len(plain) <= length_max else f"{plain[: length_max - 7].rstrip('-')}-{short_hash(text)}"
-
-
 def unique_dns_labels(
-    texts: Iterable[str], length_max: int = LENGTH_MAX - SUFFIX_CHARS_MAX, taken: Collection[str] = ()
+    texts: Iterable[str], length_max: int = SERVICE_LABEL_CHARS_MAX, taken: Collection[str] = ()
 ) -> Mapping[str, str]:
     """Map each text to a unique DNS label that is not in `taken`."""
     names: dict[str, str] = {}
@@ -110,8 +99,3 @@ def is_valid_label(key: str, value: str) -> bool:
 def is_valid_label_key(key: str) -> bool:
     """Return whether a string is a valid key for a Kubernetes label or annotation."""
     return _LABEL_KEY.fullmatch(key) is not None
-
-
-def short_hash(text: str) -> str:
-    """Return a six-character hash for making names unique."""
-    return hashlib.sha256(text.encode()).hexdigest()[:6]

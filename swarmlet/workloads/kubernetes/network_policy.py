@@ -6,13 +6,14 @@ In a NetworkPolicy an empty list of peers or ports means all of them, so a rule 
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from swarmlet.model.host_names import to_dns_label
 from swarmlet.model.ids import METADATA_NETWORKS, is_metadata_address
 from swarmlet.model.service.callers import AllowedSource
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.service.ingress import HttpRoute
 from swarmlet.model.spec import ServiceSpec, default_network_name
 from swarmlet.workloads.kubernetes.document import BREAKS, OPENS, Document, omit_empty
-from swarmlet.workloads.kubernetes.names import NAME_LABEL, STACK_LABEL, to_dns_label
+from swarmlet.workloads.kubernetes.names import NAME_LABEL, STACK_LABEL
 from swarmlet.workloads.kubernetes.pod_groups import PodGroup, PodMember
 from swarmlet.workloads.kubernetes.services import ALL_INTERFACES
 

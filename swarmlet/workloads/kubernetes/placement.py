@@ -2,9 +2,10 @@
 
 from collections.abc import Iterable
 
+from swarmlet.model.host_names import to_dns_label
 from swarmlet.model.service import placement as model
 from swarmlet.workloads.kubernetes.document import BREAKS, Document, ExportNotes, omit_empty
-from swarmlet.workloads.kubernetes.names import NAME_LABEL, STACK_LABEL, is_valid_label, to_dns_label
+from swarmlet.workloads.kubernetes.names import NAME_LABEL, STACK_LABEL, is_valid_label
 from swarmlet.workloads.kubernetes.pod_groups import PodMember
 
 HOSTNAME_LABEL = "kubernetes.io/hostname"

@@ -7,6 +7,7 @@ becomes both a readiness and a liveness probe. `x-swarmlet.readiness` becomes on
 import math
 import re
 
+from swarmlet.model.host_names import to_dns_label
 from swarmlet.model.placeholders import expand_placeholders
 from swarmlet.model.service.container import ContainerOptions, Logging, PullPolicy
 from swarmlet.model.spec import (
@@ -30,7 +31,7 @@ from swarmlet.workloads.kubernetes.document import (
 )
 from swarmlet.workloads.kubernetes.images import name_target_image
 from swarmlet.workloads.kubernetes.jobs import pod_restart_policy
-from swarmlet.workloads.kubernetes.names import REVISION_ANNOTATION, is_valid_label, is_valid_label_key, to_dns_label
+from swarmlet.workloads.kubernetes.names import REVISION_ANNOTATION, is_valid_label, is_valid_label_key
 from swarmlet.workloads.kubernetes.placement import build_scheduling_fields
 from swarmlet.workloads.kubernetes.pod_groups import PodGroup, PodMember
 from swarmlet.workloads.kubernetes.security import (
@@ -62,6 +63,12 @@ def build_pod_template(member: PodMember, group: PodGroup, mounts: list[Document
     annotations[REVISION_ANNOTATION] = template.revision()
     is_lost = options.hostname and ("{{" in options.hostname or kind == "StatefulSet")
     notes.add_if(is_lost, "hostname", "becomes the pod's name: check whether its data or peers depend on it", BREAKS)
+    keeps_default = kind == "StatefulSet" and names.pod in ("", names.name)
+    notes.add_if(
+        template.writes_data and not (options.hostname or keeps_default or group.is_job or group.runs_to_completion),
+        "hostname",
+        "becomes the pod's name, which differs from the replica's: check whether its data depends on it",
+    )
     hostname = to_dns_label(options.hostname) if options.hostname and not is_lost else None
     notes.add_if(
         hostname not in (None, options.hostname),

@@ -7,10 +7,11 @@ ports, which allows a stable IP.
 import re
 from collections.abc import Iterable, Mapping, Sequence
 
+from swarmlet.model.host_names import to_dns_label
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits
 from swarmlet.model.spec import WILDCARD_ADDRESSES, PublishedPort, ServiceMode, ServiceSpec
 from swarmlet.workloads.kubernetes.document import BREAKS, OPENS, Document
-from swarmlet.workloads.kubernetes.names import KubernetesNames, to_dns_label
+from swarmlet.workloads.kubernetes.names import KubernetesNames
 from swarmlet.workloads.kubernetes.pod_groups import PodMember
 
 ALL_INTERFACES = WILDCARD_ADDRESSES | {""}

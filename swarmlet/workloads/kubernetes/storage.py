@@ -6,13 +6,13 @@ from posixpath import normpath
 
 from msgspec import Struct, field
 
+from swarmlet.model.host_names import short_hash, to_dns_label
 from swarmlet.model.kubernetes import ExportedFile, ExportedVolume
 from swarmlet.model.service.job import ConcurrencyPolicy
 from swarmlet.model.spec import Mount, MountKind, ServiceMode, ServiceSpec, VolumeMode
 from swarmlet.model.volume_claims import SLOT_PLACEHOLDER, host_path_of, path_label
 from swarmlet.model.volumes import VolumeOptions
 from swarmlet.workloads.kubernetes.document import BREAKS, OPENS, Document, format_byte_quantity, omit_empty
-from swarmlet.workloads.kubernetes.names import short_hash, to_dns_label
 from swarmlet.workloads.kubernetes.pod_groups import PodGroup, PodMember
 from swarmlet.workloads.kubernetes.preparation import (
     DATA_DIRECTORY,

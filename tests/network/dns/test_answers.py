@@ -7,7 +7,7 @@ from dnslib import EDNS0, QTYPE, RCODE, RR, DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmlet.model.ids import NodeId, TaskId
+from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.network.dns.resolver import TTL_S, QueryAction, resolve_query, truncate_for_udp
 from swarmlet.network.protocol.directory import ServiceDirectory
 from swarmlet.network.protocol.table import ANY_PORT, PublishedAddress, Route, RoutedEndpoint
@@ -54,6 +54,19 @@ def test_task_names_resolve_to_task_addresses(name: str, addresses: list[str]) -
 
     assert reply.header.rcode == RCODE.NOERROR
     assert sorted(str(record.rdata) for record in reply.rr) == addresses
+
+
+def test_replica_resolves_by_its_lasting_host_name_in_the_clients_stack_first() -> None:
+    neighbor = DB._replace(id=ServiceId("blog.db"), address="10.211.0.77")
+    own, other = (task._replace(hostname="db-1") for task in TASKS[:2])
+    routes = {
+        PublishedAddress(DB.address, ANY_PORT): Route(DB.id, (own,)),
+        PublishedAddress(neighbor.address, ANY_PORT): Route(neighbor.id, (other,)),
+    }
+
+    found = resolve_query(DNSRecord.question("db-1").pack(), WEB, ServiceDirectory([WEB, DB, neighbor]), routes)
+
+    assert [str(record.rdata) for record in DNSRecord.parse(found).rr] == [own.own_address]
 
 
 @pytest.mark.parametrize("name", ["5f2e90a1c4d7", "shop_db.2.5f2e90a1c4d7", "Rep-2", "rep-2.shop_default"])

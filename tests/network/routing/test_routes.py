@@ -312,7 +312,7 @@ def test_service_ip_routes_any_port_to_ready_tasks() -> None:
 
     assert route.endpoints == (
         RoutedEndpoint(ALICE, one.id, ANY_PORT, Address("10.88.0.2", ANY_PORT)),
-        RoutedEndpoint(BOB, two.id, ANY_PORT, None, own_address="10.210.7.2", slot=1),
+        RoutedEndpoint(BOB, two.id, ANY_PORT, None, own_address="10.210.7.2", slot=1, hostname="web-1"),
     )
     here = RoutedEndpoint(ALICE, one.id, 5432, Address("10.88.0.2", 5432))
     assert route_for_port(route, 5432).endpoints[0] == here
@@ -324,7 +324,8 @@ def test_service_ip_routes_any_port_to_ready_tasks() -> None:
 def test_host_name_template_is_expanded_for_each_endpoint() -> None:
     template = TEMPLATE.model_copy(update={"options": ContainerOptions(hostname="Rep-{{.Task.Slot}}")})
     task = a_task("t1", BOB, template)
-    state = a_state(a_service("web", template), task, ServiceIp(address="10.211.0.5", service=WEB))
+    given = ServiceIp(address="10.211.0.5", service=WEB), Subnet(subnet="10.210.7.0", node=BOB)
+    state = a_state(a_service("web", template), task, *given)
     observed = observed_nodes({BOB: [a_status(task).model_copy(update={"address": "10.210.7.2"})]})
 
     table = RouteTable.from_state(state, observed, ALICE)
@@ -371,7 +372,7 @@ def test_host_network_task_is_reached_only_on_its_declared_ports() -> None:
     route = table.routes[PublishedAddress("10.211.0.5", ANY_PORT)]
 
     assert route_for_port(route, 8080).endpoints == (
-        RoutedEndpoint(ALICE, task.id, 8080, HERE, own_address="127.0.0.1", slot=1),
+        RoutedEndpoint(ALICE, task.id, 8080, HERE, own_address="127.0.0.1", slot=1, hostname="web-1"),
     )
     assert route_for_port(route, 22).endpoints == ()
 

@@ -10,12 +10,12 @@ from typing import Any
 import kubernetes_validate
 import yaml
 
+from swarmlet.model.host_names import LABEL_CHARS_MAX
 from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.model.spec import ServiceSpec, StackSpec
 from swarmlet.workloads.compose import ComposeInputs, ComposeSource, parse_stack
 from swarmlet.workloads.kubernetes import KubernetesExport, export_to_kubernetes, render_export_yaml
 from swarmlet.workloads.kubernetes.facts import ClusterFacts, ImageFacts
-from swarmlet.workloads.kubernetes.names import LENGTH_MAX
 from swarmlet.workloads.kubernetes.preparation import PROGRAMS
 from tests.workloads.compose.compose_builders import a_project_without_content
 
@@ -115,7 +115,7 @@ def check(found: KubernetesExport, versions: Sequence[str] = NEWEST) -> None:
     for document in found.documents:
         for version in versions:
             _validate(json.dumps(document), version)
-        assert len(document["metadata"]["name"]) <= LENGTH_MAX
+        assert len(document["metadata"]["name"]) <= LABEL_CHARS_MAX
         spec = document.get("spec", {})
         job = spec.get("jobTemplate", {}).get("spec", spec)
         template = job.get("template")

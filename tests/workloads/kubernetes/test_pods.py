@@ -175,6 +175,13 @@ def test_a_hostname_that_is_changed_is_noted() -> None:
     assert {name for note in together.notes for name in note.services if note.key == "hostname"} == {"b"}
 
 
+@pytest.mark.parametrize(("mode", "is_noted"), [("replicated", False), ("global", True)])
+def test_lasting_host_name_is_noted_unless_a_stateful_set_keeps_it(mode: str, is_noted: bool) -> None:
+    found = export_web(f"volumes: [/data]\ndeploy: {{mode: {mode}}}")
+
+    assert ("hostname" in untranslated_keys(found)) == is_noted
+
+
 def test_hostname_extra_hosts_and_dns_are_exported() -> None:
     found = export_web(
         "hostname: box\nextra_hosts: ['a:10.0.0.1', 'b:10.0.0.1', 'c:::1']\n"

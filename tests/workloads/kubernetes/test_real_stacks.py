@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.workloads.kubernetes.names import NAME_LABEL, to_dns_label
+from swarmlet.model.host_names import to_dns_label
+from swarmlet.workloads.kubernetes.names import NAME_LABEL
 from tests.workloads.kubernetes.kubernetes_builders import (
     REAL,
     VERSIONS,

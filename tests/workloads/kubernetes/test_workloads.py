@@ -4,8 +4,9 @@ import re
 
 import pytest
 
+from swarmlet.model.host_names import to_dns_label
 from swarmlet.workloads import kubernetes
-from swarmlet.workloads.kubernetes.names import config_map_keys, to_dns_label, unique_dns_labels
+from swarmlet.workloads.kubernetes.names import config_map_keys, unique_dns_labels
 from tests.workloads.kubernetes.kubernetes_builders import export_web, exported, kinds, only_manifest, untranslated_keys
 
 

@@ -19,6 +19,7 @@ from swarmlet.model.service.container import UNLIMITED, ContainerOptions, Device
 from swarmlet.model.spec import Mount, MountKind, Resources, TaskTemplate
 from swarmlet.node.runtime.interface import (
     LOG_BYTES_MAX,
+    LOOPBACK,
     NAME_SERVER_LABEL,
     ContainerSpec,
     identity_labels,
@@ -81,9 +82,8 @@ def container_payload(
             if template.options.network is NetworkMode.BRIDGE
             else _non_bridge_settings(template)
         ),
+        **_host_name_settings(spec),
     }
-    if template.options.network is NetworkMode.BRIDGE and Namespace.UTS not in template.options.host_namespaces:
-        payload.setdefault("hostname", spec.task)  # other nodes know this name, but not the container's ID
     if template.entrypoint is not None:
         payload["entrypoint"] = list(template.entrypoint)
     if template.command is not None:
@@ -99,7 +99,6 @@ def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any
     log_file = {"driver": "k8s-file", "size": options.logging.size_bytes_max or LOG_BYTES_MAX}
     wanted: dict[str, Any] = {
         "init": options.init,
-        "hostname": options.hostname,
         "dns_server": list(options.dns),
         "dns_search": list(options.dns_search),
         "dns_option": list(options.dns_options),
@@ -125,6 +124,17 @@ def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any
         **{f"{shared.value}ns": {"nsmode": "host"} for shared in options.host_namespaces},
     }
     return _drop_empty(wanted)
+
+
+def _host_name_settings(spec: ContainerSpec) -> dict[str, Any]:
+    """Return the settings that give a container its host name, and let it resolve that name."""
+    options = spec.template.options
+    name = options.hostname or spec.replica_host_name
+    if Namespace.UTS in options.host_namespaces:
+        return {}
+    if options.network is NetworkMode.HOST:
+        return {"hostname": name, "hostadd": [f"{name}:{LOOPBACK}"]} if name else {}
+    return {"hostname": name or spec.task}  # other nodes know the task's ID, but not the container's
 
 
 def dns_settings(spec: ContainerSpec) -> dict[str, Any]:

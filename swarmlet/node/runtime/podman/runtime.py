@@ -209,7 +209,8 @@ class PodmanRuntime:
             if "Networks" in payload and not spec.pod:
                 payload["sysctl"] = {**self._networks.sysctls(network), **payload.get("sysctl", {})}
             if spec.template.options.extra_hosts:
-                payload["hostadd"] = await self._networks.extra_hosts(spec.template.options, network)
+                extra_hosts = await self._networks.extra_hosts(spec.template.options, network)
+                payload["hostadd"] = [*extra_hosts, *payload.get("hostadd", ())]
             await self._volumes.ensure(mount for mount in spec.template.mounts if mount.target not in spec.volume_dirs)
             for target, directory in spec.volume_dirs.items():
                 template = spec.template.model_copy(update={"image": payload["image"]})

@@ -357,8 +357,9 @@ class NetworkingFields(ComposeMapping):
     external_links = ignored_key("have no effect, share an external network with the other stack")
     mac_address = ignored_key("has no effect, the engine assigns one to each container")
     hostname = key(_hostname_template, "")
-    """The container's host name, which other tasks in its networks resolve. Default: the task's ID.
+    """The container's host name, which other tasks in its networks resolve.
 
+    Default: `SERVICE-SLOT` for a [replica with data](../concepts/data.md#host-names), and otherwise the task's ID.
     Templates such as `{{.Task.Slot}}` are expanded, as in `environment`.
     """
     domainname = key(_kernel_name, "")

@@ -134,3 +134,10 @@ def test_same_port_number_can_be_tcp_and_udp() -> None:
 
     ports = [(port.target, port.published, port.protocol) for port in service.template.ports]
     assert ports == [(53, 53, "udp"), (53, 53, "tcp"), (5, None, "udp")]
+
+
+def test_service_named_like_a_replica_of_another_gets_a_warning() -> None:
+    (warning,) = parse_warnings("services: {db: {image: x}, db-1: {image: x}, db-2: {image: x}}")
+
+    assert "host name of a replica of 'db'" in str(warning)
+    assert not parse_warnings("services: {db: {image: x, hostname: main}, db-1: {image: x}}")

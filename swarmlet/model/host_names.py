@@ -1,0 +1,35 @@
+"""The host name that a replica with data keeps for life, since programs such as RabbitMQ name their data after it.
+
+The name is `SERVICE-SLOT`, or `SERVICE-NODE` in a global service. It leaves out the stack, so that data can be restored
+into another stack, and it equals the pod's name in an exported StatefulSet. Changing these rules orphans data.
+"""
+
+import hashlib
+import re
+
+LABEL_CHARS_MAX = 63
+SERVICE_LABEL_CHARS_MAX = 47
+"""Leaves room for a suffix."""
+
+
+def replica_host_name(service: str, slot: int, node_name: str) -> str:
+    """Return the lasting host name of a replica, given its service's name within the stack."""
+    return to_dns_label(f"{host_name_prefix(service)}{slot or node_name}")
+
+
+def host_name_prefix(service: str) -> str:
+    """Return the start that the host names of a service's replicas have in common."""
+    return f"{to_dns_label(service.lower(), SERVICE_LABEL_CHARS_MAX)}-"
+
+
+def to_dns_label(text: str, length_max: int = LABEL_CHARS_MAX) -> str:
+    """Convert text to a DNS label that starts with a letter. Long names are truncated and get a hash suffix."""
+    plain = re.sub(r"[^a-z0-9-]+", "-", text.lower()).strip("-")
+    if not plain or not plain[0].isalpha():
+        plain = f"x-{plain}".rstrip("-")
+    return plain if len(plain) <= length_max else f"{plain[: length_max - 7].rstrip('-')}-{short_hash(text)}"
+
+
+def short_hash(text: str) -> str:
+    """Return a six-character hash for making names unique."""
+    return hashlib.sha256(text.encode()).hexdigest()[:6]
