@@ -4,6 +4,9 @@ Each package derives its errors from `SwarmletError`. Errors carry data in attri
 `str(error)` is always one actionable line.
 """
 
+HEARTBEAT_PREFIX = "still waiting"
+"""Starts the lines on a command's standard error that are no errors."""
+
 
 class SwarmletError(Exception):
     """Base class for expected runtime errors, which callers should handle or show to the user."""

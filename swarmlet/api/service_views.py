@@ -18,6 +18,7 @@ from swarmlet.api.schema.services import (
     ServiceView,
     UnplaceableTasksView,
 )
+from swarmlet.api.service_progress import describe_progress
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.access import Permission, Principal
 from swarmlet.model.ids import ServiceId
@@ -98,6 +99,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         crash_looping=looping,
         stopping=sum(task.desired is DesiredTaskState.STOP and _still_runs(snapshot, task) for task in tasks),
         ports=port_views(template),
+        **({} if state is ServiceState.HEALTHY else describe_progress(snapshot, service, running)),
         state=state,
         problem="; ".join(filter(None, (problem, *notes))),
         verdict=_most_common_verdict(snapshot, running),

@@ -5,6 +5,7 @@ import typer
 from swarmlet.api.client import ApiClient
 from swarmlet.api.client.calls import ApiCall, T
 from swarmlet.cli.options import CONTEXT, DRY_RUN
+from swarmlet.cli.output import heartbeat
 
 
 class _DryRunClient(ApiClient):
@@ -21,4 +22,6 @@ class _DryRunClient(ApiClient):
 
 def connect() -> ApiClient:
     """Return an API client for the selected context; with `--dry-run`, a client that only plans writes."""
-    return (_DryRunClient if DRY_RUN.get() else ApiClient).from_environment(CONTEXT.get())
+    client = (_DryRunClient if DRY_RUN.get() else ApiClient).from_environment(CONTEXT.get())
+    client.while_waiting = heartbeat
+    return client

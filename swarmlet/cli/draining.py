@@ -1,16 +1,12 @@
 """Waiting for a node's drain, for `node drain` and `machine rm`."""
 
-import math
 import sys
 
 from swarmlet.api.client import ApiClient
 from swarmlet.api.schema import cluster as schema
 from swarmlet.cli.output import ProgressPrinter, format_task_count
-from swarmlet.cli.waiting import poll_until_timeout
+from swarmlet.cli.waiting import is_move_stalled, poll_until_timeout
 from swarmlet.errors import ActionFailed, escape_unprintable
-
-DRAIN_DEADLINE_MARGIN_S = 60.0
-"""Time allowed beyond a drain's deadline and the longest grace period, for the engine and status reports."""
 
 
 def wait_until_drained(
@@ -18,8 +14,7 @@ def wait_until_drained(
 ) -> None:
     """Wait until the node has no tasks, movable volumes or image blobs left.
 
-    Without a timeout, this waits for the drain's deadline plus the tasks' grace periods, or indefinitely if there is no
-    deadline.
+    Without a timeout, this waits until the drain's deadline, and beyond that as long as there is progress.
     """
     grace_s, left = 0.0, ""
     for view in poll_until_timeout(lambda: client.latest.nodes.get(node), timeout_s, progress):
@@ -40,8 +35,10 @@ def wait_until_drained(
             )
         progress.update(f"remaining: {left}")
         grace_s = max(grace_s, view.drain.stop_grace_s)
-        ended_by_s = math.inf if deadline_s is None else deadline_s + grace_s + DRAIN_DEADLINE_MARGIN_S
-        if timeout_s is None and not view.drain.moving_volumes and progress.elapsed_s > ended_by_s:
+        is_due = timeout_s is None and progress.elapsed_s > (deadline_s or 0) and not view.drain.moving_volumes
+        if is_due:
+            progress.measure("the deadline has passed")
+        if is_due and is_move_stalled(client, view.drain.left, progress, grace_s):
             break
     raise ActionFailed("NotDrained", f"{node} is not drained after {progress.elapsed_s:.0f} s, remaining: {left}")
 

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from swarmlet.api.client.registry.protocol import Progress, ignore_progress
-from swarmlet.cli.output import is_machine_readable
+from swarmlet.cli.heartbeat import HEARTBEAT
+from swarmlet.cli.output import heartbeat, is_machine_readable
 from swarmlet.model.quantities import format_size
 
 
@@ -14,7 +15,8 @@ from swarmlet.model.quantities import format_size
 def show_layer_progress() -> Iterator[Progress]:
     """Yield the progress callback for a push, a save or a load."""
     if is_machine_readable() or not sys.stderr.isatty():
-        yield ignore_progress if is_machine_readable() else _print_finished_layer
+        with heartbeat("transferring the image"):
+            yield ignore_progress if is_machine_readable() else _print_finished_layer
         return
     from rich import progress
     from rich.console import Console
@@ -22,7 +24,8 @@ def show_layer_progress() -> Iterator[Progress]:
     columns = (progress.TextColumn("{task.description}", markup=False), progress.BarColumn(), progress.DownloadColumn())
     rows: dict[str, progress.TaskID] = {}
     lock = threading.Lock()
-    with progress.Progress(*columns, console=Console(stderr=True), redirect_stdout=False) as bars:
+    bars = progress.Progress(progress.SpinnerColumn(), *columns, console=Console(stderr=True), redirect_stdout=False)
+    with HEARTBEAT.muted(), bars:
 
         def update(layer: str, step: str, done_bytes: int, total_bytes: int) -> None:
             with lock:
@@ -39,6 +42,7 @@ def shorten_digest(digest: str) -> str:
     return digest.removeprefix("sha256:")[:12]
 
 
-def _print_finished_layer(layer: str, step: str, _done_bytes: int, total_bytes: int) -> None:
+def _print_finished_layer(layer: str, step: str, done_bytes: int, total_bytes: int) -> None:
+    HEARTBEAT.status = f"{shorten_digest(layer)} {step} {format_size(done_bytes)} of {format_size(total_bytes)}"
     if step in ("sent", "saved"):
         sys.stderr.write(f"{shorten_digest(layer)} {step} {format_size(total_bytes)}\n")

@@ -8,14 +8,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from swarmlet.cli.output import is_machine_readable, print_record
+from swarmlet.cli.output import ProgressPrinter, heartbeat, is_machine_readable, print_record
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 
 if TYPE_CHECKING:
     from swarmlet.machines.install.service import StartedAgent
     from swarmlet.node.config import Config
 
-READY_TIMEOUT_S, POLL_S = 60.0, 0.03
+STALL_TIMEOUT_S, POLL_S = 60.0, 0.03
+STARTUP_CPU_S_MAX = 60
+"""An agent that uses more CPU time than this without responding is not starting, but spinning."""
 NameOption = Annotated[str, typer.Option(help="The node's name.", show_default="the hostname")]
 AddressOption = Annotated[
     str,
@@ -54,7 +56,8 @@ def finish_installation(config: "Config", start: bool, done: str, **fields: str)
     runs, pid = f"Start its agent: {command}", None
     if start:
         agent = start_agent(config)
-        _wait_until_ready(config, agent)
+        with heartbeat("the agent is starting"):
+            _wait_until_ready(config, agent)
         runs, pid = f"Its agent runs as a service (log: {agent.log}).", agent.pid
         if pid is not None:
             runs = f"Its agent runs as process {pid} (log: {agent.log}). After a reboot: {command}"
@@ -81,7 +84,7 @@ def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:
     """Wait until the agent knows the leader. Returns immediately if it has no Unix socket to query."""
     from swarmlet.api.client import ApiClient
 
-    deadline = time.monotonic() + READY_TIMEOUT_S
+    progress = ProgressPrinter()
     while config.api.unix is not None:
         try:
             if ApiClient(f"unix://{config.api.unix}").cluster.status().leader:
@@ -89,6 +92,9 @@ def _wait_until_ready(config: "Config", agent: "StartedAgent") -> None:
             problem = f"has found no leader: open port {config.address.port}, TCP and UDP, between the hosts"
         except SwarmletError:
             problem = "does not respond"
-        if agent.has_exited() or time.monotonic() > deadline:
+            if progress.stalled_s > STALL_TIMEOUT_S / 2:  # on a busy host, CPU time is the only sign of progress
+                progress.measure("cpu", min(round(agent.read_cpu_time_s()), STARTUP_CPU_S_MAX))
+        progress.measure(problem)
+        if agent.has_exited() or progress.stalled_s > STALL_TIMEOUT_S:
             raise ActionFailed("NotReady", f"this host is a member, but its agent {problem} (log: {agent.log})")
         time.sleep(POLL_S)

@@ -1,12 +1,17 @@
 """Command output: text and tables for users, or the same values as JSON or YAML for scripts."""
 
 import json
+import math
+import os
+import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
+from swarmlet.cli.heartbeat import HEARTBEAT
 from swarmlet.errors import escape_unprintable
 
 if TYPE_CHECKING:
@@ -14,6 +19,8 @@ if TYPE_CHECKING:
 
     from swarmlet.api.schema.services import ServiceView
     from swarmlet.api.schema.stacks import ServicePlanView
+
+AMOUNT_INTERVAL_S = 3.0
 
 
 class OutputFormat(StrEnum):
@@ -82,23 +89,82 @@ def print_text(text: str) -> None:
     print("\n".join(escape_unprintable(line.expandtabs()) for line in text.split("\n")))
 
 
+def heartbeat(status: str) -> AbstractContextManager[None]:
+    """Keep a block from being silent, unless a script reads standard error, where errors are JSON too."""
+    return nullcontext() if is_machine_readable() and not sys.stderr.isatty() else HEARTBEAT.during(status)
+
+
 class ProgressPrinter:
-    """A progress display that prints each new status with the elapsed time, except in machine-readable formats."""
+    """Shows the progress of a wait, except in machine-readable formats, and measures how long it has made none.
+
+    Progress is a status that has not been shown before, or a new record in `measure`. So a cycle is not progress.
+    """
 
     def __init__(self) -> None:
-        self._started = time.monotonic()
-        self._shown = ""
+        self.status = ""
+        """The last line that was shown."""
+        self.is_live = False
+        self._started = self._advanced_at = self._printed_at = time.monotonic()
+        self._rows: dict[str, tuple[str, bool]] = {}
+        self._printed_rows: dict[str, tuple[str, str]] = {}
+        self._records: dict[Hashable, float] = {}
 
     @property
     def elapsed_s(self) -> float:
         """Seconds since the progress display was created."""
         return time.monotonic() - self._started
 
+    @property
+    def stalled_s(self) -> float:
+        """Seconds since the last progress."""
+        return time.monotonic() - self._advanced_at
+
+    def measure(self, quantity: Hashable, value: float = 0) -> None:
+        """Count it as progress if a quantity is new, or higher than ever before."""
+        if value > self._records.get(quantity, -math.inf):
+            self._records[quantity], self._advanced_at = value, time.monotonic()
+
     def update(self, line: str) -> None:
         """Print a status line if it differs from the previous one."""
-        if line != self._shown and not is_machine_readable():
+        self.measure(line)
+        if line != self.status:
+            self._print(line)
+
+    def update_row(self, name: str, status: str, amount: str = "", *, is_done: bool = False) -> None:
+        """Show the status of one of several things: in place if the display is live, otherwise when it changes.
+
+        `amount` changes often, like a byte count, and gets a line of its own only every few seconds.
+        """
+        self._rows[name] = f"{status} {amount}".strip(), is_done
+        printed_status, printed_amount = self._printed_rows.get(name, (None, ""))
+        is_due = amount != printed_amount and time.monotonic() - self._printed_at >= AMOUNT_INTERVAL_S
+        if not self.is_live and (status != printed_status or is_due):
+            self._printed_rows[name] = status, amount
+            self._print(f"{name} {self._rows[name][0]}")
+
+    @contextmanager
+    def live(self) -> Iterator[None]:
+        """Update rows in place during a block, if there is a terminal. The block must not ask the user anything."""
+        is_terminal = sys.stdout.isatty() and sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
+        if self.is_live or not is_terminal or is_machine_readable():
+            yield
+            return
+        from swarmlet.cli.live_rows import create_live_display
+
+        self.is_live = True
+        try:
+            with HEARTBEAT.muted(), create_live_display(self._rows, lambda: self.elapsed_s):
+                yield
+        finally:
+            self.is_live, self._rows = False, {}
+
+    def _print(self, line: str) -> None:
+        self.status = HEARTBEAT.status = line
+        self._printed_at = time.monotonic()
+        if not is_machine_readable():
             print(f"{self.elapsed_s:6.1f} s  {escape_unprintable(line)}", flush=True)
-        self._shown = line
+            if sys.stdout.isatty() or not sys.stderr.isatty():  # else the user has not seen the line
+                HEARTBEAT.record_output()
 
 
 def format_age(since: float) -> str:

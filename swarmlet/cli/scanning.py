@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from swarmlet.api.schema.scans import ScanView
 
 SCAN_TIMEOUT_S = 1800.0
-"""The first scan downloads and unpacks the database."""
+"""How long a scan may show no change. The first one downloads and unpacks the database."""
 ROUNDS_MAX = 3
 """A new database or a moved tag may need another scan before the deploy is admitted."""
 SARIF_RATINGS = {
@@ -42,12 +42,13 @@ def wait_for_scan(client: ApiClient, image: str, *, may_request: bool = True) ->
         except ApiError as error:  # the scan's own reason explains these
             if error.problem.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
                 raise
-    shown = set[str]()
-    for view in poll_until_timeout(lambda: client.latest.scans.get(image), SCAN_TIMEOUT_S, ProgressPrinter()):
+    progress, shown = ProgressPrinter(), set[str]()
+    for view in poll_until_timeout(lambda: client.latest.scans.get(image), None, progress, SCAN_TIMEOUT_S):
         if view.status is not ScanStatus.PENDING:
             return view
         if view.reason not in shown:  # not on standard output, which may be an SBOM
             shown.add(view.reason)
+            progress.measure(view.reason)
             print(f"{image.partition('@')[0]}: {view.reason}", file=sys.stderr, flush=True)
     raise ActionFailed("ScanPending", f"the scan of {image} continues: see 'swarmlet image db inspect'")
 

@@ -22,7 +22,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import ProgressPrinter, format_age, print_document, print_result
-from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged
+from swarmlet.cli.waiting import DetachOption, TimeoutOption, wait_converged
 from swarmlet.errors import ActionFailed
 from swarmlet.model.secrets import VALUE_BYTES_MAX, SecretKind, secret_id, secret_owner_stack
 from swarmlet.model.signals import signal_name, signal_number
@@ -140,7 +140,7 @@ def rotate(
         str | None, typer.Option("--signal", help="Update the files in place and send this signal, such as HUP.")
     ] = None,
     detach: DetachOption = False,
-    timeout: TimeoutOption = TIMEOUT_S,
+    timeout: TimeoutOption = None,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Store a new version, then roll out or signal the services that mount it."""

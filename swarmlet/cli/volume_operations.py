@@ -15,7 +15,6 @@ from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 from swarmlet.model.quantities import format_size
 
-PROGRESS_INTERVAL_S = 1.0
 MANAGED_CLASSES = ("local", "replicated")
 VolumeArgument = Annotated[
     str, typer.Argument(metavar="VOLUME", help="The volume's name.", autocompletion=complete_names("volumes"))
@@ -37,14 +36,12 @@ class ByteCounter:
 
     def __init__(self, progress: ProgressPrinter, label: str) -> None:
         self._progress, self._label = progress, label
-        self._shown_s, self.total_bytes = progress.elapsed_s, 0
+        self.total_bytes = 0
 
     def count(self, chunk: bytes) -> bytes:
         """Count a chunk, and return it."""
         self.total_bytes += len(chunk)
-        if self._progress.elapsed_s - self._shown_s >= PROGRESS_INTERVAL_S:
-            self._shown_s = self._progress.elapsed_s
-            self._progress.update(f"{self._label} {format_size(self.total_bytes)}")
+        self._progress.update_row(self._label, "", format_size(self.total_bytes))
         return chunk
 
 

@@ -3,15 +3,18 @@
 A committed change proceeds whether or not a node responds, so a poll that fails during an agent restart or a leader
 election is retried.
 
+- A wait ends when it makes no progress, however long it has taken. Only an explicit `--timeout` is a fixed limit, and
+  it replaces that rule. A wait without either relies on the cluster to fail the operation.
 - A service change is followed to its end. The exit status is 0 only if every task of the requested revision became
   ready (or completed). A rollback, or a rollout that waits for an operator, is reported as a failure.
 - The wait for stopping tasks depends on their service's grace period, not on a fixed time. Tasks on unreachable nodes
   are not waited for.
 """
 
+import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Annotated, TypeVar
@@ -19,10 +22,13 @@ from typing import Annotated, TypeVar
 import typer
 
 from swarmlet.api.client import ApiClient, ApiError, is_transient_error
+from swarmlet.api.client.blocking import limit_slow_responses
+from swarmlet.api.schema.cluster import VotersView
 from swarmlet.api.schema.services import RolloutView, ServiceState, ServiceView, TaskView
 from swarmlet.api.schema.stacks import StackView
 from swarmlet.cli.arguments import declare_timeout, list_target_tasks
-from swarmlet.cli.output import ProgressPrinter, format_count, format_task_count, is_idle_scheduled_job
+from swarmlet.cli.output import ProgressPrinter, format_count, format_task_count, heartbeat
+from swarmlet.cli.service_progress import measure_services, show_services
 from swarmlet.errors import ActionFailed, SwarmletError
 
 POLL_S = 0.2
@@ -31,11 +37,9 @@ UNREACHABLE_TIMEOUT_S = 60.0
 PolledT = TypeVar("PolledT")
 ConvergingT = TypeVar("ConvergingT", StackView, ServiceView)
 STUCK_TIMEOUT_S = 8.0
-"""Stop waiting, and report the reason, once a change has been stuck for this long."""
-TIMEOUT_S = 120.0
-STARTUP_QUIET_S = 3.0
-"""Hide problems for this long, because they are normal while tasks start (nothing listens yet)."""
-TimeoutOption = Annotated[float, declare_timeout("How long to wait for the result.")]
+"""Stop waiting, and report the reason, once a service has been failing for this long and nothing else advances."""
+STALL_TIMEOUT_S = 120.0
+TimeoutOption = Annotated[float | None, declare_timeout("How long to wait. Default: as long as there is progress.")]
 DetachOption = Annotated[bool, typer.Option("--detach", "-d", help="Return as soon as the change is committed.")]
 TERMINAL_PHASES = ("stopped", "exited")
 STOP_MARGIN_S = 30.0
@@ -45,35 +49,36 @@ LOST_NODE_TIMEOUT_S = 10.0
 
 
 def poll_until_timeout(
-    poll: Callable[[], PolledT], timeout_s: float | None, progress: ProgressPrinter
+    poll: Callable[[], PolledT], timeout_s: float | None, progress: ProgressPrinter, stall_s: float = math.inf
 ) -> Iterator[PolledT]:
-    """Yield the result of `poll` repeatedly, at least once, until the timeout.
+    """Yield the result of `poll` repeatedly, at least once, and print heartbeats meanwhile.
 
-    The timeout counts from the creation of `progress`; None means no timeout. An error from `poll` is re-raised if it
-    is permanent or lasts too long.
+    An error from `poll` is re-raised if it is permanent or lasts too long.
+
+    Args:
+        poll: Requests the current state.
+        timeout_s: The user's limit, which counts from the creation of `progress`.
+        progress: The display to which the caller reports its progress.
+        stall_s: Without a timeout, stop after this long without progress.
     """
-    answered_s = progress.elapsed_s
-    while True:
-        try:
-            seen = poll()
-        except SwarmletError as error:
-            if (
-                not is_transient_error(error)
-                or progress.elapsed_s - answered_s >= UNREACHABLE_TIMEOUT_S
-                or _has_timed_out(timeout_s, progress)
-            ):
-                raise
-            progress.update(f"trying again: {error}")
-        else:
-            yield seen
-            answered_s = progress.elapsed_s
-            if _has_timed_out(timeout_s, progress):
-                return
-        time.sleep(POLL_S)
-
-
-def _has_timed_out(timeout_s: float | None, progress: ProgressPrinter) -> bool:
-    return timeout_s is not None and progress.elapsed_s >= timeout_s
+    answered_s, limit_s = progress.elapsed_s, math.inf if timeout_s is None else timeout_s
+    progress.measure(object())  # the time before this wait is no stall
+    with heartbeat(progress.status or "the cluster is working on it"):
+        while True:
+            try:
+                with limit_slow_responses(limit_s - progress.elapsed_s):
+                    seen = poll()
+            except SwarmletError as error:
+                is_over = progress.elapsed_s >= min(limit_s, answered_s + UNREACHABLE_TIMEOUT_S)
+                if is_over or not is_transient_error(error):
+                    raise
+                progress.update(f"trying again: {error}")
+            else:
+                yield seen
+                answered_s = progress.elapsed_s
+                if answered_s >= limit_s or (timeout_s is None and progress.stalled_s >= stall_s):
+                    return
+            time.sleep(POLL_S)
 
 
 class NotConverged(SwarmletError):
@@ -93,7 +98,7 @@ class PausedAtCanaryStep(NotConverged):
 
 def wait_converged(
     poll: Callable[[], ConvergingT],
-    timeout_s: float,
+    timeout_s: float | None,
     progress: ProgressPrinter,
     wanted: Mapping[str, str] | None = None,
 ) -> ConvergingT:
@@ -102,26 +107,50 @@ def wait_converged(
     `wanted` maps services to their expected revisions. Other services must keep the revision of the first poll.
 
     Raises:
-        NotConverged: On timeout, or if the rollout is stuck, paused, rolled back or superseded.
+        NotConverged: On timeout or lack of progress, or if the rollout is failing, paused, rolled back or superseded.
     """
     expected_revisions = dict(wanted or {})
     stuck_since: float | None = None
-    for view in poll_until_timeout(poll, timeout_s, progress):
-        services = view.services if isinstance(view, StackView) else [view]
-        problems = progress.elapsed_s >= STARTUP_QUIET_S
-        progress.update("  ".join(_format_progress(service, problems) for service in services))
-        for service in services:
-            _check_rollout_continues(service, expected_revisions.setdefault(service.id, service.revision))
-        if all(service.state is ServiceState.HEALTHY for service in services):
-            return view
-        stuck_since = (stuck_since or progress.elapsed_s) if _is_stuck(services) else None
-        if stuck_since is not None and progress.elapsed_s - stuck_since >= STUCK_TIMEOUT_S:
-            break
+    with progress.live():
+        for view in poll_until_timeout(poll, timeout_s, progress):
+            services = view.services if isinstance(view, StackView) else [view]
+            show_services(services, progress)
+            for service in services:
+                _check_rollout_continues(service, expected_revisions.setdefault(service.id, service.revision))
+            if all(service.state is ServiceState.HEALTHY for service in services):
+                return view
+            quiet_s = measure_services(services, progress)
+            stuck_since = (stuck_since or progress.elapsed_s) if _is_stuck(services) else None
+            if stuck_since is not None and min(progress.elapsed_s - stuck_since, progress.stalled_s) >= STUCK_TIMEOUT_S:
+                break
+            if timeout_s is None and progress.stalled_s >= STALL_TIMEOUT_S + quiet_s:
+                break
     # The message must make clear that the cluster keeps trying after the command exits.
     reasons = "; ".join(
         _format_unconverged_reason(service) for service in services if service.state is not ServiceState.HEALTHY
     )
     raise NotConverged(f"not healthy after {progress.elapsed_s:.0f} s, still retrying: {reasons}")
+
+
+def is_move_stalled(
+    client: ApiClient, services: Collection[str], progress: ProgressPrinter, grace_s: float = 0
+) -> bool:
+    """Return whether a move of tasks has stalled, given that their replacements may be pulling or starting."""
+    if progress.stalled_s < STALL_TIMEOUT_S / 2 + grace_s:  # most moves end before this costly request is needed
+        return False
+    try:
+        quiet_s = measure_services([view for view in client.latest.services.list() if view.id in services], progress)
+    except SwarmletError as error:
+        if not is_transient_error(error):
+            raise
+        return False
+    return progress.stalled_s >= STALL_TIMEOUT_S + quiet_s + grace_s
+
+
+def measure_voters(view: VotersView, progress: ProgressPrinter) -> None:
+    """Count it as progress if the voters change, or a member catches up with the log."""
+    for member in view.items:
+        progress.measure((member.id, member.votes), -math.inf if member.lag is None else -member.lag)
 
 
 @contextmanager
@@ -175,13 +204,6 @@ def _format_unconverged_reason(service: ServiceView) -> str:
     return f"{service.name}: {count}, {service.problem or 'still starting'}{reasons}"
 
 
-def _format_progress(service: ServiceView, problems: bool) -> str:
-    rest = f", {service.outdated} of an earlier revision" if service.outdated else ""
-    problem = f" ({service.problem})" if service.problem and problems else ""
-    count = "-" if is_idle_scheduled_job(service) else f"{service.ready}/{service.wanted}"
-    return f"{service.name} {count}{rest}{problem}"
-
-
 def wait_removed(client: ApiClient, stack: str, timeout_s: float | None, progress: ProgressPrinter) -> None:
     """Wait until all tasks of a removed stack have stopped."""
 
@@ -215,7 +237,7 @@ def wait_scaled_down(client: ApiClient, service: str, timeout_s: float | None, p
 def _wait_tasks_stopped(
     target: str, left: Callable[[], Sequence[TaskView]], timeout_s: float | None, progress: ProgressPrinter
 ) -> None:
-    started_s = heard_s = progress.elapsed_s
+    heard_s = progress.elapsed_s
     grace_s = 0.0
     for tasks in poll_until_timeout(left, timeout_s, progress):
         if not tasks:
@@ -230,7 +252,7 @@ def _wait_tasks_stopped(
         counts = Counter(task.service for task in tasks)
         summary = ", ".join(format_task_count(count, service) for service, count in sorted(counts.items()))
         progress.update(f"stopping: {summary} (grace period {grace_s:g} s)")
-        if timeout_s is None and progress.elapsed_s - started_s > grace_s + STOP_MARGIN_S:
+        if timeout_s is None and progress.stalled_s > grace_s + STOP_MARGIN_S:
             break
     summary = f"{target}: {format_count(len(tasks), 'task')} {'is' if len(tasks) == 1 else 'are'} still stopping"
     raise ActionFailed("StillStopping", f"{summary} after {progress.elapsed_s:.0f} s; see 'swarmlet ps --all {target}'")

@@ -9,6 +9,7 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.images.distribution.distributor import Distributor
 from swarmlet.images.distribution.maintenance import BlobMaintenance
+from swarmlet.images.pull_meter import PullMeter
 from swarmlet.images.store import BlobStore
 from swarmlet.images.upstream.preloaded import PreloadedImages
 from swarmlet.images.upstream.resolver import ImageResolver
@@ -34,6 +35,7 @@ class ImageServices:
         self.resolver = ImageResolver(self.distributor, vault)
         self.preloaded = PreloadedImages(self.distributor.calls)
         self.maintenance = BlobMaintenance(self.distributor)
+        self.pulls = PullMeter()
         self.inspected: dict[tuple[str, ...], ImageFacts] = {}
         """The cache of `inspect_image`, by the digests of an image's configuration and layers, oldest first."""
 

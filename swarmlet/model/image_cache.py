@@ -31,6 +31,11 @@ def image_name_hash(name: str) -> str:
     return _key(f"{tagged.rpartition(':')[0]}@{digest}" if at else tagged)
 
 
+def repository_hash(name: str) -> str:
+    """Return a short hash that is the same for all tags and digests of an image."""
+    return image_name_hash(_with_tag(name.partition("@")[0]).rpartition(":")[0])
+
+
 def pin_image_digest(name: str, digest: str) -> str:
     """Append a digest to an image name, unless the digest is empty or the name already has one."""
     return f"{_with_tag(name)}@{digest}" if digest and "@" not in name else name

@@ -24,6 +24,7 @@ from swarmlet.model.evidence import strip_terminal_escapes
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import Address as Address
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, TaskId, VolumeId
+from swarmlet.model.image_cache import repository_hash
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.service.placement import Constraint
 from swarmlet.model.spec import Resources
@@ -38,6 +39,7 @@ VOLUME_KEY_PREFIX = "volume/"
 NODE_PROBLEMS_KEY = "node_problems"
 HOST_PORTS_KEY = "host_ports"
 HOST_PATHS_KEY = "host_paths"
+PULLS_KEY = "pulls"
 POOL_DECISIONS_KEY = "pool_decisions"
 USES_KEY = "uses"
 STATE_HASHES_KEY = "state_hashes"
@@ -138,6 +140,8 @@ class TaskStatus(FrozenModel):
     """The ID that the image name resolved to. Empty if unknown."""
     image_digest: str = ""
     """Registry digest of the image. Empty if the image was already on the node or was requested by digest."""
+    pull_s: int = Field(default=0, ge=0, le=2**32)
+    """Time spent on its finished pulls, which does not count against a rollout's deadline."""
     missing_image: str = ""
     """The image's key (`image_cache.image_name_hash`) if the last pull failed."""
     never_ready: bool = False
@@ -315,6 +319,21 @@ class HostPathReport(FrozenModel):
     has_content: dict[str, bool] = Field(default_factory=dict)
 
 
+class PullProgress(FrozenModel):
+    """How much of an image a node has received. The node fails a pull that stalls."""
+
+    done_bytes: int = Field(ge=0, le=2**62)
+    total_bytes: int = Field(ge=0, le=2**62)
+    has_ended: bool = False
+    """An ended pull stays listed until its tasks have had time to report their next phase."""
+
+
+class NodePulls(FrozenModel):
+    """The pulls that go through a node's agent, by `image_cache.repository_hash`."""
+
+    items: dict[str, PullProgress] = Field(default_factory=dict)
+
+
 class ServiceUseCounts(FrozenModel):
     """Periodically updated counts of how often a node's clients have used each scale-to-zero service."""
 
@@ -407,6 +426,11 @@ class ObservedNode(Struct, frozen=True):
     host_paths: Mapping[str, bool] = field(default_factory=dict)
     """Whether each of `volume_claims.unassigned_host_paths` has content. A path is absent until it is checked."""
     pool_decisions: tuple[PoolDecision, ...] = ()
+    pulls: Mapping[str, PullProgress] = field(default_factory=dict)
+
+    def find_pull(self, image: str) -> PullProgress | None:
+        """Return the progress of the node's pull of an image, if it has one."""
+        return self.pulls.get(repository_hash(image)) if self.pulls else None
 
     @property
     def serves_ingress(self) -> bool:

@@ -419,7 +419,10 @@ class NodeReconciler:
         else:
             changed = before is None or _status_key(before) != _status_key(status)
             changed_at = self._wall() if before is None or changed else before.changed_at
-            status = status.model_copy(update={"changed_at": changed_at})
+            pull_s = before.pull_s if before else 0
+            if before is not None and before.phase is Phase.PULLING:
+                pull_s += max(0, int(changed_at - before.changed_at))
+            status = status.model_copy(update={"changed_at": changed_at, "pull_s": pull_s})
             self._statuses[task_id] = status
             if changed:
                 self.changes += 1

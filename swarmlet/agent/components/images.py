@@ -1,6 +1,7 @@
 """This node's part of the cluster's image registry."""
 
 from contextlib import AsyncExitStack
+from functools import partial
 
 from typing_extensions import override
 
@@ -8,6 +9,7 @@ from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.images.collector import ImageCollector
 from swarmlet.images.services import ImageServices
+from swarmlet.model.observed import PULLS_KEY
 from swarmlet.node.config import Config
 
 
@@ -23,6 +25,7 @@ class ImagesComponent(AgentComponent):
             cluster.vault,
             config.images.min_free,
         )
+        self._publish_pulls = partial(cluster.membership.publish, PULLS_KEY)
         self._collector = ImageCollector(cluster.consensus, cluster.membership, cluster.clocks)
 
     @override
@@ -31,7 +34,12 @@ class ImagesComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self.services.maintenance.run_sweeps(), self.services.maintenance.run_repairs(), self._collector.run()]
+        return [
+            self.services.maintenance.run_sweeps(),
+            self.services.maintenance.run_repairs(),
+            self._collector.run(),
+            self.services.pulls.run(self._publish_pulls),
+        ]
 
     @override
     def problems(self) -> list[str]:

@@ -1,9 +1,14 @@
 """The blocking API client, built on `http.client` for fast startup. Each request uses its own connection."""
 
 import http.client
+import io
+import math
 import socket
-from collections.abc import Generator, Iterator
-from contextlib import ExitStack, closing, contextmanager
+import time
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
@@ -23,6 +28,19 @@ if TYPE_CHECKING:
     from swarmlet.api.client.sessions.blocking import SessionsApi
 
 CHUNK_BYTES = 256 * 1024
+SLOW_RESPONSE_S_MAX = 600.0
+"""How long an agent that is alive may work on a request. Its own limits are shorter, so this only ends a hang."""
+_DEADLINE: ContextVar[float] = ContextVar("deadline", default=math.inf)
+
+
+@contextmanager
+def limit_slow_responses(timeout_s: float | None) -> Iterator[None]:
+    """Stop waiting for a slow response in this block after a time, even if its agent is alive. None sets no limit."""
+    token = _DEADLINE.set(math.inf if timeout_s is None else time.monotonic() + timeout_s)
+    try:
+        yield
+    finally:
+        _DEADLINE.reset(token)
 
 
 class ApiClient(BaseApiClient, ApiResources["ApiClient"]):
@@ -52,7 +70,7 @@ class ApiClient(BaseApiClient, ApiResources["ApiClient"]):
     def upgrade(self, request: ApiRequest) -> Iterator[tuple[str, socket.socket]]:
         """Perform an HTTP upgrade; yield the node's address and the upgraded socket."""
         with self.open(request) as (address, response):
-            if response.status != HTTPStatus.SWITCHING_PROTOCOLS or not isinstance(response, _UpgradeResponse):
+            if response.status != HTTPStatus.SWITCHING_PROTOCOLS or not isinstance(response, _PatientResponse):
                 raise NotAPeer("it did not open a session", address)
             yield address, response.connected
 
@@ -68,15 +86,19 @@ class ApiClient(BaseApiClient, ApiResources["ApiClient"]):
             with ExitStack() as opened:
                 try:
                     connection = opened.enter_context(closing(self._connection(address)))
-                    if "Upgrade" in request.headers:
-                        connection.response_class = _UpgradeResponse
-                    connection.connect()
+                    # ssh may prompt on the terminal.
+                    with nullcontext() if address.ssh else self.while_waiting(f"connecting to {address.text}"):
+                        connection.connect()
                     is_connected = True
                     connection.sock.settimeout(request.silence_s)
                     if request.silence_s is None:
                         enable_tcp_keepalive(connection.sock)
-                    connection.request(request.method, request.target, request.content, request.headers)
-                    response = opened.enter_context(connection.getresponse())
+                    with self.while_waiting(f"{address.text} has not responded yet"):
+                        connection.request(request.method, request.target, request.content, request.headers)
+                        connection.response_class = partial(  # type: ignore[assignment]
+                            _PatientResponse, request, partial(self._is_alive, address)
+                        )
+                        response = opened.enter_context(connection.getresponse())
                 except (OSError, http.client.HTTPException) as error:
                     attempts.record_no_response(address, error, is_connected)
                     continue
@@ -86,6 +108,17 @@ class ApiClient(BaseApiClient, ApiResources["ApiClient"]):
                 body = b"".join(read_chunks(request, address.text, response))
                 attempts.record_error_response(address.text, response.status, response.reason, body)
         raise attempts.final_error()
+
+    def _is_alive(self, address: ApiAddress, timeout_s: float) -> bool:
+        """Return whether an agent responds to a trivial request on another connection."""
+        with suppress(OSError, http.client.HTTPException), closing(self._connection(address)) as connection:
+            connection.timeout = timeout_s
+            connection.connect()
+            connection.sock.settimeout(timeout_s)
+            connection.request("GET", "/healthz")
+            with connection.getresponse() as response:
+                return response.status == HTTPStatus.OK
+        return False
 
     def _connection(self, address: ApiAddress) -> http.client.HTTPConnection:
         """Create an HTTP connection object without connecting it."""
@@ -99,13 +132,43 @@ class ApiClient(BaseApiClient, ApiResources["ApiClient"]):
         return http.client.HTTPSConnection(address.host, address.port, timeout=TIMEOUT_S, context=context)
 
 
-class _UpgradeResponse(http.client.HTTPResponse):
-    """A response that does not read ahead, since the bytes after its headers are not HTTP."""
+class _PatientResponse(http.client.HTTPResponse):
+    """A response that may take longer to begin than the request's `silence_s`, as long as the agent is alive."""
 
-    def __init__(self, connected: socket.socket, *args: Any, **kwargs: Any) -> None:
-        super().__init__(connected, *args, **kwargs)
-        self.fp.close()
-        self.fp, self.connected = connected.makefile("rb", buffering=1), connected
+    def __init__(
+        self, request: ApiRequest, is_alive: Callable[[float], bool], connected: socket.socket, **options: Any
+    ) -> None:
+        super().__init__(connected, **options)
+        self.connected = connected
+        # After an upgrade's headers come bytes that are not HTTP, so nothing may be read ahead.
+        self._buffer_bytes = 1 if "Upgrade" in request.headers else io.DEFAULT_BUFFER_SIZE
+        self._request, self._is_alive = request, is_alive
+
+    def begin(self) -> None:
+        """Wait for the response, and read its headers."""
+        silence_s, heard_at = self._request.silence_s, time.monotonic()
+        deadline = min(_DEADLINE.get(), heard_at + SLOW_RESPONSE_S_MAX)
+        # The probe runs within `silence_s`, so that it does not delay the failover from an agent that hangs.
+        while not self._has_data(silence_s and silence_s / 3):
+            assert silence_s is not None
+            if time.monotonic() < deadline and self._is_alive(silence_s * 2 / 3):
+                heard_at = time.monotonic()
+            elif self._has_data(max(min(heard_at + silence_s, _DEADLINE.get()) - time.monotonic(), 0.01)):
+                break
+            else:
+                raise TimeoutError("timed out")
+        self.connected.settimeout(silence_s)
+        super().begin()
+
+    def _has_data(self, timeout_s: float | None) -> bool:
+        self.fp.close()  # a file cannot be read again after a timeout
+        self.fp = io.BufferedReader(self.connected.makefile("rb", buffering=0), self._buffer_bytes)
+        self.connected.settimeout(timeout_s)
+        try:
+            self.fp.peek(1)
+        except TimeoutError:
+            return False
+        return True
 
 
 class _UnixConnection(http.client.HTTPConnection):

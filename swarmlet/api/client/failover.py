@@ -14,7 +14,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple, Self
@@ -88,6 +88,8 @@ class BaseApiClient:
         self._is_linearizable = False
         self._failed_at: dict[str, float] = {}
         """The monotonic time at which each address last gave no response. Copies of the client share it."""
+        self.while_waiting: Callable[[str], AbstractContextManager[object]] = nullcontext
+        """Entered by the blocking client, with a description, while it waits for a node."""
 
     @classmethod
     def from_environment(cls, context: str | None = None) -> Self:

@@ -156,6 +156,25 @@ class UnplaceableTasksView(ApiModel):
     platform: str = ""
 
 
+class TaskStep(StrEnum):
+    """The steps of a task before it is ready, in order."""
+
+    WAITING = "waiting"
+    PULLING = "pulling"
+    STARTING = "starting"
+    RESTARTING = "restarting"
+    CHECKING = "checking health"
+    RUNNING = "running"
+    """A job's task is doing its work."""
+
+
+class PullView(ApiModel):
+    """The progress of an image's pulls, summed over the nodes. Layers that a node already has are skipped."""
+
+    done_bytes: int
+    total_bytes: int
+
+
 class ServiceView(ApiModel):
     """A service and its status."""
 
@@ -177,6 +196,13 @@ class ServiceView(ApiModel):
     """Tasks that exit repeatedly. They may be ready between crashes."""
     stopping: int = 0
     """Tasks that are stopping and may still hold a port or volume."""
+    steps: dict[str, int] = Field(default_factory=dict)
+    """The unready tasks of the current revision, by step: `waiting`, `pulling`, `starting`, `restarting`, `checking
+    health`, or `running` for a job."""
+    pull: PullView | None = None
+    """Set while nodes pull the image, also ahead of an update."""
+    quiet_s: float = 0.0
+    """How long a healthy rollout may show no change, because of start periods, delays, grace periods or a pull."""
     revision: str
     ports: list[PortView]
     state: ServiceState

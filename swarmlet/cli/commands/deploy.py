@@ -19,7 +19,7 @@ from swarmlet.cli.options import DRY_RUN, DryRunOption
 from swarmlet.cli.output import ProgressPrinter, is_machine_readable, print_result
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cli.scanning import retry_after_scans
-from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, diagnose_on_failure, wait_converged
+from swarmlet.cli.waiting import DetachOption, TimeoutOption, diagnose_on_failure, wait_converged
 
 app = typer.Typer()
 
@@ -32,7 +32,7 @@ def deploy(
     remote: RemoteOption = False,
     no_build: NoBuildOption = False,
     detach: DetachOption = False,
-    timeout: TimeoutOption = TIMEOUT_S,
+    timeout: TimeoutOption = None,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Create or update a stack from Compose files.

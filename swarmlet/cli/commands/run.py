@@ -13,6 +13,7 @@ from swarmlet.api.schema.one_off import TIMEOUT_S_MAX, OneOffRequest, OneOffView
 from swarmlet.cli.arguments import InvalidArgument, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
+from swarmlet.cli.heartbeat import HEARTBEAT
 from swarmlet.cli.log_streams.following import follow_task_logs
 from swarmlet.cli.log_streams.printing import make_log_printer
 from swarmlet.cli.log_streams.reading import LogOptions
@@ -97,9 +98,9 @@ class _StderrProgress(ProgressPrinter):
     """Progress on standard error, because standard output belongs to the command."""
 
     def update(self, line: str) -> None:
-        if line != self._shown:
+        if line != self.status:
             _print_notice(line)
-        self._shown = line
+        self.status = HEARTBEAT.status = line
 
 
 def _print_notice(line: str) -> None:

@@ -48,7 +48,7 @@ from swarmlet.cli.output import (
     print_result,
 )
 from swarmlet.cli.volume_operations import MANAGED_CLASSES, confirm_data_loss, describe_removal, remove_volumes
-from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, poll_until_timeout, wait_converged, wait_removed
+from swarmlet.cli.waiting import DetachOption, poll_until_timeout, wait_converged, wait_removed
 from swarmlet.errors import ActionFailed
 from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.workloads.compose import (
@@ -345,7 +345,7 @@ def restore(
         if view.restore_error:
             remedy = "Services with volumes stay stopped: repeat this command, or deploy to use the data as it is"
             raise ActionFailed("NotRestored", f"volume {volume} was not restored: {view.restore_error}. {remedy}")
-    wait_converged(partial(client.latest.stacks.get, stack), progress.elapsed_s + TIMEOUT_S, progress, reply.revisions)
+    wait_converged(partial(client.latest.stacks.get, stack), None, progress, reply.revisions)
     print_result(reply, f"{stack}: healthy after {progress.elapsed_s:.1f} s, {restored}")
 
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmlet.cli.migration.core.objects import Object
+from swarmlet.cli.output import heartbeat
 from swarmlet.errors import ActionFailed
 
 REQUEST_TIMEOUT_S, TRANSFER_TIMEOUT_S = 120.0, 3600.0
@@ -29,7 +30,8 @@ def run_program(
     pipe = subprocess.PIPE
     with subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0) as process:  # nosec B603
         try:
-            output, errors = _communicate(process, feed, timeout_s)
+            with heartbeat(f"trying to {purpose}"):
+                output, errors = _communicate(process, feed, timeout_s)
             status = process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             raise ActionFailed("ProgramFailed", f"cannot {purpose}: {argv[0]} stalled for {timeout_s:g} s") from None

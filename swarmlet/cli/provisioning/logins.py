@@ -4,7 +4,7 @@ import getpass
 import sys
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from contextvars import copy_context
 from pathlib import Path
 from typing import TypeVar
@@ -12,6 +12,7 @@ from typing import TypeVar
 from swarmlet.api.client.ssh import SshDestination
 from swarmlet.cli.arguments import InvalidArgument
 from swarmlet.cli.options import is_interactive
+from swarmlet.cli.output import heartbeat
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 from swarmlet.machines.ssh.connection import HostConnection
 
@@ -32,7 +33,10 @@ class Logins(ExitStack):
         """Log in to hosts, and get the sudo password if one of them needs it. Raises `SwarmletError`."""
         hosts = [self.enter_context(_create_connection(destination)) for destination in destinations]
         # Prompts of several ssh processes would compete for the terminal.
-        run_on_all(HostConnection.log_in, hosts, parallel=1 if is_interactive() else PARALLEL_HOSTS_MAX)
+        if is_interactive():
+            print(escape_unprintable(f"logging in to {', '.join(destinations)}"), file=sys.stderr)
+        with nullcontext() if is_interactive() else heartbeat("logging in"):
+            run_on_all(HostConnection.log_in, hosts, parallel=1 if is_interactive() else PARALLEL_HOSTS_MAX)
         if asking := [host for host in hosts if host.needs_password]:
             if self._password is None:
                 self._password = self._read_password(", ".join(host.destination for host in asking))

@@ -12,14 +12,12 @@ from swarmlet.api.client.contexts import edit_contexts, read_contexts, select_co
 from swarmlet.api.schema.cluster import NodeChange, NodeView
 from swarmlet.cli.draining import wait_until_drained
 from swarmlet.cli.options import CONTEXT, DRY_RUN, confirm
-from swarmlet.cli.output import ProgressPrinter
+from swarmlet.cli.output import ProgressPrinter, heartbeat
 from swarmlet.cli.provisioning.logins import Logins, format_api_address
-from swarmlet.cli.waiting import poll_until_timeout
+from swarmlet.cli.waiting import STALL_TIMEOUT_S, measure_voters, poll_until_timeout
 from swarmlet.errors import ActionFailed
 from swarmlet.machines.ssh import steps
 from swarmlet.machines.ssh.connection import HostFailed
-
-DEMOTION_TIMEOUT_S = 120.0
 
 
 def remove_machine(name: str, logins: Logins, yes: bool) -> NodeView:
@@ -52,7 +50,8 @@ def remove_machine(name: str, logins: Logins, yes: bool) -> NodeView:
     _demote(client, node, progress)
     _forget_address(destination)
     progress.update(f"{node.name}: uninstalling")
-    steps.uninstall(host)
+    with heartbeat(progress.status):
+        steps.uninstall(host)
     client.nodes.remove(node.id)
     return node
 
@@ -125,7 +124,8 @@ def _demote(client: ApiClient, node: NodeView, progress: ProgressPrinter) -> Non
     """Take a node's vote while it still runs, since the others may need it to agree on that."""
     if node.node_role == "voter":
         client.nodes.set_role(node.id, "node")
-    for voters in poll_until_timeout(client.voters.get, progress.elapsed_s + DEMOTION_TIMEOUT_S, progress):
+    for voters in poll_until_timeout(client.voters.get, None, progress, STALL_TIMEOUT_S):
+        measure_voters(voters, progress)
         is_needed = any(member.id == node.id and member.votes for member in voters.items)
         if voters.leader not in (None, node.name) and not voters.changing and not is_needed:
             return

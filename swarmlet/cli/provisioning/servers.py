@@ -15,7 +15,7 @@ import typer
 
 from swarmlet.cli.arguments import InvalidArgument
 from swarmlet.cli.options import DRY_RUN, confirm
-from swarmlet.cli.output import ProgressPrinter
+from swarmlet.cli.output import ProgressPrinter, heartbeat
 from swarmlet.cli.provisioning.pools import ProviderFile, read_file
 from swarmlet.errors import ActionFailed
 from swarmlet.machines.providers import create_provider
@@ -48,8 +48,10 @@ def create_servers(hosts: Sequence[str], file: Path, size: str | None, yes: bool
         confirm(f"Create {plan}?", yes, in_cluster=False)
         for name in missing:
             progress.update(f"{name}: creating the server")
-            _create_server(provider, name, offers)
-    addresses = _wait_for_boot(provider, list(users), progress)
+            with heartbeat(progress.status):
+                _create_server(provider, name, offers)
+    with heartbeat("the servers are booting"):
+        addresses = _wait_for_boot(provider, list(users), progress)
     return [f"{name}={user}@{addresses[name]}" for name, user in users.items()]
 
 

@@ -25,11 +25,11 @@ from swarmlet.api.relay import render_sudoers_rule
 from swarmlet.api.schema.cluster import NodeChange, NodeView
 from swarmlet.api.schema.identity import JoinTokenRequest
 from swarmlet.cli.options import CONTEXT, DRY_RUN, confirm
-from swarmlet.cli.output import ProgressPrinter, format_count, is_machine_readable, print_result, print_text
+from swarmlet.cli.output import ProgressPrinter, format_count, heartbeat, is_machine_readable, print_result, print_text
 from swarmlet.cli.provisioning.logins import Logins, format_api_address, run_on_all
 from swarmlet.cli.provisioning.releases import publish_release, select_release
 from swarmlet.cli.provisioning.removal import remove_machine
-from swarmlet.cli.waiting import poll_until_timeout
+from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
 from swarmlet.errors import ActionFailed, SwarmletError
 from swarmlet.machines.release import Release
 from swarmlet.machines.ssh import steps
@@ -44,7 +44,6 @@ from swarmlet.model.releases.archives import StoredRelease
 DEFAULT_CONTEXT = "default"
 TOKEN_TTL_S = 300.0
 """A token is created just before its host joins. It stays valid this long only if the command is killed then."""
-READY_TIMEOUT_S = 60.0
 
 
 class SetupOptions(NamedTuple):
@@ -85,7 +84,8 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> ApiClient |
     with Logins(options.password_file) as logins:
         connections = logins.open([host.ssh for host in declaration.hosts])
         cluster = _select_new_cluster(declaration.hosts[0].ssh) if options.creates_cluster else _select_cluster()
-        facts, nodes = _inspect(connections, cluster, options.creates_cluster)
+        with heartbeat("inspecting the hosts"):
+            facts, nodes = _inspect(connections, cluster, options.creates_cluster)
         situation = Situation(
             members=[_describe_member(node) for node in nodes],
             network=declaration.network,
@@ -96,7 +96,8 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> ApiClient |
         )
         plans = plan_hosts(list(zip(declaration.hosts, facts, strict=True)), situation)
         current = cluster.client.releases.get().current if nodes else None
-        release, publishes = _choose_release(cluster.client, current, plans, facts[0], options)
+        with heartbeat("preparing the release"):
+            release, publishes = _choose_release(cluster.client, current, plans, facts[0], options)
         if release is not None:
             plans = [fit_release(*host, release.id, release.targets) for host in zip(plans, facts, strict=True)]
         hosts = list(map(_Host, connections, facts, plans))
@@ -111,7 +112,8 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> ApiClient |
             return cluster.client if nodes else None
         if changes := sum(bool(plan.steps) for plan in plans) + len(removals):
             confirm(f"Change {format_count(changes, 'host')}?", options.yes, in_cluster=not options.creates_cluster)
-        _Setup(cluster, release, publishes, options).run(hosts)
+        with heartbeat("setting up the hosts"):
+            _Setup(cluster, release, publishes, options).run(hosts)
         for node in removals:
             remove_machine(node.id, logins, yes=True)
     ready = f"{format_count(len(plans), 'machine')} ready" + ("" if changes or publishes else "; nothing was changed")
@@ -190,8 +192,11 @@ class _Setup:
     def _finish(self, plan: HostPlan) -> None:
         """Wait until a host's node is up, record its destination and labels, and add it to the context."""
         if plan.steps:
-            for nodes in poll_until_timeout(self._list_nodes, READY_TIMEOUT_S, ProgressPrinter()):
-                if any((node.name, node.status, node.liveness) == (plan.name, "up", "alive") for node in nodes):
+            progress = ProgressPrinter()
+            for nodes in poll_until_timeout(self._list_nodes, None, progress, STALL_TIMEOUT_S):
+                state = next(((node.status, node.liveness) for node in nodes if node.name == plan.name), None)
+                progress.measure(state)
+                if state == ("up", "alive"):
                     break
             else:
                 remedy = "open port 8421, TCP and UDP, between the hosts, and see 'journalctl -u swarmlet' there"
@@ -223,6 +228,7 @@ class _Setup:
 
 def _select_cluster() -> _Cluster:
     client, name = ApiClient.from_environment(CONTEXT.get()), select_context(CONTEXT.get())
+    client.while_waiting = heartbeat
     is_ssh = all(address.ssh for address in client.addresses)
     return _Cluster(client, name if is_ssh else None, tuple(address.text for address in client.addresses))
 
@@ -257,7 +263,7 @@ def _inspect(
         remedy = "use 'swarmlet machine add', or name a new cluster with --context"
         raise HostFailed(connections[0].destination, f"context {cluster.context!r} has other nodes: {remedy}")
     if len(cluster.saved_addresses) > 1 or (cluster.saved_addresses and facts[0].is_running):
-        return facts, next(poll_until_timeout(cluster.client.latest.nodes.list, READY_TIMEOUT_S, ProgressPrinter()))
+        return facts, next(poll_until_timeout(cluster.client.latest.nodes.list, None, ProgressPrinter()))
     return facts, ()
 
 

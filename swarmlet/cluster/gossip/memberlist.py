@@ -289,6 +289,9 @@ class Memberlist:
         if key == records.HOST_PATHS_KEY:
             report = self._decode_record(records.HostPathReport, value)
             return replace(node, host_paths=report.has_content if report else {})
+        if key == records.PULLS_KEY:
+            pulls = self._decode_record(records.NodePulls, value)
+            return replace(node, pulls=pulls.items if pulls else {})
         if key == records.POOL_DECISIONS_KEY:
             decisions = self._decode_record(records.PoolDecisions, value)
             return replace(node, pool_decisions=decisions.items if decisions else ())

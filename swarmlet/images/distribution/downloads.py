@@ -106,6 +106,11 @@ class Downloads:
         """Return the size of this node's copy, or None if it has none that the repository may use."""
         return await self._store.size_of(digest) if self.may_use_stored(repository, digest) else None
 
+    def count_bytes(self, repository: str, digest: str) -> int:
+        """Return how much a blob's running download has received, or 0 without one."""
+        running = self._running.get((digest, is_upstream(repository)))
+        return running[0].upload.size_bytes if running else 0
+
     async def ensure(self, repository: str, digest: str, first: NodeId | None = None) -> int:
         """Download a blob unless it is here, trying `first` before the holders, and return its size."""
         while (size_bytes := await self.find_local(repository, digest)) is None:

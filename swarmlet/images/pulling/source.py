@@ -5,8 +5,8 @@ could so name a private layer. A pull therefore counts only once a registry has 
 """
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager
 from functools import partial
 
 import structlog
@@ -19,6 +19,7 @@ from swarmlet.images.services import ImageServices
 from swarmlet.images.upstream.errors import UpstreamError
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import ImageManifest, is_pushed
+from swarmlet.model.observed import PullProgress
 
 log = structlog.get_logger()
 
@@ -44,12 +45,26 @@ class ImageSource:
         async def find_child(digest: str) -> ImageManifest:
             return root if digest == root.digest else await self._find_manifest(replace(image, tag="", digest=digest))
 
-        root = await self._find_manifest(image)
-        async with PullEndpoint(root, find_child, partial(distributor.read, image.repository)).listen() as endpoint:
-            yield endpoint
-        for digest in endpoint.blob_sizes:
-            if not distributor.downloads.may_use_stored(image.repository, digest):
-                await distributor.ensure(image.repository, digest)
+        async def read_blob(digest: str) -> AsyncGenerator[bytes, None]:
+            await distributor.ensure(image.repository, digest)
+            received.add(digest)
+            async with aclosing(distributor.read(image.repository, digest)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+
+        def measure() -> PullProgress:
+            count_bytes, sizes = partial(distributor.downloads.count_bytes, image.repository), endpoint.blob_sizes
+            done_bytes = sum(size if digest in received else count_bytes(digest) for digest, size in sizes.items())
+            return PullProgress(done_bytes=done_bytes, total_bytes=sum(sizes.values()))
+
+        root, received = await self._find_manifest(image), set[str]()
+        endpoint = PullEndpoint(root, find_child, read_blob)
+        with self._services.pulls.track(image.repository, measure):
+            async with endpoint.listen():
+                yield endpoint
+            for digest in endpoint.blob_sizes:
+                if not distributor.downloads.may_use_stored(image.repository, digest):
+                    await distributor.ensure(image.repository, digest)
 
     async def verify_signature(self, image: ImageReference, key_pem: str) -> None:
         """Verify that a digest is signed by a key. The caller sets the deadline."""

@@ -35,6 +35,18 @@ class StartedAgent(NamedTuple):
     """The log file path, or the command that shows the log."""
     pid: int | None = None
     """Set only for a detached process."""
+    scope: tuple[str, ...] = ()
+    """The options of systemctl that select the service's manager."""
+
+    def read_cpu_time_s(self) -> float:
+        """Return the CPU time that the agent's current process has used, or 0 if there is none."""
+        show = ["systemctl", *self.scope, "show", "--property=MainPID", "--value", "swarmlet"]
+        try:
+            pid = self.pid or int(subprocess.check_output(show, timeout=SYSTEMCTL_TIMEOUT_S))
+            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        except (OSError, ValueError, subprocess.SubprocessError):
+            return 0.0
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def has_exited(self) -> bool:
         """Return whether the detached agent process has exited."""
@@ -95,7 +107,7 @@ def _start_systemd_service(argv: list[str], template: str, units: Path, *scope: 
     _write_unit(units / "swarmlet.service", template, "ExecStart", _quote_command(argv))
     _write_unit(units / SCOPE_DROP_IN, "libpod-scope.conf")
     _run_setup_command(["systemctl", *scope, "enable", "--now", "swarmlet"])  # this also reloads the unit files
-    return StartedAgent(" ".join(("journalctl", *scope, "-u", "swarmlet")))
+    return StartedAgent(" ".join(("journalctl", *scope, "-u", "swarmlet")), scope=scope)
 
 
 def _run_setup_command(argv: list[str]) -> None:

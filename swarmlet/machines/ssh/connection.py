@@ -8,7 +8,6 @@ not ask for it, and sudo never takes the script's input for another attempt.
 """
 
 import shlex
-import shutil
 import subprocess
 import tempfile
 import threading
@@ -16,8 +15,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import IO, Self
 
-from swarmlet.errors import ActionFailed
+from swarmlet.errors import HEARTBEAT_PREFIX, ActionFailed
 
+INPUT_CHUNK_BYTES = 64 * 1024
 LOGIN_TIMEOUT_S = 180.0
 """Long enough to compare a host key and to type a passphrase."""
 OUTPUT_BYTES_MAX = 1024 * 1024
@@ -86,7 +86,7 @@ class HostConnection:
 
     def log_in(self) -> None:
         """Log in, and find out how to become root. ssh may prompt on the terminal. Raises `HostFailed`."""
-        with self._start(["sh", "-c", LOGIN], LOGIN_TIMEOUT_S) as (process, errors):
+        with self._start(["sh", "-c", LOGIN], LOGIN_TIMEOUT_S) as (process, errors, _):
             banner = ""
             for line in _read_lines(process):
                 if line.startswith(f"{GREETING} "):
@@ -115,7 +115,7 @@ class HostConnection:
         Args:
             script: The script. Like its arguments, it is visible in process lists and in sudo's log.
             arguments: The script's positional parameters.
-            timeout_s: The limit for the whole run.
+            timeout_s: How long it may go without taking input or printing a line.
             stdin: The script's input, which it must read before it prints much.
             on_line: Called with each line of output as it arrives.
         """
@@ -124,15 +124,17 @@ class HostConnection:
             argv = ["sh", "-c", SUDO_WITH_PASSWORD, "swarmlet", *argv]
         elif self.user_id != 0:
             argv = ["sudo", "-n", "--", *argv]
-        with self._start(argv, timeout_s) as (process, errors):
+        with self._start(argv, timeout_s) as (process, errors, advanced):
             assert process.stdin is not None
             with suppress(BrokenPipeError), process.stdin:  # the exit status tells why it stopped reading
                 if self.needs_password:
                     process.stdin.write(f"{self.password}\n".encode())
-                if stdin is not None:
-                    shutil.copyfileobj(stdin, process.stdin)
+                while stdin is not None and (chunk := stdin.read(INPUT_CHUNK_BYTES)):
+                    process.stdin.write(chunk)
+                    advanced.set()
             lines = []
             for line in _read_lines(process):
+                advanced.set()
                 lines.append(line)
                 on_line(line)
             if (status := process.wait()) == 0:
@@ -143,8 +145,10 @@ class HostConnection:
         raise HostFailed(self.destination, problem or f"a command failed with status {status}")
 
     @contextmanager
-    def _start(self, argv: list[str], timeout_s: float) -> Iterator[tuple["subprocess.Popen[bytes]", IO[bytes]]]:
-        """Yield a running ssh and its standard error. It is killed if the block outlasts the timeout."""
+    def _start(
+        self, argv: list[str], timeout_s: float
+    ) -> Iterator[tuple["subprocess.Popen[bytes]", IO[bytes], threading.Event]]:
+        """Yield a running ssh, its standard error, and an event to set on progress. Without that, it is killed."""
         with tempfile.TemporaryFile() as errors:
             try:
                 command = self._build_command(shlex.join(argv))
@@ -152,12 +156,20 @@ class HostConnection:
             except OSError as error:
                 raise HostFailed(self.destination, f"ssh cannot be run ({error}): install OpenSSH") from error
             self._processes.append(process)
-            watchdog = threading.Timer(0 if self._is_closed else timeout_s, process.kill)
-            watchdog.start()
+            advanced, ended = threading.Event(), threading.Event()
+
+            def kill_when_stalled() -> None:
+                while not ended.is_set() and not self._is_closed and advanced.wait(timeout_s):
+                    advanced.clear()
+                if not ended.is_set():
+                    process.kill()
+
+            threading.Thread(target=kill_when_stalled, daemon=True).start()
             try:
-                yield process, errors
+                yield process, errors, advanced
             finally:
-                watchdog.cancel()
+                ended.set()
+                advanced.set()
 
 
 def _read_lines(process: "subprocess.Popen[bytes]") -> Iterator[str]:
@@ -179,5 +191,6 @@ def _summarize(errors: str) -> str:
     for sign, problem in KNOWN_FAILURES.items():
         if sign in errors:
             return problem
-    lines = [line.strip().removeprefix("swarmlet: ").removeprefix("error: ") for line in errors.splitlines()]
+    lines = [line for line in errors.splitlines() if not line.startswith(HEARTBEAT_PREFIX)]
+    lines = [line.strip().removeprefix("swarmlet: ").removeprefix("error: ") for line in lines]
     return " ".join([line for line in lines if line][-ERROR_LINES_MAX:])[-ERROR_CHARS_MAX:].rstrip(".")

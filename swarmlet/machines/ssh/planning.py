@@ -107,7 +107,7 @@ def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], situation: Situa
                 target=_check_system(facts),
                 steps=(),
             )
-            _claim(plan, owners, member.id if member else host.ssh)
+            _claim(plan, owners, member.id if member else host.ssh, situation.members)
             steps = tuple(_list_steps(plan, facts, member, situation, is_founder))
             if Step.JOIN in steps and not facts.reaches_cluster:
                 raise Unsuitable("it cannot connect to the cluster: open port 8421, TCP and UDP, between the hosts")
@@ -194,10 +194,12 @@ def _choose_address(host: DeclaredHost, facts: HostFacts, member: Member | None,
     return preferred[0]
 
 
-def _claim(plan: HostPlan, owners: dict[tuple[str, str], str], owner: str) -> None:
+def _claim(plan: HostPlan, owners: dict[tuple[str, str], str], owner: str, members: Sequence[Member]) -> None:
     """Reserve a plan's name and address in `owners`."""
     if owners.setdefault(("name", plan.name), owner) != owner:
-        remedy = f"choose another, as in NAME={plan.ssh}, or remove a node that is gone with 'swarmlet node rm'"
+        remedy = f"choose another, as in NAME={plan.ssh}"
+        if any(member.name == plan.name for member in members):
+            remedy += ", or remove a node that is gone with 'swarmlet node rm'"
         raise Unsuitable(f"the name {plan.name} is taken: {remedy}")
     if owners.setdefault(("address", plan.address), owner) != owner:
         raise Unsuitable(f"another node has the address {plan.address}: select a shared subnet with --network")

@@ -102,7 +102,7 @@ class NodeUpgrader:
 
     def _find_health_problem(self, status: GuardStatus) -> str:
         if not self._has_current_data_plane():
-            return "the data plane has not taken over"
+            return "the new data plane is still starting"
         statuses = self._statuses()
         for task in self._consensus.replica.state.tasks_on(self._consensus.node_id):
             seen = statuses.get(task.id)

@@ -41,7 +41,8 @@ class Answers(JsonServer):
     server: OneNode
 
     def do_GET(self) -> None:
-        self.reply(self.server.view().model_dump_json())
+        is_listing = self.path.startswith("/v1/services")
+        self.reply('{"revision": 3, "items": []}' if is_listing else self.server.view().model_dump_json())
 
     def do_PATCH(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
@@ -122,7 +123,7 @@ def test_a_drain_that_is_not_done_in_time_fails_and_says_what_is_left(peer: OneN
 def test_a_drain_is_waited_for_beyond_its_deadline_by_the_declared_grace_period(
     peer: OneNode, monkeypatch: pytest.MonkeyPatch, grace_s: float, status: int
 ) -> None:
-    monkeypatch.setattr("swarmlet.cli.draining.DRAIN_DEADLINE_MARGIN_S", 0.0)
+    monkeypatch.setattr("swarmlet.cli.waiting.STALL_TIMEOUT_S", 0.0)
     peer.grace_s, peer.lefts = grace_s, [*[{"shop.web": 1}] * 4, {}]
 
     assert CliRunner().invoke(app, ["node", "drain", "node1", "--deadline", "1ms"]).exit_code == status

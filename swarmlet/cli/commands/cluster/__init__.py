@@ -23,7 +23,14 @@ from swarmlet.cli.output import (
     print_record,
     print_result,
 )
-from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, poll_until_timeout
+from swarmlet.cli.waiting import (
+    STALL_TIMEOUT_S,
+    DetachOption,
+    TimeoutOption,
+    is_move_stalled,
+    measure_voters,
+    poll_until_timeout,
+)
 from swarmlet.errors import ActionFailed, SwarmletError
 
 RECONNECT_S = 1.0
@@ -83,7 +90,7 @@ def voters(
         typer.Option("--set", metavar="NODE,NODE,…", help="Make exactly these nodes the voters, by name or ID."),
     ] = None,
     auto: Annotated[bool, typer.Option("--auto", help="Let the cluster choose its voters.")] = False,
-    timeout: Annotated[float, declare_timeout("How long to wait for --set to take effect.")] = 60.0,
+    timeout: TimeoutOption = None,
     _dry_run: DryRunOption = False,
 ) -> None:
     """List Raft members and their lag, or set the voters."""
@@ -112,13 +119,16 @@ def voters(
     )
 
 
-def _wait_voters_applied(client: ApiClient, timeout_s: float, progress: ProgressPrinter) -> None:
+def _wait_voters_applied(client: ApiClient, timeout_s: float | None, progress: ProgressPrinter) -> None:
     """Wait until the actual voters match the configured list, as seen by the responding node."""
-    for view in poll_until_timeout(client.latest.voters.get, timeout_s, progress):
+    for view in poll_until_timeout(client.latest.voters.get, timeout_s, progress, STALL_TIMEOUT_S):
+        measure_voters(view, progress)
         if not view.changing and all(member.votes == member.listed for member in view.items):
             return
     why = view.problem or "see swarmlet cluster voters"
-    raise ActionFailed("NotFollowed", f"committed, but not in effect after {timeout_s:g} s: {why}")
+    raise ActionFailed(
+        "NotFollowed", f"committed, but not in effect after {timeout_s or round(progress.elapsed_s):g} s: {why}"
+    )
 
 
 @app.command()
@@ -128,7 +138,7 @@ def rebalance(
         int, typer.Option("--moves", min=1, max=schema.MOVES_MAX, help="Maximum number of tasks to move.")
     ] = schema.MOVES_MAX,
     detach: DetachOption = False,
-    timeout: TimeoutOption = TIMEOUT_S,
+    timeout: TimeoutOption = None,
 ) -> None:
     """Move tasks to even out the load across nodes.
 
@@ -145,12 +155,16 @@ def rebalance(
         print(f"{len(reply.moves)} moved", file=sys.stderr)
 
 
-def _wait_tasks_moved(client: ApiClient, tasks: list[str], timeout_s: float, progress: ProgressPrinter) -> None:
+def _wait_tasks_moved(client: ApiClient, tasks: list[str], timeout_s: float | None, progress: ProgressPrinter) -> None:
     for listed in poll_until_timeout(client.latest.tasks.list, timeout_s, progress):
         running = {task.id for task in listed}
         left = [task for task in tasks if task in running]
         if not left:
             return
+        progress.measure("moved", -len(left))
+        services = {task.service for task in listed if task.id in left}
+        if timeout_s is None and is_move_stalled(client, services, progress):
+            break
     raise ActionFailed(
         "NotMoved",
         (

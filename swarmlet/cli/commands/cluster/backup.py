@@ -9,7 +9,7 @@ import typer
 from swarmlet.cli.config_options import IdentityOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import format_count, is_machine_readable, print_record, print_result
+from swarmlet.cli.output import format_count, heartbeat, is_machine_readable, print_record, print_result
 from swarmlet.cluster.recovery import backup_file
 from swarmlet.errors import ActionFailed
 from swarmlet.model.quantities import format_size
@@ -39,7 +39,8 @@ def save(
     client, images = connect(), FileStreamParser()
     parts = client.backups.download(local=local, without_images=without_images)
     try:
-        head = backup_file.save_backup(file, parts, images.feed)
+        with heartbeat("saving the cluster state"):
+            head = backup_file.save_backup(file, parts, images.feed)
     except OSError as error:
         raise ActionFailed("NotSaved", f"{file} was not written: {error.strerror or error}") from error
     _warn_of_missing_files(images.missing)

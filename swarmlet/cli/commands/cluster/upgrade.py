@@ -12,6 +12,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import (
     ProgressPrinter,
+    heartbeat,
     is_machine_readable,
     print_if_machine_readable,
     print_result,
@@ -70,7 +71,8 @@ def upgrade(
         if dry_run:
             return
         confirm(f"Upgrade the cluster to {archive.id}?", yes)
-        upload_release(client, archive)
+        with heartbeat("storing the release in the cluster"):
+            upload_release(client, archive)
         view = client.releases.start_upgrade(wanted.model_copy(update={"digest": archive.digest}))
     if not detach:
         view = _follow(client, view)
@@ -88,7 +90,8 @@ def _plan(client: ApiClient, file: Path | None, dry_run: bool) -> "Release":
         raise ActionFailed("CannotUpgrade", f"nothing was changed: {'; '.join(obstacles)}")
     # Pools may still create machines for a target that no node has now.
     targets = {node.target for node in plan.nodes if node.target} | set(current.targets if current else ())
-    archive = read_release(file) if file else build_release(Target(*target) for target in targets)
+    with heartbeat("preparing the release"):
+        archive = read_release(file) if file else build_release(Target(*target) for target in targets)
     if dry_run:
         print_if_machine_readable(plan)
     if not is_machine_readable():

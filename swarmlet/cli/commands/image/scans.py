@@ -94,7 +94,7 @@ def import_database(
             parts.append(client.scans.upload_database_part(content).digest)
     digest = client.scans.import_database(parts).digest
     progress.update("waiting for grype to check it")
-    for view in poll_until_timeout(client.latest.scans.database, SCAN_TIMEOUT_S, progress):
+    for view in poll_until_timeout(client.latest.scans.database, None, progress, SCAN_TIMEOUT_S):
         if view.candidate != digest and view.digest == digest:
             print_result(view, _format_database(view))
             return

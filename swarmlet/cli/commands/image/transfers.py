@@ -13,7 +13,7 @@ import typer
 
 from swarmlet.cli.archive_output import open_archive_output
 from swarmlet.cli.connection import connect
-from swarmlet.cli.output import print_result
+from swarmlet.cli.output import heartbeat, print_result
 from swarmlet.errors import ActionFailed
 from swarmlet.model.quantities import format_size
 
@@ -92,6 +92,9 @@ def _fetch_source(source: str) -> Iterator[Path]:
             file.flush()
         elif shutil.which(engine) is None:
             raise ActionFailed("SourceFailed", f"{engine} is not installed on this machine")
-        elif status := subprocess.run([engine, "save", "--", image], stdout=file, check=False).returncode:  # nosec B603
-            raise ActionFailed("SourceFailed", f"'{engine} save {image}' failed with status {status}")
+        else:
+            with heartbeat(f"{engine} is exporting {image}"):
+                status = subprocess.run([engine, "save", "--", image], stdout=file, check=False).returncode  # nosec B603
+            if status:
+                raise ActionFailed("SourceFailed", f"'{engine} save {image}' failed with status {status}")
         yield Path(file.name)

@@ -23,7 +23,7 @@ from swarmlet.cli.options import DRY_RUN, DryRunOption
 from swarmlet.cli.output import ProgressPrinter, format_age, is_idle_scheduled_job, is_job, print_document, print_result
 from swarmlet.cli.scanning import retry_after_scans
 from swarmlet.cli.task_tables import prefix_with_diagnosis
-from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, TimeoutOption, wait_converged, wait_scaled_down
+from swarmlet.cli.waiting import DetachOption, TimeoutOption, wait_converged, wait_scaled_down
 
 KEYS_SHOWN_MAX = 3
 
@@ -77,12 +77,7 @@ def scale(
         ),
     ],
     detach: DetachOption = False,
-    timeout: Annotated[
-        float | None,
-        declare_timeout(
-            f"How long to wait. Default: {TIMEOUT_S:g}s, plus the grace period of stopping tasks.",
-        ),
-    ] = None,
+    timeout: TimeoutOption = None,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Set the number of replicas of one or more services, until the next deployment."""
@@ -98,7 +93,7 @@ def scale(
     views, lines = [], []
     for service, replicas in counts.items():
         poll = partial(client.latest.services.get, service)
-        views.append(wait_converged(poll, TIMEOUT_S if timeout is None else timeout, progress))
+        views.append(wait_converged(poll, timeout, progress))
         wait_scaled_down(client, service, timeout, progress)
         lines.append(f"{service}: {views[-1].ready} of {replicas} replicas ready after {progress.elapsed_s:.1f} s")
     print_result(views if len(views) > 1 else views[0], lines)
@@ -126,12 +121,12 @@ def restart(
         bool, typer.Option("--rolling", help="Replace one task at a time, ignoring update_config.")
     ] = False,
     detach: DetachOption = False,
-    timeout: TimeoutOption = TIMEOUT_S,
+    timeout: TimeoutOption = None,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Replace all tasks of a service, following its update_config."""
     reply = connect().services.restart(service, rolling=rolling)
-    report_rollout(service, reply, "its tasks are being replaced", "restarted", None if detach else timeout)
+    report_rollout(service, reply, "its tasks are being replaced", "restarted", timeout, detach=detach)
 
 
 @app.command()
@@ -167,13 +162,13 @@ def rollback(
         int | None, typer.Option("--to", min=1, help="The revision number. Default: the previous healthy revision.")
     ] = None,
     detach: DetachOption = False,
-    timeout: TimeoutOption = TIMEOUT_S,
+    timeout: TimeoutOption = None,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Roll a service back to an earlier revision."""
     client = connect()
     reply = retry_after_scans(client, lambda: client.services.rollback(service, to))
-    report_rollout(service, reply, "rolling back", timeout_s=None if detach else timeout)
+    report_rollout(service, reply, "rolling back", timeout_s=timeout, detach=detach)
 
 
 class ServiceExplanation(schema.ScalingView):

@@ -11,7 +11,7 @@ from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import ProgressPrinter, format_age, print_if_machine_readable, print_result, print_text
-from swarmlet.cli.waiting import TIMEOUT_S, DetachOption, PausedAtCanaryStep, TimeoutOption, wait_converged
+from swarmlet.cli.waiting import DetachOption, PausedAtCanaryStep, TimeoutOption, wait_converged
 
 app = typer.Typer(name="rollout", no_args_is_help=True, help="Show, pause, resume or abort a rollout.")
 ServiceArgument = Annotated[
@@ -47,20 +47,22 @@ def status(service: ServiceArgument) -> None:
 @app.command()
 def pause(service: ServiceArgument, _dry_run: DryRunOption = False) -> None:
     """Pause a rollout. Replacements in progress finish, and nothing is rolled back."""
-    report_rollout(service, connect().services.rollout(service, schema.RolloutAction.PAUSE), "the rollout is paused")
+    report_rollout(
+        service, connect().services.rollout(service, schema.RolloutAction.PAUSE), "the rollout is paused", detach=True
+    )
 
 
 @app.command()
 def resume(
     service: ServiceArgument,
     detach: DetachOption = False,
-    timeout: TimeoutOption = TIMEOUT_S,
+    timeout: TimeoutOption = None,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Resume a paused rollout, or continue to the next canary step."""
     reply, progress = connect().services.rollout(service, schema.RolloutAction.RESUME), ProgressPrinter()
     try:
-        report_rollout(service, reply, "the rollout is resumed", "rolled out", None if detach else timeout)
+        report_rollout(service, reply, "the rollout is resumed", "rolled out", timeout, detach=detach)
     except PausedAtCanaryStep as reached:
         percent = reached.rollout.canary_percent
         print_result(
@@ -73,17 +75,19 @@ def resume(
 def abort(
     service: ServiceArgument,
     detach: DetachOption = False,
-    timeout: TimeoutOption = TIMEOUT_S,
+    timeout: TimeoutOption = None,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Abort a rollout and return to the last healthy revision."""
     reply = connect().services.rollout(service, schema.RolloutAction.ABORT)
-    report_rollout(service, reply, "the rollout is being aborted", "aborted", None if detach else timeout)
+    report_rollout(service, reply, "the rollout is being aborted", "aborted", timeout, detach=detach)
 
 
-def report_rollout(service: str, reply: WriteReply, begun: str, done: str = "", timeout_s: float | None = None) -> None:
-    """Wait for the service to converge and report `done`; without a timeout, report `begun` at once."""
-    if timeout_s is None:
+def report_rollout(
+    service: str, reply: WriteReply, begun: str, done: str = "", timeout_s: float | None = None, *, detach: bool
+) -> None:
+    """Wait for the service to converge and report `done`; with `detach`, report `begun` at once."""
+    if detach:
         print_result(reply, f"{service}: {begun}")
         return
     progress = ProgressPrinter()

@@ -16,7 +16,7 @@ from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption
-from swarmlet.cli.output import ProgressPrinter, print_result
+from swarmlet.cli.output import ProgressPrinter, heartbeat, print_result
 from swarmlet.cli.volume_operations import (
     ByteCounter,
     NodeOption,
@@ -84,7 +84,8 @@ def import_volume(
     if not (first or DRY_RUN.get()):
         raise ActionFailed("SourceFailed", "the source is empty, so nothing was imported: expected a tar archive")
     started, sent = client.volumes.start_import(wanted), ByteCounter(progress, f"{volume}: sent")
-    _upload(client, started, map(sent.count, chain([first], chunks)))
+    with heartbeat(f"sending {volume}"):
+        _upload(client, started, map(sent.count, chain([first], chunks)))
     done = wait_for_operation(client, started, progress)
     size = format_size(sent.total_bytes)
     print_result(done, f"{volume}: imported {size} on {done.target} after {progress.elapsed_s:.1f} s")
@@ -139,7 +140,7 @@ def export_volume(
         print("dry run: exporting a snapshot changes nothing")
         return
     received = ByteCounter(progress, f"{volume}: received")
-    with open_archive_output(file) as output, ExitStack() as cleanup:
+    with open_archive_output(file) as output, heartbeat(f"receiving {volume}"), ExitStack() as cleanup:
         if snapshot is None:
             started = client.volumes.start_export(volume)
             cleanup.callback(discard_snapshot, client, volume, started)

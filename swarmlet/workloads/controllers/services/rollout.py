@@ -220,6 +220,7 @@ def count_empty_slots(slots: Collection[ReplicaSlot], context: RolloutContext) -
     return max(0, context.wanted - len(slots))
 
 
+PULL_CHECK_INTERVAL_S = 5.0
 FAILING_RESTARTS = 3
 """Restarts without becoming ready after which a task counts as failing."""
 
@@ -262,10 +263,17 @@ def rollout_failure_reason(
 def is_readiness_overdue(
     view: ClusterView, record: TaskRecord, policy: RolloutPolicy, failures_count_from: float
 ) -> bool:
-    """Return whether an unready task has missed its readiness deadline, which restarts if it was ready before."""
+    """Return whether an unready task has missed its readiness deadline, which restarts if it was ready before.
+
+    The time of a pull does not count, as long as the node reports its progress.
+    """
     if record.readiness is not TaskReadiness.UNREADY:
         return False
-    since = max(record.task.created_at, failures_count_from)
+    node = record.node.observed if record.node else None
+    if record.status and record.status.is_awaiting_container and node and node.find_pull(record.task.template.image):
+        view.schedule_reconcile(view.now + PULL_CHECK_INTERVAL_S)
+        return False
+    since = max(record.task.created_at + (record.status.pull_s if record.status else 0), failures_count_from)
     if record.status is not None and not record.status.never_ready and not is_failing(record.status):
         if is_in_future(record.status.changed_at, view.now):
             return False  # it has served, but its node's clock cannot tell when it stopped

@@ -1,0 +1,48 @@
+"""Describes how far the tasks of a changing service have come, for the commands that wait for it."""
+
+from collections import Counter
+from collections.abc import Sequence
+
+from swarmlet.api.agent_context import ClusterSnapshot
+from swarmlet.api.schema.services import PullView, TaskStep
+from swarmlet.model.objects import Service, Task
+from swarmlet.model.observed import Phase, TaskStatus
+from swarmlet.model.spec import ServiceSpec
+from swarmlet.node.settings import NodeSettings
+
+
+def describe_progress(snapshot: ClusterSnapshot, service: Service, running: Sequence[Task]) -> dict[str, object]:
+    """Return the `steps`, `pull` and `quiet_s` of a service's view."""
+    statuses = [snapshot.task_status(task) for task in running if task.revision == service.revision]
+    steps = Counter(_find_step(status, service.spec) for status in statuses)
+    nodes = filter(None, map(snapshot.observed.nodes.get, {task.node for task in running}))
+    pulls = [pull for node in nodes if (pull := node.find_pull(service.spec.template.image)) and not pull.has_ended]
+    done_bytes, total_bytes = sum(pull.done_bytes for pull in pulls), sum(pull.total_bytes for pull in pulls)
+    # Podman reports nothing while it unpacks layers or pulls from a registry itself. The node limits that time.
+    pull_s = NodeSettings().image_timeout_s if pulls or steps[TaskStep.PULLING] else 0.0
+    return {
+        "steps": {step: steps[step] for step in TaskStep if steps[step]},
+        "pull": PullView(done_bytes=done_bytes, total_bytes=total_bytes) if pulls else None,
+        "quiet_s": pull_s + _sum_declared_waits_s(service.spec),
+    }
+
+
+def _find_step(status: TaskStatus | None, spec: ServiceSpec) -> TaskStep | None:
+    if status is None or status.phase is Phase.PENDING:
+        return TaskStep.WAITING
+    if status.phase is Phase.RUNNING and spec.job:
+        return TaskStep.RUNNING
+    if status.phase is Phase.RUNNING:
+        return None if status.ready else TaskStep.CHECKING
+    steps = {Phase.PULLING: TaskStep.PULLING, Phase.STARTING: TaskStep.STARTING, Phase.BACKOFF: TaskStep.RESTARTING}
+    return steps.get(status.phase)
+
+
+def _sum_declared_waits_s(spec: ServiceSpec) -> float:
+    template, update, canary = spec.template, spec.rollout.update, spec.rollout.canary
+    checks = filter(None, (template.health_check, template.readiness))
+    start_s = sum(check.start_period_s + check.retries * check.interval_s for check in checks)
+    hold_s = (canary and canary.hold_s) or 0.0
+    return (
+        start_s + hold_s + update.delay_s + (update.monitor_s or 0.0) + template.drain_s + template.stop_grace_period_s
+    )

@@ -1,0 +1,74 @@
+"""Heartbeats: a line on standard error whenever a waiting command has been silent for nearly five seconds.
+
+They come from a thread, so they also cover a single blocking call. Only code inside `during` gets them, which keeps
+them out of prompts, sessions and streams.
+"""
+
+import math
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from swarmlet.errors import HEARTBEAT_PREFIX, escape_unprintable
+
+SILENCE_S = 4.5
+GAP_S = 0.1
+"""Waits that follow each other this closely count as one, like the requests of an upload."""
+_STARTED_AT = time.monotonic()
+
+
+class Heartbeat:
+    """The heartbeat of this process, which has only one standard error."""
+
+    def __init__(self) -> None:
+        self.status = ""
+        """What the command is waiting for."""
+        self._is_muted = False
+        self._running = threading.Lock()
+        self._output_at = self._ended_at = -math.inf
+
+    @contextmanager
+    def during(self, status: str) -> Iterator[None]:
+        """Print heartbeats during a block. Inside another such block, the outer status applies."""
+        if not self._running.acquire(blocking=False):
+            yield
+            return
+        if time.monotonic() - self._ended_at > GAP_S:
+            self._output_at = time.monotonic()
+        self.status, ended = status, threading.Event()
+        try:
+            threading.Thread(target=self._run, args=(ended,), daemon=True).start()
+            yield
+        finally:
+            ended.set()
+            self._ended_at = time.monotonic()
+            self._running.release()
+
+    @contextmanager
+    def muted(self) -> Iterator[None]:
+        """Print no heartbeats during a block that shows an animation of its own."""
+        self._is_muted = True
+        try:
+            yield
+        finally:
+            self._is_muted = False
+
+    def record_output(self) -> None:
+        """Postpone the next heartbeat, because the command has just printed something."""
+        self._output_at = time.monotonic()
+
+    def _run(self, ended: threading.Event) -> None:
+        while not ended.wait(self._output_at + SILENCE_S - time.monotonic()):
+            if time.monotonic() - self._output_at < SILENCE_S:
+                continue
+            self.record_output()
+            # Not `sys.stderr`, which `--watch` collects until its round has ended.
+            if not self._is_muted and sys.__stderr__ is not None:
+                line = f"{HEARTBEAT_PREFIX} after {time.monotonic() - _STARTED_AT:.0f} s: {self.status}"
+                with suppress(OSError):  # a closed pipe must not print a traceback
+                    sys.__stderr__.write(f"{escape_unprintable(line)}\n")
+
+
+HEARTBEAT = Heartbeat()

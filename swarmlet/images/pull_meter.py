@@ -1,0 +1,57 @@
+"""Measures the pulls that go through this node's agent, and publishes them coarsely enough for gossip."""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from swarmlet.model.image_cache import repository_hash
+from swarmlet.model.observed import NodePulls, PullProgress
+
+PUBLISH_INTERVAL_S = 1.0
+LINGER_S = 10.0
+"""How long an ended pull stays listed. Without that, its task would briefly seem to pull without any progress."""
+
+
+class PullMeter:
+    """The progress of this node's pulls. Pulls from the same repository are added up."""
+
+    def __init__(self) -> None:
+        self._running: list[tuple[str, Callable[[], PullProgress]]] = []
+        self._has_started = asyncio.Event()
+
+    @contextmanager
+    def track(self, repository: str, measure: Callable[[], PullProgress]) -> Iterator[None]:
+        """List a pull for the duration of a block."""
+        entry = repository_hash(repository), measure
+        self._running.append(entry)
+        self._has_started.set()
+        try:
+            yield
+        finally:
+            self._running.remove(entry)
+
+    async def run(self, publish: Callable[[NodePulls | None], None]) -> None:
+        """Publish the progress whenever it has changed, until cancelled. Short pulls are never published."""
+        published: dict[str, PullProgress] = {}
+        seen_at: dict[str, float] = {}
+        while True:
+            if not (published or self._running):
+                self._has_started.clear()
+                await self._has_started.wait()
+            await asyncio.sleep(PUBLISH_INTERVAL_S)
+            now, pulls = asyncio.get_running_loop().time(), self._measure()
+            seen_at = {key: at for key, at in seen_at.items() if now - at < LINGER_S} | dict.fromkeys(pulls, now)
+            for key in seen_at.keys() - pulls.keys():
+                pulls[key] = published[key].model_copy(update={"has_ended": True})
+            if pulls != published:
+                publish(NodePulls(items=pulls) if pulls else None)
+                published = pulls
+
+    def _measure(self) -> dict[str, PullProgress]:
+        pulls: dict[str, PullProgress] = {}
+        for key, measure in self._running:
+            pull, others = measure(), pulls.get(key, PullProgress(done_bytes=0, total_bytes=0))
+            pulls[key] = PullProgress(
+                done_bytes=pull.done_bytes + others.done_bytes, total_bytes=pull.total_bytes + others.total_bytes
+            )
+        return pulls
