@@ -61,7 +61,8 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     updated = sum(task.revision == service.revision for task in fulfilled)
     outdated = len(running) - len(current)
     placement = snapshot.service_problem(service.id)
-    problem = placement.message or _failure_reason(snapshot, current)
+    finished = [task for task in current if _ended_as_declared(snapshot, task)]
+    problem = placement.message or _failure_reason(snapshot, [task for task in current if task not in finished])
     rollout = None if job else rollout_view(snapshot.state, service)
     is_done = rollout is None or rollout.state == RolloutState.DONE
     if job and job.state:
@@ -85,6 +86,9 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     notes = (
         describe_node_inconsistencies(snapshot.observed, service, current, snapshot.http_ports),
         describe_nodes_pinned_by_volumes(snapshot, service),
+        "has exited with status 0, so nothing serves its ports"
+        if finished and not job and _has_ports(template)
+        else "",
     )
     view = ServiceView.from_sources(
         service,
@@ -177,6 +181,10 @@ def _has_misplaced_tasks(snapshot: ClusterSnapshot, service: Service, tasks: lis
     if not service.spec.placement.constraints and not service.spec.placement.platform:
         return False
     return any(snapshot.eligibility.misplacement_reason(service.id, service.spec, task.node) for task in tasks)
+
+
+def _has_ports(template: TaskTemplate) -> bool:
+    return bool(template.published_ports or template.ingress_ports)
 
 
 def _on_draining_node(snapshot: ClusterSnapshot, tasks: list[Task]) -> bool:

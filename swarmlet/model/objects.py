@@ -90,8 +90,8 @@ class Task(StoredModel, key=TASKS + "{id}"):
     final_exit_code: int | None = None
     """The final exit status.
 
-    It is committed once other services depend on it, because observed state is lost with the node (see
-    `controllers.dependencies.init_services`).
+    A success is committed, and so is the failure of an init service, because observed state is lost with the node (see
+    `controllers.dependencies.record_exit_codes`).
     """
     run: RunId = RunId("")
     """The job run that the task belongs to; empty for service tasks. In a job, `slot` is the completion index."""

@@ -306,7 +306,8 @@ class CrashLoopAction(StrEnum):
 class RestartPolicy(FrozenModel):
     """Settings for restarting a task's container after it exits."""
 
-    condition: RestartCondition = RestartCondition.ALWAYS
+    condition: RestartCondition = RestartCondition.ON_FAILURE
+    """Exit status 0 is final, as in Compose. Unlike there, a failure is restarted, so that servers survive a reboot."""
     attempts_max: int = Field(default=0, ge=0)
     """0 means unlimited. The count resets when the task has been healthy for long enough."""
     on_crash_loop: CrashLoopAction = CrashLoopAction.PARK

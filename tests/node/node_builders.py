@@ -54,7 +54,7 @@ from swarmlet.node.tasks.machine import TaskStateMachine
 NODE = NodeId("node-1")
 SETTINGS = NodeSettings(steady_s=0.0, restart_jitter=0.0)
 """Settings without the steady period and restart jitter, both of which have their own tests."""
-ALWAYS = RestartPolicy()
+ALWAYS = RestartPolicy(condition=RestartCondition.ALWAYS)
 NEVER = RestartPolicy(condition=RestartCondition.NEVER)
 ON_FAILURE = RestartPolicy(condition=RestartCondition.ON_FAILURE)
 

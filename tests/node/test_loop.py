@@ -441,7 +441,7 @@ async def test_timed_out_engine_call_is_reported_and_recovered_from() -> None:
 
 
 async def test_a_failing_command_probe_restarts_the_task() -> None:
-    healthy = False
+    healthy = True
     check = HealthCheck(
         probe=CommandProbe(argv=("check",)), interval_s=0.02, timeout_s=1.0, retries=2, start_interval_s=0.01
     )
@@ -449,7 +449,9 @@ async def test_a_failing_command_probe_restarts_the_task() -> None:
     runtime.exec_handler = lambda _task, _argv: ExecResult(0 if healthy else 1, "disk full\n")
     async with a_node(runtime) as node:
         node.loop.set_desired_tasks([a_task(check=check)])
-        await node.until(lambda: T1 in node.loop.statuses() and node.status().restarts == 1)
+        await node.until(lambda: T1 in node.loop.statuses() and node.status().ready)
+        healthy = False
+        await node.until(lambda: node.status().restarts == 1)
         messages = [status.message for _, status in node.published if status and status.health is Health.UNHEALTHY]
         assert "health check failed 2 times in a row: check exited with status 1" in messages
 

@@ -54,7 +54,11 @@ SERVICES = {
     "sick": a_service(
         "sleep 600",
         restart="on-failure:1",
-        healthcheck={"test": "echo pool: 0 of 5; echo giving up; false", "interval": "1s", "retries": 2},
+        healthcheck={
+            "test": "mkdir /tmp/passed 2>/dev/null || { echo pool: 0 of 5; echo giving up; false; }",
+            "interval": "1s",
+            "retries": 2,
+        },
     ),
     "shot": a_service("exec sleep 600"),
     "child": a_service("exec sleep 600", init=True, restart="always"),

@@ -59,7 +59,7 @@ failing-probe:
       image: nginx:alpine
       files: {/etc/nginx/conf.d/site.conf: "server { listen 80; location = /health { return 200; } }"}
       healthcheck: {test: [CMD, curl, -fsS, "http://127.0.0.1/healthz"], interval: 2s, retries: 3}
-  proof: [{service: web, restarts: 1, log: 'healthz HTTP/1.1" 404'}]
+  proof: [{service: web, health: unhealthy, log: 'healthz HTTP/1.1" 404'}]
 
 slow-start:
   kind: fault
@@ -150,7 +150,7 @@ exit-zero-loop:
   cause: exit-zero-loop
   blames: web
   services:
-    web: {image: "nginx:alpine", command: [nginx]} # goes into the background
+    web: {image: "nginx:alpine", command: [nginx], restart: always} # goes into the background
   proof: [{service: web, restarts: 4, exit_code: 0}]
 
 missing-secret:

@@ -20,7 +20,7 @@ full-database-disk:
       tmpfs: ["/var/lib/postgresql/data:size=4m"]
     api: {image: "postgres:17", sh: "psql -h db -U postgres -c 'select 1' && exec python3 -m http.server 8000"}
     web: *web
-  proof: [{service: db, restarts: 1, log: No space}, {service: api, restarts: 1}, {service: web, restarts: 1}]
+  proof: [{service: db, restarts: 1, log: No space}, {service: api, restarts: 1}, {service: web, health: unhealthy}]
 
 cache-rejects-its-configuration:
   kind: chain
@@ -31,7 +31,7 @@ cache-rejects-its-configuration:
     cache: {image: "redis:7-alpine", command: [redis-server, --appendonly, perhaps]}
     api: *api
     web: *web
-  proof: [{service: cache, restarts: 2}, {service: api, restarts: 1}, {service: web, restarts: 1}]
+  proof: [{service: cache, restarts: 2}, {service: api, restarts: 1}, {service: web, health: unhealthy}]
 
 cache-at-maxmemory:
   kind: chain
@@ -42,7 +42,7 @@ cache-at-maxmemory:
     cache: {image: "redis:7-alpine", command: [redis-server, --maxmemory, "1", --protected-mode, "no"]}
     api: *api
     web: *web
-  proof: [{service: api, restarts: 3, log: OOM}, {service: web, restarts: 1}]
+  proof: [{service: api, restarts: 3, log: OOM}, {service: web, health: unhealthy}]
 
 api-out-of-memory:
   kind: chain
@@ -52,7 +52,7 @@ api-out-of-memory:
   services:
     api: {mem_limit: 32m, python: "model = b'x' * 200_000_000"}
     web: *web
-  proof: [{service: api, restarts: 2, exit_code: 137}, {service: web, restarts: 1}]
+  proof: [{service: api, restarts: 2, exit_code: 137}, {service: web, health: unhealthy}]
 
 migration-lacks-a-variable:
   kind: chain
@@ -65,7 +65,7 @@ migration-lacks-a-variable:
       sh: exec python3 -m http.server 8000
       depends_on: {migrate: {condition: service_completed_successfully}}
     web: *web
-  proof: [{service: migrate, exit_code: 1}, {service: web, restarts: 1}]
+  proof: [{service: migrate, exit_code: 1}, {service: web, health: unhealthy}]
 
 cache-in-another-network:
   kind: chain
@@ -77,7 +77,7 @@ cache-in-another-network:
     cache: {image: "redis:7-alpine", networks: [back]}
     api: *api
     web: *web
-  proof: [{service: api, restarts: 2}, {service: web, restarts: 1}]
+  proof: [{service: api, restarts: 2}, {service: web, health: unhealthy}]
 
 cache-fits-no-node:
   kind: chain

@@ -85,7 +85,7 @@ probe-too-early:
         sleep 60
         exec busybox httpd -f -p 9200
       healthcheck: {test: "curl -fsS http://localhost:9200/", interval: 2s, retries: 2}
-  proof: [{service: search, restarts: 1}]
+  proof: [{service: search, health: unhealthy}]
 
 database-on-localhost:
   kind: fault

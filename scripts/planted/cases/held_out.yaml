@@ -150,7 +150,7 @@ probe-asks-an-old-path:
           import flask
           app = flask.Flask("shop")
           app.get("/healthz")(lambda: "ok")
-  proof: [{service: portal, restarts: 1, log: " 404 "}]
+  proof: [{service: portal, health: unhealthy, log: " 404 "}]
 
 haproxy-calls-a-renamed-service:
   kind: fault

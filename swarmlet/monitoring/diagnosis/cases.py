@@ -285,8 +285,12 @@ def failed_runs(task: TaskFacts) -> list[TaskSnapshot]:
 
 def _examine_running(task: TaskFacts, at: float) -> tuple[TaskSymptom, TaskSnapshot] | None:
     status, now = task.status, task.now or TaskSnapshot(at=at)
-    if status is None or (status.phase is Phase.EXITED and status.exit_code == 0):
+    if status is None:
         return None
+    if status.phase is Phase.EXITED and status.exit_code == 0:
+        # A success, unless it is a server: one that goes into the background exits like this.
+        end = TaskTermination(by=TerminationCause.EXIT, exit_code=0)
+        return (TaskSymptom.CRASHES, now.model_copy(update={"end": end})) if task.template.probed_port else None
     if status.is_awaiting_container and status.message and not status.message.startswith("waiting for task"):
         end = TaskTermination(by=TerminationCause.NOT_STARTED, reason=status.message)
         return TaskSymptom.NOT_STARTED, now.model_copy(update={"end": end})

@@ -1,9 +1,9 @@
 """Track a running task's health from probe results and schedule its next probe. No I/O.
 
 - With a health check: probe every `start_interval_s`, slowing down to `START_INTERVAL_S_MAX`, until the first success,
-  then every `interval_s`. The task is unhealthy, and is restarted, after `retries` consecutive failures. Failures
-  within `start_period_s` never count. Before the first success at most one failure per `interval_s` counts, so fast
-  probing never fails a slow task sooner than Compose would.
+  then every `interval_s`. The task is unhealthy after `retries` consecutive failures. Failures within
+  `start_period_s` never count. Before the first success at most one failure per `interval_s` counts, so fast probing
+  never fails a slow task sooner than Compose would. An unhealthy run is restarted only if it has been healthy.
 - With TCP ports or an ingress but no health check: permanently healthy once the first port accepts a connection.
 - With neither: healthy after running for `steady_s`, so a task that exits at once never is. A task whose previous run
   lasted that long, or that was adopted while running, is healthy immediately.
@@ -62,6 +62,11 @@ def _first_probe_s(check: HealthCheck) -> float:
     return min(START_INTERVAL_S_MAX, check.interval_s) if check.start_period_s else check.interval_s
 
 
+def _waiting_for_port(check: ImplicitTcpCheck) -> str:
+    assert isinstance(check.probe, TcpProbe)
+    return f"waiting for port {check.probe.port} to accept connections"
+
+
 class HealthTracker:
     """The health or readiness of one run of a container, from start or adoption to exit.
 
@@ -107,8 +112,7 @@ class HealthTracker:
     def _begin(self, check: HealthCheck, now: float) -> None:
         self.probe_at = now
         if isinstance(check, ImplicitTcpCheck):
-            assert isinstance(check.probe, TcpProbe)
-            self.message = f"waiting for port {check.probe.port} to accept connections"
+            self.message = _waiting_for_port(check)
         else:
             self.message = f"waiting for its {self._check_name} to succeed"
             self._count_from = now + max(check.start_period_s, check.interval_s)
@@ -118,6 +122,14 @@ class HealthTracker:
         assert self.steady_at is not None and now >= self.steady_at
         self.steady_at = None
         self._record_success(now)
+
+    @property
+    def needs_restart(self) -> bool:
+        """Whether the run has turned unhealthy after being healthy.
+
+        A run that is still starting may be migrating or recovering a database, which a restart would begin again.
+        """
+        return self.health is Health.UNHEALTHY and self._ever_passed
 
     def healthy_for_s(self, now: float) -> float:
         """Return for how many seconds the task has been continuously healthy."""
@@ -147,6 +159,7 @@ class HealthTracker:
 
     def _record_failure(self, check: HealthCheck, message: str, now: float) -> None:
         if isinstance(check, ImplicitTcpCheck):
+            self.message = _waiting_for_port(check)  # replaces the message of an inconclusive probe
             return
         if self._failure_counts(check, now):
             self._failures += 1

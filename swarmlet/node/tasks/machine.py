@@ -32,6 +32,7 @@ from swarmlet.node.runtime.interface import ContainerState
 from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
 from swarmlet.node.tasks import events
 from swarmlet.node.tasks.health import HealthTracker
+from swarmlet.node.tasks.restarts import describe_exit
 from swarmlet.node.tasks.state import DesiredLocalTask, LocalTaskState
 
 
@@ -99,7 +100,7 @@ class TaskStateMachine:
     def _advance_start(self, now: float) -> None:
         state, task = self.known, self.known.task
         assert task is not None
-        if state.is_host_stopping or state.restarts.given_up or self._waits_until(state.restarts.due_at, now):
+        if state.is_host_stopping or state.has_ended or self._waits_until(state.restarts.due_at, now):
             return
         if state.state is not None and (self._lease_expiring or state.blocked_by is not None):
             return
@@ -130,7 +131,7 @@ class TaskStateMachine:
     def _must_be_restarted(self) -> bool:
         state = self.known
         assert state.task is not None
-        unhealthy = state.run.health is not None and state.run.health.health is Health.UNHEALTHY
+        unhealthy = state.run.health is not None and state.run.health.needs_restart
         # If no restart would follow, an unhealthy task is better than none.
         return unhealthy and state.restarts.can_restart(state.task.template.restart)
 
@@ -243,7 +244,7 @@ class TaskStateMachine:
             restarts=state.restarts.count,
             crash_looping=state.wants_to_run and state.restarts.crash_loop_until is not None,
             parked=phase is Phase.BACKOFF and state.restarts.parked,
-            exit_code=state.exit_code,
+            exit_code=state.exit_code if state.task.final_exit_code is None else state.task.final_exit_code,
             image_id=state.image.id,
             image_digest=state.image.digest,
             missing_image=image_name_hash(state.task.template.image) if state.retries.missing_image else "",
@@ -265,7 +266,7 @@ class TaskStateMachine:
             return Phase.PENDING  # also during a retry, so that the status does not flap
         if isinstance(state.busy, events.CreateContainer | events.StartContainer) or state.start_uncertain:
             return Phase.STARTING
-        if state.restarts.given_up:
+        if state.has_ended:
             return Phase.EXITED
         return Phase.BACKOFF if state.restarts.due_at is not None else Phase.PENDING
 
@@ -284,6 +285,8 @@ class TaskStateMachine:
             # For a task that had failed, the failure matters more than the stop reason.
             failure = "" if self._was_ready else state.restarts.failure
             return f"{failure}; {reason}" if failure else reason
+        if phase is Phase.EXITED and state.task is not None and state.task.final_exit_code == 0:
+            return describe_exit(0)  # the engine may have lost the status since
         if phase in (Phase.BACKOFF, Phase.EXITED):
             return state.restarts.message
         messages = [tracker.message for tracker in (state.run.health, state.run.readiness) if tracker is not None]

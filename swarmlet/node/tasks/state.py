@@ -129,6 +129,11 @@ class LocalTaskState:
         return self.wanted is DesiredLocalTask.RUN
 
     @property
+    def has_ended(self) -> bool:
+        """Whether the task must not start again. The stored exit code outlasts the container and the engine's state."""
+        return self.restarts.given_up or (self.task is not None and self.task.final_exit_code is not None)
+
+    @property
     def needs_recreation(self) -> bool:
         """Whether the engine has refused to start this container so often that it should be recreated."""
         return self._has_never_run and self._starts_refused >= self._settings.made_anew_after

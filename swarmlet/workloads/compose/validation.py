@@ -277,7 +277,7 @@ def _check_condition(dependency: DependsOnFields, service: ParsedService, readin
         unless = "unless its image has a health check, " if template.image_health_check.enabled else ""
         message = f"{unless}{name} is healthy as soon as it runs: write a health check there"
         reading.warn(dependency.node, message)
-    is_endless = service.restart_policy_node is not None and template.restart.condition is RestartCondition.ALWAYS
+    is_endless = template.restart.condition is RestartCondition.ALWAYS
     if dependency.condition is DependencyCondition.COMPLETED and is_endless:
         message = (
             f"{name} is restarted whenever it exits, so it never completes: write 'restart: on-failure' or "

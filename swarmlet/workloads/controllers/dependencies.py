@@ -201,15 +201,19 @@ def rerun_failed_init_services(state: ClusterState, services: Iterable[Service],
             yield versioned.build_update(desired=DesiredTaskState.STOP, stop_reason=RERUN_AFTER_FAILURE, stopped_at=now)
 
 
-def record_init_exit_codes(view: ClusterView, settled: Iterable[str]) -> list[Transaction]:
-    """Record the exit codes of finished init tasks, skipping the keys in `settled`, which this pass already writes.
+def record_exit_codes(view: ClusterView, settled: Iterable[str]) -> list[Transaction]:
+    """Record successful exits, so that no node repeats their work, and all exits of init services.
 
-    A task whose exit code was lost, for example in a power failure, is stopped so that it gets replaced.
+    The keys in `settled`, which this pass already writes, are skipped. An init task whose exit code was lost, for
+    example in a power failure, is stopped so that it gets replaced.
     """
-    keys = frozenset(settled)
-    tasks = (each for id_ in sorted(init_services(view.state)) for each in view.tasks_of(id_) if each.should_run)
-    ended = (each for each in tasks if each.readiness is TaskReadiness.ENDED and each.task.key not in keys)
-    news = (each for each in ended if each.task.final_exit_code is None)
+    keys, awaited = frozenset(settled), init_services(view.state)
+    tasks = (
+        task for id_ in sorted(view.with_new_successes | awaited) for task in view.tasks_of(id_) if task.should_run
+    )
+    ended = (task for task in tasks if task.readiness is TaskReadiness.ENDED and task.task.key not in keys)
+    results = (task for task in ended if task.succeeded or task.task.service in awaited)
+    news = (task for task in results if task.task.final_exit_code is None)
     return [change for each in islice(news, ENDS_RECORDED_MAX) if (change := _record_exit(view, each)) is not None]
 
 

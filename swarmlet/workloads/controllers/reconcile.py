@@ -27,7 +27,7 @@ from swarmlet.workloads.controllers.addresses import allocate_node_subnets, allo
 from swarmlet.workloads.controllers.changes.clock_skew import reset_future_timestamps
 from swarmlet.workloads.controllers.changes.garbage_collection import collect_garbage
 from swarmlet.workloads.controllers.changes.steps import StopDecision, batch_transactions
-from swarmlet.workloads.controllers.dependencies import record_init_exit_codes
+from swarmlet.workloads.controllers.dependencies import record_exit_codes
 from swarmlet.workloads.controllers.outcome import (
     ReconcileInput,
     ReconcileResult,
@@ -189,7 +189,7 @@ def build_reconcile_result(
     of_nodes = build_node_transactions(view, decided)
     of_services = {id_: turn for id_, turn in decided.service_transactions.items() if turn}
     written = _written_keys([*of_nodes, *(each for turn in of_services.values() for each in turn)])
-    others = batch_transactions(record_init_exit_codes(view, written), "record the exit status of dependencies")
+    others = batch_transactions(record_exit_codes(view, written), "record the exit status of tasks")
     if collects:
         others += batch_transactions(
             sync_volume_options(view.state, view.volumes.usage, written), "volume options changed"

@@ -102,7 +102,8 @@ def _note_restarts(group: PodGroup) -> None:
         member.notes.add("restart", f"{explanation}, and again until it succeeds")
     for member in group.rest:
         restart = member.spec.template.restart
-        ends = restart.condition is not RestartCondition.ALWAYS
+        # `on-failure` is the default, so a note about it would appear for nearly every server.
+        ends = restart.condition is RestartCondition.NEVER
         member.notes.add_if(ends, "restart", "its pods are restarted whenever they exit")
         member.notes.add_if(restart.attempts_max, "deploy.restart_policy.max_attempts", "restarts are unlimited")
 

@@ -140,6 +140,17 @@ async def test_stop_sends_sigterm_first(world: RuntimeHarness) -> None:
     assert (await inspect_container(world.runtime, container_id)).exit_code == 143
 
 
+async def test_exit_code_0_after_a_stop_is_no_success_for_the_next_agent(world: RuntimeHarness) -> None:
+    spec = a_spec(world, script="trap 'exit 0' TERM; echo ready; while true; do sleep 0.02; done")
+    container_id = await create_and_start(world, spec)
+    world.says(spec.task, "ready")
+    await _said(world, container_id, "ready")
+
+    await world.runtime.stop(container_id, grace_s=DEADLINE_S)
+
+    assert (await inspect_container(world.another(), container_id)).exit_code != 0
+
+
 async def test_container_ignoring_sigterm_is_killed_after_the_grace_period(world: RuntimeHarness) -> None:
     spec = a_spec(world, script=STUBBORN)
     world.ignores_sigterm(spec.task)

@@ -410,12 +410,10 @@ async def test_process_is_stopped_with_its_configured_stop_signal(processes: Run
     assert (await inspect_container(processes.runtime, container_id)).exit_code == 7
 
 
-def test_exit_code_of_a_stopped_run_does_not_count_after_a_reboot(tmp_path: Path) -> None:
+def test_exit_code_of_a_stopped_run_does_not_count_for_the_next_agent(tmp_path: Path) -> None:
     folder, run = ContainerStateDir(tmp_path), ProcessRun(1, ProcessIdentity(1, 1), ProcessIdentity(1, 1), 0.0, {})
     (tmp_path / "exit").write_text("1 0 5.0")
-    folder.record_stop(run)
-    assert folder.read_exit_code(run) == 0
+    folder.record_stop(run, "first")
 
-    (tmp_path / "stop").write_text("1 an-earlier-boot")
-
-    assert folder.read_exit_code(run) is None
+    assert folder.read_exit_code(run, "first") == 0
+    assert folder.read_exit_code(run, "second") is None

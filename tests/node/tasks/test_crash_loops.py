@@ -3,7 +3,7 @@
 import pytest
 
 from swarmlet.model.ids import TaskId
-from swarmlet.model.spec import RestartPolicy
+from swarmlet.model.spec import RestartCondition, RestartPolicy
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks.restarts import RestartTracker
 from tests.node.node_builders import TaskHarness, a_task
@@ -12,7 +12,9 @@ from tests.node.node_builders import TaskHarness, a_task
 def after(ends: int, failed: bool = True, healthy_s: float = 0.0, action: str = "park") -> RestartTracker:
     restarts = RestartTracker(NodeSettings(), TaskId("t"))
     for _ in range(ends):
-        restarts.record_exit(RestartPolicy(on_crash_loop=action), failed, healthy_s, "it ended", 0.0)
+        restarts.record_exit(
+            RestartPolicy(condition=RestartCondition.ALWAYS, on_crash_loop=action), failed, healthy_s, "it ended", 0.0
+        )
     return restarts
 
 

@@ -3,6 +3,7 @@
 import pytest
 
 from swarmlet.model.objects import Task
+from swarmlet.model.observed import Health
 from swarmlet.model.spec import CommandProbe, HealthCheck, Mount, MountKind
 from swarmlet.node.runtime.interface import ContainerEvent, ContainerFailed, ContainerId, EventKind, ExecResult
 from swarmlet.node.runtime.podman.exit_reasons import parse_exec_failure
@@ -76,7 +77,7 @@ async def test_t6_12_published_statuses_hold_no_secrets_or_terminal_codes() -> N
     check = HealthCheck(probe=CommandProbe(argv=("check",)), interval_s=0.02, retries=1, start_interval_s=0.01)
     async with a_node(runtime) as node:
         node.loop.set_desired_tasks([a_task_with(health_check=check, environment={"PASSWORD": "hunter2"})])
-        await node.until(lambda: T1 in node.loop.statuses() and node.status().restarts > 0)
+        await node.until(lambda: T1 in node.loop.statuses() and node.status().health is Health.UNHEALTHY)
 
     messages = " ".join(status.message for _, status in node.published if status)
     assert "can't reach db://u:${PASSWORD}@db" in messages and "hunter2" not in messages

@@ -226,7 +226,6 @@ def test_invalid_kubernetes_labels_become_annotations() -> None:
         "cgroup: host",
         "userns_mode: host",
         "devices: [/dev/fuse]",
-        "restart: on-failure",
         "dns: 9.9.9.9",
     ],
 )

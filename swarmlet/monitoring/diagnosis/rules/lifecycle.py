@@ -5,6 +5,7 @@ import re
 from msgspec.structs import replace
 
 from swarmlet.model.evidence import TerminationCause
+from swarmlet.model.observed import Phase
 from swarmlet.monitoring.diagnosis.calls import LOOPBACK_PREFIXES
 from swarmlet.monitoring.diagnosis.cases import PROBE_SOURCE, SHORTAGES, TaskSymptom, TaskUnderDiagnosis, shorten_quote
 from swarmlet.monitoring.diagnosis.hypotheses import EvidenceStrength, Hypothesis, RootCause, format_duration
@@ -73,24 +74,22 @@ class CrashAfterRunningRule(TaskDiagnosisRule):
 
 
 class ExitZeroLoopRule(TaskDiagnosisRule):
-    """Diagnosis rule for a task that keeps exiting successfully and being restarted."""
+    """Diagnosis rule for a task that keeps exiting successfully and being restarted, or a server that has exited."""
 
     cause, command = RootCause.EXIT_ZERO_LOOP, "swarmlet service inspect {service}"
-    advice = (
-        "keep a server in the foreground; for work that runs to completion, set `restart: on-failure` or make it a job"
-    )
+    advice = "keep a server in the foreground; for work that runs to completion, remove `restart` or make it a job"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
-        """Return a root-cause hypothesis if the task repeatedly exits with status 0."""
+        """Return a root-cause hypothesis if the task exits with status 0 although it should keep running."""
         if (
             case.symptom is not TaskSymptom.CRASHES
             or case.termination_cause is not TerminationCause.EXIT
             or _has_crashed(case)
         ):
             return None
-        return self.build_hypothesis(
-            case, EvidenceStrength.CIRCUMSTANTIAL + 1, "exits with status 0, and is restarted repeatedly"
-        )
+        is_final = case.task.status is not None and case.task.status.phase is Phase.EXITED
+        outcome = "nothing serves its port" if is_final else "is restarted repeatedly"
+        return self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL + 1, f"exits with status 0, and {outcome}")
 
 
 class StopSignalIgnoredRule(TaskDiagnosisRule):
@@ -151,7 +150,7 @@ class ProbeTooEarlyRule(TaskDiagnosisRule):
         if not _is_declared_unhealthy(case) or not (sign := _sign_of_starting(case)):
             return None
         period = f"its start period is {case.task.template.start_period_s:g} s"
-        summary = "is killed by its health check before it has started"
+        summary = "is declared unhealthy by its health check before it has started"
         return self.build_hypothesis(
             case, EvidenceStrength.SYMPTOM + 5, summary, sign, period, describe_cpu_throttling(case.run.gauges)
         )

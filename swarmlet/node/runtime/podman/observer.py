@@ -53,6 +53,7 @@ SETTLE_TIMEOUT_S = 30.0
 
 PROCESS_ENDED = "no such process"
 ABANDONED = "exited together with its monitor (conmon), so the exit status is unknown"
+STOPPED_BY_EARLIER_AGENT = "stopped by this node's agent before it restarted"
 
 _RELEVANT_ACTIONS = ("start", "died", "remove")
 
@@ -137,12 +138,23 @@ class ContainerObserver:
         run = inspected.state.started_at, inspected.state.finished_at
         is_witnessed = before is None and await asyncio.to_thread(self._witnessed.has, container_id, run)
         observation = observation_from_inspection(inspected, before, booted_at, is_witnessed)
+        if observation.exit_code == 0 and await self._was_stopped_by_earlier_agent(observation):
+            return replace(observation, exit_code=None, exit_reason=STOPPED_BY_EARLIER_AGENT)
         if observation.running and await asyncio.to_thread(self._is_abandoned, inspected):
             # Inspect again: both processes may have just exited normally.
             observation = observation_from_inspection(await self._inspect_with_retry(container_id), before, booted_at)
             if observation.running:
                 return replace(observation, state=ContainerState.EXITED, exit_reason=ABANDONED, abandoned=True)
         return observation
+
+    async def record_stop(self, observation: ContainerObservation) -> None:
+        """Record on disk that a run is about to get its stop signal."""
+        await asyncio.to_thread(self._witnessed.add_stop, observation.id, observation.started_at)
+
+    async def _was_stopped_by_earlier_agent(self, observation: ContainerObservation) -> bool:
+        if self._endings.was_told_to_stop(observation.id):
+            return False
+        return await asyncio.to_thread(self._witnessed.has_stop, observation.id, observation.started_at)
 
     async def _inspect_with_retry(self, container_id: ContainerId) -> ContainerInspection:
         """Inspect with one retry: the engine reads /proc and fails if the process exits at that moment."""

@@ -303,6 +303,7 @@ class PodmanRuntime:
             return
         if grace_s > 0:
             self._exit_reasons.record_stop_signal(container_id, observation.stop_signal)
+            await self._observer.record_stop(observation)
             await self.send_signal(container_id, observation.stop_signal)
             if await self._observer.wait_for_exit(container_id, grace_s):
                 return

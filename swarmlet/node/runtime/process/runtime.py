@@ -10,6 +10,7 @@ import secrets
 import signal
 import subprocess
 import sys
+import uuid
 from collections.abc import AsyncGenerator, Callable, Collection, Set
 from contextlib import suppress
 from pathlib import Path
@@ -94,6 +95,7 @@ class ProcessRuntime:
         self._tracked: dict[ContainerId, _TrackedContainer] = {}
         self._adopted = False
         self._fanout = EventFanout(connected=True)
+        self._instance = uuid.uuid4().hex
         self._exits = ProcessExitWatcher(self._supervisor_ended)
 
     async def ping(self) -> None:
@@ -163,7 +165,7 @@ class ProcessRuntime:
         if held.starting is not None:
             await asyncio.wait([held.starting])
         if held.running and held.run is not None:
-            await asyncio.to_thread(held.folder.record_stop, held.run)
+            await asyncio.to_thread(held.folder.record_stop, held.run, self._instance)
         if not held.running:
             return
         if grace_s > 0:
@@ -307,7 +309,7 @@ class ProcessRuntime:
         held = self._tracked.get(ContainerId(name))
         if held is None or held.run is None:
             return
-        held.running, held.exit_code = False, held.folder.read_exit_code(held.run)
+        held.running, held.exit_code = False, held.folder.read_exit_code(held.run, self._instance)
         if held.exit_code is None:
             # The supervisor was killed, so nothing would read the process's output or record its exit.
             _signal_group(held, signal.SIGKILL)

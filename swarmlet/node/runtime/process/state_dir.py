@@ -17,7 +17,6 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.releases.tolerant_decoding import validate_tolerantly
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.interface import ContainerId, ContainerSpec
-from swarmlet.node.runtime.lease_files import BOOT_ID
 from swarmlet.node.runtime.process.supervisor import process_start_ticks
 
 
@@ -103,11 +102,11 @@ class ContainerStateDir(Struct, frozen=True):
         except (OSError, ValueError):
             return None
 
-    def read_exit_code(self, run: ProcessRun) -> int | None:
-        """Return a run's exit code, or None if none was recorded or a shutdown may have interrupted the run."""
+    def read_exit_code(self, run: ProcessRun, agent: str) -> int | None:
+        """Return a run's exit code, or None if none was recorded or an agent other than `agent` has stopped it."""
         with suppress(OSError, ValueError):
-            number, boot_id = self._words("stop")
-            if int(number) == run.number and boot_id != BOOT_ID.read_text().strip():
+            number, stopped_by = self._words("stop")
+            if int(number) == run.number and stopped_by != agent:
                 return None
         try:
             number, exit_code, _ = self._words("exit")
@@ -115,10 +114,10 @@ class ContainerStateDir(Struct, frozen=True):
         except (OSError, ValueError):
             return None
 
-    def record_stop(self, run: ProcessRun) -> None:
-        """Record that a run is being told to stop, so that its exit code does not count after a reboot."""
+    def record_stop(self, run: ProcessRun, agent: str) -> None:
+        """Record that a run is being told to stop, so that its exit code does not count for the next agent."""
         with suppress(OSError):
-            (self.path / "stop").write_text(f"{run.number} {BOOT_ID.read_text()}")
+            (self.path / "stop").write_text(f"{run.number} {agent}")
 
     def ensure_working_dir(self, account: tuple[int, int] | None) -> Path:
         """Return the scratch working directory, creating it for `account` if needed."""

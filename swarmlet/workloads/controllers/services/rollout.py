@@ -287,7 +287,9 @@ def is_failing(status: TaskStatus | None) -> bool:
     if status is None or status.ready or status.is_unobserved:
         return False
     is_lacking = status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.missing_image)
-    return status.parked or status.restarts >= FAILING_RESTARTS or status.health is Health.UNHEALTHY or is_lacking
+    # A slow start can outlast the health check's retries. Only the deadline ends it.
+    is_unhealthy = status.health is Health.UNHEALTHY and not status.never_ready
+    return status.parked or status.restarts >= FAILING_RESTARTS or is_unhealthy or is_lacking
 
 
 def is_stuck(status: TaskStatus | None) -> bool:

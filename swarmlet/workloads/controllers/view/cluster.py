@@ -72,6 +72,8 @@ class ClusterView(Struct):
     """Services with tasks that share pods."""
     with_leases: set[ServiceId] = field(default_factory=set)
     """Services with tasks that need a lease."""
+    with_new_successes: set[ServiceId] = field(default_factory=set)
+    """Services with tasks whose successful exit is not stored yet."""
     _subject: ServiceId | None = None
     _runs: dict[ServiceId, set[RunId]] = field(default_factory=dict)
     """Each job's runs that have tasks."""
@@ -146,6 +148,10 @@ class ClusterView(Struct):
                 (self.lacking_images, any(each.status and each.status.missing_image for each in records)),
                 (self.in_pods, any(pod_key_of(each.task) for each in records)),
                 (self.with_leases, any(each.task.template.needs_lease for each in records)),
+                (
+                    self.with_new_successes,
+                    any(task.succeeded and task.task.may_start for task in by_run.get(NO_RUN, ())),
+                ),
             ):
                 (kind.add if applies else kind.discard)(id_)
             if NO_RUN in by_run:

@@ -53,8 +53,8 @@ def test_command_and_entrypoint(written: str, argv: tuple[str, ...] | None) -> N
     [
         ("no", RestartPolicy(condition=RestartCondition.NEVER)),
         ("'no'", RestartPolicy(condition=RestartCondition.NEVER)),
-        ("always", RestartPolicy()),
-        ("unless-stopped", RestartPolicy()),
+        ("always", RestartPolicy(condition=RestartCondition.ALWAYS)),
+        ("unless-stopped", RestartPolicy(condition=RestartCondition.ALWAYS)),
         ("on-failure", RestartPolicy(condition=RestartCondition.ON_FAILURE)),
         ("on-failure:3", RestartPolicy(condition=RestartCondition.ON_FAILURE, attempts_max=3)),
     ],

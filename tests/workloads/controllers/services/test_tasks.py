@@ -77,11 +77,12 @@ def test_completed_task_keeps_its_slot() -> None:
     ended = cluster.running()[0]
     cluster.publish(ended, Phase.EXITED, exit_code=0)
 
-    assert cluster.decide().transactions == []
+    assert cluster.settle().transactions == []
+    assert [stored.final_exit_code for stored in cluster.tasks()].count(0) == 1
     cluster.set_liveness(ended.node, Liveness.DEAD)
     cluster.settle()
 
-    assert ended in cluster.running()
+    assert ended.id in [task.id for task in cluster.running()]
     assert len(cluster.running()) == 2
 
 
