@@ -38,6 +38,8 @@ LOAD_S_MAX = 600
 LOOK_COSTS_S = 0.02
 """The pause per agent between two polls of all agents."""
 LOG_LINES_SHOWN = 60
+SHORT_OBSERVATION = "0.2"
+"""Seconds. The default window would add 5 s to every deploy."""
 
 
 class NotYet(Exception):
@@ -107,6 +109,7 @@ class Agent:
         """Extra environment variables for the agent's process."""
         self.own_settings: dict[str, str] = {}
         """Configuration overrides that apply at every start."""
+        self.has_short_observation = True
 
     def settings(self, peers: list[str]) -> list[str]:
         """Return the overrides of the file in `configs/`: the lab's paths and addresses."""
@@ -118,6 +121,7 @@ class Agent:
             "api.token_file": str(self.token_file),
             "join": json.dumps([f"{address}:8421" for address in peers if address != self.host.address]),
             "scanning.database_url": "",  # labs never contact the internet
+            **({"scheduling.observation": SHORT_OBSERVATION} if self.has_short_observation else {}),
             **self.host.settings(),
             **self.own_settings,
         }
@@ -221,6 +225,11 @@ class Cluster:
     @property
     def addresses(self) -> list[str]:
         return [host.address for host in self.hosts]
+
+    def use_default_observation(self) -> None:
+        """Observe new tasks for as long as in production. Call this before `start`."""
+        for agent in self.agents:
+            agent.has_short_observation = False
 
     def start(self, *extra: str, timeout_s: float = READY_DEADLINE_S) -> None:
         for agent in self.agents:

@@ -21,7 +21,7 @@ from swarmlet.api.schema.services import (
 from swarmlet.api.service_progress import describe_progress
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.access import Permission, Principal
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.ids import ServiceId, service_id
 from swarmlet.model.objects import DesiredTaskState, Service, Task
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase, ServiceProblem
 from swarmlet.model.revisions import RolloutState
@@ -72,6 +72,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         and updated == wanted == len(current)
         and not outdated
         and is_done
+        and not any(status.in_observation for status in map(snapshot.task_status, current) if status)
         and not _has_misplaced_tasks(snapshot, service, current)
     ):
         state, problem = ServiceState.HEALTHY, placement.message if _on_draining_node(snapshot, running) else ""
@@ -205,9 +206,11 @@ def _ended_as_declared(snapshot: ClusterSnapshot, task: Task) -> bool:
 
 
 def _failure_reason(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
-    """Return the most frequent status message of the tasks that are not ready."""
+    """Return the most frequent status message of the tasks that are not ready or still observed."""
     statuses = filter(None, map(snapshot.task_status, tasks))
-    messages = Counter(status.message for status in statuses if status.message and not status.ready)
+    messages = Counter(
+        status.message for status in statuses if status.message and (status.in_observation or not status.ready)
+    )
     return messages.most_common(1)[0][0] if messages else ""
 
 
@@ -223,7 +226,15 @@ def _is_failing(snapshot: ClusterSnapshot, tasks: list[Task], placement: Service
         return True
     statuses = [snapshot.task_status(task) for task in tasks]
     ended_badly = any(status and status.phase is Phase.EXITED and status.exit_code != 0 for status in statuses)
-    return ended_badly or any(map(is_stuck, statuses))
+    # Crashes are expected while a dependency starts. If that one is stuck, it reports so itself.
+    is_early = bool(tasks) and _has_starting_dependency(snapshot.state, tasks[0].service)
+    return ended_badly or any(is_stuck(status) and not (is_early and status.restarts) for status in statuses if status)
+
+
+def _has_starting_dependency(state: ClusterState, id_: ServiceId) -> bool:
+    service = state.services[id_].value
+    rollouts = (state.rollouts.get(service_id(service.stack, name)) for name in service.spec.depends_on)
+    return any(stored is not None and stored.value.state is RolloutState.RUNNING for stored in rollouts)
 
 
 def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:

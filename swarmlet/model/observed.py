@@ -146,6 +146,10 @@ class TaskStatus(FrozenModel):
     """The image's key (`image_cache.image_name_hash`) if the last pull failed."""
     never_ready: bool = False
     """The node has observed the task's whole life, and it was never ready."""
+    in_observation: bool = False
+    """Its node has not yet seen it stay ready through its observation window (`node.tasks.observation`)."""
+    early_crashes: int = 0
+    """How often it has become ready and then exited within that window."""
     is_unobserved: bool = False
     """The engine has not reported on it since the agent started, so it may be running and serving."""
     changed_at: float = 0.0

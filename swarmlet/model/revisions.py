@@ -64,6 +64,7 @@ class RevisionOutcome(StrEnum):
     HEALTHY = "healthy"
     """Its rollout completed at least once."""
     FAILED = "failed"
+    """Its rollout failed, or it went into a crash loop afterwards."""
     ABORTED = "aborted"
     SUPERSEDED = "superseded"
     """Another revision was deployed before its rollout completed."""

@@ -265,13 +265,14 @@ class ClusterState:
         return 0 if self.is_scaled_to_zero(service.id) else service.spec.replicas
 
     def last_healthy_revision(self, service: ServiceId, but: RevisionHash) -> Revision | None:
-        """Return a service's newest fully rolled-out revision other than `but`."""
-        healthy = (
-            entry.value
-            for entry in self.history.get(service, {}).values()
-            if entry.value.outcome is RevisionOutcome.HEALTHY and entry.value.revision != but
-        )
-        return max(healthy, key=lambda entry: entry.number, default=None)
+        """Return a service's newest healthy revision other than `but`, skipping templates that have failed since."""
+        excluded = {but}
+        for _, entry in sorted(self.history.get(service, {}).items(), reverse=True):
+            if entry.value.outcome is RevisionOutcome.FAILED:
+                excluded.add(entry.value.revision)
+            elif entry.value.outcome is RevisionOutcome.HEALTHY and entry.value.revision not in excluded:
+                return entry.value
+        return None
 
     def job_runs_of(self, service: ServiceId) -> list[Versioned[JobRun]]:
         """Return a job's runs, oldest first."""

@@ -49,6 +49,7 @@ api.listen = "{api}"
 runtime.kind = "process"
 volumes.pool_size = "256MiB"
 scheduling.agent_grace = "5s"
+scheduling.observation = 0.2
 """
 
 

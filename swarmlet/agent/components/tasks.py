@@ -50,6 +50,7 @@ from swarmlet.node.usage.loop import UsageLoop
 from swarmlet.workloads.controllers.addresses import subnet_exhaustion_warnings
 from swarmlet.workloads.controllers.scaling.autoscale import autoscale_scrape_targets
 from swarmlet.workloads.controllers.scaling.scale_to_zero import is_scale_from_zero_task
+from swarmlet.workloads.controllers.services.rollout import observation_window_s
 
 LEADER_RETRY_S = 0.2
 STATUS_PROPAGATION_S = 5.0
@@ -88,6 +89,8 @@ class TasksComponent(AgentComponent):
         )
         self._lacks_network_policy = has_containers and not ranges.virtual
         self._copies_changed = volumes.changed
+        self._inherited: frozenset[TaskId] = frozenset()
+        """The tasks that were assigned before this agent started."""
         self._mounter = VolumeMounter(
             config.name,
             lambda: cluster.state,
@@ -106,6 +109,9 @@ class TasksComponent(AgentComponent):
             devices=config.resources.named_devices,
             network=self._network_of,
             is_proven=lambda task: is_scale_from_zero_task(cluster.state, task),
+            observation_s=lambda task: observation_window_s(
+                cluster.state, task, config.scheduling.observation, is_inherited=task.id in self._inherited
+            ),
             provide_files=self._secrets.ensure_files,
             provide_template=self._templates.decrypt_template,
             stepped=self.evidence.recorder.on_task_step,
@@ -220,6 +226,7 @@ class TasksComponent(AgentComponent):
         for prerequisite in self.prerequisites:
             await prerequisite()
         self._is_current.set()
+        self._inherited = frozenset(task.id for task in self._cluster.state.tasks_on(self._cluster.node_id))
         is_first = True
         with subscribe_to_signals(self._cluster.consensus.replica.changed) as changed:
             while True:

@@ -45,11 +45,19 @@ class UpdatePolicy(FrozenModel):
     """Number of replicas updated at a time. None means a third (at least one); 0 means all."""
     delay_s: Seconds = 0.0
     """Pause after one replica is updated before the next one starts."""
-    monitor_s: Seconds = 0.0
-    """How long a new task must be continuously ready before it replaces the old one."""
+    monitor_s: Seconds | None = None
+    """How long a new task must be continuously ready before it replaces the old one.
+
+    None uses the nodes' default observation window, which does not hold up the next batch.
+    """
     failure_ratio_max: float = Field(default=0.0, ge=0, le=1)
     """Fraction of tasks that may fail without failing the rollout."""
     failure_action: FailureAction = FailureAction.ROLLBACK
+
+    @property
+    def batch_monitor_s(self) -> float:
+        """How long a batch of new tasks must be ready before the rollout moves on."""
+        return self.monitor_s or 0.0
 
     def max_parallel_updates(self, wanted: int) -> int:
         """Return how many of `wanted` replicas may be updated at the same time."""

@@ -280,13 +280,18 @@ class AutopilotSettings(ConfigSection):
 
 
 class SchedulingSettings(ConfigSection):
-    """Task placement. Use the same values on every node."""
+    """Task placement and rollouts. Use the same values on every node."""
 
     agent_grace: GraceS = 60.0
     """How long to wait before rescheduling tasks when an agent is down but its host is up.
 
     Give seconds, or a duration such as "90s". Containers keep running while the agent is stopped, crashed or upgrading.
     There is no wait when the host itself fails.
+    """
+    observation: Annotated[values.DurationS, Field(ge=0, le=3600, allow_inf_nan=False)] = 5.0
+    """How long a new task must stay ready before its rollout can succeed. A crash in that time fails the rollout.
+
+    Give seconds, or a duration such as "10s". A service's `update_config.monitor` overrides this.
     """
     rebalance: Literal["off", "gentle"] = "off"
     """Whether the leader moves tasks to improve spread or satisfy placement preferences.

@@ -22,6 +22,8 @@ class TaskAssigned(Struct, frozen=True):
     task: Task | None
     is_proven: bool = False
     """The same workload has served before, so it needs no monitor period."""
+    observation_s: float = 0.0
+    """The length of the task's observation window. Only the first assignment counts."""
 
 
 class ContainerListed(Struct, frozen=True):

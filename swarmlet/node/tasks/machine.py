@@ -82,6 +82,7 @@ class TaskStateMachine:
             state.retries.due_at = None
             self._choose_operation(now)
         self._advance_probes(now)
+        self._advance_observation(now)
 
     def _choose_operation(self, now: float) -> None:
         state = self.known
@@ -163,6 +164,15 @@ class TaskStateMachine:
         self._advance_probe(health, now)
         if readiness is not None:
             self._advance_probe(readiness, now)
+
+    def _advance_observation(self, now: float) -> None:
+        state, window = self.known, self.known.observation
+        window.record_readiness(state.wants_to_run and state.run.is_ready and not self._must_pause(), now)
+        if window.ends_at is None or self._waits_until(window.ends_at, now):
+            return
+        if state.busy is None and state.retries.due_at is None:
+            window.begin_confirmation()
+            self._begin(events.InspectContainer())
 
     def _advance_probe(self, tracker: HealthTracker, now: float) -> None:
         state = self.known
@@ -249,6 +259,8 @@ class TaskStateMachine:
             image_digest=state.image.digest,
             missing_image=image_name_hash(state.task.template.image) if state.retries.missing_image else "",
             never_ready=self._never_served,
+            in_observation=state.observation.is_open and state.wants_to_run and phase is not Phase.EXITED,
+            early_crashes=state.observation.crashes,
             is_unobserved=phase is Phase.PENDING and state.needs_inspection and not self._never_served,
         )
 
@@ -289,5 +301,7 @@ class TaskStateMachine:
             return describe_exit(0)  # the engine may have lost the status since
         if phase in (Phase.BACKOFF, Phase.EXITED):
             return state.restarts.message
+        if phase is Phase.RUNNING and state.observation.is_open and state.observation.crashes and state.run.is_ready:
+            return f"{state.restarts.failure or 'exited'} soon after its previous start"
         messages = [tracker.message for tracker in (state.run.health, state.run.readiness) if tracker is not None]
         return next((message for message in messages if message), "")

@@ -1,5 +1,6 @@
 """The current run of a task's container, from its start to its exit, with its health checks. Pure."""
 
+from swarmlet.model.observed import Health
 from swarmlet.model.spec import HealthCheck, TaskTemplate
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks.health import HealthTracker, effective_health_check
@@ -23,6 +24,12 @@ class CurrentRun:
         self.is_proven = False
         """The previous run, or another task's, lasted long enough for the next one to be trusted from its start."""
         self._settings = settings
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a run is in progress and passes its checks."""
+        checks = (check for check in (self.health, self.readiness) if check is not None)
+        return self.health is not None and all(check.health is Health.HEALTHY for check in checks)
 
     def begin(self, template: TaskTemplate | None, image_check: HealthCheck | None, now: float, adopted: bool) -> None:
         """Start tracking a run of the container. An orphaned container has no template and is not probed."""

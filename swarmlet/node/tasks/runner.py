@@ -75,6 +75,8 @@ class RunnerContext(Struct, frozen=True):
     volumes: TaskVolumes | None
     is_proven: Callable[[Task], bool]
     """Returns whether a new task's workload has served before."""
+    observation_s: Callable[[Task], float]
+    """Returns the length of a task's observation window."""
     unreadable: Callable[[TaskId], str]
     """Returns the part of a task, written by a newer agent, that this version cannot read, or ""."""
     provide_template: Callable[[Task], Awaitable[TaskTemplate]]
@@ -122,7 +124,11 @@ class TaskRunner:
             self._feed_assigned()
 
     def _feed_assigned(self) -> None:
-        self.handle_event(events.TaskAssigned(self.task, self.task is not None and self._context.is_proven(self.task)))
+        task, context = self.task, self._context
+        if task is None:
+            self.handle_event(events.TaskAssigned(None))
+        else:
+            self.handle_event(events.TaskAssigned(task, context.is_proven(task), context.observation_s(task)))
 
     def set_blocked_by(self, by: TaskId | None) -> None:
         """Make the task wait for another task to release a host port, or unblock it with None."""

@@ -39,6 +39,7 @@ from swarmlet.node.settings import NodeSettings
 from swarmlet.node.tasks import events
 from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.node.tasks.lease import TaskLease
+from swarmlet.node.tasks.observation import ObservationWindow
 from swarmlet.node.tasks.restarts import UNRUNNABLE_EXIT_CODES, RestartTracker, describe_exit
 from swarmlet.node.tasks.retries import OperationRetries
 from swarmlet.node.tasks.run import CurrentRun
@@ -118,6 +119,7 @@ class LocalTaskState:
 
         self.restarts = RestartTracker(settings, task_id)
         self.run = CurrentRun(settings)
+        self.observation = ObservationWindow()
 
         self._settings = settings
         self._settled_at = float("-inf")
@@ -203,7 +205,9 @@ class LocalTaskState:
             self.wanted = DesiredLocalTask.GONE
         else:
             assert event.task.id == self.task_id
-            self.run.is_proven |= self.task is None and event.is_proven
+            if self.task is None:
+                self.run.is_proven |= event.is_proven
+                self.observation = ObservationWindow(0.0 if event.is_proven else event.observation_s)
             self.task = event.task
             self.wanted = DesiredLocalTask.RUN if event.task.desired is DesiredTaskState.RUN else DesiredLocalTask.STOP
         if self.wanted is not before:
@@ -304,6 +308,7 @@ class LocalTaskState:
             self._exit_during_operation = False
         else:
             self._apply_listing(event.container, now)
+            self.observation.record_inspection()
 
     def _apply_listing(self, container: Container | None, now: float) -> None:
         self.needs_inspection = False
@@ -424,6 +429,8 @@ class LocalTaskState:
         self.stop_returned = False
         self.endpoints, self.address = (), ""
         # Losing a lease is not a failure. The task resumes when it has one again, whatever its restart policy.
-        if self.wants_to_run and self.task is not None and not lapsed and not is_with_host:
+        is_unplanned = self.wants_to_run and not lapsed and not is_with_host
+        if is_unplanned and self.task is not None:
             policy = self.task.template.restart
             self.restarts.record_exit(policy, failed, healthy_for_s, why, now, unrunnable=unrunnable, refused=refused)
+        self.observation.record_run_end(is_crash=is_unplanned and (failed or not self.restarts.given_up))

@@ -69,7 +69,7 @@ def build_workload_manifest(storage: PodVolumes, pod: Document, kind: str) -> Do
         f"apps/v1 {kind}",
         **kind_fields,
         selector={"matchLabels": names.pod_selector()},
-        minReadySeconds=ceil_seconds(update.monitor_s) or None,
+        minReadySeconds=ceil_seconds(update.batch_monitor_s) or None,
         revisionHistoryLimit=REVISION_HISTORY_LIMIT,
         template=pod,
     )
@@ -84,7 +84,9 @@ def _deployment(first: PodMember, one_claim: bool) -> Document:
         # Omit `replicas` when autoscaling, so that `kubectl apply` does not reset the autoscaler's count.
         "replicas": None if spec.autoscale else spec.replicas,
         "strategy": {"type": "Recreate"} if one_claim else _rolling(rollout.update, at_once),
-        "progressDeadlineSeconds": max(ceil_seconds(rollout.deadline_s, 1), ceil_seconds(rollout.update.monitor_s) + 1),
+        "progressDeadlineSeconds": max(
+            ceil_seconds(rollout.deadline_s, 1), ceil_seconds(rollout.update.batch_monitor_s) + 1
+        ),
     }
 
 

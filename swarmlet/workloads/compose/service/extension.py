@@ -90,8 +90,10 @@ class UpdateConfig(ConvertibleMapping[UpdatePolicy]):
     """Tasks to replace at a time; 0 means all. Default: 1."""
     delay_s = key(read.duration, 0.0, name="delay")
     """The pause between replacements. Default: 0s."""
-    monitor_s = key(read.duration, 0.0, name="monitor")
-    """How long a new task must be ready before it replaces the old one. Default: 0s."""
+    monitor_s = key(read.duration, None, name="monitor")
+    """How long a new task must be ready before it replaces the old one. Default: an [observation
+    window](../guides/rollouts.md#the-observation-window) of 5s, which overlaps across batches.
+    """
     failure_ratio_max = key(read.decimal(1), 0.0, name="max_failure_ratio")
     """The fraction of tasks that may be failing without failing the rollout. Default: 0."""
     failure_action = key(read.one_of(*sorted(FailureAction)), FailureAction.PAUSE)

@@ -11,10 +11,11 @@
   never becomes ready thus halts the rollout while the old ones keep serving.
 - If a newer revision arrives midway, the intermediate revision's unfinished tasks stop first. Of several old tasks in a
   slot the newest ready one is kept.
-- A new task is available (ready for the whole monitor period), in progress, or failed. On an unreachable node it stays
-  in progress. Failures count after the grace period plus the start period, and slowness after `deadline_s`.
-  All of this
-  derives from the task and its last status, so every leader reaches the same verdict.
+- A new task is available (its node has seen it stay ready through its observation window), in progress, or failed. On
+  an unreachable node it stays in progress. Failures count after the grace period plus the start period, and slowness
+  after `deadline_s`. All of this derives from the task and its last status, so every leader reaches the same verdict.
+- Without an explicit `monitor`, windows overlap: a ready task frees its place for the next batch at once. Its old task
+  then stops early only if that batch needs the room.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -22,10 +23,11 @@ from collections.abc import Collection, Iterable, Iterator
 from msgspec import Struct
 
 from swarmlet.model.ids import RevisionHash, TaskId
-from swarmlet.model.objects import Service
+from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
-from swarmlet.model.revisions import NO_REVISION
+from swarmlet.model.revisions import NO_REVISION, RolloutState
 from swarmlet.model.service.rollout import RolloutPolicy, UpdateOrder, UpdatePolicy
+from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import RevisionPrecondition
 from swarmlet.workloads.controllers.changes.clock_skew import is_in_future, task_changed_at
 from swarmlet.workloads.controllers.changes.steps import StopDecision
@@ -52,6 +54,8 @@ class RolloutContext(Struct, frozen=True):
     """The service at its last healthy revision, if one is usable."""
     failed: frozenset[TaskId] = frozenset()
     """New tasks that are considered failed."""
+    has_next_batch: bool = False
+    """Some slots still wait for their new task."""
 
     @property
     def has_switched_traffic(self) -> bool:
@@ -144,7 +148,8 @@ def is_stopped_by_blue_green_switch(slot: ReplicaSlot, context: RolloutContext) 
 
 def has_replaced_old_task(view: ClusterView, new_task: TaskRecord, old: TaskRecord, context: RolloutContext) -> bool:
     """Return whether the new task has taken over, so that the old one can stop."""
-    if is_available(view, new_task, context.policy.monitor_s):
+    may_overlap = context.has_next_batch or bool(old.eviction_reason) or old.readiness is not TaskReadiness.READY
+    if is_available(view, new_task, context.policy, may_overlap=may_overlap):
         return True
     if new_task.readiness is not TaskReadiness.ENDED:
         return False
@@ -194,7 +199,7 @@ def next_slots_to_update(
     """Return the slots to update next, least healthy first, then by index."""
     free = context.wanted
     if not context.blue_green:
-        ready = available_new_tasks(view, slots, context.policy.monitor_s + context.policy.delay_s)
+        ready = available_new_tasks(view, slots, context.policy, may_overlap=True, delay_s=context.policy.delay_s)
         free = context.at_once + len(ready) - sum(slot.new_task is not None for slot in slots)
     free = (
         free - count_empty_slots(slots, context) if context.stop_first else min(free, remaining_surge(slots, context))
@@ -225,16 +230,48 @@ FAILING_RESTARTS = 3
 """Restarts without becoming ready after which a task counts as failing."""
 
 
-def available_new_tasks(view: ClusterView, slots: Iterable[ReplicaSlot], monitor_s: float) -> list[TaskRecord]:
+def observation_window_s(state: ClusterState, task: Task, default_s: float, *, is_inherited: bool) -> float:
+    """Return for how long a node must observe a task. `is_inherited` means that the task predates the node's agent."""
+    service, stored = state.services.get(task.service), state.rollouts.get(task.service)
+    rollout = stored.value if stored and stored.value.revision == task.revision else None
+    is_done = rollout is not None and rollout.state is RolloutState.DONE
+    if service is None or task.run or (is_inherited and is_done):
+        return 0.0
+    is_rollback = rollout is not None and rollout.rollback and not is_done
+    monitor_s = service.value.spec.rollout.effective_update_policy(is_rollback).monitor_s
+    return default_s if monitor_s is None else monitor_s
+
+
+def available_new_tasks(
+    view: ClusterView,
+    slots: Iterable[ReplicaSlot],
+    policy: UpdatePolicy,
+    *,
+    may_overlap: bool = False,
+    delay_s: float = 0.0,
+) -> list[TaskRecord]:
     """Return the new tasks that are available or have exited successfully."""
     updated = [slot.new_task for slot in slots if slot.new_task is not None]
-    return [each for each in updated if each.succeeded or is_available(view, each, monitor_s)]
+    return [
+        task
+        for task in updated
+        if task.succeeded or is_available(view, task, policy, may_overlap=may_overlap, delay_s=delay_s)
+    ]
 
 
-def is_available(view: ClusterView, record: TaskRecord, monitor_s: float) -> bool:
-    """Return whether the task has been ready for `monitor_s` without interruption, by its node's clock."""
-    if record.readiness is not TaskReadiness.READY:
+def is_available(
+    view: ClusterView, record: TaskRecord, policy: UpdatePolicy, *, may_overlap: bool = False, delay_s: float = 0.0
+) -> bool:
+    """Return whether the task has passed its observation window, and has been ready for `monitor` plus `delay_s`.
+
+    With `may_overlap`, a task need not finish the default window, provided that it has not crashed in it.
+    """
+    status = record.status
+    if status is None or record.readiness is not TaskReadiness.READY:
         return False
+    if status.in_observation and (not may_overlap or policy.monitor_s is not None or status.early_crashes):
+        return False
+    monitor_s = policy.batch_monitor_s + delay_s
     available_at = task_changed_at(view, record) + monitor_s
     view.schedule_reconcile(available_at)
     return monitor_s <= 0 or view.now >= available_at
@@ -246,7 +283,7 @@ def rollout_failure_reason(
     """Return why a new task counts as failed for the rollout; empty if it does not yet."""
     if record.readiness is TaskReadiness.ENDED:
         return "" if record.succeeded else describe_task_failure(record)
-    if record.readiness is not TaskReadiness.UNREADY:
+    if record.readiness not in (TaskReadiness.UNREADY, TaskReadiness.READY):
         return ""
     started_at = max(record.task.created_at, failures_count_from)
     check = record.task.template.health_check
@@ -284,8 +321,10 @@ def is_readiness_overdue(
 
 def is_failing(status: TaskStatus | None) -> bool:
     """Return whether the task is unlikely to become ready without a change, although it is still retried."""
-    if status is None or status.ready or status.is_unobserved:
+    if status is None or status.is_unobserved:
         return False
+    if status.ready:
+        return status.in_observation and status.early_crashes >= FAILING_RESTARTS
     is_lacking = status.phase in (Phase.PENDING, Phase.PULLING) and bool(status.missing_image)
     # A slow start can outlast the health check's retries. Only the deadline ends it.
     is_unhealthy = status.health is Health.UNHEALTHY and not status.never_ready

@@ -4,8 +4,9 @@
 - It fails when the share of failed new tasks exceeds the policy, or a task or the whole rollout misses its deadline.
   The policy then either rolls back to the last healthy revision or pauses. A rollback is never rolled back, and a
   paused rollout is not evaluated.
-- With `on_crash_loop: rollback`, a crash loop fails even a finished rollout within `CRASH_LOOP_PROBATION_S` of its
-  start.
+- One crash in the observation window fails a new task, unless starting too early could explain it.
+- A crash loop within `CRASH_LOOP_PROBATION_S` of a finished rollout's start marks its revision as failed until the
+  tasks recover. With `on_crash_loop: rollback` it also rolls the revision back.
 - Canary: the current step limits the updated slots. It is reached when they are all available, and ends after its hold
   time or on manual promotion. With `canary_analysis`, each step must also pass that, even at 100 %.
 - Blue-green: traffic stays with the old revision until every new task is available.
@@ -19,8 +20,9 @@ from collections.abc import Collection, Iterable
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.model.ids import NodeId
+from swarmlet.model.ids import NodeId, service_id
 from swarmlet.model.objects import Service
+from swarmlet.model.revision_links import init_dependencies
 from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, Revision, RevisionOutcome, Rollout, RolloutState
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy, compute_max_surge
 from swarmlet.model.spec import CrashLoopAction
@@ -53,6 +55,10 @@ class RolloutProgress(Struct):
     """A human-readable reason why the rollout is blocked."""
     has_available_task: bool = False
     """A task of the revision is available. A rollout to zero replicas does not prove that it works."""
+    has_recovered: bool = False
+    """Every slot has an available task that is not in a crash loop."""
+    crash_loop: str = ""
+    """A description of the revision's crash loop, if it has one."""
 
     @classmethod
     def load_or_start(cls, view: ClusterView, service: Versioned[Service], wanted: int) -> "RolloutProgress":
@@ -123,12 +129,13 @@ class RolloutProgress(Struct):
             if no_way_back
             else revision_history.service_at_last_healthy(self.view.state, self.service.value),
             failed=frozenset(() if is_done else failed),
+            has_next_batch=any(not slot.updated for slot in slots),
         )
         if context.held:
             self.message = f"the rollout is paused: {self.rollout.reason}".removesuffix(": ")
             return context
         if context.blue_green and not context.has_switched_traffic:
-            settled = rollout.available_new_tasks(self.view, slots, context.policy.monitor_s)
+            settled = rollout.available_new_tasks(self.view, slots, context.policy)
             if len(settled) == len(slots) >= self.wanted:
                 self._change(serving=context.revision)
                 return self.advance(slots)
@@ -141,7 +148,7 @@ class RolloutProgress(Struct):
         while self.rollout.step < len(canary.steps):
             percent = canary.steps[self.rollout.step]
             new_max = math.ceil(self.wanted * percent / 100)
-            settled = rollout.available_new_tasks(self.view, slots, context.policy.monitor_s)
+            settled = rollout.available_new_tasks(self.view, slots, context.policy)
             ready_since = [task_changed_at(self.view, each) for each in settled]
             if len(ready_since) < new_max:
                 if self.rollout.step_reached_at:
@@ -167,8 +174,11 @@ class RolloutProgress(Struct):
 
     def check_for_failure(self, slots: Collection[ReplicaSlot]) -> None:
         """Check for failure, and pause or roll back if needed. Call it before any task is changed."""
-        if (why := self._crash_loop(slots)) and (target := self._target()) is not None:
-            self._roll_back(target, why)
+        self.crash_loop = self._describe_crash_loop(slots)
+        rolls_back = self.service.value.spec.template.restart.on_crash_loop is CrashLoopAction.ROLLBACK
+        may_roll_back = rolls_back and not self.rollout.rollback and self.rollout.state is not RolloutState.PAUSED
+        if self.crash_loop and may_roll_back and (target := self._target()) is not None:
+            self._roll_back(target, f"{self.crash_loop} (on_crash_loop: rollback)")
             return
         if not self._can_fail:
             return
@@ -189,11 +199,8 @@ class RolloutProgress(Struct):
         elif (verdict := self._canary_verdict()).has_failed:
             self._fail(verdict.blocking_reason)
 
-    def _crash_loop(self, slots: Collection[ReplicaSlot]) -> str:
-        """Return why the crash-loop policy rolls the revision back; empty if it does not."""
-        is_asked = self.service.value.spec.template.restart.on_crash_loop is CrashLoopAction.ROLLBACK
-        if not is_asked or self.rollout.rollback or self.rollout.state is RolloutState.PAUSED:
-            return ""
+    def _describe_crash_loop(self, slots: Collection[ReplicaSlot]) -> str:
+        """Describe a crash loop for which the revision is to blame; empty if there is none."""
         looping = [each for slot in slots if (each := slot.new_task) and each.status and each.status.crash_looping]
         is_young = self.view.now < self.rollout.started_at + CRASH_LOOP_PROBATION_S
         if not is_young or len(looping) <= self.policy.failure_ratio_max * self.wanted:
@@ -203,7 +210,7 @@ class RolloutProgress(Struct):
             f"task {looping[0].id} {rollout.describe_task_failure(looping[0])}"
         )
         first += _diagnosis_suffix(looping)
-        return f"{len(looping)} of {self.wanted} tasks are in a crash loop (on_crash_loop: rollback): {first}"
+        return f"{len(looping)} of {self.wanted} tasks are in a crash loop: {first}"
 
     def _failure(self, slot: ReplicaSlot) -> str:
         new_task, declared = slot.new_task, self.service.value.spec.rollout
@@ -215,7 +222,24 @@ class RolloutProgress(Struct):
             self.view.schedule_reconcile(grace_ends_at)
             if self.view.now >= grace_ends_at:
                 return "has exited, while the task that it should replace is still serving"
+        if new_task.status is not None and new_task.status.early_crashes and self._is_crash_conclusive(new_task):
+            code = new_task.status.exit_code
+            return f"exited{'' if code is None else f' with status {code}'} within its observation window"
         return rollout_failure_reason(self.view, new_task, declared, self.rollout.failures_count_from)
+
+    def _is_crash_conclusive(self, record: TaskRecord) -> bool:
+        """Return whether a single crash in the task's observation window fails it.
+
+        Programs often crash because they start before their dependencies. That is likely in a first deploy, and while
+        a dependency is replaced. Such a task gets further attempts, and must still pass a whole window.
+        """
+        since = max(self.rollout.started_at, self.rollout.failures_count_from)
+        if self.rollout.rollback or record.task.created_at < since or self._target() is None:
+            return False
+        service = self.service.value
+        servers = service.spec.depends_on.keys() - init_dependencies(service.spec)
+        tasks = (other.task for name in servers for other in self.view.tasks_of(service_id(service.stack, name)))
+        return all(max(task.created_at, task.stopped_at) < self.rollout.started_at for task in tasks)
 
     def fail_if_stalled(self, why: str) -> None:
         """Fail a blocked rollout that has made no progress for a task's whole deadline."""
@@ -226,7 +250,7 @@ class RolloutProgress(Struct):
         for each in self.view.tasks_of(self.service.value.id):
             timestamps += [each.task.stopped_at, task_changed_at(self.view, each)]
         deadline_s = self.service.value.spec.rollout.deadline_s
-        stalled_at = max(timestamps) + self.policy.monitor_s + self.policy.delay_s + deadline_s
+        stalled_at = max(timestamps) + self.policy.batch_monitor_s + self.policy.delay_s + deadline_s
         self.view.schedule_reconcile(stalled_at)
         if self.view.now >= stalled_at and (self._target() or self.policy.failure_action is FailureAction.PAUSE):
             self._fail(f"no progress for {deadline_s:g} s: {why}")
@@ -265,8 +289,9 @@ class RolloutProgress(Struct):
 
     def mark_done_if_complete(self, slots: Collection[ReplicaSlot], context: RolloutContext) -> None:
         """Mark the rollout as done if every slot holds only an available new task."""
-        settled = rollout.available_new_tasks(self.view, slots, context.policy.monitor_s)
+        settled = rollout.available_new_tasks(self.view, slots, context.policy)
         self.has_available_task = bool(settled)
+        self.has_recovered = sum(not (task.status and task.status.crash_looping) for task in settled) >= self.wanted
         is_complete = len(settled) == len(slots) >= self.wanted and not any(slot.outdated for slot in slots)
         if self.rollout.state is not RolloutState.DONE and is_complete and self._analysis is None:
             self._change(state=RolloutState.DONE, serving=NO_REVISION)
@@ -319,7 +344,14 @@ class RolloutProgress(Struct):
         changes: dict[str, object] = {"spec": service.spec, "image_digests": self._image_digests()}
         history = revision_history.revisions_of(state, service.id)
         recorded = history.get(self.rollout.number)
-        if is_healthy and recorded is not None and recorded.value.outcome is not RevisionOutcome.HEALTHY:
+        before = recorded.value.outcome if recorded else None
+        if self.rollout.state is RolloutState.DONE and self.crash_loop:
+            if before is not RevisionOutcome.FAILED:  # the description changes with every restart
+                changes |= {"outcome": RevisionOutcome.FAILED, "reason": self.crash_loop[:REASON_CHARS_MAX]}
+        elif before is RevisionOutcome.FAILED:
+            if is_healthy and self.has_recovered:
+                changes |= {"outcome": RevisionOutcome.HEALTHY, "reason": self.rollout.reason}
+        elif is_healthy and before is not RevisionOutcome.HEALTHY:
             changes["baseline"] = revision_history.capture_healthy_baseline(state, service, self.view.now)
             changes["outcome"] = RevisionOutcome.HEALTHY
         step = step.merge(revision_history.update_revision(history, self.rollout.number, changes))
