@@ -171,10 +171,11 @@ def describe_nodes_pinned_by_volumes(snapshot: ClusterSnapshot, service: Service
     return f"stays on {', '.join(sorted(stays))}, which its placement excludes: its data is there" if stays else ""
 
 
-def _desired_task_count(snapshot: ClusterSnapshot, service: Service, running: Iterable[Task]) -> int:
+def _desired_task_count(snapshot: ClusterSnapshot, service: Service, running: list[Task]) -> int:
     if service.spec.mode is ServiceMode.REPLICATED:
         return snapshot.state.desired_replicas_of(service)
-    return len(snapshot.eligible_nodes(service, {task.node for task in running}))
+    finished = {task.node for task in running if _ended_as_declared(snapshot, task)}  # these stay on a drained node
+    return len(finished.union(snapshot.eligible_nodes(service, {task.node for task in running})))
 
 
 def _has_misplaced_tasks(snapshot: ClusterSnapshot, service: Service, tasks: list[Task]) -> bool:

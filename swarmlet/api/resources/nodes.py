@@ -26,7 +26,7 @@ from swarmlet.images.distribution.placement import count_last_copies, count_leav
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import NODES, DesiredTaskState, Drain, Node, NodeStatus
-from swarmlet.model.observed import Liveness, NodeProblems, Phase
+from swarmlet.model.observed import Liveness, NodeProblems
 from swarmlet.model.service.placement import Taint, TaintEffect
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -39,6 +39,7 @@ from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.nodes import roles
 from swarmlet.workloads.controllers.nodes.commands import TaintSelector
 from swarmlet.workloads.controllers.placement.rebalance import RebalancePlan, plan_rebalance
+from swarmlet.workloads.controllers.view.task import occupies_node
 from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 
 routes = ApiRoutes()
@@ -217,7 +218,7 @@ def node_views(snapshot: ClusterSnapshot) -> list[NodeView]:
     """Build the API representation of every node, sorted by name."""
     tasks: dict[NodeId, int] = defaultdict(int)
     for task in snapshot.state.tasks.values():
-        if task.value.desired is DesiredTaskState.RUN:
+        if task.value.may_start:
             tasks[task.value.node] += 1
     ids = {*filter(snapshot.is_member, snapshot.observed.nodes), *snapshot.state.nodes}
     ids.update(filter(snapshot.state.role_of, snapshot.state.identities))  # includes nodes that joined but never ran
@@ -281,21 +282,20 @@ def _drain_view(snapshot: ClusterSnapshot, node: Node, drain: Drain) -> DrainVie
     staying = {volume.name: why for volume in volumes if (why := find_drain_obstacle(situation, usage, volume))}
     moving = {each.name: describe_drain_progress(situation, each) for each in volumes if each.name not in staying}
     for task in snapshot.state.tasks_on(node.id):
-        status = snapshot.task_status(task)
-        ended = status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)
-        if task.desired is DesiredTaskState.RUN or not (ended or node.status is not NodeStatus.UP):
+        is_given_up = task.desired is DesiredTaskState.STOP and node.status is not NodeStatus.UP
+        if occupies_node(task, snapshot.task_status(task)) and not is_given_up:
             left[task.service] += 1
             grace_s = max(grace_s, task.template.stop_timeout_s)
             if task.desired is DesiredTaskState.STOP:
                 stopping[task.service] = f"is stopping, with a grace period of {task.template.stop_timeout_s:g} s"
                 others_leave = True
-            elif not task.run and not ended and snapshot.eligibility.is_pinned_by_data(task.service):
+            elif not task.run and snapshot.eligibility.is_pinned_by_data(task.service):
                 group = usage.group_of(replicas=[Replica(task.service, task.slot)])
                 if immovable_reason(snapshot.state, group) or staying.keys() & group.volumes:
                     held.add(task.service)
                 else:
                     others_leave = True  # it follows its volumes
-            elif task.slot and not ended:  # global tasks (slot 0) wait for all others
+            elif task.slot:  # global tasks (slot 0) wait for all others
                 others_leave = True
     problems = {service: snapshot.service_problem(ServiceId(service)).message for service in left}
     waits_for = stopping | {service: problem for service, problem in problems.items() if problem}

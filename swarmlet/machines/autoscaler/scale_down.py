@@ -18,10 +18,10 @@ from swarmlet.machines.autoscaler.scale_up import count_missing
 from swarmlet.model.ids import NodeId
 from swarmlet.model.machines import Machine, MachineState
 from swarmlet.model.objects import Drain, Task
-from swarmlet.model.observed import Phase
 from swarmlet.model.transaction import Versioned
 from swarmlet.volumes.core.cluster import is_available
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.controllers.view.task import occupies_node
 from swarmlet.workloads.scheduler import PlacementRequest
 
 UNDERUSED_SHARE = 0.5
@@ -141,8 +141,7 @@ def advance_drain(run: Pass, pool: PoolView, stored: Versioned[Machine], demand:
 
 
 def _is_active(situation: ReconcileInput, task: Task) -> bool:
-    status = situation.observed.status(task.node, task.id)
-    return task.may_start if status is None else status.phase not in (Phase.STOPPED, Phase.EXITED)
+    return occupies_node(task, situation.observed.status(task.node, task.id))
 
 
 def _find_drain_obstacle(situation: ReconcileInput, node: NodeId) -> str:

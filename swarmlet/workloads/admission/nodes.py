@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 
 from swarmlet.model.ids import NodeId
-from swarmlet.model.objects import NODES, DesiredTaskState, Node, NodeStatus
+from swarmlet.model.objects import NODES, Node, NodeStatus
 from swarmlet.workloads.admission.change import AdmissionReview
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
 
@@ -46,7 +46,7 @@ def check_node_deletion(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
         if node.status is NodeStatus.UP:
             message = f"{node.name} is up and would rejoin immediately: stop its agent first, or drain it"
             yield AdmissionRefusal("node-is-up", node.key, message, RefusalKind.CONFLICT)
-        elif tasks := sum(task.desired is DesiredTaskState.RUN for task in review.state.tasks_on(id_)):
+        elif tasks := sum(task.may_start for task in review.state.tasks_on(id_)):
             message = (
                 f"{tasks} {'task is' if tasks == 1 else 'tasks are'} still assigned to {node.name}: wait until the "
                 f"cluster has replaced them, see 'swarmlet ps --node {node.name}'"

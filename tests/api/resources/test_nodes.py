@@ -91,6 +91,9 @@ def test_drain_status_counts_the_remaining_tasks() -> None:
 
     tasks = [a_task("a", DesiredTaskState.RUN), a_task("b", DesiredTaskState.STOP), a_task("c", DesiredTaskState.STOP)]
     statuses = [a_status("a", Phase.RUNNING), a_status("b", Phase.STOPPING), a_status("c", Phase.STOPPED)]
+    tasks += [a_task("exited", DesiredTaskState.RUN)]
+    statuses += [a_status("exited", Phase.EXITED)]
+    tasks += [a_task("succeeded", DesiredTaskState.RUN).model_copy(update={"final_exit_code": 0})]
     node = Node(id=NODE, name="n", status=NodeStatus.UP, status_since=1.0, cordoned=True, drain=Drain(since=1.0))
     facts = NodeFacts(
         name="n", version="1", runtime="fake", cpus=1, memory_bytes=1, labels={"a": "own", "b": "own"},

@@ -171,7 +171,9 @@ def plan_service(view: ClusterView, versioned: Versioned[Service]) -> ServicePla
     plan = _start(view, versioned)
     _release_volumes(view, plan)
     _one_new_task_per_slot(plan)
-    if not plan.is_global:
+    if plan.is_global:
+        _clear_closed_nodes(plan)
+    else:
         _clear_surplus_slots(view, plan)
     _advance(view, plan)
     return plan
@@ -232,9 +234,8 @@ def _start(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
     service, mode = versioned.value, versioned.value.spec.mode
     everyone = view.tasks_of(service.id)
     running = [each for each in everyone if each.should_run]
-    # A global task is lost with its node even if it has exited; any other exited task has done its work.
     is_global = mode is ServiceMode.GLOBAL
-    lost = {each.id for each in running if each.readiness is TaskReadiness.LOST or (is_global and each.on_lost_node)}
+    lost = {task.id for task in running if _is_lost(task, service)}
     if is_global:
         wanted_slots = [(0, record.node.id) for record in view.global_service_nodes(service)]
     else:
@@ -258,6 +259,24 @@ def _start(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
             plan.stop_task(each, "node left" if left else "node lost", each.node_unchanged_precondition)
             plan.stops[each.id].drop = is_global
     return plan
+
+
+def _is_lost(record: TaskRecord, service: Service) -> bool:
+    """Return whether a task is given up with its node."""
+    if service.spec.mode is not ServiceMode.GLOBAL:
+        return record.readiness is TaskReadiness.LOST
+    # A success is kept for as long as its node may return, so that the work is not repeated there.
+    is_result = record.succeeded and record.task.revision == service.revision and record.node is not None
+    return record.readiness is TaskReadiness.LOST or (record.on_lost_node and not is_result)
+
+
+def _clear_closed_nodes(plan: ServicePlan) -> None:
+    """Stop a global service's outdated, exited tasks on nodes that get no new task. Eviction skips exited tasks."""
+    for key in sorted(plan.slots.keys() - set(plan.wanted_slots)):
+        for record in plan.slots[key].outdated:
+            if record.readiness is TaskReadiness.ENDED:
+                plan.stop_task(record, "superseded by a newer revision", plan.compare)
+    plan.remove_stopping_tasks()
 
 
 def _release_volumes(view: ClusterView, plan: ServicePlan) -> None:

@@ -32,7 +32,7 @@ from swarmlet.workloads.controllers.view.pods import (
     include_pod_members,
     pod_key_of,
 )
-from swarmlet.workloads.controllers.view.task import TaskReadiness, TaskRecord, classify_readiness
+from swarmlet.workloads.controllers.view.task import TaskReadiness, TaskRecord, classify_readiness, occupies_node
 from swarmlet.workloads.controllers.view.volumes import VolumeRelations
 
 __all__ = ["ClusterView", "TaskReadiness", "TaskRecord"]
@@ -200,7 +200,7 @@ class ClusterView(Struct):
             stored = self.state.services.get(tasks[0].task.service)
             if stored is None or stored.value.spec.mode is not ServiceMode.GLOBAL:
                 for each in tasks:
-                    is_there = each.task.node in drained and each.readiness is not TaskReadiness.ENDED
+                    is_there = each.task.node in drained and occupies_node(each.task, each.status)
                     if is_there and not (each.is_gone or self.is_task_dead(each)):
                         yield each.task.node
 

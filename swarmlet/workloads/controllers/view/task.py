@@ -15,6 +15,7 @@ from msgspec import Struct, field
 from swarmlet.model.ids import NO_NODE, NodeId, RevisionHash, TaskId
 from swarmlet.model.objects import NODES, DesiredTaskState, NodeStatus, Task
 from swarmlet.model.observed import Phase, TaskStatus
+from swarmlet.model.service.job import TaskOutcome
 from swarmlet.model.spec import ServiceMode
 from swarmlet.model.transaction import RevisionPrecondition, Versioned
 from swarmlet.workloads.controllers.nodes.records import NodeRecord
@@ -111,6 +112,18 @@ def classify_readiness(
     if status is None or not node.is_alive or status.is_unobserved:
         return TaskReadiness.UNKNOWN
     return TaskReadiness.READY if status.ready else TaskReadiness.UNREADY
+
+
+def occupies_node(task: Task, status: TaskStatus | None) -> bool:
+    """Return whether a task runs or may still run on its node. A node without such tasks is drained of tasks.
+
+    A finished task stays assigned, so that it is not run again, but it occupies nothing.
+    """
+    if task.final_exit_code is not None:
+        return False
+    if status is None:
+        return task.outcome is TaskOutcome.NONE
+    return status.phase not in (Phase.STOPPED, Phase.EXITED)
 
 
 SlotKey = tuple[int, NodeId]
