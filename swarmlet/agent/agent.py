@@ -9,6 +9,7 @@ from typing import TypeVar
 import structlog
 
 import swarmlet
+from swarmlet._util.supervision import LoopSupervisor
 from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.alerts import AlertsComponent
 from swarmlet.agent.components.api import ApiComponent
@@ -53,6 +54,7 @@ class Agent:
 
     def __init__(self, config: Config, data: DataDirectory, runtime: Runtime, token: str | None) -> None:
         self._components: list[AgentComponent] = []
+        self._supervisor = LoopSupervisor()
         register = self._register
         self.cluster = cluster = register(ClusterComponent(config, data))
         audit = register(AuditComponent(config, cluster))
@@ -102,7 +104,9 @@ class Agent:
             https_port=config.ingress.https_port,
         )
         """The parts of this agent that the HTTP API uses."""
-        register(AlertsComponent(config, cluster, tasks, network, partial(summarize_diagnosis, self.peer)))
+        register(
+            AlertsComponent(config, cluster, tasks, network, partial(summarize_diagnosis, self.peer), self._supervisor)
+        )
         register(ApiComponent(config, cluster, self.peer, token, self._counters))
         register(WatchdogComponent(cluster))
 
@@ -120,10 +124,13 @@ class Agent:
             yield agent
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Run all components until `stop` is set or one of them fails."""
+        """Run all components until `stop` is set or a critical loop fails."""
         log.info("agent_started", node=self.cluster.node_id, name=self.peer.name, version=swarmlet.__version__)
         async with asyncio.TaskGroup() as group:
-            running = [group.create_task(loop) for component in self._components for loop in component.loops()]
+            running: list[asyncio.Task[None]] = []
+            for component in self._components:
+                running += [group.create_task(loop()) for loop in component.critical_loops()]
+                running += [group.create_task(self._supervisor.run(loop)) for loop in component.loops()]
             await asyncio.sleep(0)  # lets every loop take its first step before any request arrives
             for component in self._components:
                 component.open()
@@ -139,7 +146,9 @@ class Agent:
         return component
 
     def _problems(self) -> list[str]:
-        return [problem for component in self._components for problem in component.problems()]
+        return self._supervisor.problems() + [
+            problem for component in self._components for problem in component.problems()
+        ]
 
     def _counters(self) -> CounterGroups:
         return {group: values for component in self._components for group, values in component.counters().items()}

@@ -1,11 +1,10 @@
 """The interface through which the agent runs its components."""
 
-from collections.abc import Coroutine, Mapping
+from collections.abc import Mapping
 from contextlib import AsyncExitStack
-from typing import Any
 
-Loop = Coroutine[Any, Any, None]
-"""A background task. An exception in one stops the agent."""
+from swarmlet._util.supervision import Loop
+
 CounterGroups = dict[str, Mapping[str, int]]
 """Counters for `/metrics`, by group and name."""
 
@@ -20,7 +19,11 @@ class AgentComponent:
         """Acquire sockets and other resources before any loop runs; `resources` releases them after all have ended."""
 
     def loops(self) -> list[Loop]:
-        """Return the background tasks. The agent owns them, and cancels them once all components have stopped."""
+        """Return the background loops. The agent restarts one that fails, and cancels all once it has stopped."""
+        return []
+
+    def critical_loops(self) -> list[Loop]:
+        """Return the loops whose failure ends the agent, because carrying on without them would be unsafe."""
         return []
 
     def open(self) -> None:

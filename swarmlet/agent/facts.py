@@ -9,6 +9,7 @@ from math import inf
 import structlog
 
 import swarmlet
+from swarmlet._util.supervision import LoopSupervisor
 from swarmlet._util.waiting import sleep_until_next_interval
 from swarmlet.agent.from_config import allocatable_resources
 from swarmlet.cluster.gossip.memberlist import Memberlist
@@ -121,6 +122,7 @@ async def publish_node_problems(
     consensus: Consensus,
     membership: Memberlist,
     readings: Callable[[], NodeAlertReadings],
+    supervisor: LoopSupervisor,
 ) -> None:
     """Publish this node's problems and readings whenever they change. The local API reports additional ones."""
     published, disk_failed_at = NodeProblems(), -inf
@@ -129,7 +131,7 @@ async def publish_node_problems(
             disk_failed_at = time.monotonic()
         firewall = (problem for problem in traffic.reports.problems if problem.startswith(FIREWALL_DROPS))
         current = NodeProblems(
-            messages=(*tasks.problems(), *consensus.disk_problems(), *firewall),
+            messages=(*tasks.problems(), *supervisor.problems(), *consensus.disk_problems(), *firewall),
             ports={problem.published.port: problem.reason for problem in traffic.reports.port_problems},
             disk_failed=time.monotonic() - disk_failed_at < DISK_STEADY_S,
             readings=readings(),

@@ -16,6 +16,7 @@ from types import MappingProxyType
 
 import structlog
 
+from swarmlet._util.supervision import LoopSupervisor
 from swarmlet._util.waiting import ChangeSignal
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId, ServiceId, TaskId, VolumeId
@@ -117,6 +118,7 @@ class NodeReconciler:
         self._unreadable: Mapping[TaskId, str] = NOTHING_UNREADABLE
         self._desired_changed = asyncio.Event()
         self._listing_wanted = asyncio.Event()
+        self._loops = LoopSupervisor()
         self._listed = False
         self._is_host_stopping = False
         self._listing_problem = ""
@@ -223,7 +225,7 @@ class NodeReconciler:
 
     def problems(self) -> tuple[str, ...]:
         """Return human-readable problems that keep this node from running tasks."""
-        return self._engine.problems() or tuple(filter(None, [self._listing_problem]))
+        return (*(self._engine.problems() or filter(None, [self._listing_problem])), *self._loops.problems())
 
     @property
     def counters(self) -> dict[str, int]:
@@ -276,11 +278,11 @@ class NodeReconciler:
         """Reconcile tasks and monitor the engine until cancelled."""
         try:
             async with self._context.group as group:
-                group.create_task(self._run_assignment_loop())
-                group.create_task(self._run_resync_loop())
+                group.create_task(self._loops.run(self._run_assignment_loop))
+                group.create_task(self._loops.run(self._run_resync_loop))
                 group.create_task(self._follow_events())
-                group.create_task(self._engine.run_ping_loop())
-                group.create_task(self._engine.run_firewall_repair_loop())
+                group.create_task(self._loops.run(self._engine.run_ping_loop))
+                group.create_task(self._loops.run(self._engine.run_firewall_repair_loop))
         finally:
             await self._context.inventory.close()
             await self._context.images.close()
@@ -288,6 +290,7 @@ class NodeReconciler:
     # desired tasks -> runners
 
     async def _run_assignment_loop(self) -> None:
+        self.recheck_volumes()  # repeats an assignment that an exception has interrupted
         while True:
             await self._desired_changed.wait()
             self._assign()

@@ -122,7 +122,9 @@ class SecretDelivery:
                 for task in self._outdated():
                     try:
                         await self._rotate(task, send)
-                    except (SwarmletError, OSError) as error:
+                    except Exception as error:  # it must not hold up the other tasks
+                        if not isinstance(error, SwarmletError | OSError):
+                            log.exception("secret_rotation_failed", task=task.id)
                         failures.append(
                             f"task {task.id} of {task.service} has not received a rotated secret or config: {error}"
                         )

@@ -680,3 +680,24 @@ async def test_host_shutdown_stops_tasks_and_starts_no_new_ones() -> None:
 
         assert [container.state for container in await node.runtime.list()] == [ContainerState.EXITED]
         assert node.status().phase is Phase.PENDING
+
+
+async def test_task_whose_clean_up_always_fails_does_not_end_the_loop() -> None:
+    changed, runtime = asyncio.Event(), FakeRuntime(node_id=NODE)
+
+    def publish(task: TaskId, status: TaskStatus | None) -> None:
+        changed.set()
+        if task == T1 and (status is None or status.phase is Phase.STOPPED):
+            raise RecursionError("its files are too deep")
+
+    loop = NodeReconciler(NODE, "alpha", runtime, publish, settings=QUICK)
+    node, running = Node(runtime, loop, [], changed), asyncio.create_task(loop.run())
+    loop.set_desired_tasks([stopped(a_task())])
+    await node.until(lambda: T1 in loop.statuses() and "RecursionError" in node.status().message)
+
+    loop.set_desired_tasks([a_task("t2")])
+    await node.until(lambda: [status.ready for status in loop.statuses().values()] == [True])
+
+    assert not running.done()
+    running.cancel()
+    await asyncio.wait([running])

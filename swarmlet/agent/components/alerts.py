@@ -7,8 +7,9 @@ from functools import partial
 import structlog
 from typing_extensions import override
 
+from swarmlet._util.supervision import Loop, LoopSupervisor
 from swarmlet._util.waiting import sleep_until_next_interval
-from swarmlet.agent.component import AgentComponent, Loop
+from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.network import NetworkComponent
 from swarmlet.agent.components.tasks import TasksComponent
@@ -37,6 +38,7 @@ class AlertsComponent(AgentComponent):
         tasks: TasksComponent,
         network: NetworkComponent,
         verdict: VerdictProvider,
+        supervisor: LoopSupervisor,
     ) -> None:
         consensus, membership, clocks = cluster.consensus, cluster.membership, cluster.clocks
         self._file = AlertReceiverCache(cluster.data.path, consensus)
@@ -46,13 +48,13 @@ class AlertsComponent(AgentComponent):
             consensus, self._file.state, membership, clocks, cluster.vault, verdict, config.cluster, grace_s
         )
         self._publish_problems = partial(
-            publish_node_problems, tasks.loop, network.traffic, consensus, membership, self._readings
+            publish_node_problems, tasks.loop, network.traffic, consensus, membership, self._readings, supervisor
         )
         self._failures: dict[str, str] = {}
 
     @override
     def loops(self) -> list[Loop]:
-        return [self._publish_problems(), self._run()]
+        return [self._publish_problems, self._run]
 
     async def _run(self) -> None:
         async with asyncio.TaskGroup() as group:

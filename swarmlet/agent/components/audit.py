@@ -2,7 +2,8 @@
 
 from typing_extensions import override
 
-from swarmlet.agent.component import AgentComponent, Loop
+from swarmlet._util.supervision import Loop
+from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.cluster.audit.gathering import AuditAggregator
 from swarmlet.cluster.audit.log import AuditLog
@@ -22,7 +23,7 @@ class AuditComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [writer.run() for writer in self._writers]
+        return [writer.run for writer in self._writers]
 
     @override
     def problems(self) -> list[str]:

@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
+from swarmlet._util.supervision import Loop
 from swarmlet._util.waiting import subscribe_to_signals
-from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.images import ImagesComponent
 from swarmlet.agent.components.tasks import TasksComponent
@@ -46,7 +47,7 @@ class BackupsComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self._run()]
+        return [self._run]
 
     @override
     def problems(self) -> list[str]:

@@ -1,10 +1,12 @@
 """TLS certificates for the ingress: ACME orders, imports, and delivery to the data plane."""
 
 import time
+from functools import partial
 
 from typing_extensions import override
 
-from swarmlet.agent.component import AgentComponent, Loop
+from swarmlet._util.supervision import Loop
+from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.network import NetworkComponent
 from swarmlet.agent.components.secrets import SecretsComponent
@@ -43,9 +45,9 @@ class CertificatesComponent(AgentComponent):
     @override
     def loops(self) -> list[Loop]:
         return [
-            self._keeper.run(),
-            self._files.run(),
-            self._served.run_fetch_loop(self._key_calls.fetch, self._traffic.request_reconcile),
+            self._keeper.run,
+            self._files.run,
+            partial(self._served.run_fetch_loop, self._key_calls.fetch, self._traffic.request_reconcile),
         ]
 
     @override

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from contextlib import AsyncExitStack
+from functools import partial
 from random import SystemRandom
 
 from typing_extensions import override
@@ -10,8 +11,9 @@ from typing_extensions import override
 from swarmlet._util import interpreter
 from swarmlet._util.connection_budget import ConnectionBudget
 from swarmlet._util.counters import flatten_counters
+from swarmlet._util.supervision import Loop
 from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
-from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.facts import watch_own_address
 from swarmlet.agent.from_config import (
     gossip_settings,
@@ -107,18 +109,18 @@ class ClusterComponent(AgentComponent):
         await asyncio.to_thread(self.data.save_address, advertised_address(self.config))
 
     @override
-    def loops(self) -> list[Loop]:
+    def critical_loops(self) -> list[Loop]:
         return [
-            self.consensus.run(),
-            self._gossip(),
-            self.membership.watch_trust_changes(self.trust.changed),
-            self._duplicate_detector.run(),
-            self.trust.run(self.consensus.replica),
-            self._state_guard.run(),
-            self._state_refresh.run(),
-            self._follow_feature_level(),
-            watch_own_address(self.config, self.membership, self.data),
-            self.peers.run(self.membership, self.consensus, self.network),
+            self.consensus.run,
+            self._gossip,
+            partial(self.membership.watch_trust_changes, self.trust.changed),
+            self._duplicate_detector.run,
+            partial(self.trust.run, self.consensus.replica),
+            self._state_guard.run,
+            self._state_refresh.run,
+            self._follow_feature_level,
+            partial(watch_own_address, self.config, self.membership, self.data),
+            partial(self.peers.run, self.membership, self.consensus, self.network),
         ]
 
     @override

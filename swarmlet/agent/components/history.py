@@ -3,10 +3,12 @@
 import asyncio
 import time
 from contextlib import AsyncExitStack
+from functools import partial
 
 from typing_extensions import override
 
-from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet._util.supervision import Loop
+from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.network import NetworkComponent
 from swarmlet.model.ids import TaskId
@@ -31,7 +33,7 @@ class HistoryComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self.history.run(self.read_workloads)]
+        return [partial(self.history.run, self.read_workloads)]
 
     @override
     def counters(self) -> CounterGroups:

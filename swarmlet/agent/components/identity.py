@@ -2,12 +2,14 @@
 
 import asyncio
 import time
+from functools import partial
 
 import structlog
 from typing_extensions import override
 
+from swarmlet._util.supervision import Loop
 from swarmlet._util.waiting import wait_for_event
-from swarmlet.agent.component import AgentComponent, Loop
+from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.identity.bootstrap import FIRST_TOKEN, JOIN_TOKEN_FILE, AlreadyMember, bootstrap_cluster
@@ -42,7 +44,7 @@ class IdentityComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self._catch_up.run(), self.authority.run(self._cluster.membership.observed), self._renewal.run()]
+        return [self._catch_up.run, partial(self.authority.run, self._cluster.membership.observed), self._renewal.run]
 
     @override
     def problems(self) -> list[str]:

@@ -5,7 +5,8 @@ from functools import partial
 
 from typing_extensions import override
 
-from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet._util.supervision import Loop
+from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.images.collector import ImageCollector
 from swarmlet.images.services import ImageServices
@@ -35,10 +36,10 @@ class ImagesComponent(AgentComponent):
     @override
     def loops(self) -> list[Loop]:
         return [
-            self.services.maintenance.run_sweeps(),
-            self.services.maintenance.run_repairs(),
-            self._collector.run(),
-            self.services.pulls.run(self._publish_pulls),
+            self.services.maintenance.run_sweeps,
+            self.services.maintenance.run_repairs,
+            self._collector.run,
+            partial(self.services.pulls.run, self._publish_pulls),
         ]
 
     @override

@@ -1,8 +1,11 @@
 """The leader's duties: confirming node failures and running the controllers."""
 
+from functools import partial
+
 from typing_extensions import override
 
-from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet._util.supervision import Loop
+from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.tasks import TasksComponent
 from swarmlet.node.config import Config
@@ -44,11 +47,11 @@ class LeaderComponent(AgentComponent):
     @override
     def loops(self) -> list[Loop]:
         return [
-            self._failure_quorum.run(),
-            self._hosts.run(),
-            self._leadership.run(),
-            self._volumes.run(),
-            keep_cel_rules_compiled(self._consensus),
+            self._failure_quorum.run,
+            self._hosts.run,
+            self._leadership.run,
+            self._volumes.run,
+            partial(keep_cel_rules_compiled, self._consensus),
         ]
 
     @override

@@ -7,8 +7,9 @@ from functools import partial
 from typing_extensions import override
 
 import swarmlet
+from swarmlet._util.supervision import Loop
 from swarmlet._util.waiting import subscribe_to_signals
-from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.tasks import TasksComponent
 from swarmlet.agent.peer_authorization import PeerAuthorizer
@@ -93,14 +94,22 @@ class NetworkComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
+        cluster, consensus = self._cluster, self._cluster.consensus
+        return [
+            self._follow_credentials,
+            *([partial(keep_voters_connected, consensus, cluster.network)] if self._config.ingress.vip else ()),
+            partial(self._canaries.run, lambda: cluster.state, consensus.replica.changed),
+        ]
+
+    @override
+    def critical_loops(self) -> list[Loop]:
+        # These shut out removed nodes, release floating IPs and own the data plane's process.
         cluster, consensus, membership = self._cluster, self._cluster.consensus, self._cluster.membership
         return [
-            self._authorizer.run(),
-            self._follow_credentials(),
-            *(vip.run() for vip in self._vips),
-            *([keep_voters_connected(consensus, cluster.network)] if self._config.ingress.vip else ()),
-            self._canaries.run(lambda: cluster.state, consensus.replica.changed),
-            self.traffic.run(
+            self._authorizer.run,
+            *(vip.run for vip in self._vips),
+            partial(
+                self.traffic.run,
                 lambda: cluster.state,
                 membership.observed,
                 self._tasks.loop.statuses,

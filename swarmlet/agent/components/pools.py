@@ -7,8 +7,9 @@ from importlib import import_module
 import structlog
 from typing_extensions import override
 
+from swarmlet._util.supervision import Loop
 from swarmlet._util.waiting import subscribe_to_signals
-from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.errors import SwarmletError
 from swarmlet.model.observed import POOL_DECISIONS_KEY, PoolDecision, PoolDecisions
@@ -26,7 +27,7 @@ class PoolsComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self._run()]
+        return [self._run]
 
     @override
     def counters(self) -> CounterGroups:

@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
+from swarmlet._util.supervision import Loop
 from swarmlet._util.waiting import subscribe_to_signals
-from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.images.services import ImageServices
 from swarmlet.model.identity import NodeRole
@@ -27,7 +28,7 @@ class ScanningComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self._run()] if self._config.runtime.kind == "podman" else []
+        return [self._run] if self._config.runtime.kind == "podman" else []
 
     @override
     def counters(self) -> CounterGroups:

@@ -4,7 +4,8 @@ from functools import partial
 
 from typing_extensions import override
 
-from swarmlet.agent.component import AgentComponent, Loop
+from swarmlet._util.supervision import Loop
+from swarmlet.agent.component import AgentComponent
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.workloads.secrets.calls import TaskKeyProvider, VoterKeyRpc
@@ -23,7 +24,7 @@ class SecretsComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self._keeper.run()]
+        return [self._keeper.run]
 
     @override
     def problems(self) -> list[str]:

@@ -8,9 +8,10 @@ from functools import partial
 import structlog
 from typing_extensions import override
 
+from swarmlet._util.supervision import Loop
 from swarmlet._util.systemd import is_shutting_down
 from swarmlet._util.waiting import subscribe_to_signals
-from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.secrets import SecretsComponent
 from swarmlet.agent.components.volumes import VolumesComponent
@@ -152,25 +153,32 @@ class TasksComponent(AgentComponent):
         await asyncio.to_thread(self.exclusive.restore_from_disk)
 
     @override
+    def critical_loops(self) -> list[Loop]:
+        return [self.loop.run]  # it owns the task runners, and restarts its own loops
+
+    @override
     def loops(self) -> list[Loop]:
         cluster, changed = self._cluster, self._cluster.consensus.replica.changed
         return [
-            self.loop.run(),
-            self.evidence.run(),
-            self.exclusive.run(),
-            self.sessions.clean_up_previous_sessions(),
-            self._usage.run(),
-            self._image_cache.run(),
-            self._maintain_images(),
-            self._follow_assignments(),
-            self._host_ports.run(),
-            self._mounter.follow_copies(self._copies_changed),
-            self._mounter.remove_disposable_volumes(changed),
-            self._mounter.host_paths.report_unassigned(
-                lambda: cluster.state, changed, partial(cluster.membership.publish, HOST_PATHS_KEY)
+            self.evidence.run,
+            self.exclusive.run,
+            self.sessions.clean_up_previous_sessions,
+            self._usage.run,
+            self._image_cache.run,
+            self._maintain_images,
+            self._follow_assignments,
+            self._remove_stale_secrets,
+            self._host_ports.run,
+            partial(self._mounter.follow_copies, self._copies_changed),
+            partial(self._mounter.remove_disposable_volumes, changed),
+            partial(
+                self._mounter.host_paths.report_unassigned,
+                lambda: cluster.state,
+                changed,
+                partial(cluster.membership.publish, HOST_PATHS_KEY),
             ),
-            self._secrets.run(changed, self.loop.send_signal),
-            self._templates.run(cluster.node_id, lambda: cluster.state, changed),
+            partial(self._secrets.run, changed, self.loop.send_signal),
+            partial(self._templates.run, cluster.node_id, lambda: cluster.state, changed),
         ]
 
     @override
@@ -235,9 +243,14 @@ class TasksComponent(AgentComponent):
                 self.loop.set_desired_tasks(state.tasks_on(self._cluster.node_id), state.unreadable_tasks())
                 if is_first:
                     is_first = False
-                    self._secrets.remove_all_except({*state.tasks, *state.unreadable_tasks()})
                     asyncio.get_running_loop().call_later(STATUS_PROPAGATION_S, self.facts.mark_tasks_reported)
                 await changed.wait()
+
+    async def _remove_stale_secrets(self) -> None:
+        """Delete the files of tasks that were removed while the agent was down."""
+        await self._is_current.wait()
+        state = self._cluster.state
+        self._secrets.remove_all_except({*state.tasks, *state.unreadable_tasks()})
 
     def _network_of(self, service: ServiceId) -> ContainerNetwork:
         state = self._cluster.state

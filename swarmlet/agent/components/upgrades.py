@@ -1,12 +1,14 @@
 """Rolling upgrades of the cluster."""
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import structlog
 from typing_extensions import override
 
+from swarmlet._util.supervision import Loop
 from swarmlet._util.waiting import sleep_until_next_interval, subscribe_to_signals
-from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.network import NetworkComponent
 from swarmlet.agent.components.tasks import TasksComponent
@@ -34,7 +36,7 @@ class UpgradesComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [self._repeat(self._node.relay_order), self._repeat(self.driver.step)]
+        return [partial(self._repeat, self._node.relay_order), partial(self._repeat, self.driver.step)]
 
     @override
     def problems(self) -> list[str]:

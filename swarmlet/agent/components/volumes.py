@@ -5,7 +5,8 @@ from contextlib import AsyncExitStack
 
 from typing_extensions import override
 
-from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet._util.supervision import Loop
+from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.node.config import Config
 from swarmlet.volumes.actions import ActionRunner
@@ -37,8 +38,8 @@ class VolumesComponent(AgentComponent):
         resources.push_async_callback(self.store.close)
 
     @override
-    def loops(self) -> list[Loop]:
-        return [self.copies.run()]
+    def critical_loops(self) -> list[Loop]:
+        return [self.copies.run]  # its workers keep copies safe, and it cannot adopt them again
 
     @override
     def problems(self) -> list[str]:

@@ -5,7 +5,8 @@ from contextlib import AsyncExitStack
 from typing_extensions import override
 
 from swarmlet._util import interpreter
-from swarmlet.agent.component import AgentComponent, CounterGroups, Loop
+from swarmlet._util.supervision import Loop
+from swarmlet.agent.component import AgentComponent, CounterGroups
 from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.node.watchdog import EventLoopWatchdog
 
@@ -22,7 +23,7 @@ class WatchdogComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        return [interpreter.trim_heap_periodically()]
+        return [interpreter.trim_heap_periodically]
 
     @override
     def counters(self) -> CounterGroups:

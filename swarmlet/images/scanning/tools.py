@@ -14,6 +14,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from swarmlet._util.trees import remove_tree
 from swarmlet.errors import SwarmletError
 from swarmlet.images.scanning.reports import UNSUPPORTED_INVENTORY, parse_report
 from swarmlet.model.scans import ScanReport
@@ -66,7 +67,7 @@ class ScanTools:
 
     async def clean(self) -> None:
         """Delete the scratch directory."""
-        await asyncio.to_thread(shutil.rmtree, self._scratch, ignore_errors=True)
+        await asyncio.to_thread(remove_tree, self._scratch)
 
     async def reset(self) -> None:
         """Create an empty scratch directory."""
@@ -138,7 +139,7 @@ class ScanTools:
 
         def install() -> None:
             self._databases.mkdir(exist_ok=True)
-            shutil.rmtree(self._path_of(digest), ignore_errors=True)
+            remove_tree(self._path_of(digest))
             self._output.rename(self._path_of(digest))
 
         await asyncio.to_thread(install)
@@ -147,7 +148,7 @@ class ScanTools:
     async def keep_databases(self, *digests: str) -> None:
         """Delete all other unpacked databases."""
         for path in set(await asyncio.to_thread(list, self._databases.glob("*"))) - set(map(self._path_of, digests)):
-            await asyncio.to_thread(shutil.rmtree, path, ignore_errors=True)
+            await asyncio.to_thread(remove_tree, path)
 
     def _path_of(self, digest: str) -> Path:
         return self._databases / digest.partition(":")[2]

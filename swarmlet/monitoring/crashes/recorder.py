@@ -63,7 +63,8 @@ class CrashRecorder:
         self._scope.spawn(self._sample_loop())
         try:
             while True:
-                await run_in_diagnostic_thread(self._archive.expire, time.time())
+                with log_and_suppress_errors("crash_records_not_expired"):
+                    await run_in_diagnostic_thread(self._archive.expire, time.time())
                 await asyncio.sleep(EXPIRE_EVERY_S)
         finally:
             await self._scope.close()

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from swarmlet._util.supervision import LoopSupervisor
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
 from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
@@ -60,6 +61,7 @@ class DataPlaneController:
         self._feeder: RoutingTableSender | None = None
         self._is_caught_up = False
         self._needs_pass = ChangeSignal()
+        self._loops = LoopSupervisor()
         if setup.virtual:
             self.supervisor.needed.set()  # tasks need DNS as soon as they start
 
@@ -71,13 +73,17 @@ class DataPlaneController:
         *signals: ChangeSignal,
     ) -> None:
         """Reconcile on every signal until cancelled. `statuses` returns those of this node's tasks."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self.supervisor.run())
+
+        async def follow_routes() -> None:
             with subscribe_to_signals(self._needs_pass, *signals) as woken:
                 while True:
                     woken.clear()
                     self._reconcile(state(), observed(), dict(statuses()))
                     await wait_for_event(woken, self._routes.next_update_s)
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.supervisor.run())
+            await self._loops.run(follow_routes)
 
     def mark_caught_up(self) -> None:
         """Record that this agent has the whole committed state, so its tables may replace those of a previous run."""
@@ -129,7 +135,7 @@ class DataPlaneController:
         """Return the current problems of the data plane process, its ports and its routes."""
         missing, table = self.supervisor.problem(), self._routes.table
         others = *self.reports.port_problems, *table.conflicts, *table.faults, *self.reports.problems
-        return [*([missing] if missing else ()), *map(str, others)]
+        return [*([missing] if missing else ()), *map(str, others), *self._loops.problems()]
 
     # Called by the supervisor
 

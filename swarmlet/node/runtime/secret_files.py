@@ -11,12 +11,12 @@ The calls are short and involve no disk I/O, so they run on the event loop.
 
 import json
 import os
-import shutil
 import stat
 from collections.abc import Mapping
 from pathlib import Path
 from posixpath import normpath
 
+from swarmlet._util.trees import remove_tree
 from swarmlet.model.bundles import BundleEntry, InvalidBundle, unpack_bundle
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.service.container import FileMount
@@ -109,7 +109,7 @@ class SecretFiles(TaskDirectories):
     def remove(self, task: TaskId) -> None:
         """Delete a task's files, if it has any."""
         if task and self._is_own():
-            shutil.rmtree(self.directory_for(task), ignore_errors=True)
+            remove_tree(self.directory_for(task))
 
     def _write_directory(self, task: TaskId, user: str, directory: FileMount, archive: bytes) -> None:
         try:

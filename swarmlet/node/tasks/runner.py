@@ -31,6 +31,7 @@ from swarmlet.node.runtime.interface import (
     ContainerSpec,
     ImageUnavailable,
     Runtime,
+    log_and_suppress_errors,
 )
 from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
 from swarmlet.node.tasks import events
@@ -197,17 +198,21 @@ class TaskRunner:
         status = self._published or TaskStatus(
             task=self.task.id, service=self.task.service, revision=self.task.revision, phase=Phase.PENDING
         )
-        cause = f"{type(fault).__name__}: {self._redact(str(fault))}"
+        cause = type(fault).__name__
+        with log_and_suppress_errors("task_error_not_redacted"):
+            cause += f": {self._redact(str(fault))}"
         message = f"internal error in this node's agent, {cause}; retrying in {delay_s:g} s"
         self._published = status.model_copy(update={"message": message[:MESSAGE_CHARS_MAX]})
-        self._context.publish(self.task.id, self._published)
+        with log_and_suppress_errors("task_error_not_published"):  # publishing may be what has failed
+            self._context.publish(self.task.id, self._published)
 
     def _resume(self) -> None:
         self._resumes_at = None
         if self.task is None and self._published is not None:
             # The task was deleted meanwhile. The new machine has published nothing, so withdraw the status here.
             self._published = None
-            self._context.publish(self._machine.task_id, None)
+            with log_and_suppress_errors("task_status_not_withdrawn"):
+                self._context.publish(self._machine.task_id, None)
         self._machine = TaskStateMachine(self._machine.task_id, self._context.settings)
         self._feed_assigned()
         self.handle_event(self._blocked)

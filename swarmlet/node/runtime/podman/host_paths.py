@@ -25,8 +25,8 @@ def create_mount_source(mount: Mount) -> None:
     source = Path(mount.source)
     try:
         missing = [directory for directory in (source, *source.parents) if not directory.exists()]
-        source.mkdir(parents=True, exist_ok=True)
-        for directory in missing:
+        for directory in reversed(missing):  # `parents=True` would recurse
+            directory.mkdir(exist_ok=True)
             directory.chmod(0o755, follow_symlinks=False)  # override the agent's restrictive umask
     except OSError as error:
         message = f"{mount.source}, to be mounted on {mount.target}, can't be created on this node: {error.strerror}"

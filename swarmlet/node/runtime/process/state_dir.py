@@ -6,13 +6,13 @@ line each), `log` and `log.1`. `work` is the working directory for the image `sc
 
 import json
 import os
-import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from msgspec import Struct, ValidationError, convert
 
+from swarmlet._util.trees import remove_tree
 from swarmlet.model.ids import NodeId
 from swarmlet.model.releases.tolerant_decoding import validate_tolerantly
 from swarmlet.model.spec import TaskTemplate
@@ -135,7 +135,7 @@ class ContainerStateDir(Struct, frozen=True):
             self.path.replace(gone)
         except FileNotFoundError:
             return
-        shutil.rmtree(gone, ignore_errors=True)
+        remove_tree(gone)
 
     def _words(self, file: str) -> list[str]:
         return (self.path / file).read_text().split()
@@ -147,7 +147,7 @@ def list_container_dirs(containers: Path) -> Iterator[ContainerStateDir]:
         return
     for entry in os.scandir(containers):
         if entry.name.startswith("."):
-            shutil.rmtree(entry.path, ignore_errors=True)
+            remove_tree(Path(entry.path))
         elif entry.is_dir():
             yield ContainerStateDir(containers / entry.name)
 
