@@ -24,7 +24,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
 from typing import Self
@@ -120,12 +121,12 @@ class EventLoopWatchdog:
         stack, logged = "", False
         while beat.answered_at is None and not self._stopping.is_set() and not self._loop.is_closed():
             if not stack and time.monotonic() - beat.sent_at >= THRESHOLD_S:
-                stack = self._sample_stack()
+                stack = format_stack_of(self._loop_thread)
             self._sleep(beat, STALL_POLL_S)
             waited_s = time.monotonic() - beat.sent_at
             if not logged and beat.watched_s > STUCK_AFTER_S:
                 logged = True
-                log.error("event_loop_stuck", elapsed_s=round(waited_s, 1), stack=self._sample_stack())
+                log.error("event_loop_stuck", elapsed_s=round(waited_s, 1), stack=format_stack_of(self._loop_thread))
         return stack
 
     def _sleep(self, beat: LoopPing, duration_s: float) -> None:
@@ -133,14 +134,6 @@ class EventLoopWatchdog:
         time.sleep(duration_s)
         if time.monotonic() - began < duration_s + THRESHOLD_S:
             beat.watched_s += duration_s
-
-    def _sample_stack(self) -> str:
-        frame = find_frame(self._loop_thread)
-        if frame is None:
-            return ""
-        stack = "".join(traceback.format_stack(frame)[-FRAMES_MAX:])
-        linecache.clearcache()  # otherwise 2 MB of module sources would stay cached
-        return stack
 
     def _report_if_stalled(self, beat: LoopPing, delay_s: float, late_s: float, stack: str) -> None:
         starved_s = max(0.0, late_s - (time.process_time() - beat.cpu_s))
@@ -152,15 +145,37 @@ class EventLoopWatchdog:
 
 
 def find_frame(thread: int) -> FrameType | None:
-    """Return the frame that a thread is running.
+    """Return the frame that a thread is running."""
+    with _without_garbage_collection():
+        return sys._current_frames().get(thread)
 
-    Python 3.11 deadlocks if a garbage collection inside `sys._current_frames` frees a thread-local (CPython #106883).
+
+def format_stack_of(thread: int) -> str:
+    """Return the innermost frames of another thread's stack, or an empty string if it has none."""
+    summaries: list[traceback.FrameSummary] = []
+    with _without_garbage_collection():
+        frame = sys._current_frames().get(thread)
+        while frame is not None and len(summaries) < FRAMES_MAX:
+            code = frame.f_code
+            summaries.append(traceback.FrameSummary(code.co_filename, frame.f_lineno, code.co_name, lookup_line=False))
+            frame = frame.f_back
+    stack = "".join(traceback.format_list(summaries[::-1]))
+    linecache.clearcache()  # otherwise 2 MB of module sources would stay cached
+    return stack
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Keep the collector off while another thread's frames are read.
+
+    Python 3.11 may collect while it creates a frame object. A finalizer can then let the other thread return from that
+    frame, which ends in SIGSEGV. Freeing a thread-local inside `sys._current_frames` deadlocks (CPython #106883).
     """
     with _FRAMES_LOCK:
         was_enabled = gc.isenabled()
         gc.disable()
         try:
-            return sys._current_frames().get(thread)
+            yield
         finally:
             if was_enabled:
                 gc.enable()

@@ -212,3 +212,30 @@ for threshold in range(1, 50):
         assert find_frame(threading.get_ident())
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_sampling_a_stack_survives_a_garbage_collection_that_lets_the_thread_run_on() -> None:
+    program = """
+import gc, threading, time
+from swarmlet.node.watchdog import format_stack_of
+
+def release_interpreter_lock(phase, _info):  # as a finalizer that closes a socket does
+    if phase == "start" and threading.current_thread() is sampler:
+        time.sleep(0.001)
+
+def sample():
+    for _ in range(300):
+        format_stack_of(threading.main_thread().ident)
+
+def work(depth):
+    return work(depth - 1) if depth else time.sleep(0.0005)
+
+sampler = threading.Thread(target=sample)
+gc.callbacks.append(release_interpreter_lock)
+gc.set_threshold(5)
+sampler.start()
+while sampler.is_alive():
+    work(600)
+    time.sleep(0.001)
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
