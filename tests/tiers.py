@@ -41,7 +41,7 @@ EXPECTED_SKIPS = (
 AREAS = {
     "api": "access audit client dashboard dashboard_access dashboard_proxy dashboard_races openapi sessions "
     "ssh_addresses",
-    "cli": "migration top",
+    "cli": "migration project_commands top",
     "cluster": "addresses formation gossip identity join machines recovery sealed_backups stolen_node",
     "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls "
     "registry scanning upstream",
@@ -54,7 +54,7 @@ AREAS = {
     "volumes": "volume_backups volume_commands volume_faults volume_operations volume_recovery volume_safety "
     "volume_soak",
     "workloads": "applications compose data jobs main_job nodes observation plan pods rollouts run scaling "
-    "scheduler secrets without_cel",
+    "scheduler secrets setup_command without_cel",
 }
 """The areas of the modules in `tests/e2e` and `tests/system`. Any other test's area is its directory in `tests`."""
 

@@ -51,21 +51,29 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     """Build the API representation of a service, deriving its state from its tasks."""
     tasks = [task.value for task in snapshot.state.tasks_of(service.id)]
     running = [task for task in tasks if task.desired is DesiredTaskState.RUN]
-    current = [task for task in running if task.revision == service.revision]
+    retired = {
+        task.id
+        for task in running
+        if task.incarnation != service.incarnation and not _ended_as_declared(snapshot, task)
+    }
+    current = [task for task in running if task.revision == service.revision and task.id not in retired]
     job = job_progress(snapshot.state, service) if service.spec.job else None
     wanted = job.wanted if job else _desired_task_count(snapshot, service, running)
     fulfilled = [task for task in running if snapshot.is_ready(task) or _ended_as_declared(snapshot, task)]
     # A task and its replacement may both be ready; together they fill one slot.
     slots = {slot_key(task, service.spec.mode) for task in fulfilled}
     ready = job.ready if job else min(wanted, len(slots))
-    updated = sum(task.revision == service.revision for task in fulfilled)
+    updated = sum(task.revision == service.revision and task.id not in retired for task in fulfilled)
     outdated = len(running) - len(current)
     placement = snapshot.service_problem(service.id)
     finished = [task for task in current if _ended_as_declared(snapshot, task)]
     problem = placement.message or _failure_reason(snapshot, [task for task in current if task not in finished])
     rollout = None if job else rollout_view(snapshot.state, service)
     is_done = rollout is None or rollout.state == RolloutState.DONE
-    if job and job.state:
+    stopping = sum(task.desired is DesiredTaskState.STOP and _still_runs(snapshot, task) for task in tasks)
+    if service.is_stopped:
+        state, problem = ServiceState.PROGRESSING if retired or stopping else ServiceState.STOPPED, ""
+    elif job and job.state:
         state, problem = job.state, job.problem or placement.message
     elif (
         not job
@@ -102,11 +110,11 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         outdated=outdated,
         asleep=snapshot.state.is_scaled_to_zero(service.id),
         crash_looping=looping,
-        stopping=sum(task.desired is DesiredTaskState.STOP and _still_runs(snapshot, task) for task in tasks),
+        stopping=stopping,
         ports=port_views(template),
         **({} if state is ServiceState.HEALTHY else describe_progress(snapshot, service, running)),
         state=state,
-        problem="; ".join(filter(None, (problem, *notes))),
+        problem="" if service.is_stopped else "; ".join(filter(None, (problem, *notes))),
         verdict=_most_common_verdict(snapshot, running),
         per_node=placement.per_node if problem else {},
         unplaceable=unplaceable_views(placement),
@@ -119,6 +127,8 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
 def _name_status(view: ServiceView) -> str:
     """Return the word by which every interface shows a service's state."""
     rollout, is_job = view.rollout, view.mode.endswith("-job")
+    if view.is_stopped:
+        return "stopped" if view.state is ServiceState.STOPPED else "stopping"
     if view.crash_looping:
         return "crash loop"
     if view.state is ServiceState.FAILING:
@@ -135,7 +145,7 @@ def _name_status(view: ServiceView) -> str:
         return "warning"
     if is_job:
         return "succeeded" if view.wanted else "scheduled"
-    return "asleep" if view.asleep else "healthy" if view.wanted else "stopped"
+    return "asleep" if view.asleep else "healthy" if view.wanted else "scaled to 0"
 
 
 def unplaceable_views(problem: ServiceProblem) -> list[UnplaceableTasksView]:
@@ -172,7 +182,7 @@ def describe_nodes_pinned_by_volumes(snapshot: ClusterSnapshot, service: Service
 
 
 def _desired_task_count(snapshot: ClusterSnapshot, service: Service, running: list[Task]) -> int:
-    if service.spec.mode is ServiceMode.REPLICATED:
+    if service.spec.mode is ServiceMode.REPLICATED or service.is_stopped:
         return snapshot.state.desired_replicas_of(service)
     finished = {task.node for task in running if _ended_as_declared(snapshot, task)}  # these stay on a drained node
     return len(finished.union(snapshot.eligible_nodes(service, {task.node for task in running})))
@@ -303,7 +313,7 @@ def job_progress(state: ClusterState, service: Service) -> JobProgress:
     """Return a job's progress. A scheduled job is always converged, any other once its run has succeeded."""
     policy = service.spec.job
     assert policy is not None, f"{service.id} is not a job"
-    if policy.schedule:
+    if policy.schedule or service.is_stopped:
         return JobProgress(0, 0, ServiceState.HEALTHY)
     run = job_run_awaited_by_deploy(state, service)
     if run is None:

@@ -120,6 +120,8 @@ def read_compose_files(
     profiles: Sequence[str] = (),
     environment: Mapping[str, str] = os.environ,
     stack: str | None = None,
+    *,
+    is_name_enough: bool = False,
 ) -> ComposeProject:
     """Read Compose files, merged in this order, with the variables and files that they need.
 
@@ -161,7 +163,8 @@ def read_compose_files(
         folder=str(folder.absolute()),
     )
     stack = stack or variables.get(STACK_VARIABLE) or _project_name(given)
-    check_stack(stack, given)
+    if not is_name_enough:
+        check_stack(stack, given)
     return ComposeProject(stack, given)
 
 

@@ -40,13 +40,30 @@ DOCKER_EQUIVALENTS = {
     "up": "swarmlet deploy",
     "down": "swarmlet stack rm STACK",
     "scale": "swarmlet service scale",
+    **{verb: f"swarmlet stack {verb}" for verb in ("stop", "start", "restart", "ls", "rm", "inspect")},
+    **{verb: f"swarmlet image {verb}" for verb in ("build", "push", "pull")},
+    **{verb: f"swarmlet task {verb}" for verb in ("cp", "attach")},
+    **dict.fromkeys(("kill", "pause", "service stop"), "swarmlet stack stop"),
+    **dict.fromkeys(("unpause", "service start"), "swarmlet stack start"),
+    **dict.fromkeys(("redeploy", "stack up", "service create", "service update"), "swarmlet deploy"),
+    **dict.fromkeys(("rollback", "stack rollback"), "swarmlet service rollback STACK.SERVICE"),
+    **dict.fromkeys(("remove", "stack down"), "swarmlet stack rm STACK"),
+    "create": "swarmlet deploy --no-start",
+    "images": "swarmlet image ls",
+    "volumes": "swarmlet volume ls",
+    "events": "swarmlet cluster events",
+    "port": "swarmlet service ls",
+    "stats": "swarmlet top",
+    "version": "swarmlet --version",
+    "setup": "swarmlet machine init",
+    "stack logs": "swarmlet logs STACK",
     "stack deploy": "swarmlet deploy",
     "stack ps": "swarmlet ps STACK",
     "stack services": "swarmlet service ls STACK",
     "service logs": "swarmlet logs STACK.SERVICE",
     "service ps": "swarmlet ps STACK.SERVICE",
 }
-"""The commands to suggest for Docker commands that swarmlet does not have."""
+"""The commands to suggest for the commands of Docker Compose, Swarm and Kamal that swarmlet does not have."""
 UNKNOWN_ROUTE_MESSAGES = ("404: Not Found", "405: Method Not Allowed")
 """The messages with which the agent's HTTP library rejects an unknown route."""
 

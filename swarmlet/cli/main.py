@@ -17,6 +17,7 @@ from typer.core import TyperGroup
 import swarmlet
 from swarmlet.cli.completion import complete_context_names
 from swarmlet.cli.failures import FAILURE_STATUS, USAGE_STATUS, print_error, usage_errors_in_one_line
+from swarmlet.cli.names import suggest_full_names
 from swarmlet.cli.options import CONTEXT, DRY_RUN
 from swarmlet.cli.shared_options import CONTEXT_HELP, add_shared_options, tidy_help
 from swarmlet.errors import SwarmletError
@@ -60,7 +61,7 @@ class LazyGroup(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         """Run the subcommand, printing usage errors as one line."""
-        with usage_errors_in_one_line(ctx):
+        with usage_errors_in_one_line(ctx), suggest_full_names():
             return super().invoke(ctx)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:

@@ -155,7 +155,8 @@ def rotate(
     )
     for service in () if detach else reply.revisions:
         poll = partial(client.latest.services.get, service)
-        wait_converged(poll, timeout, progress, {service: reply.revisions[service]})
+        if not poll().is_stopped:
+            wait_converged(poll, timeout, progress, {service: reply.revisions[service]})
     messages = [f"{name}: {'rotated' if reply.changed else 'it has that value already'}"]
     if number and reply.changed:
         messages.append(f"its tasks get the new file and {signal_name(number)}")

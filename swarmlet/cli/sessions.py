@@ -10,6 +10,7 @@ import typer
 from swarmlet.api.client import ApiClient
 from swarmlet.cli.arguments import TASK_ID, translate_validation_errors
 from swarmlet.cli.completion import complete_names
+from swarmlet.cli.names import resolve_service
 from swarmlet.cli.terminal import STDIN, terminal_size
 from swarmlet.errors import ActionFailed, escape_unprintable, quote_for_message
 from swarmlet.node.exec.requests import AttachRequest
@@ -19,6 +20,7 @@ TaskTargetArgument = Annotated[
     str,
     typer.Argument(
         metavar="TASK|STACK.SERVICE",
+        callback=resolve_service,
         help="A task ID, STACK.SERVICE.SLOT, or a service for any of its ready tasks.",
         autocompletion=complete_names("services", "tasks"),
     ),
@@ -45,6 +47,13 @@ def build_command_request(
     if not words:
         words, stdin, tty = ["sh"], True, tty or os.isatty(STDIN)
     environment = {"TERM": "xterm"} if tty else {}  # the image may have no terminfo entry for a rarer terminal
+    environment |= parse_variables(variables)
+    return build_session_request(kind, stdin, tty, command=words, environment=environment, **more)
+
+
+def parse_variables(variables: Sequence[str] | None) -> dict[str, str]:
+    """Parse the values of `--env`. A name without a value takes that of the local variable."""
+    environment = {}
     for variable in variables or ():
         name, has_value, value = variable.partition("=")
         if not has_value and name not in os.environ:
@@ -52,7 +61,7 @@ def build_command_request(
                 "NoSuchVariable", f"the variable {quote_for_message(name)} is not set locally: use NAME=VALUE"
             )
         environment[name] = value if has_value else os.environ[name]
-    return build_session_request(kind, stdin, tty, command=words, environment=environment, **more)
+    return environment
 
 
 def build_session_request(kind: type[RequestT], stdin: bool, tty: bool, **more: Any) -> RequestT:

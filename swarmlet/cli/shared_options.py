@@ -81,6 +81,7 @@ def _build_options() -> dict[str | None, Any]:
     options: list[Any] = typer.main.get_command(alone).params
     for option in options:
         option.expose_value = option.callback is None
+        option.is_eager = not option.expose_value  # resolving a short name needs the context, and may print an error
         option.rich_help_panel = None if option.name in ("_output", "_context") else LISTING_PANEL
     return {option.name: option for option in options}
 

@@ -5,12 +5,14 @@ from typing import Annotated, Any
 import typer
 
 from swarmlet.cli.completion import complete_names
+from swarmlet.cli.names import resolve_target
 from swarmlet.cli.output import format_mib
 
 TargetArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="STACK|STACK.SERVICE",
+        callback=resolve_target,
         help="Show only this stack or service.",
         autocompletion=complete_names("stacks", "services"),
     ),

@@ -58,6 +58,11 @@ def relay_session(session: OpenSession, request: AttachRequest, *, may_detach: b
             return 0
 
 
+def send_input(session: OpenSession) -> None:
+    """Send standard input to a session without a terminal, and discard its output until the program ends."""
+    session.communicate(iter(partial(os.read, STDIN, PAYLOAD_BYTES_MAX), b""), lambda _: None)
+
+
 def _read_input(session: OpenSession, request: AttachRequest, signals: int) -> Iterator[bytes]:
     """Yield standard input, and send window size changes to the session in order with it."""
     size = request.rows, request.columns

@@ -184,6 +184,8 @@ def _is_stuck(services: list[ServiceView]) -> bool:
 
 def _check_rollout_continues(service: ServiceView, wanted: str) -> None:
     rollout = service.rollout
+    if service.is_stopped:
+        raise NotConverged(f"{service.name} is stopped: changes take effect after 'swarmlet stack start {service.id}'")
     if service.revision != wanted:
         if rollout is not None and rollout.rollback and rollout.reverts == wanted:
             raise NotConverged(f"{service.name}: rolled {rollout.reason}")
@@ -218,6 +220,22 @@ def wait_removed(client: ApiClient, stack: str, timeout_s: float | None, progres
             if error.problem.status == HTTPStatus.NOT_FOUND:
                 return ()
             raise
+
+    _wait_tasks_stopped(stack, left, timeout_s, progress)
+
+
+def wait_stopped(
+    client: ApiClient, stack: str, services: Sequence[str], timeout_s: float | None, progress: ProgressPrinter
+) -> None:
+    """Wait until the tasks of stopped services have ended. One-off commands continue."""
+
+    def left() -> Sequence[TaskView]:
+        tasks = list_target_tasks(client, stack, everything=True, latest=True)
+        return [
+            task
+            for task in tasks
+            if task.service in services and not task.is_one_off and task.phase not in TERMINAL_PHASES
+        ]
 
     _wait_tasks_stopped(stack, left, timeout_s, progress)
 

@@ -48,6 +48,10 @@ class Service(StoredModel, key=SERVICES + "{id}"):
     stack: StackName
     spec: ServiceSpec
     revision: RevisionHash
+    is_stopped: bool = False
+    """It runs no tasks, whatever its spec says, until it is started or deployed (see `stacks.stopping`)."""
+    incarnation: int = 0
+    """How often it was stopped or restarted. Tasks of earlier incarnations must stop, unless they have completed."""
 
     @property
     def networks(self) -> dict[str, tuple[str, ...]]:
@@ -80,6 +84,8 @@ class Task(StoredModel, key=TASKS + "{id}"):
     """Unix time at which `desired` became STOP."""
     generation: int = 0
     """Number of earlier tasks in this slot, or 0 if not counted. Orders tasks independently of leaders' clocks."""
+    incarnation: int = 0
+    """The service's `incarnation` when the task was created."""
     relocate: str = ""
     """Why the task should leave its node once a replacement is ready; empty if it stays.
 

@@ -261,8 +261,8 @@ class ClusterState:
         return stored.value.spec.idle_s > 0 and when_idled == (stored.value.revision, stored.value.spec.replicas)
 
     def desired_replicas_of(self, service: objects.Service) -> int:
-        """Return the current desired task count of a replicated service, which is 0 while it is idle."""
-        return 0 if self.is_scaled_to_zero(service.id) else service.spec.replicas
+        """Return the current desired task count of a replicated service, which is 0 while it is idle or stopped."""
+        return 0 if service.is_stopped or self.is_scaled_to_zero(service.id) else service.spec.replicas
 
     def last_healthy_revision(self, service: ServiceId, but: RevisionHash) -> Revision | None:
         """Return a service's newest healthy revision other than `but`, skipping templates that have failed since."""

@@ -11,9 +11,11 @@ from swarmlet.workloads.admission.policies.enforcement import effective_policy
 from swarmlet.workloads.controllers.stacks import commands as stacks
 
 
-async def admit_deploy(state: ClusterState, spec: StackSpec, context: AdmissionContext, salt: str) -> Transaction:
+async def admit_deploy(
+    state: ClusterState, spec: StackSpec, context: AdmissionContext, salt: str, starts: bool
+) -> Transaction:
     """Check a stack against the rules and policies, and return the deploy's transaction. Raises `Refused`."""
     if not effective_policy(state, spec.name).rules:
-        return stacks.build_deploy(state, spec, time.time(), context, salt)
+        return stacks.build_deploy(state, spec, time.time(), context, salt, starts)
     state = state.copy()  # the live state keeps changing
-    return await asyncio.to_thread(stacks.build_deploy, state, spec, time.time(), context, salt)
+    return await asyncio.to_thread(stacks.build_deploy, state, spec, time.time(), context, salt, starts)

@@ -69,8 +69,9 @@ class Deployment:
         secrets: Mapping[str, SecretEnvelope],
         certificates: Sequence[ValidatedCertificate],
         files: "UntrustedFiles | None" = None,
+        starts: bool = True,
     ) -> None:
-        self.parsed, self._files = parsed, files
+        self.parsed, self._files, self._starts = parsed, files, starts
         self._peer, self._principal = peer, principal
         self._secrets, self._certificates = secrets, certificates
         self._stack, self._salt = StackName(parsed.spec.name), new_salt()
@@ -99,7 +100,7 @@ class Deployment:
         proxy = find_http_port_owner(peer.consensus.replica.state, peer.admission_context(), besides=stack)
         files = await collect_files(principal.name, stack, request, secrets, proxy)
         parsed, certificates = await parse_files(files)
-        return cls(peer, principal, parsed, secrets, certificates, files)
+        return cls(peer, principal, parsed, secrets, certificates, files, request.starts)
 
     async def preview(self) -> Transaction:
         """Return the transaction that `apply` would commit, without changing anything."""
@@ -166,7 +167,7 @@ class Deployment:
         hosts = [name for certificate in self._certificates for name in certificate.chain.names]
         images = self.images
         context = replace(self._peer.admission_context(), unverified=images.unverified, unbuilt=images.unbuilt)
-        transaction = await admit_deploy(state, spec, context, self._salt)
+        transaction = await admit_deploy(state, spec, context, self._salt, self._starts)
         check_tenant_isolation(state, self._principal, transaction)
         check_certificate_hosts(state, self._principal, self.parsed.spec, hosts)
         return transaction

@@ -98,6 +98,7 @@ def service_facts(snapshot: ClusterSnapshot, vault: Vault, service: Service, sco
         revision=service.revision,
         replicas=spec.replicas if is_counted else None,
         is_job=spec.job is not None,
+        is_stopped=service.is_stopped,
         has_routes=bool(spec.served_routes),
         published_ports=tuple(port.published for port in spec.template.ports if port.published),
         address=state.service_ip_of(service.id) or "",

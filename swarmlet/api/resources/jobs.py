@@ -121,7 +121,7 @@ def build_job_view(snapshot: ClusterSnapshot, service: Service) -> JobView:
         mode=format_service_mode(service.spec),
         completions=None if service.spec.mode is ServiceMode.GLOBAL else policy.completions,
         deadline_s=policy.deadline_s or None,
-        next_at=_next_at(policy, snapshot.now),
+        next_at=None if service.is_stopped else _next_at(policy, snapshot.now),
         missed_last=job.missed_last or None,
         skipped_last=job.skipped_last or None,
         active=sum(run.value.state.is_active for run in runs),

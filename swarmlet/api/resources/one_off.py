@@ -10,13 +10,19 @@ from swarmlet.api.problems import NotFound
 from swarmlet.api.requests import PEER, ApiRoutes, commit_and_respond, is_dry_run, parse_body
 from swarmlet.api.resources.tasks import task_view
 from swarmlet.api.schema.one_off import OneOffRequest, OneOffView
+from swarmlet.cluster.pki.vault import Vault
 from swarmlet.errors import quote_for_message
+from swarmlet.model.encrypted_fields import FieldValue, SensitiveField, build_decrypted_update
 from swarmlet.model.ids import ServiceId
+from swarmlet.model.secrets import StateKey
+from swarmlet.model.service.job import OneOffOverrides
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.workloads.admission.refusals import require_service
 from swarmlet.workloads.controllers.jobs import one_off
-from swarmlet.workloads.secrets.templates import encrypt_template_fields, ensure_state_key
+from swarmlet.workloads.controllers.stacks.stopping import build_dependency_start
+from swarmlet.workloads.secrets.templates import decrypt_template_field, encrypt_template_fields, ensure_state_key
 
 PATH = "/v1/services/{service}/one-offs/{name}"
 routes = ApiRoutes()
@@ -32,17 +38,36 @@ async def start_one_off(request: web.Request) -> web.Response:
     key = None if is_dry_run(request) else await ensure_state_key(peer.consensus, peer.vault)
 
     def make(state: ClusterState) -> Transaction:
-        # Commands often contain passwords, so they are encrypted in the log like the service's own.
-        holder = TaskTemplate(image="-", command=wanted.command)
-        holder = holder.model_copy(
-            update=encrypt_template_fields(state, peer.vault, key, service, holder) if key else {}
+        overrides = _build_overrides(state, peer.vault, key, service, wanted)
+        now = time.time()
+        run = one_off.start_one_off_run(
+            state, service, name, overrides, wanted.timeout_s, now, wanted.needs_dependencies
         )
-        command = holder.command or ()
-        return one_off.start_one_off_run(
-            state, service, name, command, wanted.timeout_s, time.time(), holder.encrypted_command
-        )
+        return run.merge(build_dependency_start(state, service, now)) if wanted.needs_dependencies else run
 
     return await commit_and_respond(request, make)
+
+
+def _build_overrides(
+    state: ClusterState, vault: Vault, key: StateKey | None, service: ServiceId, request: OneOffRequest
+) -> OneOffOverrides:
+    """Encrypt the command and variables like the service's own, since they often contain passwords."""
+    values: dict[SensitiveField, FieldValue] = {}
+    if request.command or request.entrypoint is not None:
+        values[SensitiveField.COMMAND] = request.command
+    if request.entrypoint is not None:
+        values[SensitiveField.ENTRYPOINT] = request.entrypoint
+    if request.environment:
+        template = require_service(state, service).value.spec.template
+        own = decrypt_template_field(state, vault, service, template, SensitiveField.ENVIRONMENT)
+        values[SensitiveField.ENVIRONMENT] = (own if isinstance(own, dict) else {}) | request.environment
+    fields = build_decrypted_update(values)
+    if key is not None:
+        fields |= encrypt_template_fields(state, vault, key, service, TaskTemplate(image="-").model_copy(update=fields))
+    plain = OneOffOverrides(
+        user=request.user or None, working_dir=request.working_dir or None, tty=request.tty, stdin_open=request.stdin
+    )
+    return plain.model_copy(update=fields)
 
 
 @routes.get_view(PATH)

@@ -1,6 +1,7 @@
-"""Routes that deploy, inspect, remove and export stacks. Exports omit secret values."""
+"""Routes that deploy, inspect, stop, start, remove and export stacks. Exports omit secret values."""
 
 import asyncio
+import time
 from functools import partial
 
 from aiohttp import web
@@ -25,12 +26,23 @@ from swarmlet.api.requests import (
 from swarmlet.api.resources.secrets import parse_secret_value
 from swarmlet.api.schema.kubernetes import ExportView
 from swarmlet.api.schema.services import ServiceState
-from swarmlet.api.schema.stacks import DeployReply, DeployRequest, PlanView, StackRemovalReply, StackView
+from swarmlet.api.schema.stacks import (
+    DeployReply,
+    DeployRequest,
+    PlanView,
+    SelectionReply,
+    ServiceSelection,
+    StackRemovalReply,
+    StackView,
+)
 from swarmlet.api.service_views import service_view
 from swarmlet.model.ids import StackName
 from swarmlet.model.kubernetes import ExportOptions
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from swarmlet.workloads.controllers.stacks import stopping
 
 YAML_TYPES = ("application/yaml", "application/x-yaml", "text/yaml")
 DEPLOY_BODY = (DeployRequest, *YAML_TYPES)
@@ -75,6 +87,23 @@ async def remove_stack(request: web.Request) -> web.Response:
     return json_response(StackRemovalReply(revision=revision, kept_volumes=kept), revision)
 
 
+@routes.post("/v1/stacks/{stack}/stop", body=ServiceSelection, returns=SelectionReply)
+@routes.post("/v1/stacks/{stack}/start", body=ServiceSelection, returns=SelectionReply)
+@routes.post("/v1/stacks/{stack}/restart", body=ServiceSelection, returns=SelectionReply)
+@requires_permission(Permission.DEPLOY, PermissionScope.STACK)
+async def control_stack(request: web.Request) -> web.Response:
+    """Stop, start or restart a stack or some of its services, in the order of `depends_on`."""
+    stack, action = StackName(request.match_info["stack"]), stopping.StackAction(request.path.rpartition("/")[2])
+    names, peer = (await parse_body(request, ServiceSelection)).services, request.app[PEER]
+
+    def build(state: ClusterState) -> Transaction:
+        return stopping.build_action(state, peer.membership.observed(), stack, action, names, time.time())
+
+    revision, _ = await commit_or_plan(request, build)
+    affected = stopping.select_affected(peer.consensus.replica.state, stack, action, names)
+    return json_response(SelectionReply(revision=revision, services=[service.id for service in affected]), revision)
+
+
 async def _load_deployment(request: web.Request) -> Deployment:
     """Read a `DeployRequest`, or a bare Compose file that needs no variables and no other files."""
     if request.content_type in YAML_TYPES:
@@ -101,9 +130,10 @@ def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
     own = sorted(id_ for id_, service in snapshot.state.services.items() if service.value.stack == name)
     services = [service_view(snapshot, snapshot.state.services[id_].value) for id_ in own]
     states = {view.state for view in services}
-    state = next(
-        (worst for worst in (ServiceState.FAILING, ServiceState.PROGRESSING) if worst in states), ServiceState.HEALTHY
-    )
+    by_severity = ServiceState.FAILING, ServiceState.PROGRESSING, ServiceState.STOPPED
+    state = next((worst for worst in by_severity if worst in states), ServiceState.HEALTHY)
+    if state is ServiceState.STOPPED and len(states) > 1:
+        state = ServiceState.PARTLY_STOPPED
     return StackView.from_sources(stored.value, revision=stored.revision, state=state, services=services)
 
 

@@ -15,8 +15,21 @@ Argument = Annotated[str, Field(pattern=r"^[^\x00]*$", max_length=65_536)]
 class OneOffRequest(RequestModel):
     """A request to run a command once in a new task of a service."""
 
-    command: tuple[Argument, ...] = Field(min_length=1, max_length=4096)
-    """Replaces the service's `command`; its `entrypoint` stays."""
+    command: tuple[Argument, ...] = Field(default=(), max_length=4096)
+    """Replaces the service's `command`. If it is empty, that applies, unless `entrypoint` is set."""
+    entrypoint: tuple[Argument, ...] | None = Field(default=None, max_length=4096)
+    """Replaces the entry point of the service or its image; an empty list clears it."""
+    environment: dict[Annotated[str, Field(pattern=r"^[^\x00=]+$")], Argument] = Field(
+        default={}, max_length=1024, repr=False
+    )
+    """Added to the service's variables."""
+    user: str = Field(default="", pattern=r"^[A-Za-z0-9_.:-]{0,128}$")
+    working_dir: str = Field(default="", pattern=r"^(/[^\x00]*)?$", max_length=4096)
+    tty: bool = False
+    stdin: bool = False
+    """Keep standard input open for a client that attaches to the task."""
+    needs_dependencies: bool = True
+    """Start the stopped services in `depends_on`, and wait for them."""
     timeout_s: float = Field(default=TIMEOUT_S, gt=0, le=TIMEOUT_S_MAX)
     """The command is stopped after this long, including any time that it waited for a node."""
 

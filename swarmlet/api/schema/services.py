@@ -96,6 +96,10 @@ class ServiceState(StrEnum):
     PROGRESSING = "progressing"
     FAILING = "failing"
     """The service cannot make progress; `problem` gives the reason. Retries continue."""
+    STOPPED = "stopped"
+    """It was stopped on request, and none of its tasks runs on a node that can be reached."""
+    PARTLY_STOPPED = "partly stopped"
+    """For a stack: some services are stopped, and the others are healthy."""
 
 
 class PortView(ApiModel):
@@ -209,10 +213,13 @@ class ServiceView(ApiModel):
     status: str = ""
     """The state in more detail, as the CLI and the dashboard show it.
 
-    A healthy service is `healthy`, `warning`, `asleep` or `stopped`, and a job `succeeded` or `scheduled`. A
+    A healthy service is `healthy`, `warning`, `asleep` or `scaled to 0`, and a job `succeeded` or `scheduled`. A
     progressing one is `starting`, `updating`, `rolling back`, `paused`, `awaiting promotion` or `degraded`, and a job
-    `running`. A failing one is `failing`. `crash loop` takes precedence over all of them.
+    `running`. A failing one is `failing`. `crash loop` takes precedence over all of them. A stopped service is first
+    `stopping` and then `stopped`.
     """
+    is_stopped: bool = False
+    """True from the request to stop it until it is started or deployed."""
     problem: str = ""
     verdict: str = ""
     """The most frequent failure cause among its tasks."""
@@ -260,6 +267,7 @@ class TaskView(ApiModel):
     node_id: str
     image: str
     revision: str
+    is_one_off: bool = False
     desired: str
     phase: str
     """The phase last reported by its node, or `unknown` if that node is not alive."""
@@ -343,6 +351,7 @@ class JobView(ApiModel):
     name: str
     image: str
     mode: str
+    is_stopped: bool = False
     completions: int | None
     """Null for a global job, which runs once per node."""
     parallelism: int

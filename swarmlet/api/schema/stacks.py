@@ -54,6 +54,22 @@ class DeployRequest(RequestModel):
     """The digests of the images that the client has built and pushed, by service. Default: the newest builds."""
     encrypted: dict[str, EncryptedSecretValue] = Field(default_factory=dict, max_length=1_000, repr=False)
     """Encrypted values that replace `contents` and `variables`, by `secret/STACK:NAME` or `config/STACK:NAME`."""
+    starts: bool = True
+    """False creates new services in the stopped state, and leaves stopped ones stopped."""
+
+
+class ServiceSelection(RequestModel):
+    """A request to stop, start or restart services of a stack."""
+
+    services: list[str] = Field(default_factory=list, max_length=1_000)
+    """Their names within the stack. Empty means all."""
+
+
+class SelectionReply(WriteReply):
+    """The result of stopping, starting or restarting services."""
+
+    services: list[str]
+    """The ids of the selected services, and of those that their pods and `depends_on` add."""
 
 
 class DeployReply(ApiModel):

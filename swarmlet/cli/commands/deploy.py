@@ -2,6 +2,7 @@
 
 import sys
 from functools import partial
+from typing import Annotated
 
 import typer
 
@@ -31,6 +32,9 @@ def deploy(
     profile: ProfilesOption = None,
     remote: RemoteOption = False,
     no_build: NoBuildOption = False,
+    no_start: Annotated[
+        bool, typer.Option("--no-start", help="Start no service that is new or stopped. Running ones are updated.")
+    ] = False,
     detach: DetachOption = False,
     timeout: TimeoutOption = None,
     _dry_run: DryRunOption = False,
@@ -44,7 +48,7 @@ def deploy(
     client = connect()
     if not no_build:
         given = with_built_images(client, stack, given, is_dry_run=DRY_RUN.get(), is_remote=remote)
-    request = build_encrypted_deploy_request(client, stack, given)
+    request = build_encrypted_deploy_request(client, stack, given).model_copy(update={"starts": not no_start})
     progress = ProgressPrinter()
     reply = retry_after_scans(client, lambda: client.stacks.deploy(stack, request))
     for warning in reply.warnings:
@@ -53,7 +57,7 @@ def deploy(
         print(line)
     changes = [*reply.changed, *(f"the certificate of {host}" for host in reply.imported)]
     changed = f"changed: {', '.join(changes)}" if changes else "nothing changed"
-    if detach:
+    if detach or no_start:
         print_result(reply, f"{stack}: committed, {changed}")
         return
     poll = partial(client.latest.stacks.get, stack)

@@ -11,6 +11,7 @@ from swarmlet._util.atomic_file import write_atomically
 from swarmlet.api.schema.diagnose import DiagnosisView, FailureCauseView
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
+from swarmlet.cli.names import resolve_target
 from swarmlet.cli.output import print_result
 from swarmlet.errors import ActionFailed
 
@@ -19,6 +20,7 @@ TargetArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="[STACK[.SERVICE]|TASK|NODE]",
+        callback=resolve_target,
         help="The stack, service, task or node to examine. Default: all.",
         autocompletion=complete_names("stacks", "services", "tasks", "nodes"),
     ),

@@ -14,6 +14,7 @@ from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.log_streams.following import follow_task_logs
 from swarmlet.cli.log_streams.printing import make_log_printer
 from swarmlet.cli.log_streams.reading import LogOptions, print_task_logs
+from swarmlet.cli.names import resolve_service
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import (
     ProgressPrinter,
@@ -29,12 +30,18 @@ from swarmlet.errors import ActionFailed
 
 app = typer.Typer(name="job", no_args_is_help=True, help="Manage one-off and scheduled jobs.")
 JobArgument = Annotated[
-    str, typer.Argument(metavar="STACK.JOB", help="The job.", autocompletion=complete_names("jobs"))
+    str,
+    typer.Argument(
+        metavar="STACK.JOB", callback=resolve_service, help="The job.", autocompletion=complete_names("jobs")
+    ),
 ]
 RunArgument = Annotated[
     str,
     typer.Argument(
-        metavar="RUN|STACK.JOB", help="A run ID, or a job for its latest run.", autocompletion=complete_names("jobs")
+        metavar="RUN|STACK.JOB",
+        callback=resolve_service,
+        help="A run ID, or a job for its latest run.",
+        autocompletion=complete_names("jobs"),
     ),
 ]
 
@@ -54,7 +61,7 @@ def list_jobs(
         schedule=lambda job: f"{job.schedule} {job.time_zone}" if job.schedule else "-",
         next=lambda job: _format_time(job.next_at),
         last=lambda job: job.last.id if job.last else "-",
-        state=lambda job: job.last.state if job.last else "-",
+        state=lambda job: "stopped" if job.is_stopped else job.last.state if job.last else "-",
         done=lambda job: _format_completions(job.last) if job.last else "-",
         missed=lambda job: job.missed or "",
         skipped=lambda job: job.skipped or "",
@@ -67,7 +74,12 @@ def list_jobs(
 def inspect(
     target: Annotated[
         str,
-        typer.Argument(metavar="STACK.JOB|RUN", help="A job or a run ID.", autocompletion=complete_names("jobs")),
+        typer.Argument(
+            metavar="STACK.JOB|RUN",
+            callback=resolve_service,
+            help="A job or a run ID.",
+            autocompletion=complete_names("jobs"),
+        ),
     ],
 ) -> None:
     """Show a job and its runs, or a run and its tasks."""

@@ -20,6 +20,7 @@ from swarmlet.cli.crash_records import fetch_crash_records
 from swarmlet.cli.log_streams.following import follow_task_logs
 from swarmlet.cli.log_streams.printing import make_log_printer
 from swarmlet.cli.log_streams.reading import LogOptions, print_run_logs, print_task_logs, select_previous_runs
+from swarmlet.cli.names import require_project, resolve_target
 from swarmlet.errors import ActionFailed
 
 app = typer.Typer()
@@ -28,13 +29,14 @@ app = typer.Typer()
 @app.command()
 def logs(
     target: Annotated[
-        str,
+        str | None,
         typer.Argument(
             metavar="TASK|STACK|STACK.SERVICE",
-            help="A task ID, a service or a stack.",
+            callback=resolve_target,
+            help="A task ID, a service or a stack. Default: this directory's project.",
             autocompletion=complete_names("stacks", "services", "tasks"),
         ),
-    ],
+    ] = None,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Follow new output, including that of new tasks.")
     ] = False,
@@ -58,7 +60,7 @@ def logs(
     """Print the logs of a task, service or stack."""
     if previous and follow:
         raise ActionFailed("NothingToFollow", "a previous run can't be followed: omit --follow or --previous")
-    now = time.time()
+    target, now = target or require_project(), time.time()
     wanted = LogOptions(
         follow,
         tail,

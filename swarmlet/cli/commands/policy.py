@@ -23,6 +23,7 @@ from swarmlet.cli.arguments import InvalidArgument, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.failures import FAILURE_STATUS
+from swarmlet.cli.names import resolve_target
 from swarmlet.cli.options import YesOption, confirm
 from swarmlet.cli.output import print_result
 from swarmlet.errors import ActionFailed
@@ -53,6 +54,7 @@ TargetArgument = Annotated[
     str,
     typer.Argument(
         metavar="STACK[.SERVICE]",
+        callback=resolve_target,
         help="The stack or service. It need not be deployed yet.",
         autocompletion=complete_names("stacks", "services"),
     ),

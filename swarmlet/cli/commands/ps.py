@@ -12,6 +12,7 @@ from swarmlet.api.schema import services as schema
 from swarmlet.cli.arguments import list_target_tasks
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
+from swarmlet.cli.names import find_project
 from swarmlet.cli.output import format_age, is_machine_readable
 from swarmlet.cli.task_tables import TASK_COLUMNS, NodeOption, TargetArgument, prefix_with_diagnosis
 from swarmlet.errors import SwarmletError, escape_unprintable
@@ -27,9 +28,18 @@ def ps(
     target: TargetArgument = None,
     node: NodeOption = None,
     all_tasks: Annotated[bool, typer.Option("--all", "-a", help="Include stopped tasks.")] = False,
+    all_stacks: Annotated[bool, typer.Option("--all-stacks", "-A", help="Ignore this directory's project.")] = False,
 ) -> None:
-    """List tasks with their node, state and health."""
+    """List tasks with their node, state and health.
+
+    In the directory of a deployed project, the default is that project's tasks.
+    """
     client = connect()
+    project = None if target or node or all_stacks else find_project()
+    if project is not None and project in (stacks := [stack.name for stack in client.stacks.list()]):
+        target = project
+        if len(stacks) > 1 and not is_machine_readable():
+            print(f"note: showing the stack {project}; add --all-stacks for the others", file=sys.stderr)
     show_table(
         list_target_tasks(client, target, node=node, everything=all_tasks),
         "task=id service node phase health restarts cpu=cpus_used memory=memory_used_bytes exit=exit_code "

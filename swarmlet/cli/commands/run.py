@@ -1,25 +1,37 @@
 """`swarmlet run`: run a one-off command in a new task of a service."""
 
+import os
 import secrets
+import shlex
 import signal
+import stat
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, redirect_stdout
 from typing import Annotated
 
 import typer
 
 from swarmlet.api.client import ApiClient
+from swarmlet.api.client.sessions.connection import OpenSession
 from swarmlet.api.schema.one_off import TIMEOUT_S_MAX, OneOffRequest, OneOffView
-from swarmlet.cli.arguments import InvalidArgument, parse_duration_s
+from swarmlet.cli.arguments import InvalidArgument, build_validated_request, parse_duration_s
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.heartbeat import HEARTBEAT
 from swarmlet.cli.log_streams.following import follow_task_logs
 from swarmlet.cli.log_streams.printing import make_log_printer
 from swarmlet.cli.log_streams.reading import LogOptions
+from swarmlet.cli.names import find_project, resolve_name
 from swarmlet.cli.output import ProgressPrinter
+from swarmlet.cli.sessions import EnvOption, UserOption, WorkdirOption, build_session_request, parse_variables
+from swarmlet.cli.terminal import STDIN, STDOUT, relay_session, send_input
 from swarmlet.cli.waiting import poll_until_timeout
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable, quote_for_message
+from swarmlet.node.exec.requests import AttachRequest
+
+END_REPORT_TIMEOUT_S = 15.0
 
 app = typer.Typer()
 
@@ -34,28 +46,58 @@ def run(
             autocompletion=complete_names("services"),
         ),
     ],
-    command: Annotated[list[str], typer.Argument(metavar="COMMAND...", help="The command and its arguments.")],
+    command: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="COMMAND...", help="The command and its arguments. Default: the service's."),
+    ] = None,
+    env: EnvOption = None,
+    user: UserOption = "",
+    workdir: WorkdirOption = None,
+    entrypoint: Annotated[str | None, typer.Option(metavar="COMMAND", help="Replace the entry point.")] = None,
+    no_deps: Annotated[bool, typer.Option("--no-deps", help="Neither start nor wait for depends_on.")] = False,
+    no_tty: Annotated[bool, typer.Option("--no-tty", "-T", help="Do not use this terminal, for input either.")] = False,
+    _docker_flags: Annotated[
+        bool, typer.Option("--rm", "-i", "-t", help="Accepted as in Docker Compose. They are the default.")
+    ] = False,
     timeout: Annotated[str, typer.Option(metavar="DURATION", help="Stop the command after this long.")] = "1h",
 ) -> None:
     """Run a one-off command in a new task of a service.
 
     Example: swarmlet run shop.web ./manage.py migrate
 
-    The task has the service's image, environment, secrets, networks and volumes, and gets no traffic. Its output is
-    printed and its exit status returned. Ctrl-C stops it. Options go before the service.
+    The task has the service's image, environment, secrets, networks and volumes, and gets no traffic. It is connected
+    to your terminal or piped input, and its exit status is returned. Options go before the service.
+
+    If this directory's project is not deployed yet, it is first deployed as with 'swarmlet deploy --no-start'.
     """
-    arguments = command[1:] if command[0] == "--" else command
-    if not arguments or (command[0].startswith("-") and command[0] != "--"):
-        raise ActionFailed(
-            "BadCommand", f"{quote_for_message(command[0])} is not a program: put options before {service}"
-        )
+    arguments = command or []
+    if arguments[:1] == ["--"]:
+        arguments = arguments[1:]
+    elif arguments and arguments[0].startswith("-") and entrypoint is None:
+        problem = f"{quote_for_message(arguments[0])} is not a program"
+        raise ActionFailed("BadCommand", f"{problem}: put options before {service}, or '--' before the arguments")
     if not 0 < (timeout_s := parse_duration_s(timeout)) <= TIMEOUT_S_MAX:
         raise InvalidArgument(timeout, "a duration of more than 0 and at most 168h")
+    tty = not no_tty and os.isatty(STDIN) and os.isatty(STDOUT)
+    request = build_validated_request(
+        OneOffRequest,
+        command=arguments,
+        entrypoint=None if entrypoint is None else _split_entrypoint(entrypoint),
+        environment=parse_variables(env),
+        user=user,
+        working_dir=workdir,
+        tty=tty,
+        stdin=tty or _is_input_redirected(),
+        needs_dependencies=not no_deps,
+        timeout_s=timeout_s,
+    )
     client, name = connect(), secrets.token_hex(16)
+    _deploy_new_project(client, service)
+    service = resolve_name(service)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # a cancelled CI job cleans up like Ctrl-C
     try:
-        client.services.start_one_off(service, name, OneOffRequest(command=tuple(arguments), timeout_s=timeout_s))
-        ended = _follow_output(client, service, name)
+        client.services.start_one_off(service, name, request)
+        ended = _follow_output(client, service, name, request)
     except KeyboardInterrupt:
         _clean_up(client, service, name)
         raise
@@ -66,19 +108,72 @@ def run(
     raise typer.Exit(ended.exit_code)
 
 
-def _follow_output(client: ApiClient, service: str, name: str) -> OneOffView:
-    """Print the command's output, and return its final state."""
+def _split_entrypoint(text: str) -> list[str]:
+    try:
+        return shlex.split(text)
+    except ValueError as error:
+        raise InvalidArgument(text, "a command whose quotes are closed") from error
+
+
+def _is_input_redirected() -> bool:
+    """Return whether standard input is a pipe, socket or file, as opposed to a terminal or /dev/null."""
+    return sys.stdin is not None and not stat.S_ISCHR(os.fstat(STDIN).st_mode)
+
+
+def _deploy_new_project(client: ApiClient, service: str) -> None:
+    """Deploy this directory's project without starting it, if the service is one of its and it has no stack yet."""
+    project = find_project()
+    if project is None or project in {stack.name for stack in client.latest.stacks.list()}:
+        return
+    from swarmlet.cli.commands.deploy import deploy
+    from swarmlet.cli.compose_files import find_default_compose_files, read_compose_files
+    from swarmlet.workloads.compose import parse_stack
+
+    name = service.removeprefix(f"{project}.")
+    if "." not in name and name in parse_stack(*read_compose_files(find_default_compose_files())).spec.services:
+        _print_notice(f"the stack {project} does not exist yet: deploying it without starting it")
+        with redirect_stdout(sys.stderr):
+            deploy(no_start=True)
+
+
+def _follow_output(client: ApiClient, service: str, name: str, request: OneOffRequest) -> OneOffView:
+    """Connect the command to this process's input and output, and return its final state."""
     started = _wait(client, service, name, lambda view: view.task is not None and view.task.phase == "running")
-    if started.task is not None and (started.ended_at is None or started.exit_code is not None):
-        follow_task_logs(client, [started.task], LogOptions(True, None), make_log_printer(timestamps=False, names={}))
+    if started.task is None or (started.ended_at is not None and started.exit_code is None):
+        return started
+    # Podman damages a replayed log unless it is a terminal's, so piped input is sent beside a reader of the log.
+    attachment = build_session_request(AttachRequest, request.stdin, request.tty, with_log=request.tty)
+    session = _attach(client, started, name, attachment) if request.stdin else None
+    if session is not None and request.tty:
+        relay_session(session, attachment)
+    else:
+        with ThreadPoolExecutor(1) as threads, session or nullcontext():
+            sending = threads.submit(send_input, session) if session else None
+            printer = make_log_printer(timestamps=False, names={})
+            follow_task_logs(client, [started.task], LogOptions(True, None), printer)
+            if sending is not None:
+                sending.result()  # a command that got only a part of its input may well exit with 0
     return _wait(client, service, name, lambda _: False)
 
 
-def _wait(client: ApiClient, service: str, name: str, until: Callable[[OneOffView], bool]) -> OneOffView:
+def _attach(client: ApiClient, run: OneOffView, name: str, request: AttachRequest) -> OpenSession | None:
+    """Attach to the command, or return None if it has ended already. Its log then has all the output."""
+    assert run.task is not None
+    try:
+        return client.sessions.attach(run.task.id, request) if run.ended_at is None else None
+    except SwarmletError:
+        if _wait(client, run.service, name, lambda _: False, END_REPORT_TIMEOUT_S).ended_at is None:
+            raise
+        return None
+
+
+def _wait(
+    client: ApiClient, service: str, name: str, until: Callable[[OneOffView], bool], timeout_s: float | None = None
+) -> OneOffView:
     """Poll until the condition holds or the command has ended, and print what it waits for."""
     notices = _StderrProgress()
     # The run's own deadline ends this loop.
-    for view in poll_until_timeout(lambda: client.latest.services.get_one_off(service, name), None, notices):
+    for view in poll_until_timeout(lambda: client.latest.services.get_one_off(service, name), timeout_s, notices):
         if view.ended_at is not None or until(view):
             break
         reason = view.reason or (view.task.message if view.task and view.task.phase in ("pending", "pulling") else "")

@@ -1,4 +1,4 @@
-"""`swarmlet stack`: list, inspect, remove, check, resolve and export stacks."""
+"""`swarmlet stack`: list, inspect, stop, start, remove, check, resolve and export stacks."""
 
 import sys
 from collections.abc import Sequence
@@ -37,6 +37,7 @@ from swarmlet.cli.kubernetes_options import (
 )
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.migration.commands import migrate, unlock
+from swarmlet.cli.names import require_project
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import (
     ProgressPrinter,
@@ -47,6 +48,7 @@ from swarmlet.cli.output import (
     print_if_machine_readable,
     print_result,
 )
+from swarmlet.cli.stopping import restart, start, stop
 from swarmlet.cli.volume_operations import MANAGED_CLASSES, confirm_data_loss, describe_removal, remove_volumes
 from swarmlet.cli.waiting import DetachOption, poll_until_timeout, wait_converged, wait_removed
 from swarmlet.errors import ActionFailed
@@ -108,9 +110,9 @@ def list_stacks() -> None:
 
 
 @app.command()
-def inspect(stack: StackArgument, settings: DeployedSettingsOption = False) -> None:
+def inspect(stack: ProjectArgument = None, settings: DeployedSettingsOption = False) -> None:
     """Print a stack's state and deployed settings as JSON."""
-    client = connect()
+    client, stack = connect(), stack or require_project()
     view = client.stacks.get(stack)
     declared = fetch_deployed_settings(client, view.services)
     if settings:
@@ -349,5 +351,8 @@ def restore(
     print_result(reply, f"{stack}: healthy after {progress.elapsed_s:.1f} s, {restored}")
 
 
+app.command()(stop)
+app.command()(start)
+app.command()(restart)
 app.command()(migrate)
 app.command()(unlock)

@@ -23,6 +23,7 @@ from swarmlet.cli.crash_records import (
 )
 from swarmlet.cli.explanations import format_placement_explanation
 from swarmlet.cli.listing import listing_command, show_table
+from swarmlet.cli.names import resolve_name, resolve_service, resolve_target
 from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import format_age, format_count, is_machine_readable, print_document, print_result
 from swarmlet.cli.sessions import (
@@ -44,14 +45,17 @@ from swarmlet.model.quantities import parse_size_bytes
 from swarmlet.node.exec.requests import DEFAULT_COPY_BYTES_MAX, AttachRequest, DebugRequest
 
 DEBUG_IMAGE = "docker.io/library/busybox:1.37"
-TASK_PATH = re.compile(rf"({TASK_ID.pattern}|[\w-]+\.[\w.-]+):(.+)", re.DOTALL)
+TASK_PATH = re.compile(r"(\w[\w.-]*):(.+)", re.DOTALL)
 PORTS = re.compile(r"(?:([0-9]{0,5}):)?([0-9]{1,5})")
 
 app = typer.Typer(name="task", no_args_is_help=True, help="Inspect and debug tasks ('swarmlet ps' lists them).")
 TaskArgument = Annotated[
     str,
     typer.Argument(
-        metavar="TASK", help="A task's ID or name, as 'swarmlet ps' shows it.", autocompletion=complete_names("tasks")
+        metavar="TASK",
+        callback=resolve_service,
+        help="A task's ID or name, as 'swarmlet ps' shows it.",
+        autocompletion=complete_names("tasks"),
     ),
 ]
 
@@ -84,6 +88,7 @@ def crashes(
         str | None,
         typer.Argument(
             metavar="[TASK|STACK|STACK.SERVICE]",
+            callback=resolve_target,
             help="Removed ones work too. A task ID shows its latest record in full.",
             autocompletion=complete_names("stacks", "services", "tasks"),
         ),
@@ -202,7 +207,7 @@ def cp(
         message = "exactly one side must be TASK:/PATH or STACK.SERVICE:/PATH"
         raise ActionFailed("BadCopy", f"{message}: put ./ before a local name with a colon")
     client, limit, path = connect(), parse_size_bytes(max_size), posixpath.join("/", inside[0][2])
-    task = client.sessions.resolve_task(inside[0][1])
+    task = resolve_task(client, resolve_name(inside[0][1]))
     if inside[0][0] == source:
         copied, direction = client.sessions.download(task, path, destination, limit), "from"
     else:

@@ -149,12 +149,28 @@ class JobRun(StoredModel, key=JOB_RUNS + "{id}"):
         return len(self.nodes) or self.policy.completions
 
 
+class OneOffOverrides(FrozenModel):
+    """The fields of a `TaskTemplate` that a one-off command replaces, encrypted in the same way. None keeps a field."""
+
+    command: tuple[str, ...] | None = None
+    entrypoint: tuple[str, ...] | None = None
+    environment: dict[str, str] | None = None
+    """All variables, including the service's own."""
+    encrypted_command: str | None = Field(default=None, repr=False)
+    encrypted_entrypoint: str | None = Field(default=None, repr=False)
+    encrypted_environment: str | None = Field(default=None, repr=False)
+    user: str | None = None
+    working_dir: str | None = None
+    tty: bool = False
+    stdin_open: bool = False
+
+
 class OneOffRun(JobRun, key=ONE_OFF_RUNS + "{id}"):
     """A single command in a new task of any service (`swarmlet run`). While it is pending, `reason` explains why."""
 
-    command: tuple[str, ...]
-    encrypted_command: str = Field(default="", repr=False)
-    """As in `TaskTemplate`: where this is set, `command` is a placeholder."""
+    overrides: OneOffOverrides
+    needs_dependencies: bool = True
+    """It waits for the service's `depends_on`, as the service's first task does."""
     exit_code: int | None = None
 
 

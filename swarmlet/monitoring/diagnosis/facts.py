@@ -135,6 +135,7 @@ class ServiceFacts(FrozenModel):
     replicas: int | None = None
     """None for a global service, a job, and a service that is scaled to zero while idle."""
     is_job: bool = False
+    is_stopped: bool = False
     has_routes: bool = False
     requests: RequestOutcomes = RequestOutcomes()
     """The latest requests through the ingress of all nodes."""

@@ -20,6 +20,7 @@ def find_performance_remarks(facts: DiagnosisFacts) -> list[str]:
         line for service in facts.services.values() if service.stack in stacks for line in _limit_remarks(service)
     ]
     remarks += [line for id_ in facts.scope.services for line in _error_remarks(facts, facts.services[id_])]
+    remarks += [f"{id_} is stopped" for id_ in facts.scope.services if facts.services[id_].is_stopped]
     for host in facts.hosts.values():
         remarks += [f"{host.name}: {problem}" for problem in host.firewall_problems]
         remarks += [

@@ -232,6 +232,7 @@ def _build_service_routes(
         else tuple(AllowedCaller(*(getattr(caller, name) for name in AllowedCaller._fields)) for caller in allow_from)
     )
     routes = {}
+    can_wake = spec.idle_s > 0 and not state.services[service].value.is_stopped
     for published in _published_addresses(spec.template, running):
         route = _build_published_route(service, running, published, observed, local)
         targets = [
@@ -241,10 +242,10 @@ def _build_service_routes(
         ]
         route = _apply_balancing(route, spec.balancing, state, observed, local)
         route = _apply_limits(route, spec.connections)
-        routes[published] = route._replace(callers=callers_for_ports(callers, *targets), scales_to_zero=spec.idle_s > 0)
+        routes[published] = route._replace(callers=callers_for_ports(callers, *targets), scales_to_zero=can_wake)
     if addresses or ports:
         route = _build_service_ip_route(service, running, state, observed, local)
-        route = _apply_balancing(route, spec.balancing, state, observed, local)._replace(scales_to_zero=spec.idle_s > 0)
+        route = _apply_balancing(route, spec.balancing, state, observed, local)._replace(scales_to_zero=can_wake)
         named = _apply_limits(route, spec.connections)
         routes |= {PublishedAddress(address, ANY_PORT): named._replace(callers=callers) for address in addresses}
         ready = route._replace(endpoints=tuple(endpoint for endpoint in route.endpoints if not endpoint.is_unready))

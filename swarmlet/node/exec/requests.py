@@ -21,6 +21,8 @@ class AttachRequest(FrozenModel):
     """Use a terminal, which merges stdout and stderr."""
     rows: int = Field(default=24, ge=1, le=65_535)
     columns: int = Field(default=80, ge=1, le=65_535)
+    with_log: bool = False
+    """When attaching to a task with a terminal, begin with the output that it has written so far."""
 
 
 class ExecRequest(AttachRequest):

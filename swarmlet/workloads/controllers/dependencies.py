@@ -1,6 +1,7 @@
 """Start order (`depends_on`): delay a service's tasks until its dependencies meet their conditions.
 
 - Only the first start waits. Once a service has had a task since its deploy, a failing dependency no longer blocks it.
+  After a stop or restart it waits again, and tasks stop in the reverse order.
 - A task counts as healthy only after a check that ran no earlier than Docker would run it (`node.tasks.health`).
 - Each new revision waits again for init services and `restart: true` dependencies until it has its first task. It does
   not wait if the dependency is bound to another revision, as after a rollback.
@@ -47,22 +48,64 @@ class DependencyWait(Struct, frozen=True):
     text: str
     is_permanent: bool = False
     """The wait cannot end without user action."""
+    is_first: bool = False
+    """The service has no task yet, so not even one of an earlier revision may start."""
 
 
-def unmet_dependencies(view: ClusterView, service: Service) -> DependencyWait | None:
-    """Return the unmet dependencies that block the service's new tasks, or None."""
+def unmet_dependencies(view: ClusterView, service: Service, *, is_first: bool = False) -> DependencyWait | None:
+    """Return the unmet dependencies that block the service's new tasks, or None. `is_first` ignores its others."""
     if not service.spec.depends_on:
         return None
     tasks = [each for each in view.tasks_of(service.id) if each.task.stop_reason != SERVICE_REMOVED]
+    tasks = [record for record in tasks if not (is_first or record.is_retired(service))]
     if _has_begun(view, service, tasks):
         return None
     found = (_wait(view, service, name, is_first=not tasks) for name in sorted(service.spec.depends_on))
     waits = [wait for wait in found if wait is not None]
+    if not waits and not tasks:
+        waits = _indirect_waits(view, service)
     if not waits:
         return None
-    return DependencyWait(
-        "waits for " + " and ".join(wait.text for wait in waits), any(wait.is_permanent for wait in waits)
-    )
+    text = "waits for " + " and ".join(wait.text for wait in waits)
+    return DependencyWait(text, any(wait.is_permanent for wait in waits), is_first=not tasks)
+
+
+def _indirect_waits(view: ClusterView, service: Service) -> list[DependencyWait]:
+    """Return the waits for the dependencies of its init services, which do not run again after a stop."""
+    init_ids = (service_id(service.stack, name) for name in init_dependencies(service.spec))
+    completed = [view.state.services[id_].value for id_ in init_ids if id_ in view.state.services]
+    found = (_wait(view, init, name, is_first=True) for init in completed for name in sorted(init.spec.depends_on))
+    return list(dict.fromkeys(wait for wait in found if wait is not None))
+
+
+def find_dependencies(state: ClusterState, services: Iterable[Service]) -> list[Service]:
+    """Return the direct and indirect dependencies of services."""
+    found: dict[ServiceId, Service] = {}
+    pending = list(services)
+    while pending:  # each dependency is added once
+        service = pending.pop()
+        for id_ in (service_id(service.stack, name) for name in service.spec.depends_on):
+            if id_ in state.services and id_ not in found:
+                found[id_] = state.services[id_].value
+                pending.append(found[id_])
+    return list(found.values())
+
+
+def is_winding_down(view: ClusterView, service: Service) -> bool:
+    """Return whether a task that a stop or restart has retired may still be running."""
+    if service.spec.job is not None:
+        runs = view.state.job_runs_of(service.id) if service.is_stopped else ()
+        tasks = [record for run in runs for record in view.run_tasks.get(run.value.id, ())]
+    else:
+        tasks = view.tasks_of(service.id)
+    return any(record.is_retired(service) and not view.is_task_dead(record) for record in tasks)
+
+
+def has_dependents_winding_down(view: ClusterView, service: Service) -> bool:
+    """Return whether services that are stopped or restarted along with this one still need it."""
+    siblings = (stored.value for stored in view.state.services.values() if stored.value.stack == service.stack)
+    stopping = [sibling for sibling in siblings if is_winding_down(view, sibling)]
+    return any(dependency.id == service.id for dependency in find_dependencies(view.state, stopping))
 
 
 def _has_begun(view: ClusterView, service: Service, tasks: list[TaskRecord]) -> bool:
@@ -80,7 +123,9 @@ def _wait(view: ClusterView, service: Service, name: str, is_first: bool) -> Dep
     if found is None:
         return DependencyWait(f"{name}, which does not exist") if is_first and not optional else None
     dependency = found.value
-    if not is_first and not _blocks_new_revision(service, dependency, condition):
+    # After a rollback, the failed init service of the newer release must not keep the older one from starting again.
+    is_unconditional = is_first and condition is not DependencyCondition.COMPLETED
+    if not is_unconditional and not _blocks_new_revision(service, dependency, condition):
         return None
     if dependency.spec.job is not None:
         wait = _wait_for_run(view, dependency, dependency.spec.job, condition)
@@ -88,8 +133,10 @@ def _wait(view: ClusterView, service: Service, name: str, is_first: bool) -> Dep
     tasks = [
         each
         for each in view.tasks_of(dependency.id)
-        if each.should_run and _counts_for_dependency(each, dependency, service)
+        if each.should_run and not each.is_retired(dependency) and _counts_for_dependency(each, dependency, service)
     ]
+    if dependency.is_stopped and not (tasks and all(record.succeeded for record in tasks)):
+        return None if optional else DependencyWait(f"{name}, which is stopped")
     if optional and any(_fails(each) for each in tasks):
         return None
     if condition is DependencyCondition.COMPLETED:

@@ -21,11 +21,12 @@ from collections.abc import Iterable, Mapping
 from msgspec import Struct, field
 
 from swarmlet.model.change_tracking import ChangeTracker, StateChanges
-from swarmlet.model.ids import ServiceId, service_id
+from swarmlet.model.ids import ServiceId
 from swarmlet.model.observed import ObservedNode, ServiceProblem
 from swarmlet.model.spec import ServiceMode
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.controllers.changes.clock_skew import has_future_timestamps
+from swarmlet.workloads.controllers.dependencies import find_dependencies
 from swarmlet.workloads.controllers.isolation import NeedsFullPass, ServiceFault
 from swarmlet.workloads.controllers.nodes.records import failed_image_pulls
 from swarmlet.workloads.controllers.outcome import (
@@ -53,8 +54,10 @@ class _ServiceRelations(Struct, frozen=True):
     """Relations between services, derived from their specs."""
 
     dependents: dict[ServiceId, set[ServiceId]]
-    """The services that depend on each service."""
+    """The services that depend on each service, directly or indirectly."""
     in_pods: frozenset[ServiceId]
+    ever_stopped: frozenset[ServiceId]
+    """The services that may wait for their dependents to stop."""
     revisions: dict[ServiceId, int]
     """The store revision of each service, to detect that a spec has changed."""
 
@@ -62,11 +65,12 @@ class _ServiceRelations(Struct, frozen=True):
     def of(cls, state: ClusterState) -> "_ServiceRelations":
         dependents: dict[ServiceId, set[ServiceId]] = {}
         for id_, each in state.services.items():
-            for name in each.value.spec.depends_on:
-                dependents.setdefault(service_id(each.value.stack, name), set()).add(id_)
+            for dependency in find_dependencies(state, [each.value]):
+                dependents.setdefault(dependency.id, set()).add(id_)
         return cls(
             dependents,
             frozenset(each.id for sharing in services_by_pod(state).values() for each in sharing),
+            frozenset(id_ for id_, stored in state.services.items() if stored.value.incarnation),
             {id_: each.revision for id_, each in state.services.items()},
         )
 
@@ -224,6 +228,8 @@ def _services_due(kept: _PassCache, situation: ReconcileInput, dirty: StateChang
     again = kept.revisit | {id_ for id_, at in view.wake_times.items() if id_ is not None and at <= now}
     due = changed | again
     due |= {id_ for service in dirty.services for id_ in kept.bonds.dependents.get(service, ())}
+    changed_stacks = {id_.partition(".")[0] for id_ in changed}
+    due |= {id_ for id_ in kept.bonds.ever_stopped if id_.partition(".")[0] in changed_stacks}
     if (unfinished := frozenset(view.nodes_still_draining())) != view.unfinished_drains:
         view.unfinished_drains = unfinished
         due |= {id_ for id_, each in state.services.items() if each.value.spec.mode is ServiceMode.GLOBAL}

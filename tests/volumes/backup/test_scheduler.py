@@ -135,6 +135,14 @@ def test_the_automatic_method_never_copies_live_files(image: str, target: str, r
     assert choose_method(sim.state, sim.volume()) == method
 
 
+def test_the_files_of_a_stopped_database_are_copied_instead_of_dumped() -> None:
+    sim = cluster_with(BackupPolicy(method=BackupMethod.POSTGRES))
+    (stored,) = sim.state.services.values()
+    sim.commit(stored.build_update(is_stopped=True))
+
+    assert choose_method(sim.state, sim.volume()) is BackupMethod.STOP
+
+
 def test_failures_alert_are_retried_a_few_times_and_end_as_overdue() -> None:
     """coolify#7779: uploads failed for weeks while mails reported success."""
     sim = cluster_with(HOOK)

@@ -3,6 +3,7 @@
 import secrets
 from collections.abc import Sequence
 from functools import partial
+from typing import Literal
 
 from swarmlet.api.client.calls import (
     ApiCall,
@@ -50,6 +51,15 @@ class StacksApi(ResourceApi[ModeT]):
     def remove(self, stack: str) -> ApiCall[schema.StackRemovalReply]:
         """Remove a stack, keeping its volumes."""
         return write_call("DELETE", api_path("stacks", stack), schema.StackRemovalReply, shown_by="swarmlet stack ls")
+
+    @call
+    def control(
+        self, stack: str, action: Literal["stop", "start", "restart"], services: Sequence[str] = ()
+    ) -> ApiCall[schema.SelectionReply]:
+        """Stop, start or restart a stack or the named services, and return once the change is committed."""
+        selection = schema.ServiceSelection(services=[*services])
+        path = api_path("stacks", stack, action)
+        return write_call("POST", path, schema.SelectionReply, selection, shown_by="swarmlet service ls")
 
     @call
     def history(self, stack: str) -> ApiCall[Sequence[RevisionView]]:

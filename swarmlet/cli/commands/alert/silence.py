@@ -12,6 +12,7 @@ from swarmlet.cli.arguments import parse_duration_s, translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
+from swarmlet.cli.names import resolve_target
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import print_result
 from swarmlet.model.alerts import AlertRule
@@ -39,6 +40,7 @@ def add_silence(
         str,
         typer.Argument(
             help="A stack, or a subject from 'swarmlet alert ls'. Default: all alerts.",
+            callback=resolve_target,
             autocompletion=complete_names("stacks", "services", "nodes"),
         ),
     ] = "",

@@ -9,6 +9,7 @@ from swarmlet.cli.commands.network import cert, ingress
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
+from swarmlet.cli.names import resolve_service
 from swarmlet.cli.output import print_result
 from swarmlet.errors import ActionFailed
 
@@ -55,6 +56,7 @@ def trace(
         str,
         typer.Argument(
             metavar="TASK|STACK.SERVICE",
+            callback=resolve_service,
             help="The source: a task ID or a service.",
             autocompletion=complete_names("services", "tasks"),
         ),

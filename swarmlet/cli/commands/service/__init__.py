@@ -19,6 +19,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.deployed_settings import DeployedSettingsOption, fetch_deployed_settings, show_settings
 from swarmlet.cli.explanations import format_placement_explanation, format_scaling_explanation
 from swarmlet.cli.listing import listing_command, show_table
+from swarmlet.cli.names import resolve_name, resolve_target
 from swarmlet.cli.options import DRY_RUN, DryRunOption
 from swarmlet.cli.output import ProgressPrinter, format_age, is_idle_scheduled_job, is_job, print_document, print_result
 from swarmlet.cli.scanning import retry_after_scans
@@ -110,7 +111,7 @@ def _parse_replica_counts(arguments: list[str]) -> dict[str, int]:
             raise typer.BadParameter(f"expected STACK.SERVICE=REPLICAS, got '{argument}'")
         if not replicas.isdecimal():
             raise typer.BadParameter("expected an integer of 0 or more", param_hint="'REPLICAS'")
-        counts[service] = int(replicas)
+        counts[resolve_name(service)] = int(replicas)
     return counts
 
 
@@ -136,6 +137,7 @@ def history(
         str,
         typer.Argument(
             metavar="STACK.SERVICE|STACK",
+            callback=resolve_target,
             help="A service, or a stack for all its services.",
             autocompletion=complete_names("stacks", "services"),
         ),

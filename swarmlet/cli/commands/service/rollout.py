@@ -9,6 +9,7 @@ from swarmlet.api.schema import WriteReply
 from swarmlet.api.schema import services as schema
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
+from swarmlet.cli.names import resolve_service
 from swarmlet.cli.options import DryRunOption
 from swarmlet.cli.output import ProgressPrinter, format_age, print_if_machine_readable, print_result, print_text
 from swarmlet.cli.waiting import DetachOption, PausedAtCanaryStep, TimeoutOption, wait_converged
@@ -16,7 +17,12 @@ from swarmlet.cli.waiting import DetachOption, PausedAtCanaryStep, TimeoutOption
 app = typer.Typer(name="rollout", no_args_is_help=True, help="Show, pause, resume or abort a rollout.")
 ServiceArgument = Annotated[
     str,
-    typer.Argument(metavar="STACK.SERVICE", help="The service.", autocompletion=complete_names("services")),
+    typer.Argument(
+        metavar="STACK.SERVICE",
+        callback=resolve_service,
+        help="The service.",
+        autocompletion=complete_names("services"),
+    ),
 ]
 
 

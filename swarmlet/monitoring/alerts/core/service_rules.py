@@ -28,6 +28,8 @@ STARTUP_GRACE_S = 120.0
 def evaluate_service_rules(facts: AlertContext) -> Iterator[AlertCondition]:
     """Evaluate the alert rules for all services and jobs."""
     for stored in facts.state.services.values():
+        if stored.value.is_stopped:
+            continue
         rules = ServiceAlertRules(facts, stored.value)
         if stored.value.spec.job is not None:
             yield from rules.check_job_failed()

@@ -39,8 +39,10 @@ class NoTasksRule:
     """Diagnosis rule for a service without running tasks, which explains its callers' failures."""
 
     def examine(self, service: ServiceFacts) -> Hypothesis | None:
-        """Return a possible cause of client failures if the service is scaled to 0 or all its tasks exited with 0."""
-        if service.replicas == 0:
+        """Return a possible cause of client failures if the service is stopped, scaled to 0 or has completed."""
+        if service.is_stopped:
+            reason, command = "it is stopped", f"swarmlet stack start {service.id}"
+        elif service.replicas == 0:
             reason, command = "it is scaled to 0", f"swarmlet service scale {service.id} 1"
         elif not service.is_job and (statuses := [task.status for task in service.tasks if task.is_wanted]):
             if not all(status and status.phase == "exited" and status.exit_code == 0 for status in statuses):

@@ -64,8 +64,8 @@ def require_writer(state: ClusterState, volume: Volume) -> Writer:
 def choose_method(state: ClusterState, volume: Volume) -> BackupMethod:
     """Return the method for a backup that starts now. Raises `BackupFailed`."""
     method, is_replicated = policy_of(volume).method, volume.volume_class is VolumeClass.REPLICATED
-    if method.is_dump:
-        return method
+    if method.is_dump and not require_writer(state, volume).service.is_stopped:
+        return method  # a stopped database cannot be dumped, but its files are complete
     if is_replicated:
         return BackupMethod.SNAPSHOT
     if method is BackupMethod.SNAPSHOT:

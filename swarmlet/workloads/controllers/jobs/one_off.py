@@ -4,6 +4,7 @@ Invariants:
 - The command gets at most one task. It is not retried after a failure or the loss of its node.
 - The task belongs to the service, so it has the service's secrets, networks, network policy and volumes. It is not a
   replica: `ClusterState.tasks_of` leaves it out, so it gets no traffic and takes no part in rollouts or scaling.
+- It runs whether or not its service is stopped, and waits for the service's dependencies as in Compose.
 - A deploy cancels a command that has not started, and lets one that has started finish.
 - Every run has a deadline, and the leader deletes a finished run that its client has left behind.
 """
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import SERVICES, Service
 from swarmlet.model.service.container import Logging
-from swarmlet.model.service.job import JobPolicy, OneOffRun, RunId, RunTrigger
+from swarmlet.model.service.job import JobPolicy, OneOffOverrides, OneOffRun, RunId, RunTrigger
 from swarmlet.model.service.placement import ServiceAffinity
 from swarmlet.model.spec import ImageHealthCheck, RestartCondition, RestartPolicy, ServiceMode, ServiceSpec
 from swarmlet.model.state import ClusterState, Versioned
@@ -37,10 +38,10 @@ def start_one_off_run(
     state: ClusterState,
     service: ServiceId,
     name: str,
-    command: tuple[str, ...],
+    overrides: OneOffOverrides,
     timeout_s: float,
     now: float,
-    encrypted_command: str = "",
+    needs_dependencies: bool = True,
 ) -> Transaction:
     """Return the transaction that starts a one-off command; an empty one if `name` has been started already.
 
@@ -64,8 +65,8 @@ def start_one_off_run(
         policy=JobPolicy(retries=0, deadline_s=timeout_s),
         cause=RunTrigger.ONE_OFF,
         created_at=now,
-        command=command,
-        encrypted_command=encrypted_command,
+        overrides=overrides,
+        needs_dependencies=needs_dependencies,
     )
     compares = admit_change(state, DesiredChange({service: _as_job(stored.value, run)}), now=now).compares
     return build_write(run, None, f"{service}: one-off command {id_} requested").with_preconditions(*compares)
@@ -94,10 +95,11 @@ def plan_one_off_runs(view: ClusterView, service: Versioned[Service]) -> dict[Ru
 def _as_job(service: Service, run: OneOffRun) -> ServiceSpec:
     """Return the service as a job that runs the command once and serves nothing."""
     spec, template = service.spec, service.spec.template
-    options = {"tty": False, "stdin_open": False, "logging": Logging()}  # the output is read from the task's log
+    overrides = run.overrides.model_dump(exclude_none=True)
+    options = {name: overrides.pop(name) for name in ("tty", "stdin_open")}
+    options["logging"] = Logging()  # the output is read from the task's log
     task = {
-        "command": run.command,
-        "encrypted_command": run.encrypted_command,
+        **overrides,
         "restart": RestartPolicy(condition=RestartCondition.NEVER),
         "health_check": None,
         "image_health_check": ImageHealthCheck(),

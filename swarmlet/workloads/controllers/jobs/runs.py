@@ -240,6 +240,8 @@ def _decide_run_state(
         )
     elif run.revision != plan.service.revision and not (run.cause is RunTrigger.ONE_OFF and run.started):
         plan.end(RunState.CANCELLED, now, "a new revision was deployed")
+    elif plan.service.is_stopped and run.cause is not RunTrigger.ONE_OFF:
+        plan.end(RunState.CANCELLED, now, "the job was stopped")
     elif redeployed:
         plan.end(RunState.CANCELLED, now, "the job was redeployed")
     elif policy.concurrency is ConcurrencyPolicy.REPLACE and not is_latest:

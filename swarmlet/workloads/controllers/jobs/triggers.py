@@ -39,11 +39,13 @@ def start_due_run(view: ClusterView, service: Versioned[Service], runs: Iterable
     assert policy is not None, f"{service.value.id} is not a job"
     stored = view.state.jobs.get(service.value.id)
     before = stored.value if stored else Job(service=service.value.id)
-    after, run = (
-        _run_for_schedule(view, service.value, before, runs)
-        if policy.schedule
-        else _run_for_deploy(view, service, before)
-    )
+    if service.value.is_stopped:
+        # The schedule counts anew from the next start, so the times in between are not reported as missed.
+        after, run = before.model_copy(update={"schedule_key": ""}), None
+    elif policy.schedule:
+        after, run = _run_for_schedule(view, service.value, before, runs)
+    else:
+        after, run = _run_for_deploy(view, service, before)
     if after == before and stored is not None:
         return None
     noted = build_write(after, stored).with_preconditions(service.unchanged_precondition)
@@ -160,6 +162,9 @@ def start_requested_run(
     declared = require_job(state, service)
     if run_id(service, RunTrigger.REQUEST, token) in state.job_runs:
         return Transaction((), (), reason=f"{service}: already started")
+    if declared.value.is_stopped:
+        message = f"'{service}' is stopped: run 'swarmlet stack start {service}' first"
+        raise Refused(AdmissionRefusal("stopped", declared.key, message, RefusalKind.CONFLICT))
     stored = state.jobs.get(service)
     before = skip_used_run_numbers(state, stored.value if stored else Job(service=service))
     nodes = tuple(hosts) if declared.value.spec.mode is ServiceMode.GLOBAL else ()

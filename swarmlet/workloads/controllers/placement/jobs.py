@@ -63,8 +63,15 @@ def place_one_off_runs(view: ClusterView, service: ServiceId, placing: TaskPlace
     """Start a service's one-off commands, record how they ended, and delete those that no client has cleaned up."""
     for stored in view.state.one_off_runs_of(service):
         plan = placing.reservations.plans.runs[stored.value.id]
-        plan_missing_job_tasks(view, plan)
-        _start(plan, placing)
+        is_waiting = stored.value.needs_dependencies and plan.run.state is RunState.PENDING
+        wait = unmet_dependencies(view, view.state.services[service].value, is_first=True) if is_waiting else None
+        if wait is None:
+            plan_missing_job_tasks(view, plan)
+            _start(plan, placing)
+        elif wait.is_permanent:
+            plan.end(RunState.FAILED, view.now, f"it {wait.text}; --no-deps runs it regardless")
+        else:
+            plan.report.add_message(wait.text)
         if plan.run.state.is_active:
             # Reported on the run, because it is not a problem of the service.
             nodes = [f"{node}: {why}" for node, why in plan.report.per_node.items()][:NODES_SHOWN_MAX]

@@ -274,6 +274,7 @@ class TaskPlacer:
             # Never earlier than its predecessors, which a leader with a fast clock may have timestamped.
             created_at=max(self.view.now, plan.started_at, follows_at),
             generation=predecessor.task.generation + 1 if predecessor else 0,
+            incarnation=service.incarnation,
             run=plan.run_id,
             is_one_off=plan.run_id in self.view.state.one_off_runs,
             devices=dict(placed.request.allocated),

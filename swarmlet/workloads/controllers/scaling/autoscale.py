@@ -176,6 +176,8 @@ def autoscale_services(
     for id_, versioned in sorted(state.services.items()):
         if not get_autoscale_settings(versioned.value.spec) or versioned.value.key in written or id_ in situation.aside:
             continue
+        if versioned.value.is_stopped:
+            continue
         stored = state.autoscaling.get(id_)
         with wrap_errors_as_service_fault(id_):
             assessment = assess_autoscaling(

@@ -30,7 +30,7 @@ from swarmlet.model.state import Versioned
 from swarmlet.model.transaction import RevisionPrecondition, Transaction
 from swarmlet.model.volume_claims import Replica
 from swarmlet.workloads.controllers.changes.steps import StopDecision
-from swarmlet.workloads.controllers.dependencies import unmet_dependencies
+from swarmlet.workloads.controllers.dependencies import has_dependents_winding_down, is_winding_down, unmet_dependencies
 from swarmlet.workloads.controllers.nodes.records import NodeRecord
 from swarmlet.workloads.controllers.outcome import ProblemCollector
 from swarmlet.workloads.controllers.services import eviction, revision_history, rollout
@@ -170,6 +170,9 @@ def plan_service(view: ClusterView, versioned: Versioned[Service]) -> ServicePla
     """Decide which of the service's tasks to stop and which slots to fill."""
     plan = _start(view, versioned)
     _release_volumes(view, plan)
+    if plan.service.is_stopped or is_winding_down(view, plan.service):
+        _stop_retired_tasks(view, plan)
+        return plan
     _one_new_task_per_slot(plan)
     if plan.is_global:
         _clear_closed_nodes(plan)
@@ -177,6 +180,15 @@ def plan_service(view: ClusterView, versioned: Versioned[Service]) -> ServicePla
         _clear_surplus_slots(view, plan)
     _advance(view, plan)
     return plan
+
+
+def _stop_retired_tasks(view: ClusterView, plan: ServicePlan) -> None:
+    """Carry out a stop or restart. Meanwhile no task starts, and a rollout neither advances nor fails."""
+    retired = [record for slot in plan.slots.values() for record in slot if record.is_retired(plan.service)]
+    if retired and not has_dependents_winding_down(view, plan.service):
+        for record in retired:
+            plan.stop_task(record, "service stopped" if plan.service.is_stopped else "service restarted", plan.compare)
+        plan.remove_stopping_tasks()
 
 
 def _advance(view: ClusterView, plan: ServicePlan) -> None:
@@ -200,7 +212,8 @@ def _advance(view: ClusterView, plan: ServicePlan) -> None:
     if not other:
         plan.vacancies = _Vacancies(view, plan, context).vacancies()
     if wait is not None:
-        plan.vacancies = [vacancy for vacancy in plan.vacancies if vacancy.service is not plan.service]
+        fallbacks = [vacancy for vacancy in plan.vacancies if vacancy.service is not plan.service]
+        plan.vacancies = [] if wait.is_first else fallbacks
         plan.report.add_message(wait.text)
     elif other and len(plan.slots) < plan.desired_replicas:
         plan.report.add_message(other)
@@ -239,7 +252,9 @@ def _start(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
     if is_global:
         wanted_slots = [(0, record.node.id) for record in view.global_service_nodes(service)]
     else:
-        wanted_slots = [(slot, NO_NODE) for slot in range(1, view.state.desired_replicas_of(service) + 1)]
+        # A stopped service keeps its slots, and with them the logs of their last tasks.
+        replicas = service.spec.replicas if service.is_stopped else view.state.desired_replicas_of(service)
+        wanted_slots = [(slot, NO_NODE) for slot in range(1, replicas + 1)]
     progress = RolloutProgress.load_or_start(view, versioned, len(wanted_slots))
     plan = ServicePlan(
         service=service,

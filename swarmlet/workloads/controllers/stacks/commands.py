@@ -33,6 +33,7 @@ from swarmlet.workloads.controllers import dependencies
 from swarmlet.workloads.controllers.jobs import triggers as jobs
 from swarmlet.workloads.controllers.scaling.autoscale import replicas_after_deploy
 from swarmlet.workloads.controllers.services import revision_history
+from swarmlet.workloads.controllers.stacks.stopping import restart_rollout_deadlines
 from swarmlet.workloads.controllers.view import pods
 
 
@@ -42,8 +43,12 @@ def build_deploy(
     now: float,
     context: AdmissionContext = EMPTY_ADMISSION_CONTEXT,
     salt: str = "",
+    starts: bool = True,
 ) -> Transaction:
-    """Return the transaction that deploys a stack. `salt` is a random value for new revisions. Raises `Refused`."""
+    """Return the transaction that deploys a stack. Raises `Refused`.
+
+    `salt` is a random value for new revisions. Without `starts`, new services are stopped and stopped ones stay so.
+    """
     name = StackName(spec.name)
     admission = admit_change(state, DesiredChange.for_stack_deploy(spec), Initiator.PERSON, context, now)
     lowered = {
@@ -54,7 +59,7 @@ def build_deploy(
         downgrade_to_level(spec.model_copy(update={"services": salted}), state.active_feature_level)
     )
     before = services_of_stack(state, name)
-    wanted = (_wanted(name, each, before) for _, each in sorted(spec.services.items()))
+    wanted = (_wanted(name, each, before, starts) for _, each in sorted(spec.services.items()))
     after = {each.id: each for each in wanted}
     changed = [each for each in after.values() if each.id not in before or before[each.id].value != each]
     removed = [id_ for id_ in before if id_ not in after]
@@ -68,7 +73,9 @@ def build_deploy(
         operations.append(put(stack.key, stack))
     reason = f"deploy {name}: {len(changed)} services changed, {len(removed)} removed"
     deployed = Transaction(admission.compares, (*operations, *admission.operations), reason=reason)
+    started = [id_ for id_ in after if starts and id_ in before and before[id_].value.is_stopped]
     for step in (
+        *(step for id_ in started for step in restart_rollout_deadlines(state, id_, now)),
         *dependencies.rerun_failed_init_services(state, after.values(), now),
         *jobs.rerun_failed_jobs(state, after.values()),
     ):
@@ -90,12 +97,21 @@ def _declared(template: TaskTemplate) -> TaskTemplate:
     return template.model_copy(update={"salt": "", "linked_revisions": {}})
 
 
-def _wanted(stack: StackName, wanted: ServiceSpec, before: Mapping[ServiceId, Versioned[Service]]) -> Service:
+def _wanted(
+    stack: StackName, wanted: ServiceSpec, before: Mapping[ServiceId, Versioned[Service]], starts: bool
+) -> Service:
     id_ = service_id(stack, wanted.name)
     stored = before.get(id_)
     replicas = replicas_after_deploy(wanted, stored.value.spec if stored else None)
     spec = wanted.model_copy(update={"replicas": replicas})
-    return Service(id=id_, stack=stack, spec=spec, revision=spec.template.revision())
+    return Service(
+        id=id_,
+        stack=stack,
+        spec=spec,
+        revision=spec.template.revision(),
+        is_stopped=not starts and (stored is None or stored.value.is_stopped),
+        incarnation=stored.value.incarnation if stored else 0,
+    )
 
 
 def revisions_after_deploy(

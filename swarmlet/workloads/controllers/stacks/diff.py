@@ -133,6 +133,8 @@ def _change(id_: ServiceId, before: Versioned[Service] | None, after: Versioned[
     if old is None or new is None:
         return ServiceChange(id_, ChangeAction.ADD if old is None else ChangeAction.REMOVE, old, new, ())
     fields = diff_service_specs(old.spec, new.spec)
+    if old.is_stopped != new.is_stopped:
+        fields += (FieldChange("state", *("stopped" if service.is_stopped else "started" for service in (old, new))),)
     return ServiceChange(id_, ChangeAction.UNCHANGED if old == new else ChangeAction.CHANGE, old, new, fields)
 
 

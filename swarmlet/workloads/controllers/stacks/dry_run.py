@@ -164,6 +164,8 @@ def _has_converged(played: DryRun, service: ServiceId) -> bool:
     running = [each.value for each in played.after.tasks_of(service) if each.value.desired is DesiredTaskState.RUN]
     if found is None:
         return not running
+    if found.value.is_stopped:
+        return True
     spec = found.value.spec
     if spec.job is not None:
         run = job_run_awaited_by_deploy(played.after, found.value)

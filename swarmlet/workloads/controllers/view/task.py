@@ -13,7 +13,7 @@ from enum import IntEnum
 from msgspec import Struct, field
 
 from swarmlet.model.ids import NO_NODE, NodeId, RevisionHash, TaskId
-from swarmlet.model.objects import NODES, DesiredTaskState, NodeStatus, Task
+from swarmlet.model.objects import NODES, DesiredTaskState, NodeStatus, Service, Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.service.job import TaskOutcome
 from swarmlet.model.spec import ServiceMode
@@ -90,6 +90,10 @@ class TaskRecord(Struct, frozen=True):
     def succeeded(self) -> bool:
         """Whether the task has exited with code 0."""
         return self.exit_code == 0
+
+    def is_retired(self, service: Service) -> bool:
+        """Return whether a stop or restart of its service has ended the task's turn. Completed work stays done."""
+        return self.task.incarnation != service.incarnation and not (self.should_run and self.succeeded)
 
     @property
     def exit_code(self) -> int | None:

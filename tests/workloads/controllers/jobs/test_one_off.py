@@ -5,9 +5,12 @@ import pytest
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Liveness, Phase
-from swarmlet.model.service.job import JobPolicy, OneOffRun, RunState
+from swarmlet.model.policy import SecurityLevel, SecurityPolicy
+from swarmlet.model.service.job import JobPolicy, OneOffOverrides, OneOffRun, RunState
 from swarmlet.model.service.placement import Placement
 from swarmlet.model.spec import HealthCheck, Mount, MountKind, RestartCondition, ServiceMode, ServiceSpec, TcpProbe
+from swarmlet.model.transaction import build_write
+from swarmlet.workloads.admission import Refused
 from swarmlet.workloads.controllers.jobs import one_off
 from swarmlet.workloads.controllers.nodes import commands as nodes
 from swarmlet.workloads.controllers.stacks import commands as stacks
@@ -22,6 +25,7 @@ from tests.workloads.controllers.controllers_builders import (
 
 VOLUME = Mount(kind=MountKind.VOLUME, source="web_data", target="/data")
 TIMEOUT_S = 600.0
+MIGRATE = OneOffOverrides(command=("migrate",))
 
 
 def deployed(service: ServiceSpec) -> FakeCluster:
@@ -38,7 +42,7 @@ def with_volume() -> ServiceSpec:
 
 
 def start(cluster: FakeCluster, name: str = "a") -> None:
-    assert cluster.commit(one_off.start_one_off_run(cluster.state, APP, name, ("migrate",), TIMEOUT_S, cluster.now))
+    assert cluster.commit(one_off.start_one_off_run(cluster.state, APP, name, MIGRATE, TIMEOUT_S, cluster.now))
     cluster.settle()
 
 
@@ -189,3 +193,14 @@ def test_policy_tightened_since_the_deploy_rejects_the_command() -> None:
 
     with assert_refused("policy:host-paths"):
         start(baseline)
+
+
+def test_an_overridden_user_must_pass_the_policy() -> None:
+    template = a_template().model_copy(update={"user": "1000:1000", "cap_drop": ("ALL",)})
+    cluster = deployed(a_service(template=template))
+    policy = SecurityPolicy(scope="web", level=SecurityLevel.RESTRICTED)
+    assert cluster.commit(build_write(policy, None))
+    start(cluster)
+
+    with pytest.raises(Refused, match="non-root"):
+        one_off.start_one_off_run(cluster.state, APP, "b", OneOffOverrides(user="root"), TIMEOUT_S, cluster.now)

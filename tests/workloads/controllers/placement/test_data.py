@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NodeId, ServiceId, StackName
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.observed import Liveness, Phase
-from swarmlet.model.service.job import JobPolicy
+from swarmlet.model.service.job import JobPolicy, OneOffOverrides
 from swarmlet.model.service.placement import Taint, TaintEffect
 from swarmlet.model.service.rollout import RolloutPolicy
 from swarmlet.model.spec import Mount, MountKind, ServiceMode, VolumeMode
@@ -397,7 +397,7 @@ def test_a_one_off_command_of_a_global_service_is_not_pinned_to_the_node_of_an_e
     cluster = deployed(stateful(mode=ServiceMode.GLOBAL))
     used: set[str] = set()
     for name in ("first", "second"):
-        assert cluster.commit(start_one_off_run(cluster.state, APP, name, ("true",), 600, cluster.now))
+        assert cluster.commit(start_one_off_run(cluster.state, APP, name, OneOffOverrides(), 600, cluster.now))
         cluster.settle()
         used |= {task.node for task in cluster.tasks() if task.is_one_off}
         lose(cluster, min(used))

@@ -6,7 +6,7 @@ from swarmlet.model.exclusive import LEASE_S, MARGIN_S, NO_LEASES, ExclusiveTask
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.revisions import RolloutState
-from swarmlet.model.service.job import JobPolicy
+from swarmlet.model.service.job import JobPolicy, OneOffOverrides
 from swarmlet.model.service.placement import Placement, ServiceAffinity
 from swarmlet.model.service.rollout import Canary, RolloutPolicy
 from swarmlet.model.spec import MaxUnavailable, Mount, MountKind, ServiceSpec, VolumeMode
@@ -94,7 +94,7 @@ def test_a_service_that_takes_over_a_volume_waits_for_its_last_writer(mount: Mou
 
 def test_a_one_off_command_runs_beside_the_writer_on_the_same_volume() -> None:
     cluster = deployed(stateful())
-    assert cluster.commit(start_one_off_run(cluster.state, APP, "dump", ("true",), 600, cluster.now))
+    assert cluster.commit(start_one_off_run(cluster.state, APP, "dump", OneOffOverrides(), 600, cluster.now))
     cluster.settle()
 
     assert [task.volumes["/data"] for task in cluster.running()] == [volume(cluster).ref] * 2

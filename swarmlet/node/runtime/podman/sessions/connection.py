@@ -38,11 +38,11 @@ class EngineConnection:
         """Start an exec session. The socket then carries the command's input and output."""
         await self._hijack(f"/exec/{exec_id}/start", {}, {"Detach": False, "Tty": tty, "h": rows, "w": columns})
 
-    async def attach(self, container: str, stdin: bool) -> None:
-        """Attach to a container. The socket then carries its main process's input and output."""
+    async def attach(self, container: str, stdin: bool, with_log: bool = False) -> None:
+        """Attach to a container. The socket then carries its log if requested, and its input and output."""
         self._container = container
         params = {"stream": "true", "stdout": "true", "stderr": "true", "stdin": str(stdin).lower(), "detachKeys": ""}
-        await self._hijack(f"/containers/{container}/attach", params)
+        await self._hijack(f"/containers/{container}/attach", {**params, "logs": str(with_log).lower()})
 
     async def begin_upload(self, container: str, directory: str) -> None:
         """Wait until Podman is ready to extract an archive.

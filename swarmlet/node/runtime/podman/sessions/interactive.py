@@ -106,7 +106,7 @@ class InteractiveSessions:
         await anext(events)
         resize = partial(self._engine.resize_container, container)
         with closing(EngineConnection(self._engine)) as connection:
-            await connection.attach(container, request.stdin)
+            await connection.attach(container, request.stdin, request.with_log)
             if request.tty and request.stdin:
                 await _try_resize(resize, request.rows, request.columns)
             exited = asyncio.create_task(_exit_code(container, events))

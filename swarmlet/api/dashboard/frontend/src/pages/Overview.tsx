@@ -16,7 +16,7 @@ export function OverviewPage() {
   const services = useApi("/v1/services");
   const nodes = useApi(can("read") && "/v1/nodes");
   const items = services.data?.items;
-  const states = items?.map((service) => service.status).filter((state) => state !== "stopped");
+  const states = items?.map((service) => service.status).filter((state) => !["stopped", "scaled to 0"].includes(state));
   const cluster = status.value.data;
   return (
     <Page title="Overview" actions={<DeployLink />}>

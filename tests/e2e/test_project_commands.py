@@ -1,0 +1,110 @@
+"""The commands of a Compose user in a project's directory, against a real agent with the process runtime."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lab.cluster import SWARMLET, Agent, cluster
+from lab.terminal import at_a_terminal, client_environment
+from swarmlet.api.client import ApiClient, ApiError
+
+COMPOSE = """
+name: shop
+x-demo: &demo {image: "swarmlet-demo:latest", command: [counter], stop_grace_period: 0s}
+services:
+  db: *demo
+  web: {<<: *demo, depends_on: [db], environment: {GREETING: hello, NAME: world}}
+"""
+
+
+@pytest.fixture(scope="module")
+def agent() -> Iterator[Agent]:
+    with cluster(1, "process") as lab:
+        lab.start()
+        yield lab.agents[0]
+
+
+@pytest.fixture(autouse=True)
+def in_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "compose.yaml").write_text(COMPOSE)
+    monkeypatch.chdir(tmp_path)
+
+
+def statuses(agent: Agent) -> dict[str, str]:
+    return {service["name"]: service["status"] for service in agent.get("/v1/stacks/shop")["services"]}
+
+
+def error_of(agent: Agent, *arguments: str) -> str:
+    done = agent.cli(*arguments, check=False)
+    assert done.returncode != 0, done.stdout
+    return done.stderr
+
+
+def test_run_before_the_first_deploy_starts_only_the_dependencies_and_hides_its_variables(agent: Agent) -> None:
+    done = agent.cli("run", "--rm", "-e", "NAME=hunter2", "--entrypoint", "sh -c", "web", "echo $GREETING ${#NAME}")
+
+    assert done.stdout == "hello 7\n"
+    assert statuses(agent)["web"] == "stopped" != statuses(agent)["db"]
+    assert "hunter2" not in agent.cli("auth", "audit", "-o", "json").stdout
+
+    request = {"command": ["true"], "entrypoint": ["env", "hunter2"], "environment": {"NAME": "hunter2"}}
+    agent.request("PUT", "/v1/services/shop.web/one-offs/a", request)
+    assert "hunter2" not in json.dumps(agent.get("/v1/objects/one_off_runs"))
+    agent.request("DELETE", "/v1/services/shop.web/one-offs/a")
+
+
+def test_a_stopped_stack_is_shown_as_stopped_and_is_no_problem(agent: Agent) -> None:
+    agent.cli("deploy")
+    assert "stop" in agent.cli("stack", "stop", "--dry-run").stdout
+    assert statuses(agent) == {"db": "healthy", "web": "healthy"}
+
+    with at_a_terminal([SWARMLET, "stack", "stop", "web"], client_environment(agent)) as terminal:
+        terminal.expect(r"shop\.web: stopped after")
+    assert "partly stopped" in agent.cli("stack", "ls").stdout
+    agent.cli("stack", "stop")
+
+    assert statuses(agent) == {"db": "stopped", "web": "stopped"}
+    assert agent.get("/v1/stacks/shop")["state"] == "stopped"
+    assert [problem for problem in agent.get("/v1/status")["problems"] if "shop" in problem] == []
+    assert "shop.web is stopped" in agent.cli("diagnose", "web").stdout
+    assert "swarmlet stack start shop.web" in error_of(agent, "service", "scale", "web=2")
+
+    with at_a_terminal([SWARMLET, "stack", "start"], client_environment(agent)) as terminal:
+        terminal.expect(r"shop: healthy after")
+    assert agent.get("/v1/services/shop.web")["ready"] == 2
+
+
+def test_a_restart_replaces_the_tasks_before_it_reports_health_and_is_audited(agent: Agent) -> None:
+    before = set(agent.cli("ps", "-o", "name").stdout.split())
+    agent.cli("stack", "restart")
+    after = set(agent.cli("ps", "-o", "name").stdout.split())
+
+    assert len(after) == len(before) and after.isdisjoint(before)
+    assert "restart shop" in agent.cli("auth", "audit", "-o", "json").stdout
+
+
+def test_a_viewer_cannot_stop_a_stack(agent: Agent) -> None:
+    token = agent.request("POST", "/v1/access/tokens", {"name": "ann", "role": "viewer"})["credential"]
+
+    with pytest.raises(ApiError, match="lacks the permission"):
+        ApiClient(f"http://{agent.host.address}:8420", token).stacks.control("shop", "stop")
+
+
+def test_a_short_name_with_two_meanings_is_refused(agent: Agent) -> None:
+    agent.cli("deploy", "db", "--no-start")
+
+    assert "'shop.db' for this project's service, or 'db.'" in error_of(agent, "stack", "stop", "db")
+    assert "one stack" in error_of(agent, "stack", "stop", "shop", "web")
+    assert statuses(agent) == {"db": "healthy", "web": "healthy"}
+    assert agent.cli("ps", "db.", "-o", "name").stdout == ""
+    assert "shop.db," in agent.cli("service", "rollout", "status", "db").stdout, "it takes no stack"
+
+
+def test_a_short_name_outside_the_project_gets_the_full_names(agent: Agent, tmp_path: Path) -> None:
+    assert json.loads(agent.cli("task", "inspect", "web.1").stdout)["service"] == "shop.web"
+    (tmp_path / "compose.yaml").unlink()
+
+    for command in (["logs", "web"], ["exec", "web", "sh"], ["service", "scale", "web=1"], ["stack", "stop", "web"]):
+        assert "write 'db.web' or 'shop.web'" in error_of(agent, *command)
