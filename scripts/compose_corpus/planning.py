@@ -6,7 +6,8 @@ from dataclasses import replace
 
 from msgspec import Struct
 
-from swarmlet.api.deploy.compose_files import select_seeds
+from swarmlet.api.deploy.bundles import BundleWrites
+from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.bundles import Bundle, BundleRequest, PathKind
 from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
 from swarmlet.model.ids import NodeId, StackName, service_id
@@ -20,6 +21,7 @@ from swarmlet.workloads.admission.policies.commands import allow_host_path
 from swarmlet.workloads.compose import CachingLookup, ComposeError, ComposeInputs, ParsedStack, check_stack, parse_stack
 from swarmlet.workloads.controllers.stacks.commands import build_deploy
 from swarmlet.workloads.controllers.stacks.dry_run import DryRun, simulate_deploy
+from swarmlet.workloads.secrets.changes import SecretWrites
 
 NODES = ("node1", "node2", "node3")
 NOW = 1_000_000.0
@@ -65,14 +67,16 @@ def _with_empty_files(given: ComposeInputs, missing: set[str]) -> ComposeInputs:
         contents=CachingLookup(lambda name: given.contents.get(name, "")),
         paths=CachingLookup(lambda path: PathKind.FILE if path in missing else given.paths.get(path)),
         bundles=CachingLookup(
-            lambda key: Bundle() if BundleRequest.from_key(key).path in missing else given.bundles.get(key)
+            lambda key: (
+                Bundle(fingerprint="0" * 64) if BundleRequest.from_key(key).path in missing else given.bundles.get(key)
+            )
         ),
     )
 
 
 def _plan(state: ClusterState, parsed: ParsedStack) -> tuple[frozenset[str], tuple[AdmissionRefusal, ...]]:
     try:
-        select_seeds(state, parsed)
+        BundleWrites(state, Vault(), SecretWrites(state, Vault(), NOW), parsed)
         transaction = build_deploy(state, parsed.spec, NOW)
     except Refused as refused:
         return frozenset(refusal.rule for refusal in refused.refusals), refused.refusals

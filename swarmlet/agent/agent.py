@@ -64,7 +64,7 @@ class Agent:
         images = register(ImagesComponent(config, cluster))
         images.services.preloaded.inspect_local = runtime.describe_image
         connect_runtime_to_images(runtime, images.services)
-        tasks = register(TasksComponent(config, cluster, secrets, volumes, runtime))
+        tasks = register(TasksComponent(config, cluster, secrets, volumes, images.services.bundles, runtime))
         register(BackupsComponent(cluster, volumes, tasks, images, audit.log))
         register(ReleasesComponent(identity.joins, images.services, audit.log))
         register(ScanningComponent(config, cluster, images.services, runtime))

@@ -17,6 +17,7 @@ from swarmlet.errors import quote_for_message
 from swarmlet.images.catalog import queries
 from swarmlet.images.catalog.health import count_copies, stored_files
 from swarmlet.model.access import Permission, Principal
+from swarmlet.model.bundles import is_bundle_repository
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.images import CLUSTER_REGISTRY, ImageManifest, is_pushed, owning_stack
@@ -54,7 +55,8 @@ class VisibleImages:
     def list(self, stack: str | None) -> Iterator[ImageView]:
         """Yield the tags, except those of attached artifacts, and the images in use that have no tag."""
         for repository, manifests in sorted(self._state.image_manifests.items()):
-            if repository != RELEASE_REPOSITORY and stack in (None, owning_stack(repository)):
+            is_internal = repository == RELEASE_REPOSITORY or is_bundle_repository(repository)
+            if not is_internal and stack in (None, owning_stack(repository)):
                 tags = sorted(self._state.image_tags.get(repository, {}).items())
                 named = [(tag.value.digest, name) for name, tag in tags if not name.startswith("sha256-")]
                 untagged = {digest for digest in manifests if (repository, digest) in self._users} - dict(named).keys()

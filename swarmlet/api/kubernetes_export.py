@@ -5,7 +5,7 @@ import asyncio
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.schema.kubernetes import INSPECTION_TIMEOUT_S, ExportView
 from swarmlet.images.inspection import inspect_image
-from swarmlet.model.bundles import unpack_bundle
+from swarmlet.model.bundles import BundleIndex
 from swarmlet.model.ids import StackName
 from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS
@@ -30,7 +30,9 @@ async def export_stack(
     for image in sorted({template.image for template in templates}):
         images[image] = await inspect_image(peer.images, image, needs_files=image in with_files, deadline=deadline)
     files, values = [file for template in templates for file in template.files], state.tables[SECRET_VALUES].objects
-    bundles = {f.value: peer.vault.load_envelope(state, values[f.value].value) for f in files if f.is_directory}
+    indexes = {f.value: peer.vault.load_envelope(state, values[f.value].value).decrypt() for f in files if f.path}
+    read_listing = peer.images.bundles.read_listing
+    listings = {value: await read_listing(BundleIndex.model_validate_json(index)) for value, index in indexes.items()}
     current = {stored.value.current for stored in state.tables[SECRETS].objects.values()}
     mounted = {mount.source for template in templates for mount in template.mounts}
     volumes = {name: v.value for name, v in state.volumes.items() if v.value.stack == stack or name in mounted}
@@ -42,7 +44,7 @@ async def export_stack(
             other_services={id_: stored.value.spec for id_, stored in state.services.items() if id_ not in own},
             volumes=volumes,
             used_bytes={name: report.used_bytes or 0 for name, report in reports.items() if report},
-            directories={value: unpack_bundle(envelope.decrypt()) for value, envelope in bundles.items()},
+            bundles={value: (listing, {}) for value, listing in listings.items()},
             superseded_values=frozenset(file.value for file in files) - current,
         )
         exported = export_to_kubernetes(StackSpec(name=stack, services={s.name: s for s in specs}), options, facts)

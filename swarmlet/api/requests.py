@@ -35,7 +35,7 @@ from swarmlet.api.contracts import (
 from swarmlet.api.deploy.plan import plan_change
 from swarmlet.api.queries import Consistency, Query, ReadQuery, StackQuery
 from swarmlet.api.schema import DRY_RUN_PREFIX, REVISION_HEADER, ROOT, Listing, WriteReply
-from swarmlet.api.schema.stacks import PlanView
+from swarmlet.api.schema.stacks import PlanView, SentPathView
 from swarmlet.api.transactions import BuildTransaction, commit_change, preview_change
 from swarmlet.cluster.store import check_transaction
 from swarmlet.errors import SwarmletError
@@ -240,7 +240,11 @@ def note_for_audit(request: web.Request, transaction: Transaction) -> None:
 
 
 async def respond_with_plan(
-    request: web.Request, transaction: Transaction, parsed: "ParsedStack | None" = None, warnings: Iterable[str] = ()
+    request: web.Request,
+    transaction: Transaction,
+    parsed: "ParsedStack | None" = None,
+    warnings: Iterable[str] = (),
+    sent_paths: Iterable[SentPathView] = (),
 ) -> NoReturn:
     """Respond with the simulated effects of a transaction. `parsed` is the stack, if the change is a deploy.
 
@@ -252,6 +256,7 @@ async def respond_with_plan(
         request, lambda snapshot: plan_change(snapshot, request.app[PEER].vault, transaction, parsed)
     )
     plan.warnings += warnings
+    plan.sent_paths += sent_paths
     plan.other_stacks = [task for task in plan.other_stacks if principal_of(request).can_read(task.service)]
     raise web.HTTPOk(text=plan.model_dump_json(), content_type=JSON)
 

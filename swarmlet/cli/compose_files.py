@@ -158,7 +158,7 @@ def read_compose_files(
         files=CachingLookup(lambda name: _read_text(at(name)) if name == os.devnull or is_file(name) else None),
         contents=CachingLookup(lambda name: _read_base64(at(name)) if is_file(name) else None),
         paths=CachingLookup(project.find_kind),
-        bundles=CachingLookup(project.pack),
+        bundles=CachingLookup(project.describe),
         profiles=frozenset(profiles or named),
         folder=str(folder.absolute()),
     )
@@ -206,9 +206,7 @@ def build_deploy_request(given: ComposeInputs) -> DeployRequest:
 
 def build_encrypted_deploy_request(client: "ApiClient", stack: str, given: ComposeInputs) -> DeployRequest:
     """Build the deploy request, with the contents of configs and secrets encrypted."""
-    sealable = (
-        check_stack(stack, given).encryptable_contents if given.contents or given.variables or given.bundles else {}
-    )
+    sealable = check_stack(stack, given).encryptable_contents if given.contents or given.variables else {}
     if not sealable:
         return build_deploy_request(given)
     from swarmlet.api.client.encryption import encrypt_stack_secrets

@@ -15,7 +15,7 @@ from swarmlet.model.quantities import format_size
 def show_layer_progress() -> Iterator[Progress]:
     """Yield the progress callback for a push, a save or a load."""
     if is_machine_readable() or not sys.stderr.isatty():
-        with heartbeat("transferring the image"):
+        with heartbeat("transferring"):
             yield ignore_progress if is_machine_readable() else _print_finished_layer
         return
     from rich import progress
@@ -38,8 +38,8 @@ def show_layer_progress() -> Iterator[Progress]:
 
 
 def shorten_digest(digest: str) -> str:
-    """Return the first 12 digits of a digest."""
-    return digest.removeprefix("sha256:")[:12]
+    """Return the first 12 digits of a digest. Any other label of a transfer stays as it is."""
+    return digest.removeprefix("sha256:")[:12] if digest.startswith("sha256:") else digest
 
 
 def _print_finished_layer(layer: str, step: str, done_bytes: int, total_bytes: int) -> None:

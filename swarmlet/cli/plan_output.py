@@ -3,15 +3,16 @@
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 import typer
 
-from swarmlet.api.schema.stacks import PlanView, ServicePlanView, TaskPlanView
+from swarmlet.api.schema.stacks import PlanView, SentPathView, ServicePlanView, TaskPlanView
 from swarmlet.api.schema.volumes import VolumePlanView
 from swarmlet.cli.failures import FAILURE_STATUS
 from swarmlet.cli.listing import show_table
 from swarmlet.cli.output import format_age, format_count, is_idle_scheduled_job, print_if_machine_readable
+from swarmlet.cli.sent_paths import describe_sent_path, format_read_only_paths
 from swarmlet.errors import escape_unprintable
 from swarmlet.model.images import UNBUILT_DIGEST
 from swarmlet.model.quantities import format_size
@@ -47,11 +48,17 @@ def print_plan(view: PlanView) -> PlanView:
     return view
 
 
-def format_volume_changes(volumes: Iterable[VolumePlanView]) -> Iterator[str]:
-    """Format what a change does to each volume."""
+def format_volume_changes(volumes: Iterable[VolumePlanView], sent_paths: Sequence[SentPathView] = ()) -> Iterator[str]:
+    """Format what a change does to each volume, and which relative paths it sends."""
+    yield from format_read_only_paths(sent_paths)
+    directories = {path.volume: path for path in sent_paths}
     for volume in volumes:
-        since = volume.loses_writes_since
-        text = VOLUME_ACTIONS[volume.action].format(
+        since, form = volume.loses_writes_since, VOLUME_ACTIONS[volume.action]
+        directory, is_new = directories.get(volume.name.partition("~")[0]), volume.action == "create"
+        if directory:
+            form = "new{on}, {sent}" if is_new else form + "; {sent}"
+        text = form.format(
+            sent=directory and describe_sent_path(directory, is_new_volume=is_new),
             **volume.model_dump(),
             on=f" on {volume.node}" if volume.node else "",
             size="" if volume.used_bytes is None else f" ({format_size(volume.used_bytes)})",
@@ -64,7 +71,7 @@ def format_volume_changes(volumes: Iterable[VolumePlanView]) -> Iterator[str]:
 
 def _print_plan_table(view: PlanView) -> None:
     if not view.services:
-        for line in format_volume_changes(view.volumes):
+        for line in format_volume_changes(view.volumes, view.sent_paths):
             print(line)
         prefix = f"dry run: {escape_unprintable(view.summary)}; " if view.summary else ""
         print(f"{prefix}no task would be added or removed")
@@ -81,7 +88,7 @@ def _print_plan_table(view: PlanView) -> None:
     for line in (
         *_format_service_details(view),
         *_format_relative_mounts(view),
-        *format_volume_changes(view.volumes),
+        *format_volume_changes(view.volumes, view.sent_paths),
         *_format_other_stack_changes(view),
         *_format_required_images(view),
     ):
@@ -131,10 +138,7 @@ def _format_service_details(view: PlanView) -> Iterator[str]:
 
 def _format_relative_mounts(view: PlanView) -> Iterator[str]:
     for mount in view.relative_mounts:
-        becomes = "configuration, sent with each deploy"
-        if mount.volume:
-            content = "created from that directory" if mount.is_seeded else "which keeps its content"
-            becomes = f"data in the volume {mount.volume}, {content}"
+        becomes = f"the volume {mount.volume}" if mount.volume else "read-only"
         yield escape_unprintable(f"  {mount.service}: {mount.path} at {mount.target}: {becomes}")
 
 

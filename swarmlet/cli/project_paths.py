@@ -1,30 +1,37 @@
-"""Read the relative paths that a Compose project mounts, and pack them into bundles (see `model.bundles`).
+"""Read the relative paths that a Compose project mounts, as bundles (see `model.bundles`).
 
-A path that the Compose file names is read wherever it is, but a symbolic link is never followed out of the project or
-that path: a deploy must not upload files that its author cannot see in it.
+A path that the Compose file names is read wherever it is, but never through a symbolic link that leaves the project: a
+deploy must not upload files that its author cannot see in it. Links inside a directory stay links, as under Docker.
 """
 
-import base64
-import gzip
-import io
+import hashlib
 import os
+import re
 import stat
-import tarfile
+import sys
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from swarmlet.model.bundles import (
-    BUNDLE_ARCHIVE_BYTES_MAX,
-    BUNDLE_BYTES_MAX,
-    BUNDLE_DEPTH_MAX,
-    BUNDLE_ENTRIES_MAX,
-    Bundle,
-    BundleRequest,
-    PathKind,
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.errors import ActionFailed
+from swarmlet.model import bundles
+from swarmlet.model.bundles import Bundle, BundleRequest, Entry, Listing, PathKind
+
+CHUNK_BYTES_MIN, CHUNK_BYTES_AVERAGE = 256 << 10, 2 << 20
+CACHE_DIRECTORY = "__pycache__"
+"""Both sides rewrite it all the time, and each can rebuild it."""
+PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".DS_Store")
+DATABASE_MARKER = re.compile(
+    r"PG_VERSION|ibdata1|aria_log_control|WiredTiger|MANIFEST-\d{6}|schema\.DAT|chunks_head|node\.lock|.*\.aof\.manifest"
 )
+"""Identifies the directory of PostgreSQL, MySQL, MariaDB, MongoDB, LevelDB, RabbitMQ, Prometheus, Elastic or Redis."""
+SQLITE_MAGIC, SQLITE_SUFFIXES = b"SQLite format 3\0", ("-wal", "-shm", "-journal")
 
 
-class _CannotPack(Exception):
+class _CannotSend(Exception):
     """The reason why a path cannot be sent, as the end of a sentence about it."""
 
 
@@ -33,11 +40,13 @@ class ProjectPaths:
 
     def __init__(self, folder: Path) -> None:
         self._folder = Path(os.path.realpath(folder))
+        self._user = (os.geteuid(), os.getegid()) if sys.platform == "linux" else None
 
     def find_kind(self, relative: str) -> PathKind:
         """Return what is at a relative path."""
         path = self._locate(relative)
-        if not self._is_inside(path, path):
+        real = Path(os.path.realpath(path))
+        if not (real.is_relative_to(self._folder) or real.is_relative_to(path)):
             return PathKind.OUTSIDE
         try:
             mode = path.stat().st_mode
@@ -46,88 +55,128 @@ class ProjectPaths:
         except FileNotFoundError:
             return PathKind.MISSING
         except OSError:
-            return PathKind.DIRECTORY  # unreadable is not empty; packing reports the cause
+            return PathKind.DIRECTORY  # unreadable is not empty; `describe` reports the cause
         return PathKind.FILE if stat.S_ISREG(mode) else PathKind.SPECIAL
 
-    def pack(self, key: str) -> Bundle:
-        """Return the bundle for a `BundleRequest.key`, with a `problem` instead of content if it cannot be sent."""
-        request = BundleRequest.from_key(key)
-        path, kind = self._locate(request.path), self.find_kind(request.path)
-        if request.is_seed and kind is not PathKind.DIRECTORY:
-            return Bundle()
+    def describe(self, key: str) -> Bundle:
+        """Return the bundle for a `BundleRequest.key`, with only a `problem` if it cannot be sent."""
+        return self.scan(BundleRequest.from_key(key))[0]
+
+    def scan(self, request: BundleRequest) -> tuple[Bundle, Listing]:
+        """Return the description and the listing of a path. The listing is empty if there is nothing to send."""
+        from swarmlet.images.bundles import LISTING_BYTES_MAX
+
+        if request.is_seed and self.find_kind(request.path) is PathKind.MISSING:
+            return Bundle(), Listing([])
         try:
-            if kind is PathKind.FILE:
-                with path.open("rb") as file:
-                    content = file.read(BUNDLE_BYTES_MAX + 1)
-            else:
-                content = self._pack_directory(path, request)
-            access = {} if kind is PathKind.MISSING else _config_access(path.stat())
-        except _CannotPack as error:
-            return Bundle(problem=str(error).encode(errors="replace").decode())
+            listing = Listing(self._list_entries(request), self._user)
+            if len(msgspec.msgpack.encode(listing)) > LISTING_BYTES_MAX:
+                raise _CannotSend("has too many files with long names")
+        except _CannotSend as error:
+            return Bundle(problem=str(error).encode(errors="replace").decode()), Listing([])
+        except UnicodeError:
+            return Bundle(problem="has a file or link whose name is not UTF-8"), Listing([])
         except OSError as error:
-            return Bundle(problem=f"cannot be read completely ({error.strerror})")
-        if len(content) > BUNDLE_BYTES_MAX:
-            return Bundle(problem=f"is larger than {BUNDLE_BYTES_MAX // 1024} KiB")
-        return Bundle(content_base64=base64.b64encode(content).decode(), size_bytes=len(content), **access)
+            return Bundle(problem=f"cannot be read completely ({error.strerror})"), Listing([])
+        return _summarize(listing), listing
+
+    def _read_file(self, request: BundleRequest, entry: Entry) -> bytes:
+        """Return the content of a listed file. Raises `ActionFailed` unless it still matches its entry."""
+        root = self._locate(request.path)
+        path = root / entry.path if root.is_dir() else root
+        try:
+            with path.open("rb") as file:
+                content = file.read(entry.size_bytes)
+        except OSError:
+            content = b""
+        if bundles.FILE + hashlib.sha256(content).hexdigest() != entry.signature:
+            raise ActionFailed("FileChanged", f"{path} changed while it was being sent: stop its writer, and try again")
+        return content
+
+    def read_all(self, request: BundleRequest) -> tuple[Listing, dict[str, bytes]]:
+        """Return the listing of a path, and the contents of its files by name."""
+        listing = self.scan(request)[1]
+        files = (entry for entry in listing.entries if entry.signature.startswith(bundles.FILE))
+        return listing, {entry.path: self._read_file(request, entry) for entry in files}
+
+    def read_chunks(self, request: BundleRequest, listing: Listing) -> Iterator[bytes]:
+        """Yield the contents of the listed files, in pieces of at most `CHUNK_BYTES_MAX`.
+
+        Where a piece ends depends on the names and sizes of the files near it, so an edit changes only its own piece.
+        """
+        from swarmlet.images.bundles import CHUNK_BYTES_MAX
+
+        pending = bytearray()
+        for entry in listing.entries:
+            pending += self._read_file(request, entry) if entry.size_bytes else b""
+            is_boundary = zlib.crc32(entry.path.encode()) % CHUNK_BYTES_AVERAGE < entry.size_bytes
+            while len(pending) >= (CHUNK_BYTES_MIN if is_boundary else CHUNK_BYTES_MAX):
+                yield bytes(pending[:CHUNK_BYTES_MAX])
+                del pending[:CHUNK_BYTES_MAX]
+        if pending:
+            yield bytes(pending)
 
     def _locate(self, relative: str) -> Path:
         return Path(os.path.normpath(self._folder / relative))
 
-    def _is_inside(self, path: Path, mounted: Path) -> bool:
-        real = Path(os.path.realpath(path))
-        return real.is_relative_to(self._folder) or real.is_relative_to(mounted)
-
-    def _pack_directory(self, root: Path, request: BundleRequest) -> bytes:
-        buffer = io.BytesIO()
-        too_large = _CannotPack(f"is larger than {BUNDLE_ARCHIVE_BYTES_MAX >> 20} MiB")
-        archive_format = tarfile.PAX_FORMAT if request.is_seed else tarfile.USTAR_FORMAT
-        with tarfile.open(fileobj=buffer, mode="w", format=archive_format) as archive:
+    def _list_entries(self, request: BundleRequest) -> list[Entry]:
+        root = Path(os.path.realpath(self._locate(request.path)))
+        entries, disk_bytes = list[Entry](), 0
+        pending = [(root, "", False)]
+        if not root.is_dir():  # a file, or the missing parent of a volume
+            entries, disk_bytes = [Entry("", bundles.DIRECTORY, 0, 0o755, 0, 0, 0)], bundles.BLOCK_BYTES
+            pending = [(root, bundles.SINGLE_FILE, False)] if root.exists() else []
+        excluded = {os.path.relpath(inner, request.path) for inner in request.excluded}
+        while pending:
+            path, name, is_in_database = pending.pop()
+            if name.count("/") >= bundles.BUNDLE_DEPTH_MAX or len(name.encode()) > bundles.PATH_BYTES_MAX:
+                raise _CannotSend(f"is more than {bundles.BUNDLE_DEPTH_MAX} directories deep, or has too long a path")
+            entry = self._describe_entry(path, name)
+            disk_bytes += entry.disk_bytes
+            if disk_bytes > bundles.BUNDLE_BYTES_MAX:
+                limit = f"{bundles.BUNDLE_BYTES_MAX >> 20} MiB"
+                raise _CannotSend(f"is larger than {limit}, counting at least {bundles.BLOCK_BYTES >> 10} KiB per file")
+            is_database = is_in_database
+            if entry.signature == bundles.DIRECTORY:
+                children = sorted((child.name for child in path.iterdir()), reverse=True)
+                is_database |= any(map(DATABASE_MARKER.fullmatch, children))
+                names = {f"{name}/{child}".lstrip("/"): child for child in children if child != CACHE_DIRECTORY}
+                pending += [(path / names[inner], inner, is_database) for inner in names if inner not in excluded]
+            elif entry.signature == bundles.FILE:
+                with path.open("rb") as file:
+                    content = file.read(entry.size_bytes)
+                entry = replace(entry, signature=bundles.FILE + hashlib.sha256(content).hexdigest())
+                is_database |= content.startswith(SQLITE_MAGIC) or name.endswith(SQLITE_SUFFIXES)
             if request.is_seed:
-                archive.addfile(archive.gettarinfo(root.resolve(), "."))  # the owner and mode of the volume's root
-            for count, path in enumerate(self._walk(root, root, request) if root.exists() else (), 1):
-                name = str(path.relative_to(root))
-                member = archive.gettarinfo(path, name) if request.is_seed else _config_member(path, name)
-                if count > BUNDLE_ENTRIES_MAX:
-                    raise _CannotPack(f"has more than {BUNDLE_ENTRIES_MAX} files")
-                if buffer.tell() + member.size > BUNDLE_ARCHIVE_BYTES_MAX:
-                    raise too_large
-                try:
-                    archive.addfile(member, io.BytesIO(path.read_bytes()) if member.isreg() else None)
-                except ValueError as error:
-                    raise _CannotPack(f"contains {name}, which cannot be archived ({error})") from error
-        if buffer.tell() > BUNDLE_ARCHIVE_BYTES_MAX:
-            raise too_large
-        return gzip.compress(buffer.getvalue(), mtime=0)
+                entries.append(replace(entry, is_database=is_database))
+            else:  # the agent's sandbox forbids the set-group-id bit, which means nothing where nothing is created
+                entries.append(replace(entry, mode=entry.mode & ~stat.S_ISGID))
+        return entries
 
-    def _walk(self, directory: Path, root: Path, request: BundleRequest) -> Iterator[Path]:
-        """Yield the entries in a fixed order, directories first. Links are followed for configuration only."""
-        excluded = {self._locate(relative) for relative in request.excluded}
-        for path in sorted(set(directory.iterdir()) - excluded):
-            name, is_kept_link = path.relative_to(root), request.is_seed and path.is_symlink()
-            if len(name.parts) > BUNDLE_DEPTH_MAX:
-                raise _CannotPack(f"is more than {BUNDLE_DEPTH_MAX} directories deep, or has a cycle of links")
-            if not is_kept_link and not self._is_inside(path, root):
-                raise _CannotPack(f"contains {name}, a link that leaves the project")
-            if not (is_kept_link or path.is_dir() or path.is_file()):
-                raise _CannotPack(f"contains {name}, which is a socket, pipe, device or broken link")
-            yield path
-            if not is_kept_link and path.is_dir():
-                yield from self._walk(path, root, request)
+    def _describe_entry(self, path: Path, name: str) -> Entry:
+        """Return a path's entry, without reading a file's content."""
+        status = path.lstat()
+        if stat.S_ISDIR(status.st_mode):
+            signature, size_bytes, mode_mask = bundles.DIRECTORY, 0, 0o3777
+        elif stat.S_ISREG(status.st_mode):
+            signature, size_bytes, mode_mask = bundles.FILE, status.st_size, 0o777
+        elif stat.S_ISLNK(status.st_mode):
+            signature, size_bytes, mode_mask = bundles.LINK + os.readlink(path), 0, 0  # noqa: PTH115 - not normalized
+        else:
+            raise _CannotSend(f"contains {name}, which is a socket, pipe or device")
+        uid = status.st_uid if self._user and status.st_uid != self._user[0] else None
+        gid = status.st_gid if self._user and status.st_gid != self._user[1] else None
+        return Entry(name, signature, size_bytes, status.st_mode & mode_mask, uid, gid, max(status.st_mtime_ns, 0))
 
 
-def _config_access(status: os.stat_result) -> dict[str, int]:
-    """Return a read-only file's mode and owner, without the parts that differ between checkouts and change nothing."""
-    needed = 0o005 if stat.S_ISDIR(status.st_mode) else 0o004
-    is_public = status.st_mode & needed == needed
-    owner = (
-        {} if is_public or max(status.st_uid, status.st_gid) >= 2**31 else {"uid": status.st_uid, "gid": status.st_gid}
+def _summarize(listing: Listing) -> Bundle:
+    # A fresh checkout has other times, and databases are sent only to new volumes. Neither is a change.
+    compared = [replace(entry, mtime_ns=0) for entry in listing.entries if not entry.is_database]
+    files = [entry for entry in listing.entries if entry.signature != bundles.DIRECTORY]
+    return Bundle(
+        fingerprint=hashlib.sha256(msgspec.msgpack.encode(compared)).hexdigest(),
+        file_count=sum(Path(entry.path).name not in PLACEHOLDERS for entry in files),
+        size_bytes=sum(entry.size_bytes for entry in files),
+        disk_bytes=sum(entry.disk_bytes for entry in listing.entries),
+        has_database=len(compared) < len(listing.entries),
     )
-    return {"mode": status.st_mode & 0o755, "uid": 0, "gid": 0, **owner}
-
-
-def _config_member(path: Path, name: str) -> tarfile.TarInfo:
-    member, status = tarfile.TarInfo(name), path.stat()
-    access = _config_access(status)
-    member.mode, member.uid, member.gid = access["mode"], access["uid"], access["gid"]
-    member.type, member.size = (tarfile.DIRTYPE, 0) if path.is_dir() else (tarfile.REGTYPE, status.st_size)
-    return member

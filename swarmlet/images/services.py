@@ -7,6 +7,7 @@ from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
+from swarmlet.images.bundles import BundleReader
 from swarmlet.images.distribution.distributor import Distributor
 from swarmlet.images.distribution.maintenance import BlobMaintenance
 from swarmlet.images.pull_meter import PullMeter
@@ -32,6 +33,7 @@ class ImageServices:
     ) -> None:
         self.store = BlobStore(directory, min_free_bytes)
         self.distributor = Distributor(self.store, consensus, membership, network)
+        self.bundles = BundleReader(self.distributor)
         self.resolver = ImageResolver(self.distributor, vault)
         self.preloaded = PreloadedImages(self.distributor.calls)
         self.maintenance = BlobMaintenance(self.distributor)

@@ -1,25 +1,34 @@
 """Bundles: the files and directories of a Compose project that a deploy sends because services mount them.
 
-A directory travels as a gzipped tar archive and a single file as it is. Both are stored encrypted, like configs.
+A bundle is a `Listing` and the contents of its files, cut into encrypted chunks in the cluster's registry
+(`images.bundles`). Raft holds only the `BundleIndex` with the chunks' keys, as the value of one of the stack's configs.
 """
 
-import zlib
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
+from msgspec import Meta, Struct
 from pydantic import Field
 
-from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import FrozenModel
+from swarmlet.model.images import CLUSTER_REGISTRY, Digest
+from swarmlet.model.secrets import StoredBundle
 
-BUNDLE_BYTES_MAX = 512 * 1024
-"""Per file or compressed directory. A 1 MiB store object holds it in base64."""
-BUNDLE_ARCHIVE_BYTES_MAX = 4 * 1024 * 1024
-BUNDLE_ENTRIES_MAX = 500
+BUNDLE_BYTES_MAX = 100 << 20
+STACK_BUNDLES_BYTES_MAX = 256 << 20
+"""Both count the unpacked size in whole blocks, which also limits the number of files."""
+BLOCK_BYTES = 4096
 BUNDLE_DEPTH_MAX = 32
-"""These three limit a directory before compression, because nodes unpack configuration into memory."""
-BUNDLE_NAME_MARK = "path~"
-"""Starts the name of a bundle's config, after the stack. Declared names cannot contain `~`."""
+PATH_BYTES_MAX = 1024
+BUNDLE_NAME_MARK = ":path~"
+"""Follows the stack in the name of a bundle's config. Declared names cannot contain `~`."""
+SINGLE_FILE = "file"
+"""A mounted file is bundled as a directory that has it under this name."""
+DIRECTORY, FILE, LINK = "directory", "file:", "link:"
+"""How an entry's signature starts. A file's continues with its SHA-256, and a link's with its target."""
+
+Key = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+_Id = Annotated[int, Meta(ge=0, lt=2**32 - 1)]
 
 
 class PathKind(StrEnum):
@@ -40,7 +49,7 @@ class BundleRequest(NamedTuple):
 
     path: str
     is_seed: bool
-    """Keep owners, times and symbolic links. Configuration has none, so that equal files give equal bundles."""
+    """Whether the path becomes a volume, which services write as well."""
     excluded: tuple[str, ...] = ()
     """Relative paths below `path` that are volumes of their own."""
 
@@ -56,56 +65,87 @@ class BundleRequest(NamedTuple):
         return cls(path, role == "seed", tuple(excluded))
 
 
-class Bundle(FrozenModel):
-    """The content of a relative path, or the reason why it cannot be sent."""
+class Entry(Struct, frozen=True, array_like=True):
+    """A file, directory or symbolic link in a bundle."""
 
-    content_base64: str = Field(default="", repr=False)
-    """Left out if it is sent encrypted."""
-    size_bytes: int = Field(default=0, ge=0, le=BUNDLE_BYTES_MAX)
-    mode: int = Field(default=0o755, ge=0, le=0o777)
-    uid: int = Field(default=0, ge=0, lt=2**31)
-    gid: int = Field(default=0, ge=0, lt=2**31)
+    path: Annotated[str, Meta(max_length=PATH_BYTES_MAX)]
+    """Empty for the bundle's root."""
+    signature: Annotated[str, Meta(pattern=rf"\A({DIRECTORY}|{FILE}[0-9a-f]{{64}}|{LINK}[^\x00]+)\Z")]
+    size_bytes: Annotated[int, Meta(ge=0)]
+    mode: Annotated[int, Meta(ge=0, le=0o3777)]
+    uid: _Id | None
+    gid: _Id | None
+    """None stands for the deploying user, so that the same checkout gives the same bundle for everyone."""
+    mtime_ns: Annotated[int, Meta(ge=0, le=2**63 - 1)]
+    is_database: bool = False
+    """It is part of a database, whose files must not be mixed with those of another copy."""
+
+    @property
+    def disk_bytes(self) -> int:
+        """The space that the entry takes when it is unpacked."""
+        return max(1, -(-self.size_bytes // BLOCK_BYTES)) * BLOCK_BYTES
+
+    def resolve_owner(self, deployer: tuple[int, int]) -> tuple[int, int]:
+        """Return the entry's user and group, given those of the deploying user."""
+        return deployer[0] if self.uid is None else self.uid, deployer[1] if self.gid is None else self.gid
+
+
+class Listing(Struct, frozen=True):
+    """The entries of a bundle, each after its parent. The contents of the files follow in the same order."""
+
+    entries: Annotated[list[Entry], Meta(min_length=1, max_length=BUNDLE_BYTES_MAX // BLOCK_BYTES)]
+    owner: tuple[_Id, _Id] | None = None
+    """The deploying user and group. None on systems where Docker does not show owners to containers either."""
+
+
+class Chunk(FrozenModel):
+    """An encrypted part of a bundle."""
+
+    digest: Digest
+    key: Key = Field(repr=False)
+
+
+class BundleIndex(FrozenModel):
+    """All that a node needs to read an uploaded bundle."""
+
+    manifest: Digest
+    """The artifact that keeps the chunks in the registry."""
+    salt: Key = Field(repr=False)
+    """The secret from which the keys are derived. A path keeps it, so that unchanged chunks are not sent again."""
+    listing: tuple[Chunk, ...] = Field(max_length=2)
+    contents: tuple[Chunk, ...] = Field(default=(), max_length=500)
+    repository: str = ""
+    disk_bytes: int = 0
+    file_count: int = 0
+    """The agent sets these three. A node refuses a listing that is larger than `disk_bytes`."""
+
+    @property
+    def reference(self) -> StoredBundle:
+        """The part of the index that is stored without encryption."""
+        return StoredBundle(repository=self.repository, manifest=self.manifest, file_count=self.file_count)
+
+
+class Bundle(FrozenModel):
+    """A client's description of a relative path, or the reason why it cannot be sent."""
+
+    fingerprint: Key | None = Field(default=None, repr=False)
+    """Equal for equal contents. None if there is nothing to send."""
+    file_count: int = Field(default=0, ge=0)
+    """Without placeholders such as `.gitkeep`."""
+    size_bytes: int = Field(default=0, ge=0)
+    disk_bytes: int = Field(default=0, ge=0, le=BUNDLE_BYTES_MAX)
+    has_database: bool = False
+    index: BundleIndex | None = None
+    """Set once the agent has asked for the content, and the client has uploaded it."""
     problem: str = Field(default="", max_length=5_000)
 
 
-class BundleEntry(NamedTuple):
-    """A file or directory in a configuration bundle."""
-
-    path: str
-    content: bytes | None
-    """None for a directory."""
-    mode: int
-    uid: int
-    gid: int
+def bundle_repository(stack: str) -> str:
+    """Return the repository that holds the chunks of a stack's bundles."""
+    return f"{CLUSTER_REGISTRY}/{stack}/swarmlet/relative-paths"
 
 
-class InvalidBundle(SwarmletError):
-    """A configuration bundle is damaged, too large, or has an entry other than a file or directory inside it."""
-
-
-def unpack_bundle(archive: bytes) -> list[BundleEntry]:
-    """Return the entries of a configuration directory. The archive is untrusted. Raises `InvalidBundle`."""
-    import tarfile
-
-    entries: list[BundleEntry] = []
-    try:
-        decompressor = zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
-        plain = decompressor.decompress(archive, BUNDLE_ARCHIVE_BYTES_MAX + 1)
-        if not decompressor.eof:
-            raise InvalidBundle("the archive is incomplete or too large")
-        # Extended headers are not needed, and some versions of `tarfile` can be made to loop on them.
-        offset = 0
-        while (header := plain[offset : offset + tarfile.BLOCKSIZE]).strip(b"\0"):
-            member = tarfile.TarInfo.frombuf(header, "utf-8", "surrogateescape")
-            parts, start = member.name.split("/"), offset + tarfile.BLOCKSIZE
-            is_inside = {"", ".", ".."}.isdisjoint(parts) and len(parts) <= BUNDLE_DEPTH_MAX
-            is_plain = member.type in (tarfile.REGTYPE, tarfile.DIRTYPE) and 0 <= member.size <= len(plain) - start
-            has_owner = all(0 <= id_ < 2**31 for id_ in (member.uid, member.gid))
-            if not (is_inside and is_plain and has_owner) or len(entries) == BUNDLE_ENTRIES_MAX:
-                raise InvalidBundle(f"entry {len(entries) + 1} of the archive is not allowed")
-            content = None if member.isdir() else plain[start : start + member.size]
-            entries.append(BundleEntry(member.name, content, member.mode & 0o777, member.uid, member.gid))
-            offset = start + -(-member.size // tarfile.BLOCKSIZE) * tarfile.BLOCKSIZE
-    except (zlib.error, tarfile.TarError) as error:
-        raise InvalidBundle(f"the archive is damaged: {error}") from None
-    return entries
+def is_bundle_repository(repository: str) -> bool:
+    """Return whether a repository holds bundles rather than images."""
+    stack = repository.removeprefix(f"{CLUSTER_REGISTRY}/").partition("/")[0]
+    return repository == bundle_repository(stack)

@@ -67,7 +67,7 @@ class ExportedFile(_Record):
     source_kind: SecretKind
     source: str
     path: str = ""
-    """If the source is an archive of a directory (`model.bundles.unpack_bundle`), the file's path in it."""
+    """If the source is a bundle (`model.bundles`), the file's path in it."""
     kind: Literal["Secret", "ConfigMap"]
     name: str
     key: str

@@ -106,6 +106,14 @@ class Secret(StoredModel, key=SECRETS + "{kind}/{name}"):
         return stack == secret_owner_stack(self.name) or any(fnmatchcase(stack, pattern) for pattern in self.stacks)
 
 
+class StoredBundle(FrozenModel):
+    """Where the registry has the files of a relative path (`model.bundles`)."""
+
+    repository: str
+    manifest: str
+    file_count: int
+
+
 class SecretValue(StoredModel, key=SECRET_VALUES + "{id}"):
     """An encrypted value of a secret. Rotation by rollout creates a new object; rotation by signal overwrites it."""
 
@@ -119,3 +127,5 @@ class SecretValue(StoredModel, key=SECRET_VALUES + "{id}"):
     value_key: Ciphertext
     signal: int = 0
     """The signal sent to tasks that are running with an earlier version."""
+    bundle: StoredBundle | None = None
+    """Set if the value is the index of a bundle."""

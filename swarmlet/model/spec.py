@@ -126,10 +126,9 @@ class Mount(FrozenModel):
     needs_lease: bool = False
     """volume only: another node may take the volume over, so the task runs only while it holds a lease."""
     seed: str = ""
-    """volume only: the name of the config whose value fills the volume when it is created (`workloads.secrets.seeds`).
-
-    It names the source directory, not its content, so that changing that directory replaces no task.
-    """
+    """volume only: the name of the config with the files of a relative directory (`workloads.secrets.seeds`)."""
+    seed_value: str = ""
+    """The id of that config's value, so that a change in the directory is a new revision. Empty if none was sent."""
 
     @property
     def volume_class(self) -> VolumeClass | None:

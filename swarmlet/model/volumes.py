@@ -8,6 +8,7 @@ Invariants:
 """
 
 from enum import StrEnum
+from typing import Annotated
 
 from pydantic import Field
 
@@ -64,6 +65,26 @@ class DataLoss(FrozenModel):
     former_node: NodeId
 
 
+class Delivery(FrozenModel):
+    """The result of merging a project's relative directory into its volume. The counts are of files and links."""
+
+    value: str = Field(max_length=64)
+    """The id of the seed's version."""
+    added: int = 0
+    updated: int = 0
+    deleted: int = 0
+    conflicts: tuple[Annotated[str, Field(max_length=1024)], ...] = Field(default=(), max_length=100)
+    """The first paths that both sides have changed. The volume keeps the service's version."""
+    conflict_count: int = 0
+    held_back: int = 0
+    """The files that were not deleted, because the directory lacks too many of them."""
+
+    @property
+    def outcome(self) -> tuple[str, tuple[str, ...], int]:
+        """The part of the result that a repeated merge reproduces."""
+        return self.value, self.conflicts, self.held_back
+
+
 class Volume(StoredModel, key=VOLUMES + "{name}"):
     """A volume and the node that holds its current data."""
 
@@ -100,6 +121,7 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
     lock: str = ""
     """The token of a migration that is copying the data elsewhere, or has done so. No task may use a locked volume."""
     last_loss: DataLoss | None = None
+    delivery: Delivery | None = None
     is_external: bool = False
     """It was last declared `external`, or was created by hand and not declared since. `volume prune` keeps it."""
 

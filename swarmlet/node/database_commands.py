@@ -3,6 +3,7 @@
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.service.container import NetworkMode
 from swarmlet.model.spec import Mount, MountKind, TaskTemplate
 from swarmlet.model.state import ClusterState
+from swarmlet.node.bundle_cache import BundleCache
 from swarmlet.node.exec.frames import FrameType, SessionFailed, SessionFrame
 from swarmlet.node.exec.requests import ExecRequest
 from swarmlet.node.loop import NodeReconciler
@@ -34,9 +36,15 @@ class DatabaseCommands:
     """The `Containers` of the backup worker."""
 
     def __init__(
-        self, node: NodeId, state: Callable[[], ClusterState], tasks: NodeReconciler, sessions: NodeSessions
+        self,
+        node: NodeId,
+        state: Callable[[], ClusterState],
+        tasks: NodeReconciler,
+        sessions: NodeSessions,
+        bundles: BundleCache,
     ) -> None:
         self._node, self._state, self._tasks, self._sessions = node, state, tasks, sessions
+        self._bundles = bundles
         self._files = SecretFiles(secrets_tmpfs_dir(NodeId(f"{node}-restores"), False), False)
         for leftover in self._files.tasks():
             self._files.remove(leftover)
@@ -60,9 +68,12 @@ class DatabaseCommands:
         request = ExecRequest(command=command.argv, environment=command.environment, stdin=True)
         redact = SecretRedactor(template.environment, [file.content for file in template.files if file.secret])
         mounts = {database.target: str(directory)}
+        indexes, pins = {file.value: file.content for file in template.files if file.path}, ExitStack()
         try:
-            for file in template.files:
+            pins.enter_context(self._bundles.pin(indexes.keys()))
+            for file in (file for file in template.files if not file.path):
                 self._files.write(owner, template.user, file, file.content)
+            self._files.link_bundles(owner, await self._bundles.unpack_all(template, indexes))
             files_dir = str(self._files.files_dir_for(owner))
             spec = ContainerSpec(TaskId(""), ServiceId(""), "", template, volume_dirs=mounts, files_dir=files_dir)
             async with asyncio.timeout(LOAD_TIMEOUT_S), engine.run_temporary(spec) as container:
@@ -73,6 +84,7 @@ class DatabaseCommands:
             raise SessionFailed(f"the service's secrets can't be written: {error}") from None
         finally:
             self._files.remove(owner)
+            pins.close()
 
     def _find_ready_task(self, service: ServiceId, volume: VolumeId) -> Task | None:
         statuses = self._tasks.statuses()

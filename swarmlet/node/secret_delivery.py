@@ -19,12 +19,11 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.secrets import SECRET_VALUES, SecretValue
-from swarmlet.model.spec import Mount
 from swarmlet.model.state import ClusterState
+from swarmlet.node.bundle_cache import BundleCache
 from swarmlet.node.runtime.interface import ContainerFailed, HostResourcesExhausted
 from swarmlet.node.runtime.secret_files import SecretFiles, secret_file_path
 from swarmlet.workloads.secrets.calls import KeysRefused, authorized_secret_values
-from swarmlet.workloads.secrets.seeds import find_seed_value
 
 MIN_INTERVAL_S, RETRY_S = 0.2, 2.0
 SendSignal = Callable[[TaskId, int], Awaitable[None]]
@@ -38,10 +37,11 @@ class SecretDelivery:
     def __init__(
         self,
         files: SecretFiles,
+        bundles: BundleCache,
         state: Callable[[], ClusterState],
         value_keys: Callable[[TaskId], Awaitable[Mapping[str, bytes]]],
     ) -> None:
-        self._files, self._state, self._value_keys = files, state, value_keys
+        self._files, self._bundles, self._state, self._value_keys = files, bundles, state, value_keys
         self._running: dict[TaskId, dict[str, int]] = {}
         """For each running task, its versions by value id."""
         self._started = ChangeSignal()
@@ -54,36 +54,20 @@ class SecretDelivery:
         """
         if not any(file.value for file in task.template.files):
             return ""
-        current_versions = self._files.versions(task.id) or {}
+        current_versions = self._files.versions(task.id)
         try:
-            if not current_versions or self._is_outdated(current_versions):
+            if current_versions is None:
+                await self._write_all(task, await self._value_keys(task.id))
+            elif self._is_outdated(current_versions):
                 written = self._write(task, await self._value_keys(task.id), current_versions)
                 self._files.record_versions(task.id, current_versions | {value.id: value.version for value in written})
         except ContainerFailed:
             raise
         except (SwarmletError, OSError) as error:
-            if not current_versions:
+            if current_versions is None:
                 raise HostResourcesExhausted(f"its secrets and configs ({error})") from None
             log.warning("task_started_with_previous_secrets", task=task.id, problem=str(error))
         return str(self._files.files_dir_for(task.id))
-
-    async def read_seed(self, task: Task, mount: Mount) -> bytes:
-        """Return the gzipped tar archive that fills a mount's new volume, or nothing if it starts without files.
-
-        Raises:
-            ContainerFailed: If the seed is no longer stored.
-            HostResourcesExhausted: If its key is not available at the moment.
-        """
-        if not mount.seed:
-            return b""
-        value = find_seed_value(self._state(), mount)
-        if value is None:
-            raise ContainerFailed(f"the initial files of {mount.target} are not stored: deploy the stack again")
-        try:
-            key = (await self._value_keys(task.id)).get(value.id, b"")
-            return SecretEnvelope(value.text, key).decrypt()
-        except SwarmletError as error:
-            raise HostResourcesExhausted(f"the initial files of {mount.target} ({error})") from None
 
     def on_task_status(self, task: TaskId, status: TaskStatus | None) -> None:
         """Track a task's status, and delete its files once it has finished."""
@@ -158,15 +142,26 @@ class SecretDelivery:
             self._files.record_versions(task.id, current_versions)
         log.info("secrets_renewed", task=task.id, secrets=[value.secret for value in written])
 
+    async def _write_all(self, task: Task, keys: Mapping[str, bytes]) -> None:
+        values = {value.id: value for value in authorized_secret_values(self._state(), task.node, task.id)}
+        indexes = {file.value: _decrypt(values[file.value], keys) for file in task.template.files if file.path}
+        sources = await self._bundles.unpack_all(task.template, indexes)
+        written = self._write(task, keys, {})
+        self._files.link_bundles(task.id, sources)
+        self._files.record_versions(task.id, {value.id: value.version for value in written})
+
     def _write(self, task: Task, keys: Mapping[str, bytes], had: Mapping[str, int]) -> list[SecretValue]:
-        """Write and return the values that are newer than the task's current versions."""
+        """Write and return the configs and secrets that are newer than the task's current versions."""
         values = authorized_secret_values(self._state(), task.node, task.id)
-        newer = {value.id: value for value in values if value.version > had.get(value.id, 0)}
-        if not newer.keys() <= keys.keys():
-            raise KeysRefused("a voter returned too few decryption keys")
-        for file in sorted(task.template.files, key=lambda file: len(file.target)):  # a file wins over its directory
+        newer = {value.id: value for value in values if value.version > had.get(value.id, 0) and not value.bundle}
+        contents = {id_: _decrypt(value, keys) for id_, value in newer.items()}
+        for file in task.template.files:
             if file.value in newer:
-                content = SecretEnvelope(newer[file.value].text, keys[file.value]).decrypt()
-                self._files.write(task.id, task.template.user, file, content)
-        self._files.create_mount_points(task.id, task.template)
+                self._files.write(task.id, task.template.user, file, contents[file.value])
         return list(newer.values())
+
+
+def _decrypt(value: SecretValue, keys: Mapping[str, bytes]) -> bytes:
+    if value.id not in keys:
+        raise KeysRefused("a voter returned too few decryption keys")
+    return SecretEnvelope(value.text, keys[value.id]).decrypt()

@@ -7,13 +7,14 @@ import stat
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from swarmlet._util.waiting import ChangeSignal
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.node_key import NodeKey
+from swarmlet.images.bundles import BundleReader
 from swarmlet.model.frozen import StoredModel, encode
 from swarmlet.model.identity import NodeIdentity, NodeRole
 from swarmlet.model.ids import NodeId, TaskId
@@ -24,6 +25,7 @@ from swarmlet.model.service.container import FileMount
 from swarmlet.model.service.job import TaskOutcome
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
+from swarmlet.node.bundle_cache import BundleCache
 from swarmlet.node.runtime.interface import HostResourcesExhausted
 from swarmlet.node.runtime.secret_files import SHARED_MEMORY, SecretFiles, is_on_tmpfs
 from swarmlet.node.secret_delivery import SecretDelivery
@@ -58,7 +60,8 @@ class World:
                 raise KeysRefused("no voter")
             return {"v": self.envelope.value_key}
 
-        return SecretDelivery(SecretFiles(folder, for_processes=False), lambda: self.state, value_keys)
+        bundles = BundleCache(folder / "bundles", cast("BundleReader", None))  # these tasks mount no relative path
+        return SecretDelivery(SecretFiles(folder, for_processes=False), bundles, lambda: self.state, value_keys)
 
 
 @pytest.fixture

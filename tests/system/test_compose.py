@@ -1,12 +1,15 @@
 """Typical real-world Compose files, on three hosts with real containers."""
 
 import json
+import os
+import shutil
 from pathlib import Path
 
 import pytest
 
 from lab.cluster import Cluster, eventually, fetch_body
 from tests.system.test_names import on
+from tests.volumes.trees import write_tree
 
 pytestmark = [pytest.mark.cluster, pytest.mark.shared_cluster]
 
@@ -54,6 +57,7 @@ def test_relative_bind_mounts_and_anonymous_volumes_survive_a_redeploy(three_hos
     service = {"image": "swarmlet-demo:latest", "command": ["sh", "-c", script], "stop_grace_period": "0s"}
     (tmp_path / "data").mkdir()
     (tmp_path / "data/notes").write_text("seed\n")
+    shutil.chown(tmp_path / "data/notes", "nobody")
 
     for version in ("one", "two"):
         mounted = {"volumes": ["./data:/data", "/anonymous"], "user": "nobody", "environment": {"VERSION": version}}
@@ -62,3 +66,51 @@ def test_relative_bind_mounts_and_anonymous_volumes_survive_a_redeploy(three_hos
 
     assert on(three_hosts, "notes.app", "cat", "/data/notes") == "seed\none\ntwo\n"
     assert on(three_hosts, "notes.app", "cat", "/anonymous/notes") == "one\ntwo\n"
+
+
+PROJECT = """\
+services:
+  init:
+    image: swarmlet-demo:latest
+    command: sh /app/init.sh
+    volumes: [./app:/app]
+  worker:
+    image: swarmlet-demo:latest
+    command: sh -c 'echo own > /app/log; echo own > /app/settings; exec sleep 600'
+    stop_grace_period: 0s
+    depends_on: {init: {condition: service_completed_successfully}}
+    volumes: [./app:/app, ./site:/site:ro, ./index.html:/site/sub/index.html:ro, /site/cache]
+"""
+
+
+def test_edits_reach_a_directory_that_services_write_and_follow_a_rollback(
+    three_hosts: Cluster, tmp_path: Path
+) -> None:
+    agent, deploy = three_hosts.agents[1], ("deploy", "files", "-f", str(tmp_path / "compose.yaml"))
+    write_tree(
+        tmp_path, {"compose.yaml": PROJECT.encode(), "index.html": b"index\n", "site/run": b"#!/bin/sh\necho ran"}
+    )
+    write_tree(tmp_path / "app", {"init.sh": b"true", "code": b"1", "old": b"", "settings": b"1"})
+    write_tree(tmp_path / "app", {"large": os.urandom(6 << 20)})
+    (tmp_path / "site/run").chmod(0o755)
+
+    def read_code() -> str:
+        return on(three_hosts, "files.worker", "cat", "/app/code")
+
+    assert "filled from ./app (5 files, 6.0 MiB)" in agent.cli(*deploy).stdout
+    script = "/site/run; cat /site/sub/index.html; touch /site/cache/x; touch /site/x 2>&- || echo read-only"
+    assert on(three_hosts, "files.worker", "sh", "-c", script).split() == ["ran", "index", "read-only"]
+
+    (volume,) = (volume for volume in agent.get("/v1/volumes")["items"] if volume["name"].startswith("files_app"))
+    target = next(other.name for other in three_hosts.agents if other.name != volume["node"])
+    agent.cli("volume", "move", volume["name"], target)
+    write_tree(tmp_path / "app", {"code": b"2", "old": None, "new": b"", "settings": b"2"})
+    assert "not fully delivered: ./app" in agent.cli(*deploy).stdout
+    listed = on(three_hosts, "files.worker", "ls", "-A", "/app").split()
+    assert (listed, read_code()) == (["code", "init.sh", "large", "log", "new", "settings"], "2")
+    assert agent.get(f"/v1/volumes/{volume['name']}")["delivery"]["conflicts"] == ["settings"]
+
+    write_tree(tmp_path / "app", {"init.sh": b"false", "code": b"3"})
+    with pytest.raises(RuntimeError, match="init"):
+        agent.cli(*deploy)
+    eventually("the running worker has its own files again", lambda: read_code() == "2", 30)

@@ -109,7 +109,9 @@ class BackupsComponent(AgentComponent):
         from swarmlet.volumes.backup.worker import BackupWorker
 
         cluster = self._cluster
-        containers = DatabaseCommands(cluster.node_id, lambda: cluster.state, self._tasks.loop, self._tasks.sessions)
+        containers = DatabaseCommands(
+            cluster.node_id, lambda: cluster.state, self._tasks.loop, self._tasks.sessions, self._tasks.bundles
+        )
         return BackupWorker(cluster.consensus, cluster.network, self._store, containers)
 
     @cached_property

@@ -22,6 +22,7 @@ from swarmlet.agent.from_config import (
 )
 from swarmlet.agent.peer_calls import TaskRpc
 from swarmlet.errors import SwarmletError
+from swarmlet.images.bundles import BundleReader
 from swarmlet.model.evidence import TaskEvidence
 from swarmlet.model.ids import ServiceId, TaskId
 from swarmlet.model.objects import Task
@@ -30,6 +31,7 @@ from swarmlet.model.subnets import get_node_subnet
 from swarmlet.network.host.privileges import find_data_plane_uid
 from swarmlet.network.policy.isolation import ISOLATED_MAC_PREFIX
 from swarmlet.network.service_ips.kernel import dns_server_ip
+from swarmlet.node.bundle_cache import BundleCache
 from swarmlet.node.config import Config
 from swarmlet.node.exclusive_leases import ExclusiveLeases
 from swarmlet.node.exec.authorized import SESSION_RPC
@@ -38,6 +40,7 @@ from swarmlet.node.image_upkeep import ImagePrepuller, remove_unused_images
 from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.mounts.mounter import VolumeMounter
 from swarmlet.node.mounts.provisioning import ProvisioningRpc
+from swarmlet.node.mounts.seeds import SeedMerger
 from swarmlet.node.runtime.interface import ENGINE_DEFAULT_NETWORK, ContainerNetwork, Runtime
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.node.runtime.secret_files import SecretFiles, secrets_tmpfs_dir
@@ -54,6 +57,7 @@ from swarmlet.workloads.controllers.scaling.scale_to_zero import is_scale_from_z
 from swarmlet.workloads.controllers.services.rollout import observation_window_s
 
 LEADER_RETRY_S = 0.2
+BUNDLE_SWEEP_S = 5.0
 STATUS_PROPAGATION_S = 5.0
 """The time allowed for this node's task statuses to reach the other nodes."""
 
@@ -69,6 +73,7 @@ class TasksComponent(AgentComponent):
         cluster: ClusterComponent,
         secrets: SecretsComponent,
         volumes: VolumesComponent,
+        bundles: BundleReader,
         runtime: Runtime,
     ) -> None:
         self._cluster, self.runtime = cluster, runtime
@@ -76,7 +81,8 @@ class TasksComponent(AgentComponent):
         data, network, membership, consensus = cluster.data, cluster.network, cluster.membership, cluster.consensus
         has_containers = config.runtime.kind == "podman"
         files = SecretFiles(secrets_tmpfs_dir(cluster.node_id, not has_containers), not has_containers)
-        self._secrets = SecretDelivery(files, lambda: cluster.state, secrets.keys.value_keys)
+        self.bundles = BundleCache(data.path / "bundles", bundles)
+        self._secrets = SecretDelivery(files, self.bundles, lambda: cluster.state, secrets.keys.value_keys)
         self._templates = DecryptedTemplateCache(secrets.keys.decrypt_field)
         self.evidence = CrashReportService(
             data.path,
@@ -99,7 +105,7 @@ class TasksComponent(AgentComponent):
             volumes.store,
             runtime,
             ProvisioningRpc(consensus, network),
-            self._secrets.read_seed,
+            SeedMerger(lambda: cluster.state, volumes.store, bundles, secrets.keys.value_keys),
         )
         self.loop: NodeReconciler = NodeReconciler(
             cluster.node_id,
@@ -170,6 +176,8 @@ class TasksComponent(AgentComponent):
             self._remove_stale_secrets,
             self._host_ports.run,
             partial(self._mounter.follow_copies, self._copies_changed),
+            partial(self._mounter.follow_rollbacks, changed),
+            self._remove_unused_bundles,
             partial(self._mounter.remove_disposable_volumes, changed),
             partial(
                 self._mounter.host_paths.report_unassigned,
@@ -221,6 +229,22 @@ class TasksComponent(AgentComponent):
         async with asyncio.TaskGroup() as group:
             group.create_task(remove_unused_images(self.runtime, cluster.node_id, lambda: cluster.state))
             await self._prepuller.run(cluster.node_id, lambda: cluster.state, cluster.consensus.replica.changed)
+
+    async def _remove_unused_bundles(self) -> None:
+        """Remove the unpacked relative paths that neither a service nor a container here has any more."""
+        await self._is_current.wait()
+        kept: set[str] | None = None
+        with subscribe_to_signals(self._cluster.consensus.replica.changed, self.loop.tasks_released) as changed:
+            while True:
+                changed.clear()
+                templates = [task.template for task in self.loop.local_tasks()]
+                templates += [stored.value.spec.template for stored in self._cluster.state.services.values()]
+                used = {file.value for template in templates for file in template.files if file.path}
+                containers = self.loop.active_containers()
+                if used != kept and containers is not None and all(container.task for container in containers):
+                    await self.bundles.remove_all_except(kept := used)
+                await asyncio.sleep(BUNDLE_SWEEP_S)
+                await changed.wait()
 
     async def _follow_assignments(self) -> None:
         """Pass assignments to the node loop, but only after catching up: stale state must not stop tasks."""

@@ -48,7 +48,6 @@ def encrypt_stack_secrets(
         given,
         variables=CachingLookup(given.variables.get),
         contents=CachingLookup(given.contents.get),
-        bundles={key: bundle.model_copy(update={"content_base64": ""}) for key, bundle in given.bundles.items()},
         sealed={id_: len(value) for id_, value in values.items()},
     )
     check_stack(stack, rest)

@@ -1,7 +1,6 @@
 """Reads the Compose files of a deploy request, and points refusals at the file and line that caused them."""
 
 import asyncio
-from base64 import b64decode
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING
@@ -10,10 +9,8 @@ from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.errors import SwarmletError
 from swarmlet.model.objects import SERVICES, STACKS
-from swarmlet.model.state import ClusterState
 from swarmlet.network.certificates.imports import ValidatedCertificate
 from swarmlet.workloads.admission import AdmissionRefusal, Refused
-from swarmlet.workloads.secrets.seeds import is_unseeded, seeds_needed_by
 
 if TYPE_CHECKING:
     from swarmlet.api.deploy.parser_process import UntrustedFiles
@@ -61,22 +58,6 @@ async def parse_files(files: "UntrustedFiles") -> tuple["ParsedStack", Sequence[
     if result.stack is None:
         raise Refused(*(_file_refusal(files.stack, *error) for error in result.errors))
     return result.stack, result.certificates
-
-
-def select_seeds(state: ClusterState, parsed: "ParsedStack") -> dict[str, bytes]:
-    """Return the seeds that the deploy must store, by name. Raises `Refused` if a new volume would lack its seed."""
-    refusals = {
-        mount.seed: AdmissionRefusal(
-            "seed-not-sent", f"{SERVICES}{parsed.name}.{name}", problem, key=f"volumes.{mount.target}"
-        )
-        for name, spec in parsed.services.items()
-        for mount in spec.template.mounts
-        if is_unseeded(state, mount) and (problem := parsed.seeds[mount.seed].problem)
-    }
-    if refusals:
-        raise Refused(*refusals.values())
-    needed = {name: parsed.seeds[name] for name in sorted(seeds_needed_by(state, parsed.services.values()))}
-    return {name: b64decode(seed.content_base64) for name, seed in needed.items() if not seed.problem}
 
 
 async def add_source_locations(refused: Refused, files: "UntrustedFiles") -> Refused:

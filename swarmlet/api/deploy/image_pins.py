@@ -6,7 +6,7 @@ Images that exist only on the nodes cause no registry request.
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import reduce
 
 from msgspec import Struct
@@ -22,7 +22,7 @@ from swarmlet.images.upstream.short_names import LOCAL, parse_remote_name
 from swarmlet.model.access import Principal
 from swarmlet.model.ids import StackName, service_id
 from swarmlet.model.image_reference import ImageReference
-from swarmlet.model.images import UNBUILT_DIGEST, is_pushed
+from swarmlet.model.images import UNBUILT_DIGEST, ImageManifest, is_pushed
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.policy import VulnerabilityAction
 from swarmlet.model.service.container import PullPolicy
@@ -105,10 +105,13 @@ class ImagePinner:
         await self._run_lookups({lookup}, is_dry_run=False)
         return self._apply(template, self._outcomes[lookup])
 
-    def protect(self, state: ClusterState, spec: StackSpec, deploy: Transaction) -> Transaction:
-        """Make a deploy's transaction require its recorded images, and invalidate garbage collections in progress."""
+    def protect(
+        self, state: ClusterState, spec: StackSpec, deploy: Transaction, uploads: Iterable[ImageManifest]
+    ) -> Transaction:
+        """Make a deploy's transaction require its images and bundles, and invalidate garbage collections under way."""
         names = {service.template.image for service in spec.services.values() if deploy.operations}
-        uses = [build_use(state, manifest) for name in sorted(names) if (manifest := find_image(state, name))]
+        images = filter(None, (find_image(state, name) for name in sorted(names)))
+        uses = [build_use(state, manifest) for manifest in (*images, *uploads)]
         if not uses:
             return deploy
         return reduce(lambda merged, use: merged.with_preconditions(*use.compares), uses[1:], deploy.merge(uses[0]))

@@ -67,15 +67,13 @@ def plan_change(
         other_stacks=_changes_in_other_stacks(snapshot, simulation, baseline, own),
         volumes=describe_volume_changes(snapshot, simulation.after, transaction, own),
         images=_images(snapshot, [task for task in simulation.surviving_tasks.values() if task.service in own]),
-        relative_mounts=[_relative_mount(state, stack, mount) for mount in parsed.relative_mounts] if parsed else [],
+        relative_mounts=[_relative_mount(stack, mount) for mount in parsed.relative_mounts] if parsed else [],
         warnings=[*volume_warnings(state, stack, transaction), *map(str, parsed.warnings if parsed else ())],
     )
 
 
-def _relative_mount(state: ClusterState, stack: StackName, mount: "RelativeMount") -> RelativeMountView:
-    stored = state.volumes.get(mount.volume)
-    is_seeded = mount.volume != "" and not (stored and stored.value.is_provisioned)
-    return RelativeMountView.from_sources(mount, service=f"{stack}.{mount.service}", is_seeded=is_seeded)
+def _relative_mount(stack: StackName, mount: "RelativeMount") -> RelativeMountView:
+    return RelativeMountView.from_sources(mount, service=f"{stack}.{mount.service}")
 
 
 def _decrypt_service(state: ClusterState, vault: Vault, id_: ServiceId) -> Versioned[Service]:

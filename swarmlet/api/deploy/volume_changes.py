@@ -77,7 +77,7 @@ class _Comparison:
             return {"action": "seed", "reason": f"the {operation.restore_from.kind}"}
         if claim and claim.mount.volume_class not in MANAGED_CLASSES:
             return {"action": "attach", "reason": claim.host_path or "a network share or device"}
-        return {"action": "seed", "reason": "its directory"} if claim and claim.mount.seed else {"action": "create"}
+        return {"action": "create"}
 
     def _describe_existing(self, volume: Volume) -> dict[str, Any]:
         if operation := self._operations.get(volume.name):

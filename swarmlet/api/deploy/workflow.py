@@ -21,7 +21,8 @@ from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.api.deploy.admission import admit_deploy
-from swarmlet.api.deploy.compose_files import add_source_locations, collect_files, parse_files, select_seeds
+from swarmlet.api.deploy.bundles import BundleWrites
+from swarmlet.api.deploy.compose_files import add_source_locations, collect_files, parse_files
 from swarmlet.api.deploy.image_pins import ImagePinner
 from swarmlet.api.deploy.volume_changes import describe_volume_changes
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest
@@ -34,7 +35,6 @@ from swarmlet.model.access import Principal
 from swarmlet.model.encrypted_fields import get_plaintext_fields
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName
 from swarmlet.model.objects import SERVICES, Task
-from swarmlet.model.secrets import Secret, SecretKind
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -79,6 +79,10 @@ class Deployment:
         self._revisions: dict[ServiceId, RevisionHash] = {}
         """Each service's revision according to the transaction that was built last."""
         self._volume_warnings: list[str] = []
+        self.bundles: BundleWrites
+        """The relative paths according to the transaction that was built last."""
+        self.saved_bundles: Mapping[str, SecretEnvelope] = {}
+        """For a restore: the indexes of the stack's bundles, by name."""
         self._before: ClusterSnapshot | None = None
         """The cluster that this transaction applies to, if the deploy may concern volumes."""
 
@@ -110,6 +114,8 @@ class Deployment:
         """Deploy the stack. `on_submit` is called before each attempt to commit."""
         build = partial(self._build_transaction, is_dry_run=False)
         revision, transaction = await commit_change(self._peer, build, on_submit)
+        if self.bundles.missing:
+            return DeployReply(revision=revision, changed=[], missing_bundles=self.bundles.missing)
         volumes = self._describe_volumes(transaction)
         imported = await self._import_certificates()
         await self._retry_parked_tasks()
@@ -122,6 +128,7 @@ class Deployment:
             revisions=self._revisions,
             imported=imported,
             volumes=volumes,
+            sent_paths=self.bundles.sent,
         )
 
     async def _build_transaction(self, state: ClusterState, *, is_dry_run: bool) -> Transaction:
@@ -129,11 +136,13 @@ class Deployment:
             spec = await self.images.pin_stack(self.parsed.spec, is_dry_run=is_dry_run)
             state = self._peer.consensus.replica.state  # with the images that have just been recorded
             spec, secret_writes = await self._encrypt_secrets(state, spec, is_dry_run=is_dry_run)
-            transaction = self.images.protect(state, spec, await self._admit(state, spec))
+            transaction = self.images.protect(state, spec, await self._admit(state, spec), self.bundles.uploads)
         except Refused as refused:
             if self._files is None:
                 raise
             raise await add_source_locations(refused, self._files) from refused
+        if self.bundles.missing and not is_dry_run:
+            return Transaction((), ())
         self._revisions = stacks.revisions_after_deploy(state, self._stack, transaction)
         self._volume_warnings = volume_warnings(state, self._stack, transaction)
         if state.volumes or any(service.template.mounts for service in spec.services.values()):
@@ -155,9 +164,10 @@ class Deployment:
         # Getting the key may commit a new one, which a dry run must not do.
         key = await ensure_state_key(peer.consensus, peer.vault) if has_private_fields and not is_dry_run else None
         writes = SecretWrites(state, peer.vault, time.time())
-        for name, content in select_seeds(state, self.parsed).items():
-            seed = Secret(kind=SecretKind.CONFIG, name=name)
-            writes.set(seed, self._secrets.get(seed.id) or SecretEnvelope.encrypt(content))
+        self.bundles = BundleWrites(state, peer.vault, writes, self.parsed)
+        for name, envelope in self.saved_bundles.items():
+            self.bundles.add_saved(name, envelope)
+        spec = self.bundles.add_references(spec)
         return encrypt_templates(
             state, peer.vault, key, encrypt_stack_files(state, writes, spec, self._secrets)
         ), writes
@@ -199,7 +209,12 @@ class Deployment:
 
     def _collect_warnings(self) -> list[str]:
         snapshot, stack = self._peer.take_snapshot(), self._stack
-        warnings = [*self._volume_warnings, *self.images.warnings, *map(str, self.parsed.warnings)]
+        warnings = [
+            *self._volume_warnings,
+            *self.bundles.warnings,
+            *self.images.warnings,
+            *map(str, self.parsed.warnings),
+        ]
         for id_, stored in stacks.services_of_stack(snapshot.state, stack).items():
             service = stored.value
             problems = (

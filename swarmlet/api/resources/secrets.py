@@ -42,12 +42,10 @@ from swarmlet.api.transactions import wait_for_feature_level
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault, get_backup_recipients
 from swarmlet.model import transaction
-from swarmlet.model.bundles import BUNDLE_BYTES_MAX, BUNDLE_NAME_MARK
 from swarmlet.model.frozen import decode
 from swarmlet.model.objects import SERVICES, Service
 from swarmlet.model.secrets import (
     EXTERNAL_NAME_PATTERN,
-    OWNER_SEPARATOR,
     RECIPIENTS,
     SECRET_VALUES,
     SECRETS,
@@ -228,9 +226,8 @@ def parse_secret_value(vault: Vault, secret: str, value: EncryptedSecretValue | 
             envelope = SecretEnvelope.encrypt(b64decode(value, validate=True))
         except ValueError:
             raise web.HTTPBadRequest(text=f"the value of {secret} is not base64") from None
-    bytes_max = BUNDLE_BYTES_MAX if OWNER_SEPARATOR + BUNDLE_NAME_MARK in secret else VALUE_BYTES_MAX
-    if envelope.size_bytes > bytes_max:
-        raise web.HTTPBadRequest(text=f"the value of {secret} has more than {bytes_max:,} bytes: use a volume")
+    if envelope.size_bytes > VALUE_BYTES_MAX:
+        raise web.HTTPBadRequest(text=f"the value of {secret} has more than {VALUE_BYTES_MAX:,} bytes: use a volume")
     return envelope
 
 

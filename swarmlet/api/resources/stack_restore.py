@@ -35,7 +35,7 @@ from swarmlet.images.catalog.health import count_file_copies
 from swarmlet.images.catalog.queries import find_image, find_manifest, list_files, tags_of, walk_manifests
 from swarmlet.model.backups import Backup
 from swarmlet.model.ids import StackName
-from swarmlet.model.secrets import SECRET_VALUES, SECRETS, Secret
+from swarmlet.model.secrets import SECRET_VALUES, SECRETS, Secret, SecretValue
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
@@ -50,6 +50,7 @@ from swarmlet.volumes.backup.repositories import fetch_images, fetch_state, find
 from swarmlet.workloads.compose import ParsedStack
 from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 from swarmlet.workloads.secrets.changes import SecretWrites
+from swarmlet.workloads.secrets.seeds import find_desired_seed
 from swarmlet.workloads.secrets.templates import decrypt_spec
 
 
@@ -88,7 +89,7 @@ async def restore_stack(request: web.Request, wanted: StackRestoreRequest) -> St
         stored.value.spec.name: decrypt_spec(saved.state, saved.vault, id_, stored.value.spec)
         for id_, stored in services_of_stack(saved.state, stack).items()
     }
-    files = {file.secret_id: file for spec in specs.values() for file in spec.template.files}
+    files = {file.secret_id: file for spec in specs.values() for file in spec.template.files if not file.path}
     volumes = [
         (volume, [backup.model_copy(update={"repository": wanted.repository}) for backup in backups])
         for volume, backups in find_stack_volumes(saved.state, stack, former_name)
@@ -106,6 +107,8 @@ async def restore_stack(request: web.Request, wanted: StackRestoreRequest) -> St
     await commit_change(peer, build_imports, partial(note_for_audit, request))
     envelopes = {id_: saved.load_envelope(file) for id_, file in files.items() if not file.is_external}
     deployment = _RestoringDeployment(peer, principal_of(request), ParsedStack(stack, specs, (), ()), envelopes, ())
+    bundles = _find_bundles(saved.state, stack).items()
+    deployment.saved_bundles = {name: saved.vault.load_envelope(saved.state, value) for name, value in bundles}
     deployment.backups = {volume.name: backups[-1] for volume, backups in volumes if backups}
     deployment.images.refuses_missing = False
     reply = await deployment.apply(partial(note_for_audit, request))
@@ -154,7 +157,9 @@ async def _restore_images(
     peer, backed_up = request.app[PEER], select_files(saved)
     state, store = peer.consensus.replica.state, peer.images.store
     named = (find_image(saved, each.value.spec.template.image) for each in services_of_stack(saved, stack).values())
-    roots = [image for image in named if image and image.digest in backed_up]
+    bundles = (value.bundle for value in _find_bundles(saved, stack).values())
+    artifacts = (find_manifest(saved, bundle.repository, bundle.manifest) for bundle in bundles if bundle)
+    roots = [image for image in (*named, *artifacts) if image and image.digest in backed_up]
     parts = list(walk_manifests(saved, roots, with_referrers=True))
     lacking = {digest for digest in list_files(parts) if not count_file_copies(state, digest).available}
     if lacking:
@@ -163,6 +168,15 @@ async def _restore_images(
         raise BackupFailed(f"the backup lacks an image of {backed_up.get(digest)}: push it again, and repeat this")
     tags = [saved.image_tags[part.repository][name].value for part in parts for name in tags_of(saved, part)]
     await record_images(request, parts, [tag for tag in tags if not find_manifest(state, tag.repository, tag.tag)])
+
+
+def _find_bundles(state: ClusterState, stack: StackName) -> dict[str, SecretValue]:
+    """Return the versions of the relative paths that a stack's services mount, by name."""
+    templates = [stored.value.spec.template for stored in services_of_stack(state, stack).values()]
+    values = state.tables[SECRET_VALUES].objects
+    bundles = {file.source: values[file.value].value for template in templates for file in template.files if file.path}
+    seeds = {mount.seed for template in templates for mount in template.mounts if mount.seed_value}
+    return bundles | {name: value for name in seeds if (value := find_desired_seed(state, name))}
 
 
 def _load(file: Path) -> SavedCluster:

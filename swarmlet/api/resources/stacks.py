@@ -27,6 +27,7 @@ from swarmlet.api.resources.secrets import parse_secret_value
 from swarmlet.api.schema.kubernetes import ExportView
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.schema.stacks import (
+    DeliveryView,
     DeployReply,
     DeployRequest,
     PlanView,
@@ -71,7 +72,8 @@ async def deploy_stack(request: web.Request) -> web.Response:
     deployment = await _load_deployment(request)
     if is_dry_run(request):
         transaction = await deployment.preview()
-        await respond_with_plan(request, transaction, deployment.parsed, deployment.images.warnings)
+        warnings = [*deployment.bundles.warnings, *deployment.images.warnings]
+        await respond_with_plan(request, transaction, deployment.parsed, warnings, deployment.bundles.sent)
     reply = await deployment.apply(partial(note_for_audit, request))
     return json_response(reply, reply.revision)
 
@@ -134,7 +136,14 @@ def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
     state = next((worst for worst in by_severity if worst in states), ServiceState.HEALTHY)
     if state is ServiceState.STOPPED and len(states) > 1:
         state = ServiceState.PARTLY_STOPPED
-    return StackView.from_sources(stored.value, revision=stored.revision, state=state, services=services)
+    deliveries = [
+        DeliveryView(volume=volume.value.name, revision=volume.revision, result=volume.value.delivery)
+        for volume in snapshot.state.volumes.values()
+        if volume.value.stack == name and volume.value.delivery
+    ]
+    return StackView.from_sources(
+        stored.value, revision=stored.revision, state=state, services=services, deliveries=deliveries
+    )
 
 
 class ExportQuery(Query, ExportOptions):

@@ -8,6 +8,16 @@ from swarmlet.api.schema.services import FieldChangeView, PortView, ServiceState
 from swarmlet.api.schema.volumes import VolumePlanView
 from swarmlet.model.bundles import Bundle, PathKind
 from swarmlet.model.images import Digest
+from swarmlet.model.volumes import Delivery
+
+
+class DeliveryView(ApiModel):
+    """The last merge of a relative directory into its volume."""
+
+    volume: str
+    revision: int
+    """The store revision of the volume's record."""
+    result: Delivery
 
 
 class StackView(ApiModel):
@@ -18,6 +28,7 @@ class StackView(ApiModel):
     deployed_at: float
     state: ServiceState
     services: list[ServiceView]
+    deliveries: list[DeliveryView] = Field(default_factory=list)
 
 
 class ComposeFileText(RequestModel):
@@ -45,7 +56,7 @@ class DeployRequest(RequestModel):
     paths: dict[str, PathKind] = Field(default_factory=dict)
     """What the client found at each relative path that a service mounts, such as `./data`."""
     bundles: dict[str, Bundle] = Field(default_factory=dict, repr=False)
-    """The contents of those paths, as `swarmlet deploy` packs them."""
+    """The descriptions of those paths, as `swarmlet deploy` makes them."""
     profiles: list[str] = Field(default_factory=list)
     """The active profiles. `*` activates all."""
     folder: str = ""
@@ -72,6 +83,23 @@ class SelectionReply(WriteReply):
     """The ids of the selected services, and of those that their pods and `depends_on` add."""
 
 
+class SentPathView(ApiModel):
+    """What a deploy has found at a relative path that services mount."""
+
+    path: str
+    kind: PathKind
+    volume: str = ""
+    """The volume that gets the files. Empty if they are mounted read-only."""
+    is_changed: bool
+    """True if the services get other files than they had."""
+    file_count: int = 0
+    size_bytes: int = 0
+    has_database: bool = False
+    """True if some of the files belong to a database. Only a new volume gets them."""
+    problem: str = ""
+    """Why it is not sent."""
+
+
 class DeployReply(ApiModel):
     """The result of a committed deploy."""
 
@@ -84,6 +112,9 @@ class DeployReply(ApiModel):
     imported: list[str] = Field(default_factory=list)
     """Hosts whose certificate was updated from the stack's secrets."""
     volumes: list[VolumePlanView] = Field(default_factory=list)
+    sent_paths: list[SentPathView] = Field(default_factory=list)
+    missing_bundles: dict[str, str] = Field(default_factory=dict, repr=False)
+    """The salts of the request's `bundles` that must be uploaded first. If there are any, nothing was committed."""
 
 
 class StackRemovalReply(WriteReply):
@@ -150,8 +181,6 @@ class RelativeMountView(ApiModel):
     target: str
     volume: str = ""
     """The volume that stands for a data directory; empty for configuration, which is sent with each deploy."""
-    is_seeded: bool = False
-    """True if this deploy creates the volume from the directory. Otherwise the directory is ignored."""
 
 
 class PlanView(ApiModel):
@@ -175,5 +204,6 @@ class PlanView(ApiModel):
     """Tasks of other stacks that would start or stop as a result."""
     images: list[ImagePlanView]
     relative_mounts: list[RelativeMountView] = Field(default_factory=list)
+    sent_paths: list[SentPathView] = Field(default_factory=list)
     volumes: list[VolumePlanView] = Field(default_factory=list)
     warnings: list[str] = Field(default_factory=list)

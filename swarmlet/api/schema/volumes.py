@@ -7,7 +7,7 @@ from pydantic import Field
 from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.api.schema.volume_backups import BackupView
 from swarmlet.model.ids import NAME_PATTERN
-from swarmlet.model.volumes import VOLUME_COPIES_MAX
+from swarmlet.model.volumes import VOLUME_COPIES_MAX, Delivery
 
 
 class VolumeOperationView(ApiModel):
@@ -99,6 +99,8 @@ class VolumeView(ApiModel):
     operation: VolumeOperationView | None = None
     """The operation in progress, or else the most recent one."""
     last_loss: DataLossView | None = None
+    delivery: Delivery | None = None
+    """For a relative directory: the result of the last merge of its files."""
     last_backup: BackupView | None = None
     """The newest complete backup."""
     problems: list[str] = Field(default_factory=list)

@@ -20,6 +20,7 @@ from swarmlet.cli.options import DRY_RUN, DryRunOption
 from swarmlet.cli.output import ProgressPrinter, is_machine_readable, print_result
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cli.scanning import retry_after_scans
+from swarmlet.cli.sent_paths import deploy_with_uploads, report_deliveries
 from swarmlet.cli.waiting import DetachOption, TimeoutOption, diagnose_on_failure, wait_converged
 
 app = typer.Typer()
@@ -50,10 +51,10 @@ def deploy(
         given = with_built_images(client, stack, given, is_dry_run=DRY_RUN.get(), is_remote=remote)
     request = build_encrypted_deploy_request(client, stack, given).model_copy(update={"starts": not no_start})
     progress = ProgressPrinter()
-    reply = retry_after_scans(client, lambda: client.stacks.deploy(stack, request))
+    reply = retry_after_scans(client, lambda: deploy_with_uploads(client, stack, request))
     for warning in reply.warnings:
         print(f"warning: {warning}", file=sys.stderr)
-    for line in () if is_machine_readable() else format_volume_changes(reply.volumes):
+    for line in () if is_machine_readable() else format_volume_changes(reply.volumes, reply.sent_paths):
         print(line)
     changes = [*reply.changed, *(f"the certificate of {host}" for host in reply.imported)]
     changed = f"changed: {', '.join(changes)}" if changes else "nothing changed"
@@ -63,4 +64,6 @@ def deploy(
     poll = partial(client.latest.stacks.get, stack)
     with diagnose_on_failure(client, stack):
         view = wait_converged(poll, timeout, progress, reply.revisions)
+    if incomplete := report_deliveries(reply, view.deliveries):
+        changed = f"{changed + '; ' if changes else ''}not fully delivered: {', '.join(incomplete)}"
     print_result(view, f"{stack}: healthy after {progress.elapsed_s:.1f} s, {changed}")

@@ -48,6 +48,7 @@ from swarmlet.cli.output import (
     print_if_machine_readable,
     print_result,
 )
+from swarmlet.cli.project_paths import ProjectPaths
 from swarmlet.cli.stopping import restart, start, stop
 from swarmlet.cli.volume_operations import MANAGED_CLASSES, confirm_data_loss, describe_removal, remove_volumes
 from swarmlet.cli.waiting import DetachOption, poll_until_timeout, wait_converged, wait_removed
@@ -313,7 +314,10 @@ def _export_compose_files(
     parsed = parse_stack(stack, given)
     for warning in parsed.warnings:
         print(f"warning: {warning}", file=sys.stderr)
-    exported = export_to_kubernetes(link_service_revisions(parsed.spec), options, ClusterFacts())
+    project = ProjectPaths(Path(given.folder))
+    read_only = {name: path.request for name, path in parsed.relative_paths.items() if not path.request.is_seed}
+    bundles = {name: project.read_all(request) for name, request in read_only.items()}
+    exported = export_to_kubernetes(link_service_revisions(parsed.spec), options, ClusterFacts(bundles=bundles))
     return ExportView.from_sources(exported, stack=parsed.spec.name, text=render_export_yaml(exported))
 
 

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from swarmlet.api.client import ApiClient
 from swarmlet.api.client.encryption import reveal_secret
 from swarmlet.api.client.registry.protocol import retry
+from swarmlet.cli.bundle_transfers import download_bundle
 from swarmlet.cli.migration.core import objects
 from swarmlet.cli.migration.core.objects import CLAIM, WORKLOAD_KINDS, Object, name_of
 from swarmlet.cli.migration.core.plan import (
@@ -139,7 +140,12 @@ class Migration:
         files, apis = self.plan.export.files, {api.kind: api for api in (self._client.secrets, self._client.configs)}
         sources = {(file.source_kind, file.source) for file in files}
         revealed = {(kind, name): reveal_secret(apis[kind], name) for kind, name in sources}
-        values = {file: revealed[file.source_kind, file.source] for file in files}
+        bundled = {file.source: revealed[file.source_kind, file.source] for file in files if file.path}
+        bundles = {source: download_bundle(self._client, index) for source, index in bundled.items()}
+        values = {
+            file: bundles[file.source][file.path] if file.path else revealed[file.source_kind, file.source]
+            for file in files
+        }
         # A claim cannot be changed, and one without storage may have asked for the wrong class.
         claims = self._kubectl.get("pvc", f"--selector={objects.OWNER_LABEL}={self._record.id}")
         bound = {name_of(claim) for claim in claims if objects.is_bound(claim)}

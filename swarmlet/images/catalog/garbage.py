@@ -22,12 +22,16 @@ from swarmlet.model.images import (
     is_pushed,
 )
 from swarmlet.model.revisions import HISTORY
+from swarmlet.model.secrets import SECRET_VALUES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Operation, RevisionPrecondition, Transaction, put
 
 HOUR_S = 3600.0
 BATCH_OPERATIONS_MAX = 500
-_MARKED_KINDS = (IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS, HISTORY, objects.SERVICES, objects.TASKS, objects.TEMPLATES)
+_MARKED_KINDS = (
+    *(IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS),
+    *(HISTORY, SECRET_VALUES, objects.SERVICES, objects.TASKS, objects.TEMPLATES),
+)
 
 
 class Retention(Struct, frozen=True):

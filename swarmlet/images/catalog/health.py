@@ -4,10 +4,11 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
-from swarmlet.images.catalog.queries import find_manifest, images_in_use, walk_manifests
+from swarmlet.images.catalog.queries import digests_of, find_manifest, images_in_use, walk_manifests
 from swarmlet.model.ids import NodeId
 from swarmlet.model.images import PUSHED_COPIES, ImageManifest, is_pushed
 from swarmlet.model.objects import NodeStatus
+from swarmlet.model.secrets import StoredBundle
 from swarmlet.model.state import ClusterState
 
 
@@ -49,6 +50,12 @@ def count_file_copies(state: ClusterState, digest: str) -> ImageCopies:
     )
     available = sum(state.nodes[node].value.status is not NodeStatus.DOWN for node in holders)
     return ImageCopies(available, len(list(islice(takers, PUSHED_COPIES))), holders)
+
+
+def is_bundle_lost(state: ClusterState, bundle: StoredBundle) -> bool:
+    """Return whether some part of a bundle is on no node of the cluster, not even on one that is down."""
+    manifest = find_manifest(state, bundle.repository, bundle.manifest)
+    return manifest is None or not all(count_file_copies(state, digest).holders for digest in digests_of(manifest))
 
 
 def find_irreplaceable_images(state: ClusterState) -> Iterator[tuple[str, ImageManifest]]:

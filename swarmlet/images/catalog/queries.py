@@ -8,6 +8,7 @@ from swarmlet.images.catalog.errors import CatalogError, ErrorCode
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.image_reference import DIGEST_PATTERN, ImageReference
 from swarmlet.model.images import CLUSTER_REGISTRY, IMAGE_MANIFESTS, ImageManifest, is_pushed, owning_stack
+from swarmlet.model.secrets import SECRET_VALUES
 from swarmlet.model.state import ClusterState
 
 REPOSITORY_CHARS_MAX = 255
@@ -179,7 +180,10 @@ def list_files(manifests: Iterable[ImageManifest]) -> dict[str, str]:
 
 
 def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
-    """Return the recorded images that services, retained revisions, tasks and one-off runs name, with the services."""
+    """Return the recorded images that services, retained revisions, tasks and one-off runs name, with the services.
+
+    The stored bundles of relative paths are included, without services.
+    """
     names = {(service.value.spec.template.image, "", service.value.id) for service in state.services.values()}
     for task in state.tasks.values():
         names.add((task.value.template.image, task.value.image_digest, task.value.service))
@@ -193,4 +197,7 @@ def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
             wanted = parsed.digest or pulled_digest or parsed.effective_tag
             if (manifest := find_manifest(state, parsed.repository, wanted)) is not None:
                 users.setdefault((manifest.repository, manifest.digest), set()).add(service)
+    for value in state.tables[SECRET_VALUES].objects.values():
+        if (bundle := value.value.bundle) and find_manifest(state, bundle.repository, bundle.manifest):
+            users.setdefault((bundle.repository, bundle.manifest), set())
     return users

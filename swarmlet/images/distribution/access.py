@@ -1,6 +1,7 @@
 """Decides which blobs a node may read from its peers. Pure."""
 
 from swarmlet.images.catalog.queries import closure_of, find_image, is_linked
+from swarmlet.model.bundles import is_bundle_repository
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.image_cache import pin_image_digest
@@ -14,7 +15,7 @@ def may_read_blob(state: ClusterState, node: NodeId, repository: str, digest: st
         return True
     if not repository:
         return digest in state.image_blobs and node in state.image_blobs[digest].value.holders
-    if repository == RELEASE_REPOSITORY:
+    if repository == RELEASE_REPOSITORY or is_bundle_repository(repository):  # bundles are encrypted
         return is_linked(state, repository, digest)
     tasks = state.tasks_on(node)
     names = {pin_image_digest(task.template.image, task.image_digest) for task in tasks}

@@ -92,9 +92,8 @@ class FileMount(FrozenModel):
     value: str = ""
     """The ID of its encrypted `SecretValue`."""
     path: str = ""
-    """The relative path in the Compose project, if that is mounted rather than a declared config."""
+    """The relative path in the Compose project, if that is mounted. The value is then the index of its bundle."""
     is_directory: bool = False
-    """The content is an archive of a directory (`model.bundles`)."""
 
     @property
     def kind(self) -> SecretKind:

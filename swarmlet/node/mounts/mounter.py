@@ -3,13 +3,16 @@
 A first mount has three steps: create the copy on disk, commit `is_provisioned`, create the container. Until the commit
 the copy holds nothing but its seed, so an interrupted attempt is simply repeated. After it, nothing is ever created.
 
+Before a container is created, the volumes of relative directories get the files that the last deploy has sent.
+
 A start cannot race with the sealing of a copy. An operation seals only when every task with the volume has ended
 (`NodeReconciler.may_have_mounted`), and a task that is assigned later sees the operation in its check.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
@@ -20,12 +23,14 @@ from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import VolumeId
 from swarmlet.model.objects import Task
+from swarmlet.model.observed import Phase
 from swarmlet.model.spec import Mount, MountKind, TaskTemplate
 from swarmlet.model.state import ClusterState
-from swarmlet.model.volumes import Volume
+from swarmlet.model.volumes import Delivery, Volume
 from swarmlet.node.mounts import decisions
 from swarmlet.node.mounts.host_paths import HostPathProber, PathState, read_link_state
 from swarmlet.node.mounts.provisioning import ProvisioningRpc
+from swarmlet.node.mounts.seeds import SeedMerger
 from swarmlet.node.runtime.interface import (
     ContainerSpec,
     ImageUnavailable,
@@ -39,12 +44,14 @@ from swarmlet.volumes.storage.store import VolumeStore
 from swarmlet.workloads.admission.policies.enforcement import effective_policy
 from swarmlet.workloads.admission.policies.host_paths import paths_that_must_not_be_links
 from swarmlet.workloads.controllers.volumes.provisioning import unregistered_targets
+from swarmlet.workloads.secrets.seeds import find_desired_seed
 
 if TYPE_CHECKING:
     from swarmlet.node.loop import NodeReconciler
 
 PROVISIONING_STEPS_MAX = 3
 """Register the image's volumes, create the copies, and one more in case another task has interfered."""
+DELIVERY_TIMEOUT_S = 300.0
 CLEANUP_PAUSE_S, CLEANUP_RETRY_S = 1.0, 30.0
 
 log = structlog.get_logger()
@@ -61,11 +68,12 @@ class VolumeMounter:
         store: VolumeStore,
         runtime: Runtime,
         leader: ProvisioningRpc,
-        read_seed: Callable[[Task, Mount], Awaitable[bytes]],
+        seeds: SeedMerger,
     ) -> None:
-        """`read_seed` returns the tar archive that a mount's `seed` refers to; empty if it has no files."""
         self._node_name, self._state, self._node_loop = node_name, state, node_loop
-        self._store, self._runtime, self._leader, self._read_seed = store, runtime, leader, read_seed
+        self._store, self._runtime, self._leader, self._seeds = store, runtime, leader, seeds
+        self._merged: dict[VolumeId, tuple[int, Delivery]] = {}
+        """The last merge into each volume since the agent started, with the volume's epoch."""
         self.host_paths, self._links = HostPathProber(), HostPathProber(read_link_state)
         self._mounted: set[str] = set()
         """The names of the volumes that have been in use since the last removal of disposable ones."""
@@ -78,6 +86,8 @@ class VolumeMounter:
             task, volumes = self._check_state(task)
             is_registered = not unregistered_targets(self._state(), task, image_volumes)
             if is_registered and all(volume.is_provisioned for volume in volumes.values()):
+                for mount in task.template.mounts:
+                    await self._deliver(task, mount)
                 mounts = decisions.resolve_mounts(spec.template, task.slot, volumes)
                 self._mounted.update(
                     mount.source for mount in mounts if mount.kind is MountKind.VOLUME and mount.source
@@ -131,6 +141,47 @@ class VolumeMounter:
                 woken.clear()
                 self._node_loop().recheck_volumes()
 
+    async def follow_rollbacks(self, changed: ChangeSignal) -> None:
+        """Give tasks that have outlived a failed update their own files back, until cancelled."""
+        with subscribe_to_signals(changed) as woken:
+            while True:
+                woken.clear()
+                for task, mount in self._find_outdated_seeds():
+                    with log_and_suppress_errors("files_not_rolled_back"):
+                        woken.set()  # to check the result
+                        await asyncio.wait_for(self._deliver(task, mount), DELIVERY_TIMEOUT_S)
+                await asyncio.sleep(CLEANUP_PAUSE_S)
+                await woken.wait()
+
+    def _find_outdated_seeds(self) -> list[tuple[Task, Mount]]:
+        state, statuses, outdated = self._state(), self._node_loop().statuses(), []
+        for task in self._node_loop().local_tasks():
+            is_running = task.may_start and task.id in statuses and statuses[task.id].phase is Phase.RUNNING
+            for mount in (mount for mount in task.template.mounts if mount.seed_value and is_running):
+                ref, seed = task.volumes.get(mount.target), find_desired_seed(state, mount.seed)
+                delivery = state.volumes[ref.name].value.delivery if ref and ref.name in state.volumes else None
+                if seed and delivery and seed.id == mount.seed_value != delivery.value:
+                    outdated.append((task, mount))
+        return outdated
+
+    async def _deliver(self, task: Task, mount: Mount) -> None:
+        """Merge the desired version of a mount's seed into its volume, and have the result recorded."""
+        if not mount.seed_value:
+            return
+        async with self._locks.setdefault(task.volumes[mount.target].id, asyncio.Lock()):
+            volume = self._check_state(task)[1][mount.target]
+            if (seed := find_desired_seed(self._state(), mount.seed)) is None:
+                return
+            epoch, result = self._merged.pop(volume.id, (0, Delivery(value="")))
+            try:
+                if (epoch, result.value) != (volume.epoch, seed.id) or result.conflicts or result.held_back:
+                    result = await self._seeds.merge(task, volume, seed, _keep_owner)
+                self._merged[volume.id] = volume.epoch, result
+                if volume.delivery is None or volume.delivery.outcome != result.outcome:
+                    await self._leader.report_delivery(task.id, mount.target, result)
+            except SwarmletError as error:
+                raise self._unusable(volume, f"cannot deliver the files of its directory: {error}") from None
+
     async def _remove_volumes_except(self, names: Collection[str]) -> bool:
         with log_and_suppress_errors("disposable_volumes_not_removed"):
             await self._runtime.remove_disposable_volumes(names)
@@ -183,11 +234,9 @@ class VolumeMounter:
         """Create the copy or the host path of an unprovisioned volume, unless it exists."""
         try:
             if volume.volume_class in decisions.MANAGED_CLASSES:
-                seeded = next((mount for mount in mounts if mount.seed), None)
-                seed = await self._read_seed(task, seeded) if seeded else b""
-                await self._store.create(volume.ref, volume.volume_class, _as_stream(seed) if seed else None)
-                if seed:
-                    await self._runtime.chown_to_user(str(await self._store.mount_path(volume.ref)), template)
+                await self._store.create(volume.ref, volume.volume_class)
+                if seeded := next((mount for mount in mounts if mount.seed), None):
+                    await self._fill(task, template, volume, seeded)
             elif volume.path and not await self._exists(volume):
                 # A read-only mount has a volume only if another service writes the path.
                 source = mounts[0].model_copy(update={"source": volume.path, "read_only": False})
@@ -200,6 +249,17 @@ class VolumeMounter:
             raise self._unusable(volume, str(error)) from None
         log.info("volume_created", volume=volume.name, id=volume.id, task=task.id)
 
+    async def _fill(self, task: Task, template: TaskTemplate, volume: Volume, mount: Mount) -> None:
+        """Give the new volume of a relative directory its files. One that has no owner goes to the task's user."""
+
+        async def give_to_user(directory: Path) -> None:
+            await self._runtime.chown_to_user(str(directory), template)
+
+        if mount.seed_value and (seed := find_desired_seed(self._state(), mount.seed)):
+            self._merged[volume.id] = volume.epoch, await self._seeds.merge(task, volume, seed, give_to_user)
+        else:
+            await give_to_user(await self._store.mount_path(volume.ref))
+
     async def _exists(self, volume: Volume) -> bool:
         found = await self.host_paths.probe(volume.path)
         if found is PathState.UNKNOWN:
@@ -211,8 +271,8 @@ class VolumeMounter:
         return VolumeUnavailable(f"{place}: {cause}; see 'swarmlet volume inspect {volume.name}'")
 
 
-async def _as_stream(content: bytes) -> AsyncIterator[bytes]:
-    yield content
+async def _keep_owner(_directory: Path) -> None:
+    pass
 
 
 def _mounts_of(volume: Volume, template: TaskTemplate, volumes: Mapping[str, Volume]) -> list[Mount]:

@@ -15,7 +15,10 @@ from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import NodeId, TaskId, VolumeId
-from swarmlet.workloads.controllers.volumes.provisioning import build_provisioning, unregistered_targets
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction
+from swarmlet.model.volumes import Delivery
+from swarmlet.workloads.controllers.volumes.provisioning import build_delivery, build_provisioning, unregistered_targets
 
 PROVISION_RPC = "volumes.provision"
 TIMEOUT_S = 10.0
@@ -34,6 +37,8 @@ class ProvisioningRequest(FrozenModel):
     """The targets of the image's VOLUME instructions."""
     created: tuple[VolumeId, ...] = ()
     """The unprovisioned volumes whose copy or host path now exists on the node."""
+    delivered: tuple[str, Delivery] | None = None
+    """Instead of the above: the target of a volume whose seed the node has merged, and the result."""
 
 
 class ProvisioningRpc:
@@ -45,9 +50,14 @@ class ProvisioningRpc:
 
     async def report(self, task: TaskId, image_volumes: Iterable[str], created: Iterable[VolumeId]) -> None:
         """Have the leader take a task's next provisioning step, and wait until this node has applied the result."""
-        consensus = self._consensus
-        request = ProvisioningRequest(task=task, image_volumes=tuple(image_volumes), created=tuple(created))
-        body = request.model_dump_json().encode()
+        await self._call(ProvisioningRequest(task=task, image_volumes=tuple(image_volumes), created=tuple(created)))
+
+    async def report_delivery(self, task: TaskId, target: str, result: Delivery) -> None:
+        """Have the leader record a merge into one of a task's volumes, and wait until this node has applied that."""
+        await self._call(ProvisioningRequest(task=task, delivered=(target, result)))
+
+    async def _call(self, request: ProvisioningRequest) -> None:
+        consensus, body = self._consensus, request.model_dump_json().encode()
         await consensus.leader_calls.call(
             PROVISION_RPC, body, lambda: run_with_early_completion(self._serve(consensus.node_id, body)), TIMEOUT_S
         )
@@ -59,11 +69,17 @@ class ProvisioningRpc:
         except ValidationError:
             raise ProvisioningFailed("the provisioning request is malformed") from None
         for _ in range(ATTEMPTS_MAX):
-            state = self._consensus.replica.state
-            step = build_provisioning(state, caller, request.task, time.time(), request.image_volumes)
-            task = state.tasks[request.task].value
-            pending = {ref.id for ref in task.volumes.values() if not state.volumes[ref.name].value.is_provisioned}
-            is_due = unregistered_targets(state, task, request.image_volumes) or pending <= set(request.created)
-            if not (step.operations and is_due) or (await self._consensus.submit(step)).succeeded:
+            step = _build_step(self._consensus.replica.state, caller, request)
+            if step is None or (await self._consensus.submit(step)).succeeded:
                 return b""
         raise ProvisioningFailed(f"the volumes of task {request.task} keep changing")
+
+
+def _build_step(state: ClusterState, caller: NodeId, request: ProvisioningRequest) -> Transaction | None:
+    if request.delivered:
+        return build_delivery(state, caller, request.task, *request.delivered)
+    step = build_provisioning(state, caller, request.task, time.time(), request.image_volumes)
+    task = state.tasks[request.task].value
+    pending = {ref.id for ref in task.volumes.values() if not state.volumes[ref.name].value.is_provisioned}
+    is_due = unregistered_targets(state, task, request.image_volumes) or pending <= set(request.created)
+    return step if step.operations and is_due else None

@@ -1,6 +1,7 @@
 """Store tasks' secrets and configs as files on a tmpfs. They survive an agent restart but not a reboot.
 
 - Files are at `FOLDER/TASK/files/TARGET`. `FOLDER/TASK/versions` lists their versions and is written last.
+- A relative path is on disk (`node.bundle_cache`). The task has a link to it, `FOLDER/TASK/VALUE`.
 - Nothing is written without a tmpfs.
 - For containers, only the agent's user can enter FOLDER, and each file has its in-container owner and mode. For plain
   processes, which open the host path themselves, each file is accessible only to the task's user.
@@ -11,20 +12,21 @@ The calls are short and involve no disk I/O, so they run on the event loop.
 
 import json
 import os
+import shutil
 import stat
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from posixpath import normpath
 
 from swarmlet._util.trees import remove_tree
-from swarmlet.model.bundles import BundleEntry, InvalidBundle, unpack_bundle
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.service.container import FileMount
-from swarmlet.model.spec import FILE_NAME_PATTERN, TaskTemplate
 from swarmlet.node.runtime.interface import ContainerFailed
 from swarmlet.node.runtime.lease_files import TaskDirectories, replace_file
 from swarmlet.node.runtime.process.command import resolve_uid_gid
 
+TMPFS_RESERVE_BYTES = 16 << 20
+"""Podman and the host's own services need the same tmpfs."""
 MOUNTS = Path("/proc/self/mounts")
 SHARED_MEMORY = Path("/dev/shm")  # nosec B108 # `_ensure_directory` takes no folder that somebody else has made
 
@@ -52,7 +54,11 @@ def is_on_tmpfs(path: Path) -> bool:
 
 def secret_file_path(folder: Path, file: FileMount) -> Path:
     """Return the host path of a mounted file within `folder`."""
-    return folder / normpath("/" + file.target).lstrip("/")
+    return folder.parent / file.value if file.path else _path_of_target(folder, file.target)
+
+
+def _path_of_target(folder: Path, target: str) -> Path:
+    return folder / normpath("/" + target).lstrip("/")
 
 
 class SecretFiles(TaskDirectories):
@@ -82,13 +88,12 @@ class SecretFiles(TaskDirectories):
         replace_file(self.directory_for(task) / "versions", json.dumps(versions).encode(), 0o600)
 
     def write(self, task: TaskId, user: str, file: FileMount, content: bytes) -> None:
-        """Write one file or directory in place. Raises `OSError`, or `ContainerFailed` if it cannot be written here."""
-        if file.is_directory:
-            self._write_directory(task, user, file, content)
-            return
+        """Write one file in place. Raises `OSError`, or `ContainerFailed` if it cannot be written here."""
         owner, mode = self._owner_and_mode(user, file)
         path = secret_file_path(self.files_dir_for(task), file)
         self._ensure_directory(path.parent)
+        if not path.exists() and shutil.disk_usage(path.parent).free < TMPFS_RESERVE_BYTES:
+            raise OSError(f"{self._folder.parent} is nearly full")
         if path.exists() and os.geteuid() != 0:
             path.chmod(mode | stat.S_IWUSR)
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
@@ -99,41 +104,29 @@ class SecretFiles(TaskDirectories):
                 os.fchown(fd, *owner)
             os.fchmod(fd, mode)
 
-    def create_mount_points(self, task: TaskId, template: TaskTemplate) -> None:
-        """Create the directories on which volumes are mounted inside a read-only configuration directory."""
-        directories = tuple(f"{file.target}/" for file in template.files if file.is_directory)
-        for mount in template.mounts:
-            if mount.target.startswith(directories) and not FILE_NAME_PATTERN.search(mount.target):
-                self._ensure_directory(self.files_dir_for(task) / normpath("/" + mount.target).lstrip("/"))
+    def link_bundles(self, task: TaskId, sources: Iterable[tuple[FileMount, Path]]) -> None:
+        """Link a task to its unpacked relative paths, after its other files have been written. Raises like `write`."""
+        folder = self.files_dir_for(task)
+        self._ensure_directory(folder)
+        # Inner mounts come first, so that nothing is created through a link.
+        for file, source in sorted(sources, key=lambda pair: len(pair[0].target), reverse=True):
+            link = _path_of_target(folder, file.target) if self._for_processes else secret_file_path(folder, file)
+            self._ensure_directory(link.parent)
+            if link.is_symlink():
+                continue
+            if link.exists():
+                raise ContainerFailed(f"the process runtime cannot mount anything inside {file.target}")
+            link.symlink_to(source)
 
     def remove(self, task: TaskId) -> None:
         """Delete a task's files, if it has any."""
         if task and self._is_own():
             remove_tree(self.directory_for(task))
 
-    def _write_directory(self, task: TaskId, user: str, directory: FileMount, archive: bytes) -> None:
-        try:
-            entries = unpack_bundle(archive)
-        except InvalidBundle as error:
-            raise ContainerFailed(f"cannot unpack {directory.target}: {error}; deploy the stack again") from None
-        for entry in (BundleEntry("", None, directory.mode, directory.uid, directory.gid), *entries):
-            access = {"mode": entry.mode, "uid": entry.uid, "gid": entry.gid}
-            file = directory.model_copy(
-                update={"target": f"{directory.target}/{entry.path}", "is_directory": False, **access}
-            )
-            if entry.content is not None:
-                self.write(task, user, file, entry.content)
-                continue
-            path, (owner, mode) = secret_file_path(self.files_dir_for(task), file), self._owner_and_mode(user, file)
-            self._ensure_directory(path)
-            if owner is not None and not self._for_processes:  # a plain process could plant links in its directory
-                os.chown(path, *owner)
-            path.chmod(0o755 if self._for_processes else mode | stat.S_IRWXU)
-
     def _owner_and_mode(self, user: str, file: FileMount) -> tuple[tuple[int, int] | None, int]:
         if self._for_processes:
             return resolve_uid_gid(user), stat.S_IRUSR | file.mode & stat.S_IXUSR
-        if os.geteuid() != 0 and (file.uid, file.gid) != (0, 0) and not file.path:
+        if os.geteuid() != 0 and (file.uid, file.gid) != (0, 0):
             raise ContainerFailed(
                 f"only an agent running as root can set the owner of {file.target}: remove uid and gid"
             )

@@ -112,6 +112,8 @@ def build_success(
     transaction = build_step(state, operation, OperationStep.DONE, now)
     for volume in volumes_of(state, operation):
         changes = _find_changes(state, operation, volume) if operation.kind in EPOCH_CHANGING_KINDS else {}
+        if operation.kind is OperationKind.RESTORE:
+            changes["delivery"] = None  # the files that the restored data lacks were not deleted by a service
         if losses and volume.name in losses:
             changes["last_loss"] = losses[volume.name]
         transaction = transaction.merge(state.volumes[volume.name].build_update(operation="", **changes))

@@ -4,7 +4,7 @@ The store knows nothing of the cluster. Its callers decide what should happen, a
 marker on disk. Every method can be cancelled or killed at any point and then repeated. Data is deleted only by
 the `delete` and `discard` methods. All methods raise `StorageError`.
 
-    first mount     create, mount_path
+    first mount     create, merge, mount_path
     move            target: begin_incoming, receive (each pass), activate
                     source: send, seal, send(is_final=True), then discard_stale_data, or unseal on failure
     restore         begin_incoming, then import_tar, copy_to_incoming, run_restic or finish_incoming, then activate
@@ -15,12 +15,14 @@ Transfers take an accepted `Channel`. Either side may be the RPC handler; the ot
 """
 
 import asyncio
+import json
 import shutil
 import time
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 from weakref import WeakValueDictionary
 
 from swarmlet._util.channel import Channel
@@ -30,6 +32,7 @@ from swarmlet.volumes.storage import archive
 from swarmlet.volumes.storage.copies import CREATE, Copy, Incoming
 from swarmlet.volumes.storage.disk import Disk, new_tree
 from swarmlet.volumes.storage.errors import CopyMismatch, CopyMissing, StorageError
+from swarmlet.volumes.storage.helper.merge import Step
 from swarmlet.volumes.storage.jobs import JOB_TIMEOUT_S, HelperClient, Job
 from swarmlet.volumes.storage.link import STALL_TIMEOUT_S, connect, open_link
 from swarmlet.volumes.storage.marker import Marker, Tree, TreeKind
@@ -103,8 +106,8 @@ class VolumeStore:
         space = await self._disk.call(shutil.disk_usage, path)
         return Usage(int(used), space.free, space.total)
 
-    async def create(self, ref: VolumeRef, volume_class: VolumeClass, seed: AsyncIterable[bytes] | None = None) -> None:
-        """Create the primary copy of an unprovisioned volume, empty or from a tar stream. An existing one is kept."""
+    async def create(self, ref: VolumeRef, volume_class: VolumeClass) -> None:
+        """Create the empty primary copy of an unprovisioned volume. An existing one is kept."""
         async with self._lock(ref.id, CREATE):
             marker = await self._disk.read(ref.id)
             if marker.is_primary_at(ref.epoch):
@@ -112,8 +115,6 @@ class VolumeStore:
             if marker.epoch:
                 raise marker.mismatch(ref)
             await self.begin_incoming(ref, volume_class, CREATE)
-            if seed is not None:
-                await self.import_tar(ref.id, CREATE, seed)
             await self.finish_incoming(ref.id, CREATE)
             await self.activate(ref, CREATE)
 
@@ -128,6 +129,25 @@ class VolumeStore:
         """
         return await self._disk.require_files(ref.id, (await self._disk.read(ref.id)).require_data(ref))
 
+    async def merge(
+        self, ref: VolumeRef, steps: Sequence[Step], deletions_max: int, contents: AsyncIterable[bytes]
+    ) -> dict[str, Any]:
+        """Apply a deploy's changes to the primary copy, and return the result of `Merge.run`."""
+        plan = await asyncio.to_thread(json.dumps, steps)
+        async with self._lock(ref.id, TreeKind.DATA):
+            tree = self._disk.locate(ref.id, (await self._disk.read(ref.id)).require_data(ref))
+            async with self._helper.start("merge", tree=tree, deletions_max=deletions_max) as job:
+                await job.write(f"{plan}\n".encode())
+                async for content in contents:
+                    if not await job.write(content):  # it has all that it needs
+                        break
+                job.close_input()
+                output = b""
+                while chunk := await job.read():
+                    output += chunk
+                await job.wait()
+        return dict(json.loads(output))
+
     async def seal(self, ref: VolumeRef) -> None:
         """Demote a primary copy of this or an earlier epoch to stale, so that it is not mounted again."""
 
@@ -135,7 +155,8 @@ class VolumeStore:
             is_affected = marker.role is CopyRole.PRIMARY and marker.epoch <= ref.epoch
             return marker.changed(role=CopyRole.STALE) if is_affected else marker
 
-        await self._disk.update(ref.id, demote)
+        async with self._lock(ref.id, TreeKind.DATA):  # waits for a merge
+            await self._disk.update(ref.id, demote)
 
     async def unseal(self, ref: VolumeRef) -> None:
         """Make a sealed copy the primary again, after an operation has failed and left the epoch unchanged."""

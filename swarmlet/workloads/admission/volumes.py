@@ -21,6 +21,7 @@ from swarmlet.workloads.admission.change import AdmissionReview, DesiredChange
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
 
 MODE_KEY = "x-swarmlet.volume_mode"
+TARGET_DEPTH_MAX, TARGET_BYTES_MAX = 64, 1024
 
 
 def complete_mounts(review: AdmissionReview) -> DesiredChange:
@@ -69,6 +70,20 @@ def find_volumes_named(state: ClusterState, source: str) -> list[Volume]:
     return [stored.value for name, stored in state.volumes.items() if pattern.fullmatch(name)]
 
 
+def check_mount_targets(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
+    """Reject mount points that are too deep or too long. A node creates the directories that lead to them."""
+    for id_, spec in review.change.services.items():
+        targets = {mount.target: f"volumes.{mount.target}" for mount in spec.template.mounts}
+        targets |= {
+            file.target: f"volumes.{file.target}" if file.path else f"{file.kind}s" for file in spec.template.files
+        }
+        for target, key in targets.items():
+            if target.count("/") > TARGET_DEPTH_MAX or len(target.encode()) > TARGET_BYTES_MAX:
+                limits = f"{TARGET_DEPTH_MAX} directories deep or {TARGET_BYTES_MAX:,} bytes long"
+                message = f"'{id_}' mounts {quote_for_message(target)}, which is more than {limits}: shorten it"
+                yield AdmissionRefusal("mount-target", SERVICES + id_, message, key=key)
+
+
 def check_volume_mode(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject several writers of one volume without an explicit `volume_mode`, and modes that cannot work."""
     for id_, spec in _services_to_check(review):
@@ -94,9 +109,10 @@ def _describe_mode_problem(spec: ServiceSpec, mount: Mount) -> str:
     shared = "'x-swarmlet: {volume_mode: shared}'"
     if mount.is_shared:
         return f"would have {tasks} writing to {what}: if the application allows that, write {shared}"
+    read_only = "':ro' if they only read it, " if mount.seed else ""
     return (
-        f"would have {tasks} writing to {what}: write {shared} if they can safely use the same files, on one node, or "
-        "'x-swarmlet: {volume_mode: per-replica}' to give each its own; then deploy"
+        f"would have {tasks} writing to {what}: write {read_only}{shared} if they can safely use the same files, "
+        "on one node, or 'x-swarmlet: {volume_mode: per-replica}' to give each its own; then deploy"
     )
 
 
@@ -241,5 +257,5 @@ def _services_to_check(review: AdmissionReview) -> Iterator[tuple[ServiceId, Ser
             yield id_, spec
 
 
-SELF_CONTAINED_RULES = (check_volume_mode, check_volume_declarations, check_volume_leases)
+SELF_CONTAINED_RULES = (check_mount_targets, check_volume_mode, check_volume_declarations, check_volume_leases)
 """The rules that do not depend on which volumes exist."""

@@ -5,6 +5,7 @@ A reader raises `ComposeError` at the first problem in a value. Code that parses
 before errors in the files it refers to.
 """
 
+import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
@@ -13,7 +14,7 @@ from ipaddress import IPv4Network
 from typing import TypeVar
 
 from swarmlet.errors import SwarmletError, escape_unprintable, quote_for_message
-from swarmlet.model.bundles import Bundle, PathKind
+from swarmlet.model.bundles import Bundle, BundleRequest, PathKind
 from swarmlet.model.volumes import VolumeOptions
 from swarmlet.workloads.compose.yaml_nodes import MappingEntry, Node, SourceLocation
 
@@ -215,7 +216,7 @@ class ComposeInputs:
     paths: Mapping[str, PathKind] = field(default_factory=dict)
     """What is at each relative path that a service mounts."""
     bundles: Mapping[str, Bundle] = field(default_factory=dict, repr=False)
-    """The contents of those paths, by `BundleRequest.key`."""
+    """The descriptions of those paths, by `BundleRequest.key`."""
     profiles: frozenset[str] = frozenset()
     """The active Compose profiles."""
     folder: str = ""
@@ -275,12 +276,23 @@ class RelativeMount:
 
 
 @dataclass(frozen=True, slots=True)
-class Seed:
-    """The initial content of the volume for a relative data directory."""
+class RelativePath:
+    """A relative path that a stack mounts, and what the client has found there."""
 
-    content_base64: str = field(repr=False)
-    problem: str
-    """Why the content was not sent, and what to do. It is an error only if the volume does not exist yet."""
+    request: BundleRequest
+    kind: PathKind
+    bundle: Bundle
+    volume: str
+    """The name of its volume. It has none unless `request.is_seed`, but may have had one before."""
+    is_guessed: bool
+    """No mount says `:rw`, and not all say `:ro`, so what the client has found decides whether it is a volume."""
+    service: str
+    target: str
+    """Its first mount, for messages."""
+
+    def format_import_command(self, stack: str) -> str:
+        """Return the command that fills the volume of a directory that a deploy cannot send."""
+        return f"swarmlet volume import {self.volume} {shlex.quote(self.request.path)} --stack {stack}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,8 +327,8 @@ class ParseContext:
     secret_sources: dict[str, SecretSource] = field(default_factory=dict)
     """Where the client finds each secret that is not external. Filled during parsing."""
     relative_mounts: list[RelativeMount] = field(default_factory=list)
-    seeds: dict[str, Seed] = field(default_factory=dict)
-    """By `Mount.seed`. Filled during parsing, like `relative_mounts`."""
+    relative_paths: dict[str, RelativePath] = field(default_factory=dict)
+    """By the name of the bundle's config. Filled during parsing, like `relative_mounts`."""
 
     def warn(self, node: Node | MappingEntry, message: str) -> None:
         """Record a warning at a YAML node."""

@@ -28,7 +28,7 @@ from swarmlet.workloads.compose.parse_context import (
     ParseContext,
     ParseDiagnostics,
     RelativeMount,
-    Seed,
+    RelativePath,
     compose_error_at,
 )
 from swarmlet.workloads.compose.scalars import expect_mapping
@@ -70,8 +70,8 @@ class ParsedStack:
     encryptable_contents: Mapping[str, str] = field(default_factory=dict, repr=False)
     """Contents that the client may encrypt because peers need not read them, in base64 by secret id."""
     relative_mounts: Sequence[RelativeMount] = ()
-    seeds: Mapping[str, Seed] = field(default_factory=dict)
-    """The initial contents of the volumes for relative data directories, by `Mount.seed`."""
+    relative_paths: Mapping[str, RelativePath] = field(default_factory=dict)
+    """By the name of the bundle's config, which is in `Mount.seed` or `FileMount.source`."""
     builds: Mapping[str, BuildSpec] = field(default_factory=dict)
     """The images to build, by service."""
     tree: Node | None = field(default=None, repr=False)
@@ -167,7 +167,7 @@ def _parse(name: str, given: ComposeInputs, deploying: bool) -> ParsedStack:
         written,
         reading.encryptable_contents,
         reading.relative_mounts,
-        reading.seeds,
+        reading.relative_paths,
         builds,
         tree,
         assembly.substituted,

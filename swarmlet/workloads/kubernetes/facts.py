@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct, field
 
-from swarmlet.model.bundles import BundleEntry
+from swarmlet.model.bundles import Listing
 from swarmlet.model.spec import HealthCheck, ServiceSpec
 from swarmlet.model.volumes import Volume
 
@@ -44,7 +44,7 @@ class ClusterFacts(Struct, frozen=True):
     volumes: Mapping[str, Volume] = field(default_factory=dict)
     """The existing volumes that the stack owns or mounts."""
     used_bytes: Mapping[str, int] = field(default_factory=dict)
-    directories: Mapping[str, list[BundleEntry]] = field(default_factory=dict)
-    """The entries of mounted directories, by `FileMount.value`."""
+    bundles: Mapping[str, tuple[Listing, Mapping[str, bytes]]] = field(default_factory=dict)
+    """The listings of relative paths by `FileMount.value`; or by `source`, with the contents, if never deployed."""
     superseded_values: frozenset[str] = frozenset()
     """The mounted values that are no longer the current ones of their secrets or configs."""

@@ -27,7 +27,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import Liveness
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretValue
 from swarmlet.model.state import ClusterState
-from swarmlet.workloads.secrets.seeds import find_seed_value
+from swarmlet.workloads.secrets.seeds import list_bundle_versions
 from swarmlet.workloads.secrets.templates import decrypt_template_field
 
 VALUE_KEYS_METHOD = "secrets.value_keys"
@@ -163,8 +163,10 @@ class TaskKeyProvider:
     def _value_keys(self, node: NodeId, task_id: str) -> dict[str, bytes]:
         state = self._calls.state
         values = authorized_secret_values(state, node, TaskId(task_id))
-        seeds = (find_seed_value(state, mount) for mount in state.tasks[TaskId(task_id)].value.template.mounts)
-        return {value.id: self._vault.decrypt(state, value.value_key) for value in (*values, *filter(None, seeds))}
+        for seed in {mount.seed for mount in state.tasks[TaskId(task_id)].value.template.mounts if mount.seed}:
+            versions = list_bundle_versions(state, seed).values()  # a merge compares with all of them
+            values += [value for value in versions if not self._vault.is_data_key_missing(state, value.value_key)]
+        return {value.id: self._vault.decrypt(state, value.value_key) for value in values}
 
     def _decrypt_field(self, field: SensitiveField, node: NodeId, task_id: str) -> FieldValue:
         task = _own_task(self._calls.state, node, TaskId(task_id))

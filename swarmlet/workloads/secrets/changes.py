@@ -2,7 +2,7 @@
 
 - A template refers to a value by id, so a new value is a new revision with a normal rollout and rollback.
 - An identical value that is still stored is reused, so redeploying the same files changes nothing.
-- No value is decrypted here.
+- No value is decrypted here, except for the index of a bundle.
 """
 
 import secrets
@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
-from swarmlet.model.objects import Service
+from swarmlet.model.bundles import BUNDLE_NAME_MARK, BundleIndex
+from swarmlet.model.objects import SERVICES, Service
 from swarmlet.model.secrets import (
     SECRET_VALUES,
     SECRETS,
@@ -30,6 +31,8 @@ from swarmlet.workloads.admission.refusals import RefusalKind, format_name_list
 from swarmlet.workloads.controllers.stacks.commands import build_secret_rollout
 
 ID_BYTES = 12
+TASK_FILES_BYTES_MAX = 8 << 20
+"""Nodes keep configs and secrets in memory, once for each mount of each task."""
 NOTHING = Transaction((), ())
 
 
@@ -65,13 +68,17 @@ class SecretWrites:
         if id_ is None:
             id_ = secrets.token_hex(ID_BYTES)
             self.write_version(secret, id_, envelope)
+        return self.select(secret, id_)
+
+    def select(self, secret: Secret, id_: str) -> str:
+        """Make a stored or pending value the secret's current one, and return its id."""
         self._secrets[secret.id] = self.track_secret(secret).model_copy(update={"current": id_})
         return id_
 
     def write_version(self, secret: Secret, id_: str, envelope: SecretEnvelope, signal: int = 0) -> None:
         """Store the envelope under `id_` as the secret's next version, encrypting its key with the data key."""
         _, seal = self._encryption = self._encryption or self._vault.prepare_encryption(self._state)
-        secret = self.track_secret(secret)
+        secret, is_bundle = self.track_secret(secret), BUNDLE_NAME_MARK in secret.name
         value = SecretValue(
             id=id_,
             secret=secret.id,
@@ -80,6 +87,7 @@ class SecretWrites:
             text=envelope.text,
             value_key=seal(envelope.value_key),
             signal=signal,
+            bundle=BundleIndex.model_validate_json(envelope.decrypt()).reference if is_bundle else None,
         )
         self._values.append((value, envelope))
         self._secrets[secret.id] = secret.model_copy(update={"versions": value.version})
@@ -104,19 +112,33 @@ def encrypt_stack_files(
     """Store the stack's secret and config contents encrypted, and return its spec with references to them.
 
     `sent` holds the values that arrived encrypted, by secret id. An unavailable external secret gets no reference, and
-    admission rejects it.
+    admission rejects it. Relative paths are left alone.
+
+    Raises:
+        Refused: If the files of a task would take too much of its node's memory.
     """
 
-    def sealed(file: FileMount) -> FileMount:
+    def encrypt(file: FileMount) -> tuple[FileMount, int]:
+        """Return the file with its reference, and its size in base64."""
+        if file.path:
+            return file, 0
         if file.is_external:
             stored = state.tables[SECRETS].objects.get(file.secret_id)
-            return (
-                file.with_secret_reference(file.source, writes.track_secret(stored.value).current) if stored else file
-            )
+            if stored is None:
+                return file, 0
+            value = state.tables[SECRET_VALUES].objects[writes.track_secret(stored.value).current].value
+            return file.with_secret_reference(file.source, value.id), len(value.text)
         envelope = sent.get(file.secret_id) or SecretEnvelope.encrypt(file.content)
-        return file.with_secret_reference(file.source, writes.set(Secret(kind=file.kind, name=file.source), envelope))
+        id_ = writes.set(Secret(kind=file.kind, name=file.source), envelope)
+        return file.with_secret_reference(file.source, id_), len(envelope.text)
 
-    services = {name: each.with_files(map(sealed, each.template.files)) for name, each in spec.services.items()}
+    services = {}
+    for name, service in spec.services.items():
+        encrypted = [encrypt(file) for file in service.template.files]
+        if sum(length for _, length in encrypted) * 3 // 4 > TASK_FILES_BYTES_MAX:
+            message = f"its configs and secrets exceed {TASK_FILES_BYTES_MAX >> 20} MiB together: mount a directory"
+            raise Refused(AdmissionRefusal("task-files", f"{SERVICES}{spec.name}.{name}", message, key="configs"))
+        services[name] = service.with_files(file for file, _ in encrypted)
     return spec.model_copy(update={"services": services})
 
 

@@ -2,7 +2,7 @@
 
 - Any key holder wraps the data key for a voter that lacks it, since that voter may be the leader.
 - A value is kept while the template of a service, task or stored revision refers to it. An external secret also keeps
-  its current value, and so does a volume's seed while it is needed (see `seeds`).
+  its current value, and a volume keeps the seed that it has received last (see `seeds`).
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from swarmlet.model.objects import TEMPLATES
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, secret_owner_stack
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.secrets.seeds import seeds_to_keep
+from swarmlet.workloads.secrets.seeds import find_seeds_in_use
 
 REST_S, STEP_S = 1.0, 0.02
 """The pause between checks, and the shorter pause after a successful write."""
@@ -88,7 +88,7 @@ def collect_unused_secrets(state: ClusterState) -> Transaction | None:
 
 def _unused(state: ClusterState) -> Iterator[Transaction]:
     used = {file.value for each in state.tables[TEMPLATES].objects.values() for file in each.value.files}
-    seeds = seeds_to_keep(state)
+    used |= find_seeds_in_use(state)
     for id_, stored in state.tables[SECRETS].objects.items():
         values = state.tables[SECRET_VALUES].by["secret"].get(id_, {})
         unused = [
@@ -96,5 +96,5 @@ def _unused(state: ClusterState) -> Iterator[Transaction]:
         ]
         if unused:
             yield reduce(Transaction.merge, unused[:VALUES_AT_ONCE], stored.build_update())
-        elif secret_owner_stack(stored.value.name) and used.isdisjoint(values) and stored.value.name not in seeds:
+        elif secret_owner_stack(stored.value.name) and used.isdisjoint(values):
             yield reduce(Transaction.merge, (each.build_delete() for each in values.values()), stored.build_delete())

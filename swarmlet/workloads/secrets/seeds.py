@@ -1,44 +1,38 @@
-"""Seeds: the initial content of volumes that stand for a Compose project's relative data directories.
+"""Seeds: the bundles that deploys deliver into the volumes of a Compose project's relative directories.
 
-A seed is stored like a config of its stack, under the name in `Mount.seed`. Its value is a gzipped tar archive, or
-empty for a directory without files. A deploy stores it, and it is kept only while a volume may still be created from
-it. A missing seed is an error, never an empty volume.
+A seed is stored like a config of its stack, under the name in `Mount.seed`. A version is kept while a template refers
+to it, or while it is the last one that its volume has received.
 """
-
-from collections.abc import Iterable
 
 from swarmlet.model.objects import TEMPLATES
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, SecretKind, SecretValue, secret_id
-from swarmlet.model.spec import Mount, ServiceMode, ServiceSpec, VolumeMode
 from swarmlet.model.state import ClusterState
 
 
-def find_seed_value(state: ClusterState, mount: Mount) -> SecretValue | None:
-    """Return the encrypted seed of a mount, or None if it has none or the seed is no longer stored."""
-    secret = state.tables[SECRETS].objects.get(secret_id(SecretKind.CONFIG, mount.seed))
-    value = state.tables[SECRET_VALUES].objects.get(secret.value.current) if secret else None
-    return value.value if value else None
+def list_bundle_versions(state: ClusterState, name: str) -> dict[str, SecretValue]:
+    """Return the stored versions of a bundle by id."""
+    values = state.tables[SECRET_VALUES].by["secret"].get(secret_id(SecretKind.CONFIG, name), {})
+    return {id_: stored.value for id_, stored in values.items()}
 
 
-def is_unseeded(state: ClusterState, mount: Mount) -> bool:
-    """Return whether a mount has a seed and its volume has not been created yet."""
-    stored = state.volumes.get(mount.source)
-    return mount.seed != "" and (stored is None or not stored.value.is_provisioned)
+def find_desired_seed(state: ClusterState, name: str) -> SecretValue | None:
+    """Return the version of a seed that its volume should have, or None if nothing was ever sent.
+
+    That is the last one deployed, unless a service that mounts it has been rolled back. The services share one
+    directory, so the answer must not depend on which of them starts next.
+    """
+    secret = state.tables[SECRETS].objects.get(secret_id(SecretKind.CONFIG, name))
+    if secret is None:
+        return None
+    versions = list_bundle_versions(state, name)
+    mounts = (mount for stored in state.services.values() for mount in stored.value.spec.template.mounts)
+    rolled_back = {mount.seed_value for mount in mounts if mount.seed == name} - {secret.value.current}
+    candidates = [versions[id_] for id_ in rolled_back if id_ in versions]
+    return max(candidates, key=lambda value: value.version, default=versions.get(secret.value.current))
 
 
-def seeds_needed_by(state: ClusterState, specs: Iterable[ServiceSpec]) -> set[str]:
-    """Return the seeds from which the services may still create a volume, now or for a later replica or node."""
-    return {
-        mount.seed
-        for spec in specs
-        for mount in spec.template.mounts
-        if mount.seed
-        and (is_unseeded(state, mount) or spec.volume_mode is VolumeMode.PER_REPLICA or spec.mode is ServiceMode.GLOBAL)
-    }
-
-
-def seeds_to_keep(state: ClusterState) -> set[str]:
-    """Return the seeds that a service, a task or a rollback may still need."""
+def find_seeds_in_use(state: ClusterState) -> set[str]:
+    """Return the ids of the versions that a service, a task, a rollback or a volume's next merge may need."""
     mounts = (mount for template in state.tables[TEMPLATES].objects.values() for mount in template.value.mounts)
-    of_revisions = {mount.seed for mount in mounts if is_unseeded(state, mount)}
-    return of_revisions | seeds_needed_by(state, (service.value.spec for service in state.services.values()))
+    deliveries = (stored.value.delivery for stored in state.volumes.values())
+    return {mount.seed_value for mount in mounts} | {delivery.value for delivery in deliveries if delivery}

@@ -1,13 +1,11 @@
 """Tests for mounting volumes on a node: real consensus, a real volume store and node loop, and the fake runtime."""
 
 import asyncio
-import io
 import shutil
-import tarfile
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -27,6 +25,7 @@ from swarmlet.model.volumes import OperationKind, OperationStep, Volume, VolumeO
 from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.mounts.mounter import VolumeMounter
 from swarmlet.node.mounts.provisioning import ProvisioningRpc
+from swarmlet.node.mounts.seeds import SeedMerger
 from swarmlet.node.runtime.interface import ContainerSpec
 from swarmlet.node.settings import NodeSettings
 from swarmlet.volumes.storage.store import VolumeStore
@@ -95,13 +94,6 @@ class Host:
         return self.loop.statuses()[task.id]
 
 
-async def read_seed(_task: Task, mount: Mount) -> bytes:
-    archive = io.BytesIO()
-    with tarfile.open(fileobj=archive, mode="w:gz") as tar:
-        tar.addfile(tarfile.TarInfo(mount.seed))
-    return archive.getvalue()
-
-
 @pytest.fixture
 async def host(tmp_path: Path) -> AsyncIterator[Host]:
     async with running_nodes(tmp_path, 2) as cluster:
@@ -114,7 +106,8 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
             VolumeStore(tmp_path / "volumes"),
             node.consensus.replica,
         )
-        mounter = VolumeMounter("alpha", lambda: replica.state, lambda: loop, store, runtime, rpc, read_seed)
+        seeds = cast("SeedMerger", None)  # tests/api/resources/test_project_paths.py sends files
+        mounter = VolumeMounter("alpha", lambda: replica.state, lambda: loop, store, runtime, rpc, seeds)
         loop = NodeReconciler(node.id, "alpha", runtime, lambda *_: None, settings=SETTINGS, volumes=mounter)
 
         async def follow_assignments() -> None:
@@ -142,14 +135,14 @@ async def test_first_mount_provisions_named_volumes_and_those_of_the_image(host:
     assert [stored.value.is_provisioned for stored in host.state.volumes.values()] == [True, True]
 
 
-async def test_seed_fills_a_new_volume_once(host: Host) -> None:
-    first = await host.assign("t1", DATA.model_copy(update={"seed": "first"}))
+async def test_volume_of_a_missing_directory_goes_to_its_first_user(host: Host) -> None:
+    seeded = DATA.model_copy(update={"seed": "shop:path~data"})
+    first = await host.assign("t1", seeded)
     directory = (await host.until_running(first)).volume_dirs["/data"]
     await host.write(stopped(first))
 
-    await host.until_running(await host.assign("t2", DATA.model_copy(update={"seed": "second"})))
+    await host.until_running(await host.assign("t2", seeded))
 
-    assert [path.name for path in await asyncio.to_thread(lambda: list(Path(directory).iterdir()))] == ["first"]
     assert host.runtime.calls.count(("chown_to_user", directory)) == 1
 
 

@@ -130,6 +130,36 @@ async def test_shared_empty_volume_stays_with_its_first_user_until_an_image_has_
     assert await run(podman, reader) == ["image", "touch: /data/x: Read-only file system"]
 
 
+async def test_owner_and_mode_that_a_program_gave_an_empty_volume_are_kept(
+    podman: RuntimeHarness, image: str, directory: Path
+) -> None:
+    await run(podman, with_volume(podman, "chown 1000:1000 /absent; chmod 770 /absent", directory, "/absent"))
+
+    await run(podman, with_volume(podman, "true", directory, "/empty", image=image))
+
+    assert ownership(directory) == (1000, 1000, 0o770)
+
+
+async def test_reader_does_not_take_an_empty_volume_from_its_writer(
+    podman: RuntimeHarness, image: str, directory: Path
+) -> None:
+    await run(podman, with_volume(podman, "true", directory, "/absent", user="nobody"))
+    await run(podman, with_volume(podman, "true", directory, "/empty", is_read_only=True, image=image))
+    assert ownership(directory)[0] == NOBODY
+
+    await run(podman, with_volume(podman, "true", directory, "/data", image=image))
+    assert ownership(directory) == (70, 71, 0o750)
+
+
+async def test_volume_of_a_relative_directory_gets_nothing_from_the_image(
+    podman: RuntimeHarness, image: str, directory: Path
+) -> None:
+    mount = Mount(kind=MountKind.VOLUME, source="shop_data", target="/data", seed="shop:path~data")
+    spec = replace(a_spec(podman, "ls -A /data", mounts=(mount,), image=image), volume_dirs={"/data": str(directory)})
+
+    assert (await run(podman, spec), ownership(directory)) == ([], (0, 0, 0o755))
+
+
 async def test_image_volume_inside_a_named_volume_has_its_own_directory(
     podman: RuntimeHarness, directory: Path, tmp_path: Path
 ) -> None:

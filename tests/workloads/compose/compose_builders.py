@@ -28,7 +28,7 @@ def a_project_without_content() -> dict[str, Any]:
     def kind(path: str) -> PathKind:
         return PathKind.FILE if FILE_NAME_PATTERN.search(path) else PathKind.EMPTY_DIRECTORY
 
-    return {"paths": CachingLookup(kind), "bundles": CachingLookup(lambda _: Bundle())}
+    return {"paths": CachingLookup(kind), "bundles": CachingLookup(lambda _: Bundle(fingerprint="0" * 64))}
 
 
 def compose_inputs(

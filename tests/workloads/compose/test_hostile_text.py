@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from swarmlet.workloads.admission.offline import check_offline
 from tests.workloads.compose.compose_builders import a_file, parse, parse_error
 
 REST = """
@@ -57,4 +58,6 @@ def test_t9_11_addresses_are_normalized_and_ipv6_zone_injection_is_rejected() ->
 
 
 def test_t6_10_deeply_nested_config_target_is_rejected() -> None:
-    assert "folders deep" in str(parse_error(a_file(f"configs: [{{source: greeting, target: {'/a' * 1500}}}]", REST)))
+    parsed = parse(a_file(f"configs: [{{source: greeting, target: {'/a' * 1500}}}]", REST))
+
+    assert [refusal.rule for refusal in check_offline(parsed.spec, applies_policy=False)] == ["mount-target"]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from docsite.compose import with_current_tables
-from swarmlet.model.bundles import BUNDLE_ARCHIVE_BYTES_MAX, BUNDLE_BYTES_MAX, BUNDLE_ENTRIES_MAX
+from swarmlet.model.bundles import BUNDLE_BYTES_MAX, BUNDLE_DEPTH_MAX, STACK_BUNDLES_BYTES_MAX
 from swarmlet.model.spec import REPLICAS_MAX
 from swarmlet.workloads.compose import CONTENT_BYTES_MAX
 from swarmlet.workloads.compose.files.assembly import DEPTH_MAX as INCLUDE_DEPTH_MAX
@@ -19,7 +19,7 @@ from swarmlet.workloads.compose.keys import KeySupport
 from swarmlet.workloads.compose.parse_context import PORTS_MAX
 from swarmlet.workloads.compose.service.ingress import ROUTES_MAX
 from swarmlet.workloads.compose.service.mounts import SERVICE_FILES_BYTES_MAX
-from swarmlet.workloads.compose.service.relative_paths import RELATIVE_PATHS_MAX, STACK_BUNDLES_BYTES_MAX
+from swarmlet.workloads.compose.service.relative_paths import RELATIVE_PATHS_MAX
 from swarmlet.workloads.compose.service.resources import MEMORY_LIMIT_BYTES_MIN
 from swarmlet.workloads.compose.top_level import KEYS
 from swarmlet.workloads.compose.tree.yaml_parser import DEPTH_MAX, FILE_BYTES_MAX, NODES_MAX
@@ -254,9 +254,10 @@ def test_reference_page_has_the_current_key_tables() -> None:
         f"| services that extend one another | at most {CHAIN_MAX} in a row |",
         f"| a config or secret | at most {CONTENT_BYTES_MAX // 1024} KiB |",
         f"| configs and secrets of a service | at most {SERVICE_FILES_BYTES_MAX // 1024} KiB |",
-        f"| a relative path, compressed if it is a directory | at most {BUNDLE_BYTES_MAX // 1024} KiB |",
-        f"| a relative directory | at most {BUNDLE_ARCHIVE_BYTES_MAX >> 20} MiB and {BUNDLE_ENTRIES_MAX} entries |",
-        f"| relative paths of a stack | at most {RELATIVE_PATHS_MAX}, and {STACK_BUNDLES_BYTES_MAX >> 20} MiB sent |",
+        f"| a relative path | at most {BUNDLE_BYTES_MAX >> 20} MiB, counting at least 4 KiB per file, and "
+        f"{BUNDLE_DEPTH_MAX} directories deep |",
+        f"| relative paths of a stack | at most {RELATIVE_PATHS_MAX}, "
+        f"and {STACK_BUNDLES_BYTES_MAX >> 20} MiB together |",
         f"| nesting | at most {DEPTH_MAX} levels |",
         f"| replicas of a service | at most {REPLICAS_MAX:,} |",
         f"| hosts and paths of a service's ingress | at most {ROUTES_MAX} |",

@@ -32,6 +32,7 @@ WITHOUT_EFFECT = {
     "ServiceSpec.written_image": "only admission reads it",
     "TaskTemplate.salt": "is part of the revision",
     "TaskTemplate.linked_revisions": "is part of the revision",
+    "Mount.seed_value": "the volume's files are copied or noted",
     "CommandProbe.kind": "is constant",
     "HttpProbe.kind": "is constant",
     "TcpProbe.kind": "is constant",

@@ -4,7 +4,6 @@ from base64 import b64encode
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-from swarmlet.model.bundles import unpack_bundle
 from swarmlet.model.kubernetes import ExportedFile
 
 Object = dict[str, Any]
@@ -46,12 +45,11 @@ def mark_owner(document: Object, migration: str) -> Object:
 
 
 def fill_files(document: Object, values: Mapping[ExportedFile, bytes]) -> Object:
-    """Return a Secret or ConfigMap with the content of its files, given their sources' values."""
-    for file, value in values.items():
+    """Return a Secret or ConfigMap with the content of its files, given that for each file."""
+    for file, content in values.items():
         if (file.kind, file.name) == (document["kind"], document["metadata"]["name"]):
-            content = {entry.path: entry.content for entry in unpack_bundle(value)}[file.path] if file.path else value
             field = "data" if file.kind == "Secret" else "binaryData"
-            document = document | {field: document.get(field, {}) | {file.key: b64encode(content or b"").decode()}}
+            document = document | {field: document.get(field, {}) | {file.key: b64encode(content).decode()}}
     return document
 
 

@@ -18,7 +18,10 @@ def file_mounts(spec: ContainerSpec) -> list[dict[str, Any]]:
     # /run is often mounted `noexec`, which the kernel lets nobody lift from within a user namespace.
     may_lift_noexec = os.geteuid() == 0 and not spec.template.options.security.private_userns
     for file in spec.template.files:
-        mounts.append(read_only_bind_mount(secret_file_path(Path(spec.files_dir), file), file.target))
-        if file.mode & 0o111 and may_lift_noexec:
+        source = secret_file_path(Path(spec.files_dir), file)
+        mounts.append(read_only_bind_mount(source.readlink() if file.path else source, file.target))
+        if file.path:
+            mounts[-1]["options"] += ["nosuid", "nodev", "z"]
+        if (file.path or file.mode & 0o111) and may_lift_noexec:
             mounts[-1]["options"].append("exec")
     return mounts

@@ -212,9 +212,10 @@ class PodmanRuntime:
                 extra_hosts = await self._networks.extra_hosts(spec.template.options, network)
                 payload["hostadd"] = [*extra_hosts, *payload.get("hostadd", ())]
             await self._volumes.ensure(mount for mount in spec.template.mounts if mount.target not in spec.volume_dirs)
-            for target, directory in spec.volume_dirs.items():
-                template = spec.template.model_copy(update={"image": payload["image"]})
-                await self._directories.populate(directory, target, template, host.limits)
+            template = spec.template.model_copy(update={"image": payload["image"]})
+            for mount in spec.template.mounts:
+                if mount.target in spec.volume_dirs and not mount.seed:  # Docker copies nothing into a bind mount
+                    await self._directories.populate(spec.volume_dirs[mount.target], mount, template, host.limits)
             if spec.template.command == () and spec.template.entrypoint is None:
                 # The engine honours an empty command only if the entrypoint is given explicitly.
                 described = await self._engine.inspect_image(payload["image"])

@@ -11,6 +11,7 @@ only by the call that has just seen it unmounted. After a crash its record, whic
 import asyncio
 import os
 import secrets
+import stat
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Any
@@ -42,6 +43,7 @@ SETUP_LABEL = "io.swarmlet.volume-setup"
 ENGINE_OPTIONS = ("copy", "nocopy", "noquota", "timeout")
 """The parts of `o` that Podman interprets and does not store."""
 REMEMBERED_MAX = 1000
+NEW_MODE = stat.S_IFDIR | 0o755
 
 log = structlog.get_logger()
 
@@ -90,22 +92,36 @@ class DirectorySetup:
         self._may_have_leftovers = True
         self._populated: dict[tuple[str, str, str], None] = {}
         """Directory, image and target of recent calls, so that a volume that stays empty does not slow every task."""
+        self._handed_over: dict[str, int] = {}
+        """The change time of each directory that is still as `populate` has left it, with a guessed owner."""
 
     async def populate(
-        self, directory: str, target: str, template: TaskTemplate, limits: DefaultLimits, *, is_new: bool = False
+        self, directory: str, mount: Mount, template: TaskTemplate, limits: DefaultLimits, *, is_new: bool = False
     ) -> None:
-        """Give an empty directory the files, owner and mode that the image has at `target`. Leave any other alone.
+        """Give an empty directory the files that the image has at a mount's target. Leave any other alone.
 
-        If the image has nothing there, a directory that has no owner yet goes to the container's user.
+        The first writer whose image has a directory there decides the owner and mode, unless a program has set them by
+        then. Until then they are guessed from the first container.
         """
-        key = directory, template.image, target
+        key = directory, template.image, mount.target
         async with self._locks.setdefault(directory, asyncio.Lock()):
             await self._remove_leftovers()
-            owner = await asyncio.to_thread(_owner_if_empty, directory)
-            if owner is None or (key in self._populated and not is_new):
+            before = await asyncio.to_thread(_stat_if_empty, directory)
+            if before is None or (key in self._populated and not is_new):
                 return
-            if owner == os.geteuid() or await self._image_has_directory(target, template, limits):
-                await self._mount_as_volume(directory, target, template, limits)
+            is_untouched = (before.st_uid, before.st_gid, before.st_mode) == (os.geteuid(), os.getegid(), NEW_MODE)
+            is_guessed = self._handed_over.get(directory) == before.st_ctime_ns
+            has_directory = await self._image_has_directory(mount.target, template, limits)
+            is_final = has_directory and not mount.read_only
+            sets_owner = is_untouched or (is_guessed and is_final)
+            if has_directory or (is_untouched and not mount.read_only):
+                try:
+                    await self._mount_as_volume(directory, mount.target, template, limits)
+                finally:
+                    if not sets_owner:
+                        await asyncio.to_thread(_restore_access, directory, before)
+            if (is_untouched or is_guessed) and not is_final:
+                self._handed_over[directory] = (await asyncio.to_thread(os.stat, directory)).st_ctime_ns
             self._populated[key] = None
             if len(self._populated) > REMEMBERED_MAX:
                 del self._populated[next(iter(self._populated))]
@@ -181,11 +197,17 @@ def _new_name() -> str:
     return f"swarmlet-volume-setup-{secrets.token_hex(6)}"
 
 
-def _owner_if_empty(directory: str) -> int | None:
-    """Return the owner of an empty directory. One that a rootless agent may not read belongs to a task already."""
+def _stat_if_empty(directory: str) -> os.stat_result | None:
+    """Return the status of an empty directory. One that a rootless agent may not read belongs to a task already."""
     with suppress(PermissionError), os.scandir(directory) as entries:
-        return None if any(entries) else os.stat(directory).st_uid  # noqa: PTH116
+        return None if any(entries) else os.stat(directory)  # noqa: PTH116
     return None
+
+
+def _restore_access(directory: str, before: os.stat_result) -> None:
+    with suppress(PermissionError):  # a rootless agent cannot
+        os.chown(directory, before.st_uid, before.st_gid)
+        os.chmod(directory, stat.S_IMODE(before.st_mode))  # noqa: PTH101
 
 
 def _device_of(options: Mapping[str, str]) -> tuple[str, str, frozenset[str]]:

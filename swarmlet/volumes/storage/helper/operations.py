@@ -4,6 +4,7 @@ A request names trees, never paths or program arguments; `restic.py` describes t
 """
 
 import fcntl
+import json
 import os
 import re
 from collections.abc import Callable
@@ -15,6 +16,7 @@ from swarmlet.volumes.storage.helper import NAME_PATTERN, POOL_NAME, Refused
 from swarmlet.volumes.storage.helper.digest import compute_digest
 from swarmlet.volumes.storage.helper.jail import CAP_SYS_ADMIN, CAP_SYS_CHROOT, DATA, FILE_CAPABILITIES, enter_jail
 from swarmlet.volumes.storage.helper.linux import execute, fork, is_btrfs, run, sync_file_system
+from swarmlet.volumes.storage.helper.merge import Merge, Step
 from swarmlet.volumes.storage.helper.pool import mount_pool
 from swarmlet.volumes.storage.helper.restic import run_restic
 
@@ -148,6 +150,16 @@ def _extract_archive(directory: Path, tree: str, is_gzip: bool) -> None:
     execute("tar", "--extract", "--preserve-permissions", *TAR_OPTIONS, *(["--gzip"] if is_gzip else []))
 
 
+def _merge(directory: Path, tree: str, deletions_max: int) -> str:
+    _enter_tree(directory, tree, is_writable=True)
+    with os.fdopen(0, "rb") as stream:
+        steps = [Step(*fields) for fields in json.loads(stream.readline())]
+        result = Merge(Path(DATA), stream).run(steps, deletions_max)
+    if result["added"] or result["updated"] or result["deleted"]:
+        sync_file_system(DATA)
+    return json.dumps(result, ensure_ascii=False)
+
+
 def _back_up(directory: Path, tree: str, **request: Any) -> None:
     run_restic(_resolve_data(directory, tree), "backup", **request)
 
@@ -219,6 +231,7 @@ OPERATIONS: dict[str, Callable[..., str | None]] = {
     "rsync-receive": _receive_with_rsync,
     "tar-create": _create_archive,
     "tar-extract": _extract_archive,
+    "merge": _merge,
     "restic-backup": _back_up,
     "restic-restore": _restore,
     "mount-pool": mount_pool,

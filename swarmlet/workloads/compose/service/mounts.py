@@ -70,7 +70,6 @@ _TMPFS_WITHOUT_EFFECT = (
 SERVICE_FILES_BYTES_MAX = 256 * 1024
 """Maximum total size of a service's configs and secrets. A 1 MiB store object holds them in base64."""
 DEFAULT_TARGET_DIRS = {"configs": "/", "secrets": "/run/secrets"}
-TARGET_DEPTH_MAX = 64
 """Maximum directory depth of a config's or secret's target. Nodes remove the directories recursively."""
 _ID_MAX = 2**31 - 1
 _ENGINE_SOCKETS = ("docker.sock", "podman.sock")
@@ -316,17 +315,13 @@ class FileMountFields(ComposeMapping):
     def to_file_mount(self, kind: str) -> FileMount | None:
         """Build the file mount, or return None if the content is unavailable.
 
-        `kind` is `configs` or `secrets`. Raises `ComposeError` if the source is undeclared or the target is too deep.
+        `kind` is `configs` or `secrets`. Raises `ComposeError` if the source is undeclared.
         """
         declared = self.reading.contents.get(kind, {})
         if self.source not in declared:
             remedy = suggest_closest(self.source, declared, f"'{self.source}:' below '{kind}:' at the top level")
             raise compose_error_at(self.node, f"{quote_for_message(self.source)} is not declared, {remedy}")
         content, target = declared[self.source], normpath(join(DEFAULT_TARGET_DIRS[kind], self.target or self.source))
-        if target.count("/") > TARGET_DEPTH_MAX:
-            raise compose_error_at(
-                self.node, f"its target is more than {TARGET_DEPTH_MAX} folders deep, write a shorter path"
-            )
         if content is None:
             return None
         return self.build_model(

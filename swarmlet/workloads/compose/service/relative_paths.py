@@ -1,15 +1,13 @@
 """Turn mounts of relative paths into configs and volumes, so that they work on any node and from any client.
 
-- A directory that a service writes is *data*. It becomes one named volume for all services, seeded once.
+- A directory that a service writes is *data*. It becomes one named volume for all services, into which each
+  deploy merges the changes in the directory.
 - Everything else is *configuration*. It is sent with each deploy and mounted read-only.
 - A data directory inside another mounted directory is a volume of its own. Every service that mounts the outer
   directory also gets the inner volume, so all of them see the same files, as they would on one host.
 """
 
-import base64
-import binascii
 import re
-import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from posixpath import join, relpath
@@ -17,16 +15,13 @@ from posixpath import join, relpath
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.model.bundles import BUNDLE_NAME_MARK, Bundle, BundleRequest, PathKind
-from swarmlet.model.secrets import OWNER_SEPARATOR, SecretKind, secret_id
+from swarmlet.model.bundles import BUNDLE_NAME_MARK, STACK_BUNDLES_BYTES_MAX, Bundle, BundleRequest, PathKind
 from swarmlet.model.service.container import FileMount
 from swarmlet.model.spec import FILE_NAME_PATTERN, Mount, MountKind
 from swarmlet.model.volume_claims import path_label
-from swarmlet.workloads.compose.parse_context import ParseContext, RelativeMount, Seed, compose_error_at
+from swarmlet.workloads.compose.parse_context import ParseContext, RelativeMount, RelativePath, compose_error_at
 from swarmlet.workloads.compose.service.mounts import ParsedMount
 
-STACK_BUNDLES_BYTES_MAX = 2 * 1024 * 1024
-"""All bundles of a deploy, which must fit into one request and one transaction in base64."""
 RELATIVE_PATHS_MAX = 200
 CONFIG_TARGET_PATTERN = re.compile(
     r"(/usr/local)?/etc/(?!(dnsmasq\.d|gitlab|letsencrypt|openvpn|pihole|wireguard)(/|$))|/docker-entrypoint[^/]*\.d(/|$)"
@@ -51,12 +46,12 @@ class RelativePaths:
     def __init__(self, mounts: Iterable[ParsedMount], reading: ParseContext) -> None:
         """Classify the paths. `mounts` includes inactive services, so that a profile cannot change the result."""
         self._reading, self._bytes_left = reading, STACK_BUNDLES_BYTES_MAX
-        self._bundles: dict[str, Bundle] = {}
         uses: dict[str, list[ParsedMount]] = defaultdict(list)
         for mount in (mount for mount in mounts if mount.is_relative):
             if len(uses) == RELATIVE_PATHS_MAX and mount.mount.source not in uses:
                 raise compose_error_at(mount.node, f"more than {RELATIVE_PATHS_MAX} relative paths, write fewer")
             uses[mount.mount.source].append(mount)
+        self._uses = uses
         self._kinds = {path: reading.given.paths.get(path) for path in uses}
         written = [path for path in uses if self._is_written(path, uses[path])]
         inner = [path for path in uses if any(_is_below(path, outer) for outer in written)]
@@ -111,15 +106,12 @@ class RelativePaths:
 
     def _mount_volume(self, service: str, parsed: ParsedMount, path: str, target: str) -> ParsedMount:
         reading, name = self._reading, self._config_name(path)
-        volume = f"{reading.stack}_{_label(path)}"
-        if name not in reading.seeds:
-            self._check_usable(replace(parsed, mount=parsed.mount.model_copy(update={"source": path})))
-            bundle = self._load(BundleRequest(path, True, self._data_below(path)), parsed)
-            command = f"swarmlet volume import {volume} {shlex.quote(path)} --stack {reading.stack}"
-            problem = bundle.problem and f"{path} {bundle.problem}, so a deploy cannot send it: first run '{command}'"
-            reading.seeds[name] = Seed(bundle.content_base64, problem)
-            if problem and not reading.deploying:
-                reading.warn(parsed.node, f"{problem}, unless that volume exists")
+        self._check_usable(replace(parsed, mount=parsed.mount.model_copy(update={"source": path})))
+        described = self._describe(BundleRequest(path, True, self._data_below(path)), service, parsed)
+        if described.bundle.problem and not reading.deploying:  # a deploy knows whether the volume exists
+            remedy = f"first run '{described.format_import_command(reading.stack)}', unless that volume exists"
+            reading.warn(parsed.node, f"{path} {described.bundle.problem}, so a deploy cannot send it: {remedy}")
+        volume = described.volume
         reading.relative_mounts.append(RelativeMount(service, path, target, volume))
         mount = Mount(kind=MountKind.VOLUME, source=volume, target=target, read_only=parsed.mount.read_only, seed=name)
         return ParsedMount(mount, parsed.node)
@@ -133,7 +125,7 @@ class RelativePaths:
                 raise compose_error_at(parsed.node, message)
             reading.warn(parsed.node, message)
             return None
-        bundle = self._load(BundleRequest(path, False, self._data_below(path)), parsed)
+        bundle = self._describe(BundleRequest(path, False, self._data_below(path)), service, parsed).bundle
         if bundle.problem:
             remedy = "build it into the image, or put it into a volume with 'swarmlet volume import' and mount that"
             raise compose_error_at(parsed.node, f"{path} {bundle.problem}, so a deploy cannot send it: {remedy}")
@@ -143,33 +135,28 @@ class RelativePaths:
         elif any(_is_below(path, outer) for outer in self._data):
             reading.warn(parsed.node, "is sent as configuration, so it does not follow changes in the volume around it")
         reading.relative_mounts.append(RelativeMount(service, path, target))
-        return FileMount(
-            target=target,
-            source=self._config_name(path),
-            path=path,
-            is_directory=kind is not PathKind.FILE,
-            **bundle.model_dump(include={"content_base64", "mode", "uid", "gid"}),
-        )
+        name, is_directory = self._config_name(path), kind is not PathKind.FILE
+        return FileMount(target=target, content_base64="", source=name, path=path, is_directory=is_directory)
 
-    def _load(self, request: BundleRequest, parsed: ParsedMount) -> Bundle:
-        """Return a path's bundle, and count it against the stack's limit when it is first used."""
-        reading, id_ = self._reading, secret_id(SecretKind.CONFIG, self._config_name(request.path))
-        if request.path in self._bundles:
-            return self._bundles[request.path]
-        bundle = reading.given.bundles.get(request.key)
-        if bundle is None and not reading.deploying:
-            bundle = Bundle()
-        if bundle is not None and bundle.size_bytes > self._bytes_left:
+    def _describe(self, request: BundleRequest, service: str, parsed: ParsedMount) -> RelativePath:
+        """Return what the client has found at a path, and count it against the stack's limit when it is first used."""
+        reading, path, name = self._reading, request.path, self._config_name(request.path)
+        if name in reading.relative_paths:
+            return reading.relative_paths[name]
+        bundle = reading.given.bundles.get(request.key, None if reading.deploying else Bundle())
+        if bundle is None or (reading.deploying and not (request.is_seed or bundle.fingerprint or bundle.problem)):
+            raise compose_error_at(parsed.node, f"the content of {path} was not sent: use 'swarmlet deploy'")
+        if bundle.disk_bytes > self._bytes_left:
             bundle = Bundle(problem=f"exceeds the {STACK_BUNDLES_BYTES_MAX >> 20} MiB for all relative paths together")
-        if bundle is None or reading.given.sealed.get(id_, _decoded_size(bundle)) != bundle.size_bytes:
-            raise compose_error_at(parsed.node, f"the content of {request.path} was not sent: use 'swarmlet deploy'")
-        self._bytes_left -= bundle.size_bytes
-        if bundle.size_bytes:
-            reading.encryptable_contents[id_] = bundle.content_base64
-        return self._bundles.setdefault(request.path, bundle)
+        self._bytes_left -= bundle.disk_bytes
+        writers = [use for use in self._uses[path] if not use.mount.read_only]
+        is_guessed = bool(writers) and not any(use.is_declared_writable for use in writers)
+        kind, volume = self._kinds[path] or PathKind.MISSING, f"{reading.stack}_{_label(path)}"
+        described = RelativePath(request, kind, bundle, volume, is_guessed, service, parsed.mount.target)
+        return reading.relative_paths.setdefault(name, described)
 
     def _config_name(self, path: str) -> str:
-        return f"{self._reading.stack}{OWNER_SEPARATOR}{BUNDLE_NAME_MARK}{_label(path)}"
+        return f"{self._reading.stack}{BUNDLE_NAME_MARK}{_label(path)}"
 
 
 def _label(path: str) -> str:
@@ -180,10 +167,3 @@ def _is_below(path: str, outer: str) -> bool:
     """Return whether a path is strictly inside another. Both are normalized, and both relative or both absolute."""
     prefix = outer.rstrip("/") + "/"
     return path != outer and path.startswith(prefix) and path.removeprefix(prefix).partition("/")[0] != ".."
-
-
-def _decoded_size(bundle: Bundle) -> int | None:
-    try:
-        return len(base64.b64decode(bundle.content_base64, validate=True))
-    except (binascii.Error, ValueError):
-        return None

@@ -160,6 +160,9 @@ def _route(route: HttpRoute) -> tuple[str, dict[str, Any]]:
 def _diff_values(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
     if before == after:
         return
+    if path.endswith(".seed_value"):
+        yield FieldChange(_name(path.removesuffix(".seed_value")), "the files sent earlier", "the changed files")
+        return
     if isinstance(before, list) and isinstance(after, list):
         identity = _identity(before, after)
         if identity:
@@ -212,6 +215,8 @@ def _display_value(path: str, value: Any) -> str | None:
 
 def _file(value: Mapping[str, Any]) -> str:
     """Describe a config or secret file without its contents."""
+    if value["path"]:
+        return f"{value['path']}, contents {HIDDEN}"
     permissions = f"owner {value['uid']}:{value['gid']}, mode {value['mode']:04o}"
-    label = value["path"] or f"{'secret' if value['secret'] else 'config'} {value['source']}".strip()
+    label = f"{'secret' if value['secret'] else 'config'} {value['source']}".strip()
     return f"{label}, {permissions}, contents {HIDDEN}"

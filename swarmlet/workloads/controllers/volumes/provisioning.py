@@ -21,7 +21,7 @@ from swarmlet.model.volume_claims import (
     keeps_anonymous_volumes,
     volume_problem,
 )
-from swarmlet.model.volumes import Volume, VolumeClass, VolumeOptions
+from swarmlet.model.volumes import Delivery, Volume, VolumeClass, VolumeOptions
 from swarmlet.workloads.admission import AdmissionRefusal, RefusalKind, Refused
 
 IMAGE_VOLUMES_MAX = 32
@@ -115,6 +115,17 @@ def build_provisioning(
         if not volume.value.is_provisioned:
             step = step.merge(volume.build_update(is_provisioned=True))
     return step
+
+
+def build_delivery(state: ClusterState, caller: NodeId, task_id: TaskId, target: str, result: Delivery) -> Transaction:
+    """Return the transaction that records what a node has merged into a task's volume. Raises `Refused`."""
+    stored = state.tasks.get(task_id)
+    if stored is None or stored.value.node != caller or target not in stored.value.volumes:
+        raise _refusal(task_id, "it is not assigned to this node")
+    if problem := volume_problem(state, stored.value):
+        raise _refusal(task_id, problem)
+    name = stored.value.volumes[target].name
+    return state.volumes[name].build_update(f"volume {name}: files delivered", delivery=result)
 
 
 def _register(state: ClusterState, service: Service, task: Task, targets: list[str], now: float) -> Transaction:

@@ -32,8 +32,8 @@ async def run_temporary_container(
     image = await short_names.resolve_image_name(engine, spec.template.image)
     template = apply_container_defaults(spec.template.model_copy(update={"image": image}), limits)
     spec = replace(spec, name=trace.container, template=template)
-    for target, directory in spec.volume_dirs.items():
-        await directories.populate(directory, target, template, limits, is_new=True)
+    for mount in (mount for mount in template.mounts if mount.target in spec.volume_dirs):
+        await directories.populate(spec.volume_dirs[mount.target], mount, template, limits, is_new=True)
     # Blank the identity labels, or the image's could make it pass for a task's container.
     labels = {CLUSTER_LABEL: "", NODE_LABEL: "", **declared_annotations_label(template)}
     payload = container_payload(spec, "", NodeId(""), "", file_mounts(spec)) | {"labels": labels}

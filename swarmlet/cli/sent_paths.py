@@ -1,0 +1,78 @@
+"""Send a project's relative paths with its deploy, and say what was really sent and delivered."""
+
+import sys
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from swarmlet.api.client import ApiClient
+from swarmlet.api.schema.stacks import DeliveryView, DeployReply, DeployRequest, SentPathView
+from swarmlet.cli.image_progress import show_layer_progress
+from swarmlet.cli.output import format_count
+from swarmlet.errors import ActionFailed, escape_unprintable
+from swarmlet.model.bundles import PathKind
+from swarmlet.model.quantities import format_size
+
+UPLOAD_ROUNDS_MAX = 3
+CONFLICTS_SHOWN_MAX = 10
+
+
+def deploy_with_uploads(client: ApiClient, stack: str, request: DeployRequest) -> DeployReply:
+    """Deploy a stack, uploading the relative paths that the agent asks for into `request`."""
+    for _ in range(UPLOAD_ROUNDS_MAX):
+        reply = client.stacks.deploy(stack, request)
+        if not reply.missing_bundles:
+            return reply
+        from swarmlet.cli.bundle_transfers import upload_bundle
+
+        with show_layer_progress() as progress:
+            for key, salt in reply.missing_bundles.items():
+                request.bundles[key] = upload_bundle(client, stack, Path(request.folder), key, salt, progress)
+    raise ActionFailed("NotUploaded", "the cluster keeps asking for the mounted files: see 'swarmlet status'")
+
+
+def describe_sent_path(path: SentPathView, *, is_new_volume: bool) -> str:
+    """Say what the volume of a relative directory gets from it, as the end of a line about that volume."""
+    amount = f"{path.path} ({format_count(path.file_count, 'file')}, {format_size(path.size_bytes)})"
+    if path.problem:
+        return f"gets nothing from {path.path}, which cannot be sent"
+    if not path.file_count and (is_new_volume or not path.is_changed):
+        lack = "does not exist" if path.kind is PathKind.MISSING else "has no files"
+        return f"{'EMPTY' if is_new_volume else 'gets nothing'}, because {path.path} {lack} here"
+    if is_new_volume:
+        return f"filled from {amount}"
+    text = f"gets the changes in {amount}" if path.is_changed else f"{path.path} is as it was sent"
+    return f"{text}; its database files are sent only to a new volume" if path.has_database else text
+
+
+def format_read_only_paths(paths: Iterable[SentPathView]) -> Iterator[str]:
+    """Format the read-only paths that have changed."""
+    for path in (path for path in paths if path.is_changed and not path.volume):
+        amount = f"{format_count(path.file_count, 'file')}, {format_size(path.size_bytes)}"
+        yield escape_unprintable(f"  {path.path}: sent read-only ({amount})")
+
+
+def report_deliveries(reply: DeployReply, deliveries: Iterable[DeliveryView]) -> list[str]:
+    """Print what a finished deploy has changed in volumes, and return the paths that are not fully delivered."""
+    paths = {path.volume: path for path in reply.sent_paths}
+    incomplete = [path.path for path in reply.sent_paths if path.problem]
+    for delivery in (delivery for delivery in deliveries if delivery.volume in paths):
+        path, result, lines = paths[delivery.volume].path, delivery.result, []
+        if paths[delivery.volume].is_changed and delivery.revision > reply.revision:
+            lines.append(f"  {path}: {result.added} added, {result.updated} updated, {result.deleted} deleted")
+        if result.conflicts:
+            more = result.conflict_count - CONFLICTS_SHOWN_MAX
+            names = ", ".join(result.conflicts[:CONFLICTS_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+            lines.append(
+                f"warning: {path}: conflict: you and a service have both changed {names}, and the service's version is "
+                "kept. To use yours, remove that one ('swarmlet exec SERVICE rm FILE') and restart the service. To "
+                "keep it, copy it here ('swarmlet task cp') and deploy"
+            )
+        if result.held_back:
+            lines.append(
+                f"warning: {path} lacks most of the files that were sent earlier, so {result.held_back} of them are "
+                "NOT deleted. If that was intended, remove them ('swarmlet exec SERVICE rm FILE') and restart it"
+            )
+        incomplete += [path] if result.conflicts or result.held_back else []
+        for line in lines:
+            print(escape_unprintable(line), file=sys.stderr)
+    return incomplete
