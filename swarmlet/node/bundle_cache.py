@@ -55,7 +55,9 @@ class BundleCache:
     async def _unpack(self, file: FileMount, encoded_index: bytes) -> Path:
         index = BundleIndex.model_validate_json(encoded_index)
         home = self._folder / f"{file.value}-{self._boot}-{index.disk_bytes}"
-        if not await asyncio.to_thread(home.exists):
+        async with self._lock:  # a removal that was decided before the task arrived ends first
+            exists = await asyncio.to_thread(home.exists)
+        if not exists:
             try:
                 await self._fill(home, index)
             except (InvalidBundle, Refused) as error:
@@ -80,7 +82,9 @@ class BundleCache:
             kept = {(value, self._boot) for value in (*values, *self._pinned)}
             for path in await asyncio.to_thread(self._list):
                 if tuple(path.name.split("-")[:-1]) not in kept:
-                    await asyncio.to_thread(remove_tree, path)
+                    # A partly removed directory must not keep its name.
+                    trash = await asyncio.to_thread(path.rename, self._folder / f"{secrets.token_hex(8)}-0")
+                    await asyncio.to_thread(remove_tree, trash)
 
     async def _fill(self, home: Path, index: BundleIndex) -> None:
         steps = MergePlanner().plan_first(await self._reader.read_listing(index), is_unused=True)
