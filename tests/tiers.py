@@ -41,7 +41,7 @@ EXPECTED_SKIPS = (
 AREAS = {
     "api": "access audit client dashboard dashboard_access dashboard_proxy dashboard_races openapi sessions "
     "ssh_addresses",
-    "cli": "migration project_commands top",
+    "cli": "migration project_commands terminal top",
     "cluster": "addresses formation gossip identity join machines recovery sealed_backups stolen_node",
     "images": "blob_transfer builds built_applications image_backups image_commands image_faults pulls "
     "registry scanning upstream",

@@ -36,6 +36,17 @@ class LabTerminal:
         self._unread = self._unread[found.end() :]
         return found[0].decode()
 
+    def read_to_end(self, timeout_s: float = 60.0) -> str:
+        """Wait for the program to exit, and return the output that has not been read yet."""
+        deadline = time.monotonic() + timeout_s
+        while time.monotonic() < deadline:
+            has_exited = self.process.poll() is not None
+            if select.select([self._keyboard], [], [], 0.02)[0]:
+                self._unread += os.read(self._keyboard, 1 << 16)
+            elif has_exited:
+                return self._unread.decode()
+        raise ConditionTimeout(f"the program does not exit, and shows {self._unread!r}")
+
     @property
     def is_raw(self) -> bool:
         return not termios.tcgetattr(self.device)[3] & termios.ICANON

@@ -59,6 +59,8 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
     now: float
     http_ports: tuple[int, ...] = HTTP_PORTS
     """The ports on which nodes serve ingress traffic."""
+    https_port: int = 443
+    """The port in `http_ports` that serves TLS, or 0."""
 
     async def build_views(self, build: Callable[["ClusterSnapshot", T], ViewT], objects: Iterable[T]) -> list[ViewT]:
         """Build a view of each object from the current state, yielding to the event loop every `SLICE_S`."""
@@ -222,6 +224,7 @@ class AgentContext(Struct, frozen=True):
             leader=self.consensus.leader_id,
             now=time.time(),
             http_ports=self.http_ports,
+            https_port=self.https_port,
         )
 
     def raft_roles(self) -> dict[NodeId, RaftRole]:

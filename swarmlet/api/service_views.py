@@ -112,6 +112,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         crash_looping=looping,
         stopping=stopping,
         ports=port_views(template),
+        urls=list(dict.fromkeys(_format_urls(snapshot, service.spec))),
         **({} if state is ServiceState.HEALTHY else describe_progress(snapshot, service, running)),
         state=state,
         problem="" if service.is_stopped else "; ".join(filter(None, (problem, *notes))),
@@ -164,6 +165,15 @@ def format_service_mode(spec: ServiceSpec) -> str:
 def port_views(template: TaskTemplate) -> list[PortView]:
     """Build the API representation of a template's published ports."""
     return [PortView.from_sources(port) for port in template.published_ports if port.published is not None]
+
+
+def _format_urls(snapshot: ClusterSnapshot, spec: ServiceSpec) -> Iterator[str]:
+    for route, policy in spec.served_routes:
+        http_port = next((port for port in snapshot.http_ports if port != snapshot.https_port), 0)
+        is_secure = snapshot.https_port and (route.host or not http_port)
+        scheme, port, default_port = ("https", snapshot.https_port, 443) if is_secure else ("http", http_port, 80)
+        if port and not policy.is_denied:
+            yield f"{scheme}://{route.host or '*'}{'' if port == default_port else f':{port}'}{route.path}"
 
 
 def describe_nodes_pinned_by_volumes(snapshot: ClusterSnapshot, service: Service) -> str:

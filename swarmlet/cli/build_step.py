@@ -1,11 +1,15 @@
 """The build step of `deploy` and `plan`. It loads the builder only for a stack that needs it."""
 
+import sys
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Annotated
 
 import typer
 
 from swarmlet.api.client import ApiClient
+from swarmlet.cli.output import ProgressPrinter
+from swarmlet.errors import escape_unprintable
 from swarmlet.model.images import UNBUILT_DIGEST
 from swarmlet.workloads.compose import ComposeInputs, check_stack, parse_stack
 
@@ -29,5 +33,11 @@ def with_built_images(
     parse_stack(stack, given)  # reports missing secrets and files now, not after minutes of building
     from swarmlet.cli.building import StackBuilder
 
-    builder = StackBuilder(client, parsed, given, is_remote=is_remote)
-    return replace(given, built={service: builder.update(service, is_dry_run=is_dry_run) for service in parsed.builds})
+    progress = ProgressPrinter()
+    builder = StackBuilder(client, parsed, given, progress, is_remote=is_remote)
+    with nullcontext() if is_dry_run else progress.live():
+        built = {service: builder.update(service, is_dry_run=is_dry_run) for service in parsed.builds}
+    if unbuilt := [service for service, digest in built.items() if digest == UNBUILT_DIGEST]:
+        contexts = dict.fromkeys(parsed.builds[service].context for service in unbuilt)
+        print(escape_unprintable(f"{', '.join(unbuilt)}: would be built from {', '.join(contexts)}"), file=sys.stderr)
+    return replace(given, built=built)

@@ -9,21 +9,24 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cached_property
 from pathlib import Path
 
 from swarmlet.api.client import ApiClient
 from swarmlet.api.client.errors import ApiError
 from swarmlet.api.client.registry.built import build_on_node, combine_platforms, push_built_image
-from swarmlet.api.client.registry.protocol import Descriptor, Repository
+from swarmlet.api.client.registry.protocol import Descriptor, Progress, Repository
 from swarmlet.cli.compose_files import load_variables
+from swarmlet.cli.heartbeat import HEARTBEAT
 from swarmlet.cli.image_progress import shorten_digest, show_layer_progress
+from swarmlet.cli.output import ProgressPrinter, heartbeat
 from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.images.building.context import BuildContext
 from swarmlet.images.building.core.redaction import MASKED_CHARS_MIN
 from swarmlet.images.building.local import LocalEngine, find_local_engine
 from swarmlet.model.images import UNBUILT_DIGEST
+from swarmlet.model.quantities import format_size
 from swarmlet.node.exec.frames import SessionFailed
 from swarmlet.workloads.compose import BUILT_TAG, BuildSpec, ComposeInputs, ParsedStack
 
@@ -31,9 +34,18 @@ SOURCE_TAG_PREFIX, SOURCE_TAG_DIGITS = "source-", 24
 
 
 class StackBuilder:
-    """Builds a stack's images and pushes them to the cluster. It reports on standard error."""
+    """Builds a stack's images and pushes them to the cluster. It reports in a live display, or on standard error."""
 
-    def __init__(self, client: ApiClient, parsed: ParsedStack, given: ComposeInputs, *, is_remote: bool) -> None:
+    def __init__(
+        self,
+        client: ApiClient,
+        parsed: ParsedStack,
+        given: ComposeInputs,
+        progress: ProgressPrinter,
+        *,
+        is_remote: bool,
+    ) -> None:
+        self._progress = progress
         self._client, self._parsed, self._is_remote = client, parsed, is_remote
         self._folder = Path(given.folder)
         self._variables = load_variables(self._folder, os.environ)
@@ -48,12 +60,9 @@ class StackBuilder:
             context = self._read_context(spec)
             digest = self._list_tags(spec).get(self._source_tag(context))
             if digest and not (spec.no_cache or spec.pull):
-                _report(f"{service}: the sources are unchanged, using {shorten_digest(digest)}")
+                self._show(service, f"the sources are unchanged, using {shorten_digest(digest)}", is_done=True)
                 return digest
-            if is_dry_run:
-                _report(f"{service}: would be built from {spec.context}")
-                return UNBUILT_DIGEST
-            return self._build(service, context)
+            return UNBUILT_DIGEST if is_dry_run else self._build(service, context)
 
     def build(self, service: str, spec: BuildSpec) -> str:
         """Build and push a service's image, even if its sources are unchanged, and return its digest."""
@@ -83,7 +92,8 @@ class StackBuilder:
             if tag.startswith(SOURCE_TAG_PREFIX) and tag not in tags:
                 with suppress(ApiError):  # the next build tries again
                     repository.delete_tag(tag)
-        _report(f"{service}: built and pushed {shorten_digest(manifest.digest)} in {time.monotonic() - started:.1f} s")
+        took_s = time.monotonic() - started
+        self._show(service, f"built and pushed {shorten_digest(manifest.digest)} in {took_s:.1f} s", is_done=True)
         return manifest.digest
 
     def _build_platform(self, service: str, context: BuildContext, platform: str, repository: Repository) -> Descriptor:
@@ -93,14 +103,34 @@ class StackBuilder:
             _report(f"{service} | {redactor.mask(line).expandtabs()}")
 
         where = f"with {engine.name}" if engine else "on a node"
-        _report(f"{service}: building for {platform} {where}" if platform else f"{service}: building {where}")
+        self._show(service, f"building for {platform} {where}" if platform else f"building {where}")
         if engine is None:
             try:
                 return build_on_node(repository, context, platform, show)
             except SessionFailed as error:
                 raise ActionFailed("BuildFailed", redactor.mask(str(error))) from None
-        with engine.build(context, platform, show) as archive, show_layer_progress() as progress:
+        with engine.build(context, platform, show) as archive, self._show_push(service) as progress:
             return push_built_image(repository, archive, context, platform, progress)
+
+    @contextmanager
+    def _show_push(self, service: str) -> Iterator[Progress]:
+        self._show(service, "pushing")
+        layers: dict[str, tuple[int, int]] = {}
+
+        def update(layer: str, _step: str, done_bytes: int, total_bytes: int) -> None:
+            layers[layer] = done_bytes, total_bytes
+            done, total = (format_size(sum(sizes)) for sizes in zip(*layers.values(), strict=True))
+            self._progress.update_row(service, "pushing", f"[{done} of {total}]")
+
+        with nullcontext(update) if self._progress.is_live else show_layer_progress() as progress:
+            yield progress
+
+    def _show(self, service: str, status: str, *, is_done: bool = False) -> None:
+        HEARTBEAT.status = f"{service}: {status}"
+        if self._progress.is_live:
+            self._progress.update_row(service, status, is_done=is_done)
+        else:
+            _report(f"{service}: {status}")
 
     def _warn_of_dot_env(self, service: str, context: BuildContext) -> None:
         values = {value for value in context.args.values() if len(value) >= MASKED_CHARS_MIN}
@@ -129,7 +159,8 @@ class StackBuilder:
 @contextmanager
 def _name_service_in_errors(service: str) -> Iterator[None]:
     try:
-        yield
+        with heartbeat(f"{service}: reading the sources"):
+            yield
     except ActionFailed as error:
         raise ActionFailed(error.kind, f"{service} was not built: {error}") from error
     except OSError as error:
@@ -139,3 +170,4 @@ def _name_service_in_errors(service: str) -> Iterator[None]:
 
 def _report(line: str) -> None:
     print(escape_unprintable(line), file=sys.stderr, flush=True)
+    HEARTBEAT.record_output()

@@ -22,7 +22,7 @@ VOLUME_ACTIONS = {
     "create": "new and empty{on}",
     "seed": "new{on}, filled from {reason}",
     "attach": "{reason}{on}, as it is",
-    "keep": "kept{on}{size}",
+    "keep": "kept{on}",
     "release": "no longer used, and kept{on}{size} until 'swarmlet volume rm {name}'",
     "move": "moves from {node} to {target}{size}",
     "convert": "is copied to btrfs{on}{size}, for replication",
@@ -61,7 +61,7 @@ def format_volume_changes(volumes: Iterable[VolumePlanView], sent_paths: Sequenc
             sent=directory and describe_sent_path(directory, is_new_volume=is_new),
             **volume.model_dump(),
             on=f" on {volume.node}" if volume.node else "",
-            size="" if volume.used_bytes is None else f" ({format_size(volume.used_bytes)})",
+            size="" if volume.used_bytes is None else f" (last measured at {format_size(volume.used_bytes)})",
             loss=f"WRITES SINCE {time.ctime(since)} ({format_age(since)} ago) ARE LOST"
             if since
             else "no write is lost",

@@ -154,9 +154,9 @@ def test_a_plan_tells_new_kept_and_unused_volumes_apart() -> None:
     change = stacks.build_deploy(cluster.state, a_stack(mounting(VOLUME, cache)), cluster.now)
 
     assert planned(cluster, change) == [
-        "volume web_a: no longer used, and kept on n2 (1.5 GiB) until 'swarmlet volume rm web_a'",
+        "volume web_a: no longer used, and kept on n2 (last measured at 1.5 GiB) until 'swarmlet volume rm web_a'",
         "volume web_b: new and empty on n2",
-        "volume web_data: kept on n2 (1.5 GiB)",
+        "volume web_data: kept on n2",
     ]
 
 
@@ -166,7 +166,7 @@ def test_the_plan_of_a_drain_moves_the_volume_and_its_task() -> None:
     plan = plan_change(snapshot_of(cluster), Vault(), drain(cluster), None)
 
     assert plan.settled and [(task.action, task.node) for task in plan.tasks] == [("replace", "n1")]
-    assert planned(cluster, drain(cluster)) == ["volume web_data: moves from n2 to n1 (1.5 GiB)"]
+    assert planned(cluster, drain(cluster)) == ["volume web_data: moves from n2 to n1 (last measured at 1.5 GiB)"]
 
 
 @pytest.mark.parametrize(
@@ -204,7 +204,7 @@ def test_the_plan_of_a_node_removal_names_the_data_that_is_left_behind() -> None
 
     (line,) = planned(cluster, build_node_removal(cluster.state, cluster.observed, (), "n2"))
 
-    assert line.startswith("volume web_data: is LEFT BEHIND on n2 (1.5 GiB)")
+    assert line.startswith("volume web_data: is LEFT BEHIND on n2 (last measured at 1.5 GiB)")
 
 
 def test_a_lost_node_is_reported_with_the_next_command() -> None:

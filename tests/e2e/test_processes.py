@@ -230,7 +230,7 @@ def test_several_files_are_deployed_as_one_stack(hello: Cluster, tmp_path: Path)
     services = {task["service"] for task in hello.tasks() if task["service"].startswith("merged.")}
     assert services == {"merged.app", "merged.debug", "merged.other"}
     again = agent.cli("deploy", *merged)
-    assert "changed: merged.debug" in again.stdout
+    assert "removed: merged.debug" in again.stdout
     agent.cli("stack", "rm", "merged")
 
 

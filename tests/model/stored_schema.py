@@ -24,6 +24,7 @@ GOSSIPED: dict[str, type[FrozenModel]] = {
     observed.FACTS_KEY: observed.NodeFacts,
     observed.NODE_PROBLEMS_KEY: observed.NodeProblems,
     observed.HOST_PORTS_KEY: observed.HostPorts,
+    observed.PULLS_KEY: observed.NodePulls,
     observed.TASK_KEY_PREFIX: observed.TaskStatus,
     observed.PROBLEM_KEY_PREFIX: observed.ServiceProblem,
     observed.CANARY_KEY_PREFIX: observed.CanaryCounts,

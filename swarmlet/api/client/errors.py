@@ -26,9 +26,7 @@ class NoPeer(SwarmletError):
         """
         summary = "no agent responded in time" if was_slow else "cannot connect to any agent"
         next_step = (
-            "is an agent running? It takes a few seconds to start; "
-            f"for a remote cluster, run 'swarmlet context create NAME ssh://USER@HOST', or set {ADDRESS_VARIABLE} and "
-            "expose its API (api.listen); for a new cluster, see 'swarmlet machine init --help'"
+            f"check that the agent is running, and that {ADDRESS_VARIABLE} or the context matches its api.listen"
         )
         if was_distrusted:
             next_step = "was the credential issued by this cluster, after its last restore?"

@@ -36,6 +36,7 @@ ADDRESS = re.compile(r"(?:https?://)?(\[[^\x00-\x20\x7f\[\]]+\]|[^\x00-\x20\x7f/
 TOKEN_VARIABLE = "SWARMLET_TOKEN"
 ERROR_EXCERPT_CHARS_MAX = 200
 """Characters shown of an error body that is not a problem document; it may be a whole web page."""
+NO_CLUSTER_ADVICE = "create a cluster with 'swarmlet machine init', or connect to one with 'swarmlet context create'"
 FAILOVER_STATUSES = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.MISDIRECTED_REQUEST)
 
 
@@ -150,7 +151,7 @@ class FailoverAttempts:
         self._unavailable: ApiError | None = None
         self._was_distrusted = False
         self._was_slow = False
-        self._advice = ""
+        self._advice = NO_CLUSTER_ADVICE if ruled_out else ""
 
     def order(self, addresses: Sequence[ApiAddress]) -> list[ApiAddress]:
         """Put the addresses that have failed last, so that a lost host delays only one request."""
@@ -226,10 +227,8 @@ def _port_advice(address: ApiAddress) -> str:
 
 
 def _no_socket() -> str:
-    hint = f"for a custom data_dir, set {ADDRESS_VARIABLE}=unix://DATA_DIR/{Path(SYSTEM_SOCKET).name}"
-    if os.geteuid() == 0:
-        return f"unix://{SYSTEM_SOCKET}: no such socket ({hint})"
-    return f"unix://{SYSTEM_SOCKET} and ~/{USER_SOCKETS}: no socket is accessible to this user ({hint})"
+    is_hidden = os.geteuid() != 0 and Path(SYSTEM_SOCKET).parent.exists()
+    return f"unix://{SYSTEM_SOCKET}: {'not accessible to this user, try sudo' if is_hidden else 'no such socket'}"
 
 
 def _problem(address: str, status: int, reason: str, text: str) -> Problem:

@@ -120,10 +120,12 @@ class Deployment:
         imported = await self._import_certificates()
         await self._retry_parked_tasks()
         keys = (operation.key for operation in transaction.operations)
+        changed = [key.removeprefix(SERVICES) for key in keys if key.startswith(SERVICES)]
         return DeployReply.from_sources(
             self.parsed,
             revision=revision,
-            changed=[key.removeprefix(SERVICES) for key in keys if key.startswith(SERVICES)],
+            changed=changed,
+            removed=[service for service in changed if service.partition(".")[2] not in self.parsed.services],
             warnings=self._collect_warnings(),
             revisions=self._revisions,
             imported=imported,

@@ -110,8 +110,15 @@ class PortView(ApiModel):
     host_address: str = ""
     protocol: str = "tcp"
 
+    @property
+    def is_loopback(self) -> bool:
+        """Whether the port is bound to a loopback address."""
+        return self.host_address == "::1" or self.host_address.startswith("127.")
+
     def __str__(self) -> str:
-        return f"{self.published}->{self.target}" + ("" if self.protocol == "tcp" else f"/{self.protocol}")
+        host = f"[{self.host_address}]" if ":" in self.host_address else self.host_address
+        prefix = "" if host in ("", "0.0.0.0", "[::]") else f"{host}:"  # nosec B104: nothing is bound here
+        return f"{prefix}{self.published}->{self.target}" + ("" if self.protocol == "tcp" else f"/{self.protocol}")
 
 
 class NetworkMember(ApiModel):
@@ -209,6 +216,8 @@ class ServiceView(ApiModel):
     """How long a healthy rollout may show no change, because of start periods, delays, grace periods or a pull."""
     revision: str
     ports: list[PortView]
+    urls: list[str] = Field(default_factory=list)
+    """The URLs of its ingress routes. `*` stands for any host, or any label of it."""
     state: ServiceState
     status: str = ""
     """The state in more detail, as the CLI and the dashboard show it.

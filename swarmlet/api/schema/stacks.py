@@ -106,6 +106,8 @@ class DeployReply(ApiModel):
     revision: int
     changed: list[str]
     """Ids of the services that were added, changed or removed; empty when nothing differs."""
+    removed: list[str] = Field(default_factory=list)
+    """Those of `changed` that were removed."""
     warnings: list[str] = Field(default_factory=list)
     revisions: dict[str, str] = Field(default_factory=dict)
     """The target revision of each service, by service id."""

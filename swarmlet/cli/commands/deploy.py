@@ -3,9 +3,11 @@
 import sys
 from functools import partial
 from typing import Annotated
+from itertools import chain
 
 import typer
 
+from swarmlet.api.client.blocking import limit_slow_responses
 from swarmlet.cli.build_step import NoBuildOption, RemoteOption, with_built_images
 from swarmlet.cli.compose_files import (
     FilesOption,
@@ -16,7 +18,8 @@ from swarmlet.cli.compose_files import (
     read_compose_files,
 )
 from swarmlet.cli.connection import connect
-from swarmlet.cli.options import DRY_RUN, DryRunOption
+from swarmlet.cli.deploy_output import confirm_removals, format_endpoints, summarize_changes
+from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption
 from swarmlet.cli.output import ProgressPrinter, is_machine_readable, print_result
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cli.scanning import retry_after_scans
@@ -38,32 +41,34 @@ def deploy(
     ] = False,
     detach: DetachOption = False,
     timeout: TimeoutOption = None,
+    yes: YesOption = False,
     _dry_run: DryRunOption = False,
 ) -> None:
     """Create or update a stack from Compose files.
 
     Builds the images whose sources have changed, changes only the services that differ, and waits until they are
-    healthy. Without arguments it deploys ./compose.yaml under Compose's project name.
+    healthy. Without arguments it deploys ./compose.yaml under Compose's project name. On a terminal, it asks
+    before it removes a service.
     """
     stack, given = read_compose_files(files or find_default_compose_files(), profile or [], stack=stack)
     client = connect()
+    confirm_removals(client, stack, given, yes)
     if not no_build:
         given = with_built_images(client, stack, given, is_dry_run=DRY_RUN.get(), is_remote=remote)
     request = build_encrypted_deploy_request(client, stack, given).model_copy(update={"starts": not no_start})
     progress = ProgressPrinter()
-    reply = retry_after_scans(client, lambda: deploy_with_uploads(client, stack, request))
+    with limit_slow_responses(timeout):
+        reply = retry_after_scans(client, lambda: deploy_with_uploads(client, stack, request))
     for warning in reply.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     for line in () if is_machine_readable() else format_volume_changes(reply.volumes, reply.sent_paths):
         print(line)
-    changes = [*reply.changed, *(f"the certificate of {host}" for host in reply.imported)]
-    changed = f"changed: {', '.join(changes)}" if changes else "nothing changed"
     if detach or no_start:
-        print_result(reply, f"{stack}: committed, {changed}")
+        print_result(reply, f"{stack}: committed, {summarize_changes(reply)}")
         return
     poll = partial(client.latest.stacks.get, stack)
     with diagnose_on_failure(client, stack):
         view = wait_converged(poll, timeout, progress, reply.revisions)
-    if incomplete := report_deliveries(reply, view.deliveries):
-        changed = f"{changed + '; ' if changes else ''}not fully delivered: {', '.join(incomplete)}"
-    print_result(view, f"{stack}: healthy after {progress.elapsed_s:.1f} s, {changed}")
+    changed = summarize_changes(reply, undelivered=report_deliveries(reply, view.deliveries))
+    summary = f"{stack}: healthy after {progress.elapsed_s:.1f} s, {changed}"
+    print_result(view, chain([summary], format_endpoints(client, view)))

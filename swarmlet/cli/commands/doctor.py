@@ -19,7 +19,7 @@ from swarmlet.cli.config_options import SettingsOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.failures import FAILURE_STATUS
 from swarmlet.cli.options import CONTEXT
-from swarmlet.cli.output import format_count, print_result
+from swarmlet.cli.output import format_count, print_if_machine_readable
 from swarmlet.errors import SwarmletError, escape_unprintable
 
 if TYPE_CHECKING:
@@ -70,7 +70,8 @@ def doctor(
             if only:
                 raise
             results.append(_skipped_cluster_result(error))
-    print_result(results, _format_results(results))
+    if not print_if_machine_readable(results):
+        print("\n".join(_format_results(results)))  # `print_result` would escape the colours
     if any(result.severity == "failure" for result in results):
         raise SystemExit(FAILURE_STATUS)
 
@@ -105,9 +106,9 @@ def _format_results(results: Sequence[CheckResultView]) -> Iterator[str]:
     for scope, group in groupby(results, lambda result: result.scope):
         yield "This host" if scope == DoctorScope.HOST else "The cluster"
         for result in group:
-            severity = f"{result.severity:7}"
+            severity = f"{escape_unprintable(result.severity):7}"
             shown = typer.style(severity, COLOURS.get(result.severity)) if sys.stdout.isatty() else severity
-            yield f"  {shown}  {result.check:{width}}  {escape_unprintable(result.message)}"
+            yield f"  {shown}  {escape_unprintable(result.check):{width}}  {escape_unprintable(result.message)}"
             if result.fix:
                 yield f"  {'':7}  {'':{width}}  fix: {escape_unprintable(result.fix)}"
     grades = Counter(result.severity for result in results)

@@ -154,13 +154,19 @@ def check_volume_leases(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
 
 
 def check_existing_volumes(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
-    """Reject missing external volumes, and declarations that an existing volume cannot follow."""
+    """Reject missing external volumes, and declarations that an existing volume cannot follow.
+
+    A problem of a volume is reported once, however many services mount it.
+    """
+    reported: set[str] = set()
     for id_, spec in _services_to_check(review):
         for mount in spec.template.mounts:
             if mount.kind is MountKind.VOLUME and mount.source:
                 for rule, problem in _find_volume_problems(review.state, id_.partition(".")[0], spec, mount):
                     key = f"volumes.{mount.target}"
-                    yield AdmissionRefusal(rule, SERVICES + id_, f"'{id_}': {problem}", RefusalKind.CONFLICT, key)
+                    if problem not in reported:
+                        yield AdmissionRefusal(rule, SERVICES + id_, f"'{id_}': {problem}", RefusalKind.CONFLICT, key)
+                    reported.add(problem)
 
 
 def _find_volume_problems(

@@ -16,7 +16,7 @@ from swarmlet.cli.compose_files import (
 )
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DRY_RUN, DryRunOption
-from swarmlet.cli.output import print_result
+from swarmlet.cli.output import ProgressPrinter, print_result
 from swarmlet.errors import ActionFailed
 from swarmlet.workloads.compose import BUILT_TAG, check_stack
 
@@ -55,7 +55,7 @@ def build(
         raise ActionFailed("NothingToBuild", "no service has 'build': add 'build: DIRECTORY' to one")
     if unknown := sorted(set(services or ()) - parsed.builds.keys()):
         raise ActionFailed("NothingToBuild", f"{unknown[0]} has no 'build': choose from {', '.join(parsed.builds)}")
-    builder, results = StackBuilder(connect(), parsed, given, is_remote=remote), []
+    builder, results = StackBuilder(connect(), parsed, given, ProgressPrinter(), is_remote=remote), []
     for service in services or parsed.builds:
         spec = parsed.builds[service]
         spec = replace(spec, pull=pull or spec.pull, no_cache=no_cache or spec.no_cache)

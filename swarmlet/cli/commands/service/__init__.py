@@ -42,10 +42,12 @@ def list_services(
     """List services with their ready tasks and problems."""
     show_table(
         connect().services.list(stack),
-        "service=id state=status ready mode image ports problem | updated outdated revision",
+        "service=id state=status ready mode image endpoints problem | updated outdated revision digest",
         empty="no service is deployed: run 'swarmlet deploy STACK -f compose.yaml'",
         ready=lambda service: "" if is_idle_scheduled_job(service) else f"{service.ready}/{service.wanted}",
-        ports=lambda service: " ".join(map(str, service.ports)),
+        image=lambda service: service.image.partition("@")[0],
+        digest=lambda service: service.image.partition("@")[2],
+        endpoints=lambda service: " ".join([*service.urls, *map(str, service.ports)]),
         problem=lambda service: "; ".join(
             [
                 prefix_with_diagnosis(service.verdict, service.problem),
