@@ -9,6 +9,7 @@ from swarmlet.model.objects import Service, Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.node.settings import NodeSettings
+from swarmlet.workloads.admission.volumes import find_volumes_named
 
 
 def describe_progress(snapshot: ClusterSnapshot, service: Service, running: Sequence[Task]) -> dict[str, object]:
@@ -20,11 +21,18 @@ def describe_progress(snapshot: ClusterSnapshot, service: Service, running: Sequ
     done_bytes, total_bytes = sum(pull.done_bytes for pull in pulls), sum(pull.total_bytes for pull in pulls)
     # Podman reports nothing while it unpacks layers or pulls from a registry itself. The node limits that time.
     pull_s = NodeSettings().image_timeout_s if pulls or steps[TaskStep.PULLING] else 0.0
+    is_working = steps[TaskStep.RUNNING] or snapshot.find_coming_machines(service.id) or _awaits_data(snapshot, service)
     return {
         "steps": {step: steps[step] for step in TaskStep if steps[step]},
         "pull": PullView(done_bytes=done_bytes, total_bytes=total_bytes) if pulls else None,
-        "quiet_s": pull_s + _sum_declared_waits_s(service.spec),
+        "quiet_s": None if is_working else pull_s + _sum_declared_waits_s(service.spec),
     }
+
+
+def _awaits_data(snapshot: ClusterSnapshot, service: Service) -> bool:
+    sources = (mount.source for mount in service.spec.template.mounts if mount.source)
+    volumes = (volume for source in sources for volume in find_volumes_named(snapshot.state, source))
+    return any(map(snapshot.state.operation_of, volumes))
 
 
 def _find_step(status: TaskStatus | None, spec: ServiceSpec) -> TaskStep | None:
@@ -32,8 +40,10 @@ def _find_step(status: TaskStatus | None, spec: ServiceSpec) -> TaskStep | None:
         return TaskStep.WAITING
     if status.phase is Phase.RUNNING and spec.job:
         return TaskStep.RUNNING
+    if status.ready:
+        return TaskStep.OBSERVING if status.in_observation else None
     if status.phase is Phase.RUNNING:
-        return None if status.ready else TaskStep.CHECKING
+        return TaskStep.CHECKING
     steps = {Phase.PULLING: TaskStep.PULLING, Phase.STARTING: TaskStep.STARTING, Phase.BACKOFF: TaskStep.RESTARTING}
     return steps.get(status.phase)
 
@@ -43,6 +53,4 @@ def _sum_declared_waits_s(spec: ServiceSpec) -> float:
     checks = filter(None, (template.health_check, template.readiness))
     start_s = sum(check.start_period_s + check.retries * check.interval_s for check in checks)
     hold_s = (canary and canary.hold_s) or 0.0
-    return (
-        start_s + hold_s + update.delay_s + (update.monitor_s or 0.0) + template.drain_s + template.stop_grace_period_s
-    )
+    return start_s + hold_s + update.delay_s + update.batch_monitor_s + template.drain_s + template.stop_grace_period_s

@@ -121,11 +121,11 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         unplaceable=unplaceable_views(placement),
         rollout=rollout,
     )
-    view.status = _name_status(view)
+    view.status = _name_status(view, has_finished=0 < len(finished) == len(current))
     return view
 
 
-def _name_status(view: ServiceView) -> str:
+def _name_status(view: ServiceView, *, has_finished: bool) -> str:
     """Return the word by which every interface shows a service's state."""
     rollout, is_job = view.rollout, view.mode.endswith("-job")
     if view.is_stopped:
@@ -144,7 +144,7 @@ def _name_status(view: ServiceView) -> str:
         return "degraded" if rollout is not None and view.ready < view.wanted else "updating"
     if view.problem:
         return "warning"
-    if is_job:
+    if is_job or has_finished:
         return "succeeded" if view.wanted else "scheduled"
     return "asleep" if view.asleep else "healthy" if view.wanted else "scaled to 0"
 

@@ -25,10 +25,10 @@ def show_services(services: Sequence[ServiceView], progress: ProgressPrinter) ->
 def measure_services(services: Sequence[ServiceView], progress: ProgressPrinter) -> float:
     """Report how far the services have come, and return how long they may rightly show no change.
 
-    A crash loop sets no new record. A job that is running may take any time, up to its own deadline.
+    A crash loop sets no new record, since its tasks only repeat their steps.
     """
     for service in services:
-        reached = service.updated
+        reached = service.updated - service.steps.get(TaskStep.OBSERVING, 0)
         progress.measure((service.id, "ready"), reached)
         for step in reversed(TaskStep):
             reached += service.steps.get(step, 0)
@@ -38,7 +38,7 @@ def measure_services(services: Sequence[ServiceView], progress: ProgressPrinter)
         progress.measure((service.id, service.state, service.rollout and service.rollout.canary_percent))
         if service.pull is not None:  # the total changes when a node starts or finishes
             progress.measure((service.id, service.pull.total_bytes, service.updated), service.pull.done_bytes)
-    return max((math.inf if TaskStep.RUNNING in service.steps else service.quiet_s for service in services), default=0)
+    return max((math.inf if service.quiet_s is None else service.quiet_s for service in services), default=0)
 
 
 def _name_step(service: ServiceView) -> str:
@@ -49,5 +49,5 @@ def _name_step(service: ServiceView) -> str:
     if service.pull is not None and service.updated < service.wanted:
         return TaskStep.PULLING
     if service.rollout is not None and service.rollout.state == "running" and service.updated:
-        return "observing"
+        return TaskStep.OBSERVING
     return "stopping" if service.stopping else TaskStep.WAITING

@@ -2,14 +2,16 @@
 
 from collections.abc import Iterator, Mapping
 from http.server import ThreadingHTTPServer
+from typing import Any
 
 import pytest
 
 from swarmlet.api.client import ApiClient
-from swarmlet.api.schema.services import RolloutView, ServiceState, ServiceView
+from swarmlet.api.schema.services import PullView, RolloutView, ServiceState, ServiceView
 from swarmlet.api.schema.stacks import DeployReply, StackView
 from swarmlet.cli import waiting
 from swarmlet.cli.output import ProgressPrinter
+from swarmlet.cli.service_progress import show_services
 from swarmlet.cli.waiting import NotConverged, wait_converged
 from tests.cli.cli_builders import JsonServer, cli_pointed_at
 
@@ -54,7 +56,7 @@ def a_service(state: ServiceState, revision: str = NEW, /, **rollout: object) ->
     )  # fmt: skip
 
 
-def wait(wanted: Mapping[str, str] = REPLY.revisions, timeout_s: float = 5.0) -> list[ServiceView]:
+def wait(wanted: Mapping[str, str] = REPLY.revisions, timeout_s: float | None = 5.0) -> list[ServiceView]:
     client = ApiClient.from_environment()
     return wait_converged(lambda: client.latest.stacks.get("shop"), timeout_s, ProgressPrinter(), wanted).services
 
@@ -117,3 +119,57 @@ def test_converged_service_is_returned(peer: OneStack) -> None:
     peer.services = [a_service(ServiceState.PROGRESSING), a_service(ServiceState.HEALTHY)]
 
     assert [service.state for service in wait()] == [ServiceState.HEALTHY]
+
+
+def a_step(state: ServiceState = ServiceState.PROGRESSING, **fields: object) -> ServiceView:
+    return a_service(state).model_copy(update={"problem": "", "outdated": 0, "status": state, **fields})
+
+
+@pytest.mark.parametrize("state", [ServiceState.PROGRESSING, ServiceState.FAILING])
+def test_a_pull_that_advances_outlasts_every_limit(
+    peer: OneStack, monkeypatch: pytest.MonkeyPatch, state: ServiceState
+) -> None:
+    """A service is failing while it retries a pull that was interrupted."""
+    monkeypatch.setattr(waiting, "STALL_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(waiting, "STUCK_TIMEOUT_S", 0.3)
+    pulls = [a_step(state, pull=PullView(done_bytes=done, total_bytes=50)) for done in range(50)]
+    peer.services = [*pulls, a_step(ServiceState.HEALTHY)]
+
+    assert wait(timeout_s=None)
+
+
+def test_a_crash_loop_is_not_progress(peer: OneStack, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiting, "STALL_TIMEOUT_S", 0.1)
+    steps = ("starting", "checking health", "restarting")
+    crashes = [a_step(steps={step: 1}, problem=f"crash {number}") for number in range(100) for step in steps]
+    peer.services = [*crashes, a_step(ServiceState.HEALTHY)]
+
+    with pytest.raises(NotConverged, match="still retrying"):
+        wait(timeout_s=None)
+
+
+@pytest.mark.parametrize("fields", [{"quiet_s": 600.0}, {"quiet_s": None}])
+def test_declared_waits_and_running_jobs_end_only_at_an_explicit_timeout(
+    peer: OneStack, monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any]
+) -> None:
+    monkeypatch.setattr(waiting, "STALL_TIMEOUT_S", 0.0)
+    peer.services = [*[a_step(**fields)] * 5, a_step(ServiceState.HEALTHY)]
+    assert wait(timeout_s=None)
+
+    peer.services = [a_step(**fields)]
+    with pytest.raises(NotConverged):
+        wait(timeout_s=0.05)
+
+
+def test_without_a_terminal_each_change_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
+    progress, db = ProgressPrinter(), a_step(ServiceState.HEALTHY, name="db", ready=3)
+    pulling = a_step(steps={"pulling": 3}, pull=PullView(done_bytes=0, total_bytes=2048))
+
+    for web in (pulling, pulling, a_step(steps={"observing": 3}, ready=3)):
+        show_services([db, web], progress)
+
+    assert [line.partition(" s  ")[2] for line in capsys.readouterr().out.splitlines()] == [
+        "db 3/3 healthy",
+        "web 0/3 pulling [0 B of 2.0 KiB]",
+        "web 3/3 observing",
+    ]

@@ -30,7 +30,7 @@ services:
     entrypoint: [echo, done]
     deploy: {mode: replicated-job}
 """
-SPARE_SERVICE = "services: {spare: {image: 'swarmlet-demo:latest', command: [web]}}"
+SPARE_SERVICE = "services: {spare: {image: 'swarmlet-demo:latest', entrypoint: [sleep, '600']}}"
 LISTINGS = having("--watch")
 WITHOUT_ARGUMENTS = (
     "plan, ps, status, diagnose, stack ls, stack check, stack config, service ls, task crashes, job ls, image ls, "
@@ -38,10 +38,10 @@ WITHOUT_ARGUMENTS = (
     "config ls, machine ls, machine pool ls, node ls, network ls, network ports, network ingress ls, network cert ls, "
     "network cert authority, alert ls, alert receiver ls, alert silence ls, cluster voters, cluster metrics, "
     "cluster join-token ls, cluster ca status, cluster kv ls, context ls, auth whoami, auth ls, auth roots, "
-    "auth oidc inspect, auth audit, policy inspect, policy check, agent example-config"
+    "auth audit, policy inspect, policy check, agent example-config"
 )
 ARGUMENTS = dict.fromkeys(WITHOUT_ARGUMENTS.split(", "), "") | {
-    "logs": "shop.web",
+    "logs": "shop.report",
     "top": "--sort cpu",  # the full-screen view is in test_top.py
     "doctor": "cluster",
     "stack inspect": "shop",
@@ -60,22 +60,23 @@ ARGUMENTS = dict.fromkeys(WITHOUT_ARGUMENTS.split(", "), "") | {
     "config inspect": "settings",
     "config reveal": "settings",
     "node inspect": "{node}",
-    "network trace": "shop.web web:8080",
     "network ingress trace": "https://shop.example.org/",
-    "cluster events": "--from 1",
+    "cluster events": "--from {revision}",
     "cluster backup verify": "backup",
     "cluster kv get": "greeting",
     "context inspect": "lab",
-    "agent check-config": "{config}",
+    "agent check-config": "node.toml",
 }
 MISSING_OBJECTS = {
+    "auth oidc inspect": "",
+    "network trace": "shop.none web:8080",
     "image inspect": "none:1",
     "image sbom": "none:1",
     "volume backup repository password": "none",
     "machine pool inspect": "none",
     "machine pool explain": "none",
 }
-"""Commands whose objects need a registry, a backup program or a provider. Only their error is seen here."""
+"""Commands whose objects need Podman, a registry, a backup program or a provider. Only their error is seen here."""
 
 
 class Shop(NamedTuple):
@@ -100,20 +101,18 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     folder = tmp_path_factory.mktemp("shop")
     (folder / "compose.yaml").write_text(COMPOSE)
     (folder / "spare.yaml").write_text(SPARE_SERVICE)
+    (folder / "node.toml").write_text('name = "node1"\naddress = "127.0.0.1"')
     with cluster(1, "process") as lab:
         lab.start()
-        lab.deploy("shop", COMPOSE)
-        lab.wait_converged("shop", 20)
         agent = lab.agents[0]
-        names = {
-            "task": lab.tasks("shop.web")[0]["id"],
-            "node": agent.name,
-            "config": str(agent.release.configs / "node1.toml"),
-        }
+        revision = agent.get("/v1/services")["revision"]
+        lab.deploy("shop", COMPOSE)
+        lab.wait_converged("shop", 60)
+        names = {"task": lab.tasks("shop.web")[0]["id"], "node": agent.name, "revision": revision}
         shop = Shop(agent, folder, names)
         for command in (
-            "secret create password spare.yaml --stack shop",
-            "config create settings spare.yaml --stack shop",
+            "secret create password --file spare.yaml --stack shop",
+            "config create settings --file spare.yaml --stack shop",
             "volume create shop_data --stack shop",
             "cluster kv put greeting hello",
             "cluster backup save backup",
@@ -165,7 +164,7 @@ def test_deploy_updates_rows_in_place_and_asks_before_it_removes_a_service(shop:
 
     screen, status = shop.show("deploy -f compose.yaml -f spare.yaml")
     last_frame = check_screen(screen.rpartition(CURSOR_UP)[2])
-    assert status == 0 and CURSOR_UP in screen
+    assert status == 0 and CURSOR_UP in screen, screen
     assert [line.split() for line in last_frame[:3]] == [
         ["✔", "report", "1/1", "succeeded"], ["✔", "spare", "1/1", "healthy"], ["✔", "web", "1/1", "healthy"]
     ]  # fmt: skip

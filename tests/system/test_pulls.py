@@ -1,6 +1,8 @@
 """A worker's Podman pulls through its agent: upstream, pushed and signed images, and updates that stop first."""
 
 import json
+import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -9,6 +11,7 @@ import pytest
 
 from lab import image
 from lab.cluster import ApiFailure, Cluster, cluster, eventually
+from lab.hosts import rate_limited
 from lab.registry import registry
 from lab.signing import Repository, public_pem
 from lab.workspace import run
@@ -111,3 +114,23 @@ def test_t8_3_verified_image_runs_even_after_its_tag_has_moved(lab: PullLab) -> 
     assert "needs a signature" in agent.cli(*debug, check=False).stderr
     tools.sign()
     assert agent.cli(*debug).stdout == "hello\n"
+
+
+def test_slow_pulls_show_their_bytes_and_outlast_the_rollouts_deadline(lab: PullLab) -> None:
+    agent, file = lab.cluster.agents[0], lab.home / "slow.yaml"
+    placement = {"constraints": [f"node.hostname=={lab.cluster.agents[1].name}"]}
+    for order in ("start-first", "start-first", "stop-first"):
+        # The transfer takes twice as long as the deadline.
+        repository = Repository(lab.address, lab.root + os.urandom(30_000_000 - len(lab.root)))
+        service = {
+            "image": f"{repository.name}:1",
+            "command": ["/bin/sleep", "600"],
+            "stop_grace_period": "0s",
+            "deploy": {"placement": placement, "update_config": {"order": order, "monitor": "0s"}},
+            "x-swarmlet": {"rollout": {"deadline": "15s"}},
+        }
+        file.write_text(json.dumps({"services": {"web": service}}))
+        with rate_limited(host_of(lab.cluster.agents[1]).link, 1):
+            output = agent.cli("deploy", "slow", "-f", str(file)).stdout
+
+        assert len(set(re.findall(r"pulling.*\[(.*) of 28.6 MiB\]", output))) > 3, output

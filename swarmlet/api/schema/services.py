@@ -168,7 +168,7 @@ class UnplaceableTasksView(ApiModel):
 
 
 class TaskStep(StrEnum):
-    """The steps of a task before it is ready, in order."""
+    """The steps of a new task, in order."""
 
     WAITING = "waiting"
     PULLING = "pulling"
@@ -177,6 +177,8 @@ class TaskStep(StrEnum):
     CHECKING = "checking health"
     RUNNING = "running"
     """A job's task is doing its work."""
+    OBSERVING = "observing"
+    """The task is ready, and must stay so through its observation window."""
 
 
 class PullView(ApiModel):
@@ -208,12 +210,15 @@ class ServiceView(ApiModel):
     stopping: int = 0
     """Tasks that are stopping and may still hold a port or volume."""
     steps: dict[str, int] = Field(default_factory=dict)
-    """The unready tasks of the current revision, by step: `waiting`, `pulling`, `starting`, `restarting`, `checking
-    health`, or `running` for a job."""
+    """The unsettled tasks of the current revision, by step: `waiting`, `pulling`, `starting`, `restarting`, `checking
+    health`, `observing`, or `running` for a job."""
     pull: PullView | None = None
     """Set while nodes pull the image, also ahead of an update."""
-    quiet_s: float = 0.0
-    """How long a healthy rollout may show no change, because of start periods, delays, grace periods or a pull."""
+    quiet_s: float | None = 0.0
+    """How long a healthy rollout may show no change, because of start periods, delays, grace periods or a pull.
+
+    Null during work that the cluster limits itself: a job's run, a volume operation, or the boot of a new machine.
+    """
     revision: str
     ports: list[PortView]
     urls: list[str] = Field(default_factory=list)
@@ -222,10 +227,10 @@ class ServiceView(ApiModel):
     status: str = ""
     """The state in more detail, as the CLI and the dashboard show it.
 
-    A healthy service is `healthy`, `warning`, `asleep` or `scaled to 0`, and a job `succeeded` or `scheduled`. A
-    progressing one is `starting`, `updating`, `rolling back`, `paused`, `awaiting promotion` or `degraded`, and a job
-    `running`. A failing one is `failing`. `crash loop` takes precedence over all of them. A stopped service is first
-    `stopping` and then `stopped`.
+    A healthy service is `healthy`, `warning`, `asleep`, `scaled to 0`, `scheduled` or, once all its tasks have exited
+    with status 0, `succeeded`. A progressing one is `starting`, `updating`, `rolling back`, `paused`, `awaiting
+    promotion` or `degraded`, and a job `running`. A failing one is `failing`. `crash loop` takes precedence over all of
+    them. A stopped service is first `stopping` and then `stopped`.
     """
     is_stopped: bool = False
     """True from the request to stop it until it is started or deployed."""

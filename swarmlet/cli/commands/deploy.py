@@ -2,8 +2,8 @@
 
 import sys
 from functools import partial
-from typing import Annotated
 from itertools import chain
+from typing import Annotated
 
 import typer
 

@@ -211,7 +211,7 @@ def _services_due(kept: _PassCache, situation: ReconcileInput, dirty: StateChang
         changed |= view.lacking_images
         may_fit_now = True
     for node in heard_of.values():
-        if _prepulls_changed(view, node):
+        if _pulls_changed(view, node):
             changed |= {task.service for task in state.tasks_on(node.id)}
     may_fit_now |= bool(kept.awaiting_capacity) and any(
         _misses_other_images(view, node, now) for node in heard_of.values()
@@ -247,8 +247,11 @@ def _cache_changed(view: ClusterView, node: ObservedNode) -> bool:
     return known is not None and known.observed is not None and known.observed.facts is not node.facts
 
 
-def _prepulls_changed(view: ClusterView, node: ObservedNode) -> bool:
+def _pulls_changed(view: ClusterView, node: ObservedNode) -> bool:
+    """Return whether a pull has begun or ended on the node."""
     known = view.nodes.get(node.id)
+    if known and known.observed and known.observed.pulls.keys() != node.pulls.keys():
+        return True
     before = known.observed.facts if known and known.observed else None
     return (before and before.prepulls) != (node.facts and node.facts.prepulls)
 

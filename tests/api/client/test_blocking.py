@@ -167,8 +167,11 @@ def test_error_names_socket_and_port_when_the_socket_does_not_exist(
     monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
     monkeypatch.delenv("SWARMLET_ADDR", raising=False)
 
-    with pytest.raises(NoPeer, match=rf"unix://{tmp_path}/api\.sock.*no such socket.*; 127\.0\.0\.1:{port}: "):
+    with pytest.raises(
+        NoPeer, match=rf"unix://{tmp_path}/api\.sock.*no such socket.*; 127\.0\.0\.1:{port}: "
+    ) as raised:
         ApiClient.from_environment().send(get("/v1/status", WriteReply))
+    assert "swarmlet machine init" in str(raised.value) and len(str(raised.value).replace(str(tmp_path), "")) < 240
 
 
 def test_addresses_come_from_the_environment(monkeypatch: pytest.MonkeyPatch, peer: Callable[..., str]) -> None:

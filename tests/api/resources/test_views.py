@@ -13,10 +13,11 @@ from swarmlet.api.resources.nodes import node_views
 from swarmlet.api.resources.stacks import stack_view
 from swarmlet.api.resources.tasks import task_views
 from swarmlet.api.schema.cluster import RaftRole
-from swarmlet.api.schema.services import ServiceState
+from swarmlet.api.schema.services import PullView, ServiceState
 from swarmlet.api.service_views import service_views
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskId
+from swarmlet.model.image_cache import repository_hash
 from swarmlet.model.objects import DesiredTaskState, Node, NodeStatus, Service, ServiceIp, Stack, Task
 from swarmlet.model.observed import (
     Address,
@@ -28,6 +29,7 @@ from swarmlet.model.observed import (
     ObservedNode,
     ObservedState,
     Phase,
+    PullProgress,
     ServiceProblem,
     TaskStatus,
 )
@@ -322,3 +324,24 @@ async def test_long_listing_yields_to_the_event_loop_but_reads_one_state(monkeyp
 
     assert await live.build_views(lambda snapshot, _: snapshot.state.revision, range(3)) == [before] * 3
     assert live.state.revision == before + 1
+
+
+async def test_a_changing_service_shows_the_steps_of_its_tasks_and_the_bytes_of_their_pulls() -> None:
+    pulling, observed = a_task(1), a_task(2, N2)
+    statuses = [a_status(pulling, Phase.PULLING, Health.UNKNOWN), a_status(observed, in_observation=True)]
+    snapshot = a_moment([pulling, observed], statuses)
+    pulls = {repository_hash("web"): PullProgress(done_bytes=3, total_bytes=8)}
+    nodes = {**snapshot.observed.nodes, N1: replace(snapshot.observed.nodes[N1], pulls=pulls)}
+
+    (view,) = await service_views(ClusterSnapshot(snapshot.state, ObservedState(nodes), {}, leader=N1, now=NOW))
+
+    assert view.steps == {"pulling": 1, "observing": 1}
+    assert view.pull == PullView(done_bytes=3, total_bytes=8)
+
+
+async def test_a_service_whose_tasks_have_finished_has_succeeded() -> None:
+    task = a_task(1)
+
+    (view,) = await service_views(a_moment([task], [a_status(task, Phase.EXITED, exit_code=0)], replicas=1))
+
+    assert view.status == "succeeded"

@@ -43,3 +43,12 @@ def test_refused_login_shows_the_server_s_advice() -> None:
 def test_destination_cannot_be_an_option_or_a_command(destination: str) -> None:
     with Logins(None) as logins, pytest.raises(InvalidArgument):
         logins.open([destination])
+
+
+def test_script_outlasts_its_timeout_while_it_prints(host: HostConnection) -> None:
+    assert host.run("for n in $(seq 25); do echo $n; sleep 0.1; done", timeout_s=2).endswith("25")
+
+
+def test_heartbeats_are_no_part_of_a_failure(host: HostConnection) -> None:
+    with pytest.raises(HostFailed, match=r"^[^ ]+: no leader$"):
+        host.run("exec >&2; echo 'still waiting after 5 s: x'; echo 'swarmlet: no leader'; false", timeout_s=30)

@@ -173,3 +173,8 @@ def test_output_without_facts_describes_an_unsuitable_host() -> None:
 )
 def test_ip_is_taken_from_a_peer_address(text: str, ip: str) -> None:
     assert str(parse_ip(text)) == ip
+
+
+def test_equal_hostnames_in_a_new_cluster_do_not_suggest_removing_a_node() -> None:
+    with pytest.raises(ActionFailed, match=r"as in NAME=root@host2\Z"):
+        plan_hosts([a_host(1), a_host(2, hostname="host1")], Situation(creates_cluster=True))

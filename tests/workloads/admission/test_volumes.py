@@ -8,6 +8,7 @@ from swarmlet.model.spec import StackSpec
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volumes import RestoreSource, RestoreSourceKind, Volume, VolumeOptions
 from swarmlet.volumes.core.requests import build_cancel, build_create
+from swarmlet.workloads.admission.refusals import Refused
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
 from swarmlet.workloads.admission.volume_warnings import volume_warnings
 from swarmlet.workloads.admission.volumes import find_volumes_named
@@ -317,3 +318,10 @@ def test_many_slot_placeholders_are_matched_in_linear_time() -> None:
 
     assert find_volumes_named(state, "{{.Task.Slot}}" * 50) == []
     assert len(find_volumes_named(state, "{{.Task.Slot}}" * 50 + "x")) == 1
+
+
+def test_missing_volume_of_several_services_is_reported_once() -> None:
+    with pytest.raises(Refused) as raised:
+        FakeCluster.of("n1").deploy(a_stack(MOUNT, data="{external: true}", other=MOUNT))
+
+    assert [refusal.rule for refusal in raised.value.refusals] == ["external-volume"]

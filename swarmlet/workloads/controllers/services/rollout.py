@@ -225,7 +225,6 @@ def count_empty_slots(slots: Collection[ReplicaSlot], context: RolloutContext) -
     return max(0, context.wanted - len(slots))
 
 
-PULL_CHECK_INTERVAL_S = 5.0
 FAILING_RESTARTS = 3
 """Restarts without becoming ready after which a task counts as failing."""
 
@@ -308,7 +307,6 @@ def is_readiness_overdue(
         return False
     node = record.node.observed if record.node else None
     if record.status and record.status.is_awaiting_container and node and node.find_pull(record.task.template.image):
-        view.schedule_reconcile(view.now + PULL_CHECK_INTERVAL_S)
         return False
     since = max(record.task.created_at + (record.status.pull_s if record.status else 0), failures_count_from)
     if record.status is not None and not record.status.never_ready and not is_failing(record.status):

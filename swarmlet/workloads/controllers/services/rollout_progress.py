@@ -32,7 +32,11 @@ from swarmlet.workloads.admission import Initiator, Refused
 from swarmlet.workloads.controllers.changes.clock_skew import task_changed_at
 from swarmlet.workloads.controllers.services import revision_history, rollout
 from swarmlet.workloads.controllers.services.canary_analysis import CanaryAnalysisRun, CanaryVerdict
-from swarmlet.workloads.controllers.services.rollout import RolloutContext, is_readiness_overdue, rollout_failure_reason
+from swarmlet.workloads.controllers.services.rollout import (
+    RolloutContext,
+    is_readiness_overdue,
+    rollout_failure_reason,
+)
 from swarmlet.workloads.controllers.view.cluster import ClusterView, TaskReadiness, TaskRecord
 from swarmlet.workloads.controllers.view.task import ReplicaSlot
 
@@ -246,6 +250,10 @@ class RolloutProgress(Struct):
         nodes = self.view.up_nodes()
         if not self._can_fail or any(node.observed is None or node.observed.facts is None for node in nodes):
             return  # a node that has not reported yet may have capacity
+        image = self.service.value.spec.template.image
+        own_nodes = {record.task.node for record in self.view.tasks_of(self.service.value.id)}
+        if any(node.observed and node.observed.id in own_nodes and node.observed.find_pull(image) for node in nodes):
+            return  # the node fails a pull that stalls
         timestamps = [self.rollout.started_at, self.rollout.failures_count_from, self.rollout.step_reached_at]
         for each in self.view.tasks_of(self.service.value.id):
             timestamps += [each.task.stopped_at, task_changed_at(self.view, each)]

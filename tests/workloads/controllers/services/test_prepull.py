@@ -1,9 +1,11 @@
 """A stop-first rollout keeps the old task until its node has pulled the new image."""
 
 import pytest
+from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId
-from swarmlet.model.image_cache import image_name_hash
+from swarmlet.model.image_cache import image_name_hash, repository_hash
+from swarmlet.model.observed import PullProgress
 from swarmlet.model.service.placement import HOSTNAME, Constraint, Placement
 from swarmlet.model.service.rollout import RolloutPolicy, UpdateOrder, UpdatePolicy
 from swarmlet.model.spec import ServiceSpec
@@ -52,6 +54,20 @@ def test_old_task_stops_only_after_the_pull(cluster: FakeCluster) -> None:
     assert images(cluster) == [NEW]
     assert not upcoming_images(cluster.state, N1)
     assert needed_images(cluster.state, N1) == {OLD, NEW}
+
+
+def test_deadline_does_not_end_a_pull_that_advances(cluster: FakeCluster) -> None:
+    cluster.deploy(a_stack(service(NEW)))
+    cluster.reconcile()
+    pulls = {repository_hash(NEW): PullProgress(done_bytes=1, total_bytes=2)}
+    cluster.nodes[N1] = replace(cluster.nodes[N1], pulls=pulls)
+
+    cluster.now += 2 * RolloutPolicy().deadline_s
+    assert cluster.decide().transactions == []
+
+    cluster.nodes[N1] = replace(cluster.nodes[N1], pulls={})
+    cluster.reconcile()
+    assert "no progress" in cluster.state.rollouts[APP].value.reason
 
 
 def test_failed_pull_rolls_back_without_stopping_the_old_task(cluster: FakeCluster) -> None:

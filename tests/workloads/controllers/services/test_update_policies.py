@@ -3,10 +3,12 @@
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 
 from swarmlet.model.ids import StackName
+from swarmlet.model.image_cache import repository_hash
 from swarmlet.model.objects import DesiredTaskState
-from swarmlet.model.observed import Health, Phase
+from swarmlet.model.observed import Health, Phase, PullProgress
 from swarmlet.model.revisions import RevisionOutcome, RolloutState
 from swarmlet.model.service.rollout import Canary, FailureAction, RolloutPolicy, UpdateOrder, UpdatePolicy
 from swarmlet.model.spec import ServiceMode, StackSpec
@@ -225,6 +227,27 @@ def test_a_new_task_that_reports_no_failure_fails_at_its_deadline() -> None:
     (new,) = (task for task in cluster.running() if task.template.image == "web:2")
     cluster.publish(new, Phase.RUNNING)
 
+    cluster.now += 99
+    assert cluster.decide().transactions == []
+    cluster.now += 1
+    cluster.reconcile()
+
+    assert "is not ready after 100 s" in cluster.state.rollouts[APP].value.reason
+
+
+def test_a_pull_that_advances_does_not_count_against_the_deadline() -> None:
+    policy = RolloutPolicy(deadline_s=100)
+    cluster = a_cluster(1, policy)
+    deploy(cluster, "2", 1, policy)
+    cluster.reconcile()
+    (new,) = (task for task in cluster.running() if task.template.image == "web:2")
+    cluster.publish(new, Phase.PULLING, never_ready=True)
+    pulls = {repository_hash("docker.io/library/web"): PullProgress(done_bytes=1, total_bytes=2)}
+    cluster.nodes[new.node] = replace(cluster.nodes[new.node], pulls=pulls)
+
+    cluster.now += 500
+    assert cluster.decide().transactions == []
+    cluster.publish(new, Phase.RUNNING, never_ready=True, pull_s=500)
     cluster.now += 99
     assert cluster.decide().transactions == []
     cluster.now += 1
