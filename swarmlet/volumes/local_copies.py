@@ -17,6 +17,8 @@ from swarmlet.volumes.storage.store import VolumeStore
 
 RETRY_S = 0.5
 
+LISTING_RETRY_S = 10.0
+
 
 class LocalCopies:
     """Runs a worker for each volume that this node has or should have. Without any, it only watches the state."""
@@ -38,17 +40,27 @@ class LocalCopies:
     async def run(self) -> None:
         """Follow the cluster until cancelled."""
         await self._catch_up()
-        try:
-            self._on_disk = list(await self.context.store.list_copies())
-        except SwarmletError as error:
-            self._listing_error = str(error)
+        await self._list_copies()
         self.is_current.set()
         async with self._group:
+            self._group.create_task(self._retry_listing())
             with subscribe_to_signals(self._consensus.replica.changed, self._membership.changed) as changed:
                 while True:
                     changed.clear()
                     self.update()
                     await changed.wait()
+
+    async def _list_copies(self) -> None:
+        try:
+            self._on_disk, self._listing_error = list(await self.context.store.list_copies()), ""
+        except SwarmletError as error:
+            self._listing_error = str(error)
+
+    async def _retry_listing(self) -> None:
+        while self._listing_error:
+            await asyncio.sleep(LISTING_RETRY_S)
+            await self._list_copies()
+            self.update()
 
     def update(self) -> None:
         """Pass the current assignments to the workers, and start those that are missing."""

@@ -56,8 +56,9 @@ class NodeUpgrader:
         if status.phase in (done, Phase.REVERTED) or (status.phase is Phase.UNTOUCHED and done is not Phase.STAGED):
             self._finished = found
             return
-        if order is UpgradeOrder.STAGE and upgrade.id not in self._archives:
-            self._fetch_problem = "downloading the release"
+        must_fetch = order is UpgradeOrder.STAGE and upgrade.id not in self._archives
+        self._fetch_problem = "downloading the release" if must_fetch else ""  # a failed download may have left it set
+        if must_fetch:
             async with asyncio.timeout(FETCH_TIMEOUT_S):
                 self._archives = {upgrade.id: str((await fetch_release(self._distributor, digest)).path)}
             self._fetch_problem = ""
