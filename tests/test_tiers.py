@@ -17,6 +17,9 @@ from hypothesis import given, strategies
 
 def test_plain(): ...
 
+@pytest.mark.root
+def test_privileged(): ...
+
 @given(strategies.none())
 def test_property(value): ...
 
@@ -55,7 +58,7 @@ def outcomes(root: Path, source: str, *options: str) -> dict[str, str]:
     ("options", "selected"),
     [
         ("--tier=fast", {"plain", "property"}),
-        ("--tier=cluster", {"representative[embedded]"}),
+        ("--tier=cluster", {"representative[embedded]", "privileged"}),
         ("--tier=full --area=network", {"property", "variant", "representative[envoy]"}),
         ("--area=api", set()),
     ],

@@ -1,10 +1,12 @@
 """The pytest plugin behind `scripts/test`: tiers, areas, work units for pytest-xdist, and unexpected skips.
 
 A test is in the fast tier unless it is marked `cluster`, `full` or `vm`. A test's marker overrides its module's.
+The fast tier runs as an ordinary user, so a test marked `root` is at least in the cluster tier.
 Tests outside the selected tiers are deselected, so a skip always means that the machine lacks something.
 """
 
 import math
+import os
 import shutil
 import signal
 import tempfile
@@ -74,7 +76,7 @@ def tier_of(item: pytest.Item) -> str:
         for tier in (VM_TIER, "full", "cluster"):
             if tier in names:
                 return tier
-    return "cluster" if _uses_engine(item) else "fast"
+    return "cluster" if _uses_engine(item) or item.get_closest_marker("root") else "fast"
 
 
 def areas_of(path: Path) -> set[str]:
@@ -129,6 +131,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     # Long work units start first, so that no worker is left with one at the end.
     if hasattr(config, "workerinput"):
         items.sort(key=lambda item: (not _uses_engine(item), not areas_of(item.path) & {"e2e", "system"}))
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("root") and os.geteuid() != 0:
+        pytest.skip("needs root")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -114,7 +114,7 @@ def connected_as(user: int, path: Path) -> socket.socket:
     return made
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to become another user")
+@pytest.mark.root
 async def test_another_user_is_refused_regardless_of_the_socket_mode(open_directory: Path) -> None:
     async with a_socket(open_directory) as path:
         streams = await asyncio.open_unix_connection(sock=connected_as(NOBODY, path))

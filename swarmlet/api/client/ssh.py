@@ -137,7 +137,7 @@ def _create_control_directory() -> Path:
     directory = Path(os.environ.get("XDG_RUNTIME_DIR", ""), name)
     is_usable = re.fullmatch(r"/[\w/.-]+", str(directory), re.ASCII) and os.access(directory.parent, os.W_OK)
     if not is_usable or len(str(directory)) > CONTROL_DIRECTORY_CHARS_MAX:
-        directory = Path("/tmp", name)  # nosec B108: its owner and mode are checked
+        directory = Path("/tmp", name)  # nosec B108 # its owner and mode are checked
     directory.mkdir(mode=0o700, exist_ok=True)
     found = directory.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:

@@ -31,6 +31,7 @@ GRYPE_ENVIRONMENT = {
     "GRYPE_DB_CACHE_DIR": "/db",
     "GRYPE_DB_VALIDATE_AGE": "false",  # an old database still finds old vulnerabilities; the status becomes unknown
 }
+TOOL_TMP = "/tmp"  # nosec B108 # inside the container
 
 
 class ScanFailed(SwarmletError):
@@ -161,7 +162,7 @@ class ScanTools:
         read_only: Mapping[str, Path] = {},
         writable: Mapping[str, Path] = {},
     ) -> str:
-        scratch = {"/output": self._output, "/tmp": self._temporary}  # nosec B108 # inside the container
+        scratch = {"/output": self._output, TOOL_TMP: self._temporary}
         run = ToolRun(image, arguments, environment, {"/input": self.input, **read_only}, {**scratch, **writable})
         running = asyncio.ensure_future(self._run_tool(run))
         try:

@@ -112,7 +112,8 @@ def _tls(registry: str) -> ssl.SSLContext:
         for ca_file in folder.glob("*.crt"):
             context.load_verify_locations(ca_file)
         for certificate in folder.glob("*.cert"):
-            context.load_cert_chain(certificate, certificate.with_suffix(".key"), password="")  # nosec B106 # no prompt
+            key = certificate.with_suffix(".key")
+            context.load_cert_chain(certificate, key, password="")  # nosec B106 # no prompt
     return context
 
 

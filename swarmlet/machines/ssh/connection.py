@@ -68,7 +68,7 @@ class HostConnection:
         self.destination = destination
         self.user_id = 0
         self.needs_password = False
-        self.password = ""  # nosec B105: not yet known
+        self.password = ""  # not yet known
         self._build_command = build_command
         self._processes: list[subprocess.Popen[bytes]] = []
         self._is_closed = False

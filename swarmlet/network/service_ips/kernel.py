@@ -97,6 +97,7 @@ def render_handshake_rules(virtual: str, port: int, containers: str, subnet: str
     They run after the kernel path and before all redirects. `static` lists `TASK IP . STATIC IP` pairs.
     """
     connection = "ip saddr . ip daddr . tcp dport"
+    clear_mark = "meta mark set 0"
     return f"""
   set accepted {{
     type ipv4_addr . ipv4_addr . inet_service; flags dynamic,timeout; timeout {ACCEPTED_MS}ms; size 65535;
@@ -117,9 +118,9 @@ def render_handshake_rules(virtual: str, port: int, containers: str, subnet: str
     type nat hook output priority -116;
     meta mark {REFUSE_MARK:#x} meta l4proto tcp reject with tcp reset
     meta mark {ACCEPT_MARK:#x} update @accepted {{ {connection} }}
-    meta mark {ACCEPT_MARK:#x} meta l4proto tcp meta mark set 0 dnat to {IPv4Network(subnet)[1]}:{port}
+    meta mark {ACCEPT_MARK:#x} meta l4proto tcp {clear_mark} dnat to {IPv4Network(subnet)[1]}:{port}
   }}
-"""  # nosec B608  # nftables rules, not SQL
+"""
 
 
 def detect_firewall_problem(ruleset: str, port: int, containers: str) -> str:

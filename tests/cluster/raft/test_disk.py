@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -49,15 +48,13 @@ class FullLog:
         node.storage._size_bytes_max = 100 * DISK_BYTES
 
 
-@pytest.fixture(params=[FullFileSystem, FullLog])
+@pytest.fixture(params=[pytest.param(FullFileSystem, marks=pytest.mark.root), FullLog])
 def small(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[FullFileSystem | FullLog]:
     path = tmp_path / "small"
     path.mkdir()
     if request.param is FullLog:
         yield FullLog(path)
         return
-    if os.geteuid() != 0:
-        pytest.skip("needs root to mount a small file system")
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(path)], check=True)
     try:
         yield FullFileSystem(path)

@@ -14,7 +14,7 @@ from swarmlet.network.host.privileges import DATA_PLANE_UID, DIRECTORY_NAME, _is
 from swarmlet.network.protocol.messages import ControlKind, write_message
 from tests.network.dataplane_host import DataPlaneHost, wait_for_message
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, who alone can become another user")
+pytestmark = pytest.mark.root
 
 INTRUDER = """
 import os, socket, sys

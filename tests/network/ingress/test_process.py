@@ -3,6 +3,8 @@
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from lab.ports import a_free_port
 from swarmlet.network.dataplane.launch import build_command_line, build_environment
 from swarmlet.network.ingress.route_metrics import RouteMetrics
@@ -34,6 +36,7 @@ async def ask(port: int, path: str = "/") -> bytes:
     return answer
 
 
+@pytest.mark.root  # the process hides its memory map from its own user
 async def test_ingress_code_is_not_loaded_until_there_is_a_rule(host: DataPlaneHost) -> None:
     host.setup = host.setup._replace(http_port=a_free_port())
     process = host.start()

@@ -41,8 +41,6 @@ from tests.node.runtime.runtime_builders import (
     texts,
 )
 
-as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to become another user")
-
 
 def folder_of(tmp_path: Path, container_id: ContainerId) -> ContainerStateDir:
     return ContainerStateDir(tmp_path / "state" / "containers" / container_id)
@@ -267,7 +265,7 @@ async def test_an_unknown_user_is_refused(processes: RuntimeHarness) -> None:
         await processes.runtime.create(a_spec(processes, user="nobody-has-this-name"))
 
 
-@as_root
+@pytest.mark.root
 async def test_a_process_runs_as_its_user(processes: RuntimeHarness) -> None:
     assert await run_to_end(processes, "id -u; id -g; touch mine && echo writes", user="65534:65534") == [
         "65534",

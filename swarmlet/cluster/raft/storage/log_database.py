@@ -170,8 +170,7 @@ class LogDatabase:
 
     def is_empty(self) -> bool:
         """Return whether the database has no hard state, snapshot or entries."""
-        tables = ("hard_state", "snapshot", "log")
-        queries = (f"SELECT 1 FROM {table} LIMIT 1" for table in tables)  # nosec B608 # our own names
+        queries = ("SELECT 1 FROM hard_state LIMIT 1", "SELECT 1 FROM snapshot LIMIT 1", "SELECT 1 FROM log LIMIT 1")
         return not any(self._connection.execute(query).fetchone() for query in queries)
 
     def _read_single_row(self, table: str, description: str, decode: Decode[T]) -> T | None:
@@ -377,7 +376,8 @@ class LogDatabase:
         for entry in entries:
             record = encode(entry)
             values += (entry.index, record, records.checksum(record))
-        query = "INSERT INTO log VALUES " + ",".join(("(?,?,?)",) * len(entries))  # nosec B608 # placeholders only
+        placeholders = ",".join(("(?,?,?)",) * len(entries))
+        query = f"INSERT INTO log VALUES {placeholders}"  # nosec B608 # placeholders only
         self._connection.execute(query, values)
 
     def _replace(self, table: str, record: bytes) -> None:

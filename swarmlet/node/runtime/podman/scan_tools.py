@@ -5,7 +5,7 @@ import signal
 import textwrap
 from contextlib import suppress
 
-from swarmlet.images.scanning.tools import ScanFailed, ScannerUnavailable, ToolRun
+from swarmlet.images.scanning.tools import TOOL_TMP, ScanFailed, ScannerUnavailable, ToolRun
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.service.container import ContainerOptions, NetworkMode
 from swarmlet.model.spec import Resources, TaskTemplate
@@ -77,7 +77,7 @@ def _build_payload(name: str, run: ToolRun, image: str, memory_bytes: int, host:
         image=image,
         command=run.arguments,
         # Go collects garbage harder near this limit, instead of being killed at the container's.
-        environment={**run.environment, "HOME": "/tmp", "GOMEMLIMIT": str(memory_bytes * 3 // 4), "NO_COLOR": "1"},  # nosec B108
+        environment={**run.environment, "HOME": TOOL_TMP, "GOMEMLIMIT": str(memory_bytes * 3 // 4), "NO_COLOR": "1"},
         user="0",  # the owner of the mounts
         working_dir="/",
         read_only=True,
