@@ -140,7 +140,7 @@ def test_the_process_that_kills_a_container_is_named(shop: Cluster, service: str
 def test_failed_health_check_output_is_recorded_verbatim(shop: Cluster) -> None:
     death = first_death(shop, "sick").record
 
-    assert death.end is not None and death.end.by is TerminationCause.HEALTH_CHECK and not death.was_ready
+    assert death.end is not None and death.end.by is TerminationCause.HEALTH_CHECK and death.was_ready
     assert "pool: 0 of 5\ngiving up" in [each.output for each in death.probes]
 
 

@@ -180,7 +180,7 @@ def test_a_container_that_was_restarted_by_hand_is_found_at_its_new_address(
     three_hosts: Cluster, tmp_path: Path
 ) -> None:
     agent, asked = three_hosts.agents[1], three_hosts.agents[0]
-    deploy(agent, tmp_path, command=["web"], ports=[f"{PORT}:8080"], deploy=pinned(agent))
+    deploy(agent, tmp_path, command=["web"], restart="always", ports=[f"{PORT}:8080"], deploy=pinned(agent))
     task, podman = only_task(three_hosts), host_of(agent).podman()
     container = container_of(agent, task["id"])
     before = address_of(agent, container)
