@@ -4,6 +4,8 @@ import pytest
 
 from tests.network.network_namespace import run_in_network_namespace
 
+pytestmark = pytest.mark.root
+
 BEGINNING = """
 import os
 from swarmlet._util.interpreter import raise_descriptor_limit

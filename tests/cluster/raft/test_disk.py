@@ -128,6 +128,7 @@ async def test_a_write_via_a_node_with_a_full_disk_times_out_if_the_leader_hangs
         assert not full.consensus.is_participating
 
 
+@pytest.mark.root
 @pytest.mark.parametrize("small", [FullFileSystem], indirect=True)
 async def test_a_node_started_on_a_full_disk_catches_up_with_committed_state(
     tmp_path: Path, small: FullFileSystem
@@ -145,6 +146,7 @@ async def test_a_node_started_on_a_full_disk_catches_up_with_committed_state(
         assert again.consensus.store.get("kv/meanwhile/0000") is not None
 
 
+@pytest.mark.root
 @pytest.mark.parametrize("small", [FullFileSystem], indirect=True)
 async def test_a_single_voter_started_on_a_full_disk_serves_committed_state(
     tmp_path: Path, small: FullFileSystem

@@ -97,12 +97,14 @@ def test_a_connection_that_is_closed_already_is_not_lost() -> None:
     assert not sockets.is_connection_lost(None), "what a TLS transport gives that has ended"
 
 
+@pytest.mark.root
 @pytest.mark.skipif(why_no_links() is not None, reason=str(why_no_links()))
 @pytest.mark.parametrize("program", [SILENT_AND_LOST, RELAY_TO_A_SILENT_PEER], ids=["socket", "relay"])
 def test_an_unreachable_host_is_distinguished_from_one_whose_kernel_responds(program: str) -> None:
     _run_in_a_network_of_its_own(program)
 
 
+@pytest.mark.root
 @pytest.mark.skipif(why_no_links() is not None, reason=str(why_no_links()))
 def test_an_idle_relay_survives_lost_keepalive_probes() -> None:
     _run_in_a_network_of_its_own(IDLE_THROUGH_AN_OUTAGE)

@@ -1,5 +1,7 @@
 """Tests for the data plane's record of local tasks, and for when it starts answering their DNS queries."""
 
+import pytest
+
 from swarmlet.model.ids import ServiceId
 from swarmlet.network.dataplane.task_network import TaskNetwork
 from swarmlet.network.protocol.directory import ServiceEntry
@@ -83,6 +85,7 @@ finally:
 """
 
 
+@pytest.mark.root
 def test_resolved_task_address_is_reachable_immediately() -> None:
     """A packet dropped by the kernel would be retransmitted only after one second."""
     address, took_s = run_in_network_namespace(f"CLIENT = {ASKS_AT_ONCE!r}\n{HOST}").split()
@@ -109,6 +112,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.root
 def test_successor_loads_the_handover_state_before_accepting_connections() -> None:
     """Otherwise it would reject clients that connect while the kernel rules are being checked."""
     assert run_in_network_namespace(SUCCEEDS) == "shop.web\n"

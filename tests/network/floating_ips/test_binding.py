@@ -51,6 +51,7 @@ def on_a_host(subnet: str, program: str) -> None:
     run_in_network_namespace(f"SUBNET = {subnet!r}{HOST}{dedent(program)}")
 
 
+@pytest.mark.root
 def test_kernel_expires_the_lease_and_a_late_grant_does_not_renew_it(subnet: str) -> None:
     program = """
         hold()
@@ -73,6 +74,7 @@ def test_kernel_expires_the_lease_and_a_late_grant_does_not_renew_it(subnet: str
     on_a_host(subnet, program)
 
 
+@pytest.mark.root
 def test_address_is_announced_repaired_never_a_source_and_fully_removed(subnet: str) -> None:
     program = """
         hold()
@@ -95,6 +97,7 @@ def test_address_is_announced_repaired_never_a_source_and_fully_removed(subnet: 
     on_a_host(subnet, program)
 
 
+@pytest.mark.root
 def test_bind_problems_are_reported_and_foreign_addresses_are_kept(subnet: str) -> None:
     program = """
         run("ip", "address", "add", VIP, "dev", "sw-tasks")

@@ -1,6 +1,10 @@
 """Tests for conntrack lookups of redirected datagrams, in a private network namespace."""
 
+import pytest
+
 from tests.network.network_namespace import run_in_network_namespace
+
+pytestmark = pytest.mark.root
 
 IN_A_NETWORK_OF_ITS_OWN = """
 import socket, subprocess

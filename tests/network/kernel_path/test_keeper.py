@@ -10,6 +10,8 @@ import pytest
 from tests.network.kernel_path.kernel_scenarios import SCENES
 from tests.network.network_namespace import run_in_network_namespace
 
+pytestmark = pytest.mark.root
+
 
 @pytest.mark.parametrize("filters_bridges", [False, True], ids=["plain", "br_netfilter"])
 @pytest.mark.parametrize("scene", SCENES)

@@ -2,10 +2,14 @@
 
 import json
 
+import pytest
+
 from swarmlet.model.ids import Address, ServiceId
 from swarmlet.network.protocol.egress import ANY_NODE, OWN_NODE, AllowedNodePort, EgressPolicy, ServiceEgress
 from swarmlet.network.protocol.table import ANY_PORT, TCP, UDP
 from tests.network.network_namespace import run_in_network_namespace
+
+pytestmark = pytest.mark.root
 
 GATEWAY, OWN, OTHER, OUTSIDE = "10.210.7.1", "192.0.2.1", "192.0.2.2", "192.0.2.9"
 METADATA = "169.254.169.254"

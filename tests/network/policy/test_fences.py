@@ -65,6 +65,7 @@ print("kept apart")
 """
 
 
+@pytest.mark.root
 def test_containers_without_a_shared_network_cannot_reach_each_other() -> None:
     said = run_in_network_namespace(IN_A_NETWORK_OF_ITS_OWN)
     assert said == "kept apart\n"
@@ -130,6 +131,7 @@ print("shut in")
 """
 
 
+@pytest.mark.root
 def test_internal_network_blocks_egress_even_before_the_task_is_registered() -> None:
     assert run_in_network_namespace(SHUT_IN) == "shut in\n"
 
@@ -201,5 +203,6 @@ print(*(message for at in (victim, names, services) for message in received(at))
 
 
 @pytest.mark.parametrize("is_filtered", [False, True])
+@pytest.mark.root
 def test_broadcast_multicast_and_the_lan_reach_neither_tasks_nor_their_dns_server(is_filtered: bool) -> None:
     assert run_in_network_namespace(f"IS_FILTERED = {is_filtered}\n{STRAY_DATAGRAMS}") == "friend, friend, friend\n"

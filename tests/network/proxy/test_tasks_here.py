@@ -4,6 +4,8 @@ import select
 import socket
 from pathlib import Path
 
+import pytest
+
 from swarmlet.cluster.transport.sockets import reject_connection
 from swarmlet.network.proxy.local_connector import attach_socket
 from swarmlet.network.proxy.pipe import Pipe
@@ -141,6 +143,7 @@ print("seen")
 """
 
 
+@pytest.mark.root
 def test_task_sees_the_client_address_even_from_the_same_bridge() -> None:
     Path("/run/netns").mkdir(exist_ok=True)
     program = f"SERVE, ASK = {SERVE!r}, {ASK!r}\n{HOST}"

@@ -28,6 +28,7 @@ def play(scene: Callable[..., object], filters_bridges: bool = False) -> None:
         scenarios.a_closed_port_is_refused_on_the_kernel_path,
     ],
 )
+@pytest.mark.root
 def test_handshake_scenario_on_a_real_bridge(scene: Callable[..., object], filters_bridges: bool) -> None:
     play(scene, filters_bridges)
 

@@ -39,6 +39,7 @@ print("mended")
 """
 
 
+@pytest.mark.root
 def test_removed_rules_are_restored() -> None:
     assert run_in_network_namespace(IN_A_NETWORK_OF_ITS_OWN) == "mended\n"
 
@@ -148,6 +149,7 @@ print(tables.count("table ip "))
 
 
 @pytest.mark.parametrize("containers", ["10.210.0.0/16", "10.210.7.0/24"])
+@pytest.mark.root
 def test_rules_survive_a_second_flush_during_repair(containers: str) -> None:
     assert run_in_network_namespace(RESTARTED.format(containers=containers)) == "3\n"
 
@@ -164,6 +166,7 @@ print(subprocess.run(["nft", "list", "tables"], check=True, capture_output=True,
 """
 
 
+@pytest.mark.root
 def test_cleanup_removes_only_swarmlet_tables() -> None:
     assert run_in_network_namespace(LEFT_BY_ANOTHER) == "table ip of_somebody_else\n"
 
@@ -181,6 +184,7 @@ assert rules.table("ip", "_foreign").exists(), "it has not been told its subnet 
 """
 
 
+@pytest.mark.root
 def test_partial_task_list_does_not_overwrite_existing_isolation_rules() -> None:
     assert run_in_network_namespace(BEFORE_ALL_IS_KNOWN) == "True\nFalse\n"
 

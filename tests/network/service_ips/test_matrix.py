@@ -1,6 +1,10 @@
 """Tests that the kernel rules, the proxy and the documented policy agree on which tasks can connect."""
 
+import pytest
+
 from tests.network.network_namespace import run_in_network_namespace
+
+pytestmark = pytest.mark.root
 
 CONTAINER = """
 import json, select, socket, sys

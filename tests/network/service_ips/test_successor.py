@@ -11,6 +11,8 @@ from lab.ports import a_free_port
 from lab.bridge import inside, join
 from tests.network.network_builders import a_backend, a_table, an_endpoint, send_and_receive, until
 from tests.network.dataplane_host import DataPlaneHost, wait_for_message
+
+pytestmark = pytest.mark.root
 from swarmlet.model.ids import Address
 from swarmlet.network.dataplane.launch import build_command_line, build_environment
 from swarmlet.network.protocol.messages import ControlKind, write_message
