@@ -17,9 +17,6 @@ from hypothesis import given, strategies
 
 def test_plain(): ...
 
-@pytest.mark.root
-def test_privileged(): ...
-
 @given(strategies.none())
 def test_property(value): ...
 
@@ -58,7 +55,7 @@ def outcomes(root: Path, source: str, *options: str) -> dict[str, str]:
     ("options", "selected"),
     [
         ("--tier=fast", {"plain", "property"}),
-        ("--tier=cluster", {"representative[embedded]", "privileged"}),
+        ("--tier=cluster", {"representative[embedded]"}),
         ("--tier=full --area=network", {"property", "variant", "representative[envoy]"}),
         ("--area=api", set()),
     ],
@@ -84,3 +81,10 @@ def test_paths_in_the_test_script_exist() -> None:
 
     assert len(paths) > 3
     subprocess.run(["bash", "-c", f"ls -d {' '.join(paths)}"], cwd=ROOT, check=True)
+
+
+@pytest.mark.parametrize(("tier", "is_selected"), [("fast", False), ("cluster", True)])
+def test_a_test_that_needs_root_is_in_the_cluster_tier(tmp_path: Path, tier: str, is_selected: bool) -> None:
+    source = "import pytest\n\n@pytest.mark.root\ndef test_privileged(): ...\n"
+
+    assert ("privileged" in outcomes(tmp_path, source, f"--tier={tier}")) is is_selected

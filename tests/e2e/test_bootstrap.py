@@ -110,10 +110,8 @@ def test_an_upload_of_other_code_is_tagged_but_cannot_replace_the_current_releas
     uploaded = upload_release(client, newer)
 
     assert client.releases.get().current == current
-    assert {(image.tag, image.digest) for image in client.images.list()} == {
-        ("current", current.manifest),
-        ("uploaded", uploaded.manifest),
-    }
+    assert client.images.get(f"{RELEASE_REPOSITORY}:current").digest == current.manifest
+    assert client.images.get(f"{RELEASE_REPOSITORY}:uploaded").digest == uploaded.manifest
 
 
 def test_an_archive_that_lacks_a_target_cannot_replace_the_current_release(

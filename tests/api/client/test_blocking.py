@@ -157,7 +157,7 @@ def test_the_agent_on_this_host_is_found_by_its_socket(monkeypatch: pytest.Monke
     assert local_agent_addresses() == (f"unix://{system}",)
 
 
-@pytest.mark.parametrize(("user_id", "missing"), [(0, "no such socket"), (1000, "no socket is accessible")])
+@pytest.mark.parametrize(("user_id", "missing"), [(0, "no such socket"), (1000, "not accessible to this user")])
 def test_error_names_socket_and_port_when_the_socket_does_not_exist(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, user_id: int, missing: str
 ) -> None:
@@ -169,9 +169,7 @@ def test_error_names_socket_and_port_when_the_socket_does_not_exist(
     monkeypatch.delenv("SWARMLET_ADDR", raising=False)
     monkeypatch.setattr("os.geteuid", lambda: user_id)
 
-    with pytest.raises(
-        NoPeer, match=rf"unix://{tmp_path}/api\.sock.*{missing}.*; 127\.0\.0\.1:{port}: "
-    ) as raised:
+    with pytest.raises(NoPeer, match=rf"unix://{tmp_path}/api\.sock.*{missing}.*; 127\.0\.0\.1:{port}: ") as raised:
         ApiClient.from_environment().send(get("/v1/status", WriteReply))
     assert "swarmlet machine init" in str(raised.value) and len(str(raised.value).replace(str(tmp_path), "")) < 240
 

@@ -345,3 +345,20 @@ async def test_a_service_whose_tasks_have_finished_has_succeeded() -> None:
     (view,) = await service_views(a_moment([task], [a_status(task, Phase.EXITED, exit_code=0)], replicas=1))
 
     assert view.status == "succeeded"
+
+
+async def test_service_is_not_healthy_while_a_task_is_observed() -> None:
+    task = a_task(1)
+
+    (view,) = await service_views(a_moment([task], [a_status(task, in_observation=True)], replicas=1))
+
+    assert (view.state, view.ready) == (ServiceState.PROGRESSING, 1)
+
+
+async def test_task_that_keeps_crashing_in_its_window_is_failing_even_while_it_is_ready() -> None:
+    task = a_task(1)
+    status = a_status(task, in_observation=True, early_crashes=3, restarts=3, message="exited with status 1")
+
+    (view,) = await service_views(a_moment([task], [status], replicas=1))
+
+    assert (view.state, view.problem) == (ServiceState.FAILING, "exited with status 1")

@@ -1,5 +1,7 @@
 """Tests for the handover of a data plane that serves DNS, as happens on every upgrade."""
 
+import pytest
+
 from tests.network.network_namespace import run_in_network_namespace
 
 SUCCEEDED = """
@@ -11,8 +13,6 @@ from lab.ports import a_free_port
 from lab.bridge import inside, join
 from tests.network.network_builders import a_backend, a_table, an_endpoint, send_and_receive, until
 from tests.network.dataplane_host import DataPlaneHost, wait_for_message
-
-pytestmark = pytest.mark.root
 from swarmlet.model.ids import Address
 from swarmlet.network.dataplane.launch import build_command_line, build_environment
 from swarmlet.network.protocol.messages import ControlKind, write_message
@@ -65,5 +65,6 @@ print("succeeded")
 """
 
 
+@pytest.mark.root
 def test_successor_takes_over_dns_and_published_ports() -> None:
     assert run_in_network_namespace(SUCCEEDED) == "succeeded\n"
