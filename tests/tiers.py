@@ -56,7 +56,7 @@ AREAS = {
     "volumes": "volume_backups volume_commands volume_faults volume_operations volume_recovery volume_safety "
     "volume_soak",
     "workloads": "applications compose data jobs main_job nodes observation plan pods rollouts run scaling "
-    "scheduler secrets setup_command without_cel",
+    "message_queue scheduler secrets setup_command without_cel",
 }
 """The areas of the modules in `tests/e2e` and `tests/system`. Any other test's area is its directory in `tests`."""
 
