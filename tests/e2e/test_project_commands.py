@@ -43,6 +43,9 @@ def error_of(agent: Agent, *arguments: str) -> str:
 
 
 def test_run_before_the_first_deploy_starts_only_the_dependencies_and_hides_its_variables(agent: Agent) -> None:
+    assert "project has no service 'wbe'" in error_of(agent, "run", "wbe", "true")
+    assert agent.get("/v1/stacks")["items"] == []
+
     done = agent.cli("run", "--rm", "-e", "NAME=hunter2", "--entrypoint", "sh -c", "web", "echo $GREETING ${#NAME}")
 
     assert done.stdout == "hello 7\n"
@@ -69,6 +72,7 @@ def test_a_stopped_stack_is_shown_as_stopped_and_is_no_problem(agent: Agent) -> 
     assert agent.get("/v1/stacks/shop")["state"] == "stopped"
     assert [problem for problem in agent.get("/v1/status")["problems"] if "shop" in problem] == []
     assert "shop.web is stopped" in agent.cli("diagnose", "web").stdout
+    assert "shop.web is stopped" in agent.cli("service", "explain", "web").stdout
     assert "swarmlet stack start shop.web" in error_of(agent, "service", "scale", "web=2")
 
     with at_a_terminal([SWARMLET, "stack", "start"], client_environment(agent)) as terminal:

@@ -118,7 +118,8 @@ def _task_counts(state: ClusterState, service: Service | None) -> tuple[int, int
         progress = job_progress(state, service)
         return progress.ready, progress.wanted
     running = sum(task.value.desired is DesiredTaskState.RUN for task in state.tasks_of(service.id))
-    return running, running if service.spec.mode is ServiceMode.GLOBAL else state.desired_replicas_of(service)
+    has_count = service.spec.mode is ServiceMode.REPLICATED and not service.is_stopped
+    return running, state.desired_replicas_of(service) if has_count else running
 
 
 def _tasks(snapshot: ClusterSnapshot, simulation: DryRun, own: Collection[ServiceId]) -> list[TaskPlanView]:

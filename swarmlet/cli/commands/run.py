@@ -121,19 +121,21 @@ def _is_input_redirected() -> bool:
 
 
 def _deploy_new_project(client: ApiClient, service: str) -> None:
-    """Deploy this directory's project without starting it, if the service is one of its and it has no stack yet."""
-    project = find_project()
-    if project is None or project in {stack.name for stack in client.latest.stacks.list()}:
+    """Deploy this directory's project without starting it, if it has no stack yet and the name refers to it."""
+    if (project := find_project()) is None or "." in (name := service.removeprefix(f"{project}.")):
+        return
+    if project in {stack.name for stack in client.latest.stacks.list()}:
         return
     from swarmlet.cli.commands.deploy import deploy
     from swarmlet.cli.compose_files import find_default_compose_files, read_compose_files
     from swarmlet.workloads.compose import parse_stack
 
-    name = service.removeprefix(f"{project}.")
-    if "." not in name and name in parse_stack(*read_compose_files(find_default_compose_files())).spec.services:
-        _print_notice(f"the stack {project} does not exist yet: deploying it without starting it")
-        with redirect_stdout(sys.stderr):
-            deploy(no_start=True)
+    if name not in parse_stack(*read_compose_files(find_default_compose_files())).spec.services:
+        remedy = "check the name, or enable its profile with 'swarmlet deploy --no-start --profile NAME'"
+        raise ActionFailed("NoService", f"this directory's project has no service {quote_for_message(name)}: {remedy}")
+    _print_notice(f"the stack {project} does not exist yet: deploying it without starting it")
+    with redirect_stdout(sys.stderr):
+        deploy(no_start=True)
 
 
 def _follow_output(client: ApiClient, service: str, name: str, request: OneOffRequest) -> OneOffView:

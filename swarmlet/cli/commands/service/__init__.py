@@ -196,9 +196,11 @@ def explain(service: ServiceArgument) -> None:
 def _service_lines(
     client: ApiClient, view: schema.ScalingView, placement: schema.PlacementExplanation
 ) -> Iterator[str]:
-    if view.autoscaled:
+    declared = client.services.get(view.service)
+    if declared.is_stopped:
+        yield f"{view.service} is stopped: run 'swarmlet stack start {view.service}'"
+    elif view.autoscaled:
         yield from format_scaling_explanation(view)
     else:
-        declared = client.services.get(view.service)
         yield f"{view.service}: {declared.wanted} tasks as declared ({declared.mode}); it is not autoscaled"
     yield from format_placement_explanation(placement)

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from swarmlet.model.alerts import Incident
 from swarmlet.model.authority import CertificateInUse
 from swarmlet.model.certificates import Certificate, CertificateSource
+from swarmlet.model.ids import StackName
 from swarmlet.model.objects import Drain
 from swarmlet.model.observed import DiskReading, Health, Liveness, NodeAlertReadings, NodeProblems, Phase
 from swarmlet.model.revisions import PAUSED_MANUALLY
@@ -19,6 +20,7 @@ from swarmlet.monitoring.alerts.core.incidents import IncidentTracker
 from swarmlet.monitoring.alerts.core.service_rules import evaluate_service_rules
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.stacks import commands as stacks
+from swarmlet.workloads.controllers.stacks.stopping import StackAction, build_action
 from tests.workloads.controllers.controllers_builders import (
     APP,
     FakeCluster,
@@ -84,6 +86,16 @@ def test_slow_starts_scaling_and_manual_rollout_actions_raise_no_alerts(world: W
     world.commit(revision_history.roll_back_service(world.state, APP, 1, world.now))
 
     assert world.after(20, nodes_act=True) == []
+
+
+def test_a_stopped_service_meets_no_alert_condition_even_if_it_was_failing(world: World) -> None:
+    world.bad_images.add("web:2")
+    world.version("2")
+    assert world.after(120, nodes_act=True) == ["rollout-failed web.app"]
+    world.commit(build_action(world.state, world.observed, StackName("web"), StackAction.STOP, (), world.now))
+    world.settle()
+
+    assert list(evaluate_service_rules(world.facts())) == []
 
 
 def test_a_killed_task_is_an_alert_only_if_it_does_not_come_back(world: World) -> None:
