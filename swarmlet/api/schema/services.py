@@ -117,7 +117,7 @@ class PortView(ApiModel):
 
     def __str__(self) -> str:
         host = f"[{self.host_address}]" if ":" in self.host_address else self.host_address
-        prefix = "" if host in ("", "0.0.0.0", "[::]") else f"{host}:"  # nosec B104: nothing is bound here
+        prefix = "" if host in ("", "0.0.0.0", "[::]") else f"{host}:"
         return f"{prefix}{self.published}->{self.target}" + ("" if self.protocol == "tcp" else f"/{self.protocol}")
 
 
