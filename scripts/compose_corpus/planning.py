@@ -12,12 +12,13 @@ from swarmlet.model.bundles import Bundle, BundleRequest, PathKind
 from swarmlet.model.identity import NodeIdentity, NodeRole, PublicKeys
 from swarmlet.model.ids import NodeId, StackName, service_id
 from swarmlet.model.observed import Address, Liveness, NodeFacts, ObservedNode, ObservedState
+from swarmlet.model.policy import PolicyException
 from swarmlet.model.releases.features import FeatureLevel
 from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, put
 from swarmlet.workloads.admission import AdmissionRefusal, Refused
-from swarmlet.workloads.admission.policies.commands import allow_host_path
+from swarmlet.workloads.admission.policies.commands import allow_host_path, grant_policy_exception
 from swarmlet.workloads.compose import CachingLookup, ComposeError, ComposeInputs, ParsedStack, check_stack, parse_stack
 from swarmlet.workloads.controllers.stacks.commands import build_deploy
 from swarmlet.workloads.controllers.stacks.dry_run import DryRun, simulate_deploy
@@ -27,15 +28,15 @@ NODES = ("node1", "node2", "node3")
 NOW = 1_000_000.0
 ALLOW_ROUNDS_MAX = 3
 _MISSING_PATH = re.compile(r"(\S+) is missing, create it before you deploy")
-_ALLOW_COMMAND = re.compile(r"swarmlet policy allow-path .*")
+_ALLOW_COMMAND = re.compile(r"swarmlet policy allow(-path)? .*")
 
 
 class PlanVerdict(Struct, frozen=True):
     """Why a stack fails `plan`; empty sets mean that it passes."""
 
     by_default: frozenset[str]
-    with_paths_allowed: frozenset[str]
-    """After the `policy allow-path` commands that the refusals print."""
+    with_exceptions: frozenset[str]
+    """After the `policy` commands that the refusals print."""
     has_invented_files: bool = False
 
 
@@ -55,10 +56,21 @@ def plan(stack: str, given: ComposeInputs) -> PlanVerdict:
         commands = [match[0] for refusal in refusals if (match := _ALLOW_COMMAND.search(refusal.message))]
         if not commands:
             break
-        for command in commands:
-            state = _apply(state, allow_host_path(state, stack, shlex.split(command)[-1]))
+        for command in sorted(set(commands)):
+            state = _run_policy_command(state, *shlex.split(command)[2:])
         causes, refusals = _plan(state, parsed)
     return PlanVerdict(first, causes, bool(missing))
+
+
+def _run_policy_command(state: ClusterState, verb: str, target: str, *names: str) -> ClusterState:
+    stack, _, service = target.partition(".")
+    for name in names:
+        if verb == "allow-path":
+            state = _apply(state, allow_host_path(state, stack, name))
+        else:
+            exception = PolicyException(rule=name, service=service, owner="admin")
+            state = _apply(state, grant_policy_exception(state, stack, exception))
+    return state
 
 
 def _with_empty_files(given: ComposeInputs, missing: set[str]) -> ComposeInputs:

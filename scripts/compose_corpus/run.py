@@ -4,8 +4,8 @@ Each file is checked alone. Unset variables get plausible values, and missing en
 would supply both. Files that include or extend a missing file are counted separately. The exit status is 1 if fewer
 than `--least` are accepted.
 
-With `--plan`, each file is also planned on a simulated new cluster: under the default policy, and again after allowing
-the host paths that the refusals name. Missing secrets and mounted files count as empty.
+With `--plan`, each file is also planned on a simulated new cluster: under the default policy, and again after the
+`policy` commands that the refusals print. Missing secrets and mounted files count as empty.
 """
 
 import argparse
@@ -163,7 +163,7 @@ def _show_plans(verdicts: list[Verdict], examples: int) -> None:
     plans = [verdict.planned or PlanVerdict(invalid, invalid) for verdict in verdicts]
     for title, causes in (
         ("by default", [planned.by_default for planned in plans]),
-        ("with their data paths allowed", [planned.with_paths_allowed for planned in plans]),
+        ("after the printed commands", [planned.with_exceptions for planned in plans]),
     ):
         passed = [planned for planned, own in zip(plans, causes, strict=True) if not own]
         share, supplied = 100 * len(passed) / max(1, len(plans)), sum(each.has_invented_files for each in passed)

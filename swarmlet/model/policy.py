@@ -4,6 +4,7 @@ The cluster has one policy, and each stack may have one. A stack's level, regist
 policy override the cluster's when set. Signers, CEL rules and exceptions from both apply.
 """
 
+import math
 from enum import StrEnum
 from typing import Annotated
 
@@ -83,15 +84,20 @@ class ImageSigner(FrozenModel):
 
 
 class PolicyException(FrozenModel):
-    """A temporary exemption of a stack or service from one rule."""
+    """An exemption of a stack or service from one rule."""
 
     rule: EntryName
     service: SingleLineText = ""
     """Service name within the stack. Empty means all."""
     owner: SingleLineText = Field(min_length=1)
     reason: SingleLineText = ""
-    expires_at: float
-    """Unix time."""
+    expires_at: float | None = None
+    """Unix time. None for a permanent exception."""
+
+    @property
+    def ends_at(self) -> float:
+        """The Unix time until which it applies, which may be infinite."""
+        return math.inf if self.expires_at is None else self.expires_at
 
 
 class SecurityPolicy(StoredModel, key=POLICIES + "{scope}"):

@@ -400,6 +400,13 @@ class TaskTemplate(FrozenModel):
     """Random, so that the public revision hash reveals nothing about secrets in the template (see `stacks.deploy`)."""
 
     @property
+    def forbids_new_privileges(self) -> bool:
+        """Whether setuid programs gain nothing. Dropping all capabilities implies it, which `restricted` relies on."""
+        security = self.options.security
+        is_implied = "ALL" in self.cap_drop and not (security.allow_privilege_escalation or self.options.privileged)
+        return security.no_new_privileges or is_implied
+
+    @property
     def writes_data(self) -> bool:
         """Whether it has a writable volume or host path. The image may declare further volumes."""
         return any(mount.volume_class is not None and not mount.read_only for mount in self.mounts)

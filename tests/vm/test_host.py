@@ -41,6 +41,7 @@ services:
         while :; do sleep 9999 & wait $$!; done
   signals:
     <<: *task
+    security_opt: [no-new-privileges]
     restart: "no"
     command: ["cat /proc/self/attr/current; sleep 99 & kill $$! && echo signalled"]
   hungry:

@@ -154,10 +154,15 @@ async def remove_image_signer(request: web.Request) -> web.Response:
 )
 @requires_permission(Permission.ADMINISTER)
 async def grant_policy_exception(request: web.Request) -> web.Response:
-    """Exempt a stack or service from a policy rule for a period."""
+    """Exempt a stack or service from a policy rule, permanently or for a period."""
     wanted = await parse_body(request, PolicyExceptionRequest)
-    fields = wanted.model_dump(exclude={"duration_s"})
-    exception = PolicyException(rule=_name(request, "rule"), expires_at=time.time() + wanted.duration_s, **fields)
+    exception = PolicyException(
+        rule=_name(request, "rule"),
+        service=wanted.service,
+        owner=wanted.owner or principal_of(request).name,
+        reason=wanted.reason,
+        expires_at=None if wanted.duration_s is None else time.time() + wanted.duration_s,
+    )
     return await _change(request, lambda state, scope: commands.grant_policy_exception(state, scope, exception))
 
 

@@ -61,12 +61,14 @@ class ImageSignerRequest(RequestModel):
 
 
 class PolicyExceptionRequest(RequestModel):
-    """A request for a temporary exemption from a policy rule."""
+    """A request for an exemption from a policy rule."""
 
     service: SingleLineText = ""
-    owner: SingleLineText = Field(min_length=1)
+    owner: SingleLineText | None = Field(default=None, min_length=1)
+    """Default: the caller."""
     reason: SingleLineText = ""
-    duration_s: float = Field(gt=0, le=EXCEPTION_S_MAX)
+    duration_s: float | None = Field(default=None, gt=0, le=EXCEPTION_S_MAX)
+    """Default: the exception is permanent."""
 
 
 class HostPathRequest(RequestModel):

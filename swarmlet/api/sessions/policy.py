@@ -23,7 +23,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.node.exec.frames import SessionFailed
 from swarmlet.node.exec.requests import DebugRequest
 from swarmlet.workloads.admission import AdmissionContext, AdmissionRefusal, RefusalKind, Refused
-from swarmlet.workloads.admission.policies.enforcement import PolicyChecker, PolicyFinding
+from swarmlet.workloads.admission.policies.enforcement import PolicyChecker, PolicyFinding, build_refusals
 from swarmlet.workloads.admission.refusals import require_service
 from swarmlet.workloads.admission.tenancy import may_pull_image
 
@@ -87,5 +87,5 @@ async def _findings(
 
 
 def _refuse(findings: list[PolicyFinding]) -> None:
-    if refusals := [finding.to_refusal() for finding in findings if not finding.is_allowed(time.time())]:
+    if refusals := build_refusals(findings, time.time(), is_session=True):
         raise Refused(*refusals)

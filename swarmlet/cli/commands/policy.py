@@ -4,7 +4,7 @@ Every change reports the running services that the new policy would reject.
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated
@@ -141,20 +141,26 @@ def configure(
 @app.command()
 def allow(
     target: TargetArgument,
-    rule: RuleArgument,
-    owner: Annotated[str, typer.Option(help="The person responsible for the exception.")],
-    lasts: Annotated[
-        str, typer.Option("--for", metavar="DURATION", help="Duration, such as 12h or 30d; at most a year.")
+    rules: Annotated[
+        list[str], typer.Argument(metavar="RULE...", help="Rule names from the rejection, such as devices, or CVEs.")
     ],
+    owner: Annotated[
+        str | None, typer.Option(help="The person responsible for the exception.", show_default="you")
+    ] = None,
+    lasts: Annotated[
+        str | None,
+        typer.Option("--for", metavar="DURATION", help="Such as 12h or 30d; at most a year.", show_default="permanent"),
+    ] = None,
     reason: Annotated[str, typer.Option(help="The reason for the exception.")] = "",
     dry_run: PolicyDryRunOption = False,
 ) -> None:
-    """Grant or renew a temporary exception to a rule."""
+    """Grant or renew an exception to rules, permanently or for a period."""
     stack, _, service = target.partition(".")
     wanted = PolicyExceptionRequest.model_construct(
-        service=service, owner=owner, reason=reason, duration_s=parse_duration_s(lasts)
+        service=service, owner=owner, reason=reason, duration_s=None if lasts is None else parse_duration_s(lasts)
     )
-    _print_policy_report(connect().policies.allow(stack, to_rule_name(rule), wanted, dry_run=dry_run), dry_run)
+    policies = connect().policies
+    _change_all(rules, lambda rule, is_dry: policies.allow(stack, to_rule_name(rule), wanted, dry_run=is_dry), dry_run)
 
 
 @app.command()
@@ -168,9 +174,14 @@ def revoke(
 
 
 @app.command()
-def allow_path(stack: StackArgument, path: PathArgument, dry_run: PolicyDryRunOption = False) -> None:
-    """Allow a stack to mount a host path and everything below it."""
-    _print_policy_report(connect().policies.allow_path(stack, path, dry_run=dry_run), dry_run)
+def allow_path(
+    stack: StackArgument,
+    paths: Annotated[list[str], typer.Argument(metavar="PATH...", help="Absolute paths on the nodes.")],
+    dry_run: PolicyDryRunOption = False,
+) -> None:
+    """Allow a stack to mount host paths and everything below them."""
+    policies = connect().policies
+    _change_all(paths, lambda path, is_dry: policies.allow_path(stack, path, dry_run=is_dry), dry_run)
 
 
 @app.command()
@@ -231,6 +242,14 @@ def remove_signer(
     _print_policy_report(connect().policies.remove_signer(stack, name, dry_run=dry_run), dry_run)
 
 
+def _change_all(names: list[str], change: Callable[[str, bool], PolicyReport], dry_run: bool) -> None:
+    """Apply a change for each name, after dry runs so that one misspelled name changes nothing."""
+    reports = [change(name, True) for name in names]
+    if not dry_run:
+        reports = [change(name, False) for name in names]
+    _print_policy_report(reports[-1], dry_run)
+
+
 def _parse_requirement(word: str) -> PolicyRequirement:
     try:
         return PolicyRequirement(word)
@@ -278,6 +297,8 @@ def _format_policy(policy: PolicyView) -> Iterator[str]:
 
 
 def _format_exception_terms(exception: PolicyException) -> str:
-    end = datetime.fromtimestamp(exception.expires_at).astimezone()
-    terms = f"{exception.owner}, {'until' if time.time() < exception.expires_at else 'ended'} {end:%F %R}"
+    terms = f"{exception.owner}, permanent"
+    if exception.expires_at is not None:
+        end = datetime.fromtimestamp(exception.expires_at).astimezone()
+        terms = f"{exception.owner}, {'until' if time.time() < exception.expires_at else 'ended'} {end:%F %R}"
     return f"{terms}, {exception.reason}" if exception.reason else terms

@@ -18,6 +18,13 @@ HOST_GATEWAY = "host-gateway"
 """Compose's placeholder for the node's own address in `extra_hosts`."""
 UNLIMITED = -1
 FileMode = Annotated[int, Field(ge=0, le=0o7777)]
+DEFAULT_CAPABILITIES = frozenset({
+    "AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE", "SETFCAP",
+    "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
+})  # fmt: skip
+"""Docker's default capabilities, except `NET_RAW`."""
+NET_RAW = "NET_RAW"
+"""It lets a task forge its source address, by which network policy identifies it."""
 
 
 class PullPolicy(StrEnum):
@@ -132,7 +139,7 @@ class SecurityOptions(FrozenModel):
     """A container's security options: privilege escalation, user namespace, seccomp, AppArmor and SELinux."""
 
     no_new_privileges: bool = False
-    """Explicitly requested by the service. Nodes also apply it by default, except to privileged containers."""
+    """Explicitly requested by the service. See `TaskTemplate.forbids_new_privileges`."""
     allow_privilege_escalation: bool = False
     """Opt out of no-new-privileges, so that setuid programs such as sudo work."""
     private_userns: bool = False

@@ -30,6 +30,7 @@ class TemplateFacts(FrozenModel):
     configs: tuple[str, ...] = ()
     """Configs and secrets are listed by their paths in the container."""
     read_only_paths: tuple[str, ...] = ()
+    added_capabilities: tuple[str, ...] = ()
     probed_port: int | None = None
     has_probe: bool = True
     """False if the service declares none, so that the node only connects to `probed_port`."""
@@ -51,6 +52,7 @@ class TemplateFacts(FrozenModel):
             secrets=tuple(file.target for file in template.files if file.secret),
             configs=tuple(file.target for file in template.files if not file.secret),
             read_only_paths=("/", *read_only) if template.read_only else read_only,
+            added_capabilities=template.cap_add,
             probed_port=ports[0] if ports else None,
             has_probe=check is not None,
             start_period_s=check.start_period_s if check else 0.0,

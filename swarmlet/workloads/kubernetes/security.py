@@ -3,17 +3,19 @@
 from collections.abc import Iterator
 
 from swarmlet.model.encrypted_fields import get_field_ciphertexts
-from swarmlet.model.service.container import ContainerOptions, Namespace, NetworkMode, SecurityOptions
+from swarmlet.model.service.container import (
+    DEFAULT_CAPABILITIES,
+    ContainerOptions,
+    Namespace,
+    NetworkMode,
+    SecurityOptions,
+)
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.workloads.kubernetes.document import BREAKS, OPENS, Document, ExportNotes, omit_empty
 from swarmlet.workloads.kubernetes.pod_groups import PodMember
 
 UNCONFINED = "unconfined"
 _SELINUX = ("user", "role", "type", "level")
-DEFAULT_CAPABILITIES = frozenset({
-    "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "NET_BIND_SERVICE", "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT"
-})  # fmt: skip
-"""The capabilities that nodes grant. They are written out, because the defaults of Kubernetes' runtimes differ."""
 
 
 def list_lost_protections(member: PodMember) -> Iterator[tuple[str, str]]:
@@ -39,7 +41,7 @@ def container_security_context(member: PodMember) -> Document:
         runAsGroup=int(gid) if gid.isdecimal() and uid.isdecimal() else None,
         privileged=is_privileged or None,
         readOnlyRootFilesystem=template.read_only or None,
-        allowPrivilegeEscalation=None if is_privileged else security.allow_privilege_escalation,
+        allowPrivilegeEscalation=None if is_privileged else not template.forbids_new_privileges,
         capabilities=None if is_privileged else _capabilities(template),
         seccompProfile=_seccomp(security, notes) or (None if is_privileged else {"type": "RuntimeDefault"}),
         appArmorProfile=_profile(security.apparmor),
@@ -51,6 +53,7 @@ def container_security_context(member: PodMember) -> Document:
 def _capabilities(template: TaskTemplate) -> Document:
     if "ALL" in template.cap_add:
         return omit_empty(add=["ALL"], drop=list(template.cap_drop))
+    # The defaults are written out, because those of Kubernetes' runtimes differ.
     kept = () if "ALL" in template.cap_drop else DEFAULT_CAPABILITIES.difference(template.cap_drop)
     return omit_empty(add=sorted({*kept, *template.cap_add}), drop=["ALL"])
 

@@ -1,6 +1,7 @@
 """`swarmlet policy` against a real agent."""
 
 import asyncio
+import re
 import shlex
 from collections.abc import AsyncIterator
 from functools import partial
@@ -48,6 +49,39 @@ async def test_a_refusal_names_the_line_and_the_command_that_allows_it(api: Api)
     assert "exception of ann from the policy rule host-paths ends" in await (await api.get("/v1/status")).text()
     await typed(api, "policy revoke shop.web host-paths")
     assert "would be refused: shop.web" in await typed(api, "policy check", 1)
+
+
+async def test_the_fewest_commands_allow_a_file_for_good(api: Api, tmp_path: Path) -> None:
+    file = tmp_path / "compose.yaml"
+    file.write_text(
+        """
+        services:
+          proxy: {image: x, cap_add: [NET_RAW], volumes: ["/var/run/docker.sock:/docker.sock", "/srv/proxy:/data"]}
+          agent: {image: x, pid: host, volumes: ["/proc:/host/proc:ro", "/srv/agent:/data"]}
+          db: {image: x, volumes: ["/srv/my db:/data"]}
+        """
+    )
+    deploy = f"deploy shop --detach -f {file}"
+
+    refusals = await typed(api, f"stack check shop -f {file}", 1)
+    commands = set(re.findall(r"An admin can allow it: swarmlet (.*)", refusals))
+
+    assert commands == {
+        "policy allow shop.proxy engine-socket raw-sockets",
+        "policy allow shop.agent host-namespaces host-paths",
+        "policy allow-path shop '/srv/my db' /srv/proxy",
+    }
+    for command in commands:
+        await typed(api, command)
+    await typed(api, deploy)
+    assert (await typed(api, "policy inspect")).count(", permanent") == 4
+    assert "exception" not in await (await api.get("/v1/status")).text()
+
+
+async def test_a_misspelled_rule_grants_none_of_the_others(api: Api) -> None:
+    await typed(api, "policy allow shop.web devices host-path", 1)
+
+    assert "exception" not in await typed(api, "policy inspect")
 
 
 async def test_blocking_vulnerability_policy_refuses_an_image_outside_the_registry(api: Api) -> None:

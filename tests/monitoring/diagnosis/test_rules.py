@@ -187,3 +187,21 @@ def test_the_documentation_lists_every_cause() -> None:
     page = (Path(__file__).parents[3] / "docs/guides/diagnose.md").read_text()
 
     assert set(re.findall(r"^\| `([a-z-]+)` \|", page, re.MULTILINE)) == set(RootCause)
+
+
+@pytest.mark.parametrize(
+    ("line", "added", "is_named"),
+    [
+        ("sh: 1: ping: Operation not permitted", (), True),
+        ("Error: spawn /bin/ping EPERM", (), True),
+        ("listen ip4:icmp 0.0.0.0: socket: operation not permitted", (), True),
+        ("sh: 1: ping: Operation not permitted", ("NET_RAW",), False),
+        ("error mapping /data/shipping: permission denied", (), False),
+    ],
+)
+def test_missing_raw_sockets_are_named_with_their_exception(line: str, added: tuple[str, ...], is_named: bool) -> None:
+    task = a_crashing_task(line, task={"template": {"added_capabilities": added}})
+
+    finding, *_ = findings_for(a_service("web", task))
+
+    assert (finding.command == "swarmlet policy allow shop.web raw-sockets") == is_named

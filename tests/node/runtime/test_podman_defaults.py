@@ -46,32 +46,47 @@ async def said(world: RuntimeHarness, script: str, **template: Any) -> str:
     return await output_of(world, a_spec(world, script, **template))
 
 
-async def test_t9_1_a_set_user_id_program_gains_nothing(podman: RuntimeHarness) -> None:
+async def test_t9_1_a_set_user_id_program_gains_nothing_on_request(podman: RuntimeHarness) -> None:
     # Busybox keeps root only for `su`, and reports an error if it has no root privileges.
     script = "cp /bin/busybox /su; chmod 4755 /su; su nobody -c '/su root -c true' 2>&1; grep NoNew /proc/1/status"
-    allowed = ContainerOptions(security=SecurityOptions(allow_privilege_escalation=True))
+    forbidden = ContainerOptions(security=SecurityOptions(no_new_privileges=True))
 
-    by_default, by_choice = await said(podman, script), await said(podman, script, options=allowed)
+    by_default, by_choice = await said(podman, script), await said(podman, script, options=forbidden)
 
-    assert "must be suid" in by_default and by_default.endswith("1")
-    assert "must be suid" not in by_choice and by_choice.endswith("0")
+    assert "must be suid" not in by_default and by_default.endswith("0")
+    assert "must be suid" in by_choice and by_choice.endswith("1")
 
 
-@pytest.mark.parametrize(
-    ("attempt", "capability"),
-    [("mknod /disk b 8 0", "MKNOD"), ("arping -U -c 1 -w 1 -s 127.0.0.1 127.0.0.1", "NET_RAW")],
-)
-async def test_t9_2_a_task_makes_no_device_and_forges_no_packet(
-    podman: RuntimeHarness, attempt: str, capability: str
-) -> None:
+@pytest.mark.parametrize("is_allowed", [False, True])
+def test_t9_1_dropping_all_capabilities_forbids_new_privileges_unless_they_are_allowed(is_allowed: bool) -> None:
+    options = ContainerOptions(security=SecurityOptions(allow_privilege_escalation=is_allowed))
+    template = TaskTemplate(image="web", user="0", cap_drop=("ALL",), options=options)
+
+    applied = apply_container_defaults(template, DefaultLimits(0, 0, ()))
+
+    assert applied.options.security.no_new_privileges != is_allowed
+    assert applied.cap_add == ()
+
+
+@pytest.mark.parametrize(("user", "is_added"), [("0", True), ("root:app", True), ("app", False), ("7:0", False)])
+def test_only_root_gets_the_capabilities_that_podman_omits(user: str, is_added: bool) -> None:
+    applied = apply_container_defaults(TaskTemplate(image="web", user=user), DefaultLimits(0, 0, ()))
+
+    assert ("MKNOD" in applied.cap_add) == is_added
+    assert applied.cap_drop == ("NET_RAW",)
+
+
+async def test_t9_2_a_task_forges_no_packet(podman: RuntimeHarness) -> None:
+    attempt = "arping -U -c 1 -w 1 -s 127.0.0.1 127.0.0.1"
+
     assert "not permitted" in await said(podman, attempt)
-    assert "not permitted" not in await said(podman, attempt, cap_add=(capability,))
+    assert "not permitted" not in await said(podman, attempt, cap_add=("NET_RAW",))
 
 
 async def test_t9_2_a_task_that_may_make_devices_cannot_open_them(podman: RuntimeHarness) -> None:
     script = "for at in /loops /dev/loops; do mknod $at c 10 237 && echo made && true <$at && echo opened; done 2>&1"
 
-    told = await said(podman, script, cap_add=("MKNOD",))
+    told = await said(podman, script)
 
     assert "made" in told and "opened" not in told
 
@@ -98,7 +113,7 @@ async def test_t9_4_fork_bomb_is_stopped(podman: RuntimeHarness, monkeypatch: py
     assert "can't fork" in await said(podman, "for each in $(seq 100); do sleep 60 & done")
 
 
-async def test_t9_4_task_has_limits_and_ten_capabilities_by_default(podman: RuntimeHarness) -> None:
+async def test_t9_4_task_has_limits_and_dockers_capabilities_except_net_raw_by_default(podman: RuntimeHarness) -> None:
     host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 
@@ -107,7 +122,7 @@ async def test_t9_4_task_has_limits_and_ten_capabilities_by_default(podman: Runt
     pids, memory, soft, hard = map(int, limits)
     assert (pids, soft, hard) == (8_192, min(65_536, allowed), min(524_288, allowed))
     assert host_bytes / 2 < memory <= host_bytes - 256 * MIB
-    assert int(capabilities, 16) == 0x405FB
+    assert int(capabilities, 16) == 0xA80405FB
 
 
 async def test_the_limits_of_a_service_win(podman: RuntimeHarness) -> None:

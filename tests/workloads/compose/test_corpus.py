@@ -51,7 +51,7 @@ def test_corpus_reports_the_share_that_passes_plan(
     assert main() == 0
     output = capsys.readouterr().out
     assert "2 of 4 files pass plan by default (50.0 %), 1 once files are supplied" in output
-    assert "3 of 4 files pass plan with their data paths allowed (75.0 %)" in output
+    assert "4 of 4 files pass plan after the printed commands (100.0 %)" in output
 
 
 @pytest.mark.parametrize("command", ["false", "no-such-program compose"])

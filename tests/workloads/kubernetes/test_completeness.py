@@ -49,7 +49,7 @@ MIDDLEWARE = {
 CONSTRAINT = {"attribute": "node.labels.a", "value": "b"}
 SERVICES: list[dict[str, Any]] = [
     {
-        "template": {"image": "x", "image_health_check": {"enabled": True}},
+        "template": {"image": "x", "image_health_check": {"enabled": True}, "cap_drop": ["ALL"]},
         "ingress": [{"port": 80, "policy": {}}], "middlewares": {"m": {**MIDDLEWARE, "is_default": True}},
         "replicas": 4, "rollout": {"rollback": {}, "canary": {"steps": [10]}},
     },

@@ -6,10 +6,9 @@ from typing import Any
 import pytest
 
 from swarmlet.model.kubernetes import ExportOptions
+from swarmlet.model.service.container import DEFAULT_CAPABILITIES
 from swarmlet.model.service.ingress import ForwardAuth, HttpPolicy, HttpRoute, SharedMiddleware
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
-from swarmlet.node.runtime.podman.defaults import DROPPED_CAPABILITIES
-from swarmlet.workloads.admission.policies.standards import SAFE_CAPABILITIES
 from swarmlet.workloads.kubernetes import KubernetesExport, export_to_kubernetes
 from swarmlet.workloads.kubernetes.facts import ClusterFacts
 from tests.workloads.kubernetes.kubernetes_builders import (
@@ -165,10 +164,11 @@ def test_the_default_hardening_is_written_out() -> None:
 
     assert pod(found)["automountServiceAccountToken"] is False
     assert container(found)["securityContext"] == {
-        "allowPrivilegeEscalation": False,
-        "capabilities": {"add": sorted(SAFE_CAPABILITIES.difference(DROPPED_CAPABILITIES)), "drop": ["ALL"]},
+        "allowPrivilegeEscalation": True,
+        "capabilities": {"add": sorted(DEFAULT_CAPABILITIES), "drop": ["ALL"]},
         "seccompProfile": {"type": "RuntimeDefault"},
     }
+    assert container(export_web("cap_drop: [ALL]"))["securityContext"]["allowPrivilegeEscalation"] is False
 
 
 @pytest.mark.parametrize("keys", ["user: app", "user: '7:staff'", "security_opt: [mask=/etc/key]"])

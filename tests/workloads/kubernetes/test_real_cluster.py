@@ -209,7 +209,7 @@ def test_postgres_accepts_its_directory_in_a_new_pod(shop: Shop) -> None:
 def test_a_container_is_hardened(shop: Shop) -> None:
     status = dict(re.findall(r"(\w+):\t(.*)", shop.run("app-1", "cat /proc/1/status")))
 
-    assert (status["NoNewPrivs"], status["Seccomp"], int(status["CapBnd"], 16).bit_count()) == ("1", "2", 10)
+    assert (status["NoNewPrivs"], status["Seccomp"], int(status["CapBnd"], 16).bit_count()) == ("0", "2", 13)
     assert "serviceaccount" not in shop.run("app-1", "cat /proc/mounts")
 
 

@@ -5,6 +5,7 @@ import re
 from msgspec.structs import replace
 
 from swarmlet.model.evidence import TerminationCause
+from swarmlet.model.service.container import NET_RAW
 from swarmlet.monitoring.diagnosis.cases import (
     LOOP_RUN_S_MAX,
     PROBE_SOURCE,
@@ -36,6 +37,9 @@ PULL_ADVICE = {
     ),
 }
 """Advice by the message of a failed pull. The first match applies."""
+NEEDS_RAW_SOCKETS = re.compile(
+    r"(?i)\b(ar|f)?ping6?(:| eperm)|\b(traceroute|tcpdump|nmap|icmp|net_raw|sock_raw|af_packet|raw socket)"
+)
 
 
 class BadImageRule(TaskDiagnosisRule):
@@ -249,6 +253,21 @@ class PermissionDeniedRule(ErrorMessageRule):
     cause, command = RootCause.PERMISSION_DENIED, INSPECT
     summary = "lacks a permission"
     advice = "make the file's owner and mode match the service's `user`, or add the capability with `cap_add`"
+
+    def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
+        """Return a hypothesis for a denied operation, naming the one capability that only Docker grants by default."""
+        hypothesis = super().examine(case)
+        if hypothesis is None or NET_RAW in case.task.template.added_capabilities:
+            return hypothesis
+        if not NEEDS_RAW_SOCKETS.search(case.clues[self.cause].text):
+            return hypothesis
+        return replace(
+            hypothesis,
+            summary="may not use raw sockets, which Docker allows by default",
+            advice="add `cap_add: [NET_RAW]` and have an admin allow it; the service can then pose as other tasks",
+            command=f"swarmlet policy allow {case.service.id} raw-sockets",
+            is_latent=False,  # a monitor that cannot ping keeps running
+        )
 
 
 class CertificateExpiredRule(ErrorMessageRule):

@@ -67,7 +67,10 @@ def container_payload(
         ],
         "volumes": [_volume(mount) for mount in volumes if mount.target not in spec.volume_dirs],
         "user": template.user,
+        # Like Docker, add no entry to /etc/passwd.
+        "manage_password": False,  # nosec B105
         "work_dir": template.working_dir,
+        "create_working_dir": True,
         "read_only_filesystem": template.read_only,
         "cap_add": list(template.cap_add),
         "cap_drop": list(template.cap_drop),
@@ -200,14 +203,15 @@ def _mount(mount: Mount) -> dict[str, Any]:
 
 
 def _tmpfs(mount: Mount) -> list[str]:
-    """Return tmpfs mount options.
+    """Return tmpfs mount options. As in Docker, the mount starts empty, and is `noexec` by default.
 
     Podman cannot set an owner, so if one is requested, everyone gets the owner's permissions.
     """
     flags = [option for option in mount.options if not option.startswith(("uid=", "gid="))]
     mode = mount.mode | (mount.mode >> 6 & 0o7) if flags != list(mount.options) else mount.mode
     size = [f"size={mount.size_bytes}"] if mount.size_bytes else []
-    return [*flags, *size, *([f"mode={mode:04o}"] if mode else [])]
+    no_exec = [] if {"exec", "noexec"} & set(flags) else ["noexec"]
+    return ["notmpcopyup", *no_exec, *flags, *size, *([f"mode={mode:04o}"] if mode else [])]
 
 
 def _managed_volume(mount: Mount, spec: ContainerSpec) -> dict[str, Any]:

@@ -14,19 +14,21 @@ from pathlib import Path
 import structlog
 from msgspec import Struct
 
-from swarmlet.model.service.container import Ulimit
+from swarmlet.model.service.container import NET_RAW, Namespace, Ulimit
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.cgroups import kernel_controllers
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 
-DROPPED_CAPABILITIES = ("AUDIT_WRITE", "MKNOD", "NET_RAW", "SETFCAP")
-"""Dropped from Docker's default set of 14. Entrypoints need the rest to prepare files and switch user."""
+OMITTED_BY_PODMAN = ("AUDIT_WRITE", "MKNOD", "SYS_CHROOT")
+"""The default capabilities that some releases of Podman lack."""
 DEFAULT_PIDS_LIMIT = 8_192
 """A quarter of the smallest usual `kernel.pid_max`."""
 OPEN_FILES_SOFT, OPEN_FILES_HARD = 65_536, 524_288
 """What Elasticsearch and MongoDB demand, and what systemd lets a service raise it to."""
 HOST_RESERVE_BYTES_MIN, HOST_RESERVE_BYTES_MAX = 256 << 20, 2 << 30
 """Bounds of the tenth of its memory that the host keeps from any one container."""
+SHM_BYTES = 64 << 20
+"""As in Docker. Podman's default is a little smaller."""
 PID_MAX = Path("/proc/sys/kernel/pid_max")
 
 log = structlog.get_logger()
@@ -63,21 +65,30 @@ class DefaultLimits(Struct, frozen=True):
 
 
 def apply_container_defaults(template: TaskTemplate, defaults: DefaultLimits) -> TaskTemplate:
-    """Return the template with default limits and restrictions filled in."""
+    """Return the template with default limits and capabilities filled in."""
     options, limits = template.options, template.limits
     memory = defaults.memory_bytes and max(defaults.memory_bytes, template.reservations.memory_bytes)
     limits = limits.model_copy(
         update={"memory_bytes": limits.memory_bytes or memory, "pids": limits.pids or defaults.pids}
     )
     ulimits = {ulimit.name: ulimit for ulimit in (*defaults.ulimits, *options.ulimits)}
-    options = options.model_copy(update={"ulimits": tuple(ulimits.values())})
-    if not options.privileged and not options.security.allow_privilege_escalation:
-        security = options.security.model_copy(update={"no_new_privileges": True})
-        options = options.model_copy(update={"security": security})
-    named, dropped = {*template.cap_add, *template.cap_drop}, template.cap_drop
+    security = options.security.model_copy(update={"no_new_privileges": template.forbids_new_privileges})
+    options = options.model_copy(update={"ulimits": tuple(ulimits.values()), "security": security})
+    if Namespace.IPC not in options.host_namespaces:
+        options = options.model_copy(update={"shm_size_bytes": options.shm_size_bytes or SHM_BYTES})
+    named, added, dropped = {*template.cap_add, *template.cap_drop}, template.cap_add, template.cap_drop
     if not options.privileged and "ALL" not in named:
-        dropped += tuple(capability for capability in DROPPED_CAPABILITIES if capability not in named)
-    return template.model_copy(update={"options": options, "limits": limits, "cap_drop": dropped})
+        dropped += () if NET_RAW in named else (NET_RAW,)
+        # Podman would let any user use an added capability, which Docker reserves for root.
+        if template.user.partition(":")[0] in ("root", "0"):
+            added += tuple(capability for capability in OMITTED_BY_PODMAN if capability not in named)
+    return template.model_copy(update={"options": options, "limits": limits, "cap_add": added, "cap_drop": dropped})
+
+
+def list_unwanted_variables(template: TaskTemplate, image_environment: Collection[str]) -> list[str]:
+    """Return the variables that Podman would set and Docker would not. With `TERM`, programs colour their logs."""
+    own = {assignment.partition("=")[0] for assignment in image_environment}
+    return sorted(({"container"} if template.options.tty else {"container", "TERM"}) - own)
 
 
 class EngineHost(Struct, frozen=True):

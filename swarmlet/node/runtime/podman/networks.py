@@ -37,6 +37,8 @@ WITHOUT_IPV6 = {"net.ipv6.conf.eth0.disable_ipv6": "1"}
 
 UNPRIVILEGED_PORTS_SYSCTL = {"net.ipv4.ip_unprivileged_port_start": "0"}
 """Let any user listen on low ports such as 80. Docker does this, and images rely on it."""
+UNPRIVILEGED_PING_SYSCTL = {"net.ipv4.ping_group_range": "0 2147483647"}
+"""Let any user ping without raw sockets, as Docker does. A user namespace lacks that many groups and refuses it."""
 
 SIOCGIFHWADDR, SIOCSIFHWADDR, IFREQ = 0x8927, 0x8924, struct.Struct("16s24x")
 """See netdevice(7)."""
@@ -53,9 +55,11 @@ class BridgeNetworks:
         """The engine's error for each rejected subnet."""
         self._logged_pin_failure = False
 
-    def sysctls(self, network: str) -> dict[str, str]:
+    def sysctls(self, network: str, options: ContainerOptions) -> dict[str, str]:
         """Return the sysctls for a container or pod that is attached only to this network."""
-        return UNPRIVILEGED_PORTS_SYSCTL | (WITHOUT_IPV6 if network != DEFAULT_PODMAN_NETWORK and IPV6.exists() else {})
+        has_all_groups = os.geteuid() == 0 and not options.security.private_userns
+        unprivileged = UNPRIVILEGED_PORTS_SYSCTL | (UNPRIVILEGED_PING_SYSCTL if has_all_groups else {})
+        return unprivileged | (WITHOUT_IPV6 if network != DEFAULT_PODMAN_NETWORK and IPV6.exists() else {})
 
     async def ensure_network(self, subnet: str) -> str:
         """Return the name of a subnet's network, creating it if needed. Raises `EngineRefused`.

@@ -199,6 +199,7 @@ class ImageDetails(PodmanResponse):
     """The result of inspecting an image."""
 
     id: str = ""
+    user: str = Field("", validation_alias=AliasPath("Config", "User"))
     entrypoint: Sequence[str] = Field((), validation_alias=AliasPath("Config", "Entrypoint"))
     environment: Sequence[str] = Field((), validation_alias=AliasPath("Config", "Env"), repr=False)
     volumes: Mapping[str, object] = Field({}, validation_alias=AliasPath("Config", "Volumes"))

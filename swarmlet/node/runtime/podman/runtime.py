@@ -56,7 +56,7 @@ from swarmlet.node.runtime.podman.container_spec import (
     dns_settings,
     endpoints_from_labels,
 )
-from swarmlet.node.runtime.podman.defaults import EngineHost, apply_container_defaults
+from swarmlet.node.runtime.podman.defaults import EngineHost, apply_container_defaults, list_unwanted_variables
 from swarmlet.node.runtime.podman.docker_dns import DockerDnsRedirect
 from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
@@ -201,13 +201,20 @@ class PodmanRuntime:
             mounts, guard = mounts + self._guard.mounts(spec.task), self._guard.init_settings()
         try:
             host = self._host = self._host or await EngineHost.detect(self._engine)
-            spec = replace(spec, template=apply_container_defaults(spec.template, host.limits))
+            image = await self._full_names.resolve(spec.template.image)
+            described = await self._engine.inspect_image(image)
+            # Podman gives root its groups only if it is named.
+            with_user = spec.template.model_copy(update={"user": spec.template.user or described.user or "0"})
+            spec = replace(spec, template=apply_container_defaults(with_user, host.limits))
             network = await self._networks.ensure_network(spec.network.subnet)
             payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard}
-            payload["image"] = await self._full_names.resolve(spec.template.image)
+            payload |= {"image": image, "unsetenv": list_unwanted_variables(spec.template, described.environment)}
             payload = rootless.add_port_forwards(payload, spec) if host.is_rootless else payload
             if "Networks" in payload and not spec.pod:
-                payload["sysctl"] = {**self._networks.sysctls(network), **payload.get("sysctl", {})}
+                payload["sysctl"] = {
+                    **self._networks.sysctls(network, spec.template.options),
+                    **payload.get("sysctl", {}),
+                }
             if spec.template.options.extra_hosts:
                 extra_hosts = await self._networks.extra_hosts(spec.template.options, network)
                 payload["hostadd"] = [*extra_hosts, *payload.get("hostadd", ())]
@@ -218,7 +225,6 @@ class PodmanRuntime:
                     await self._directories.populate(spec.volume_dirs[mount.target], mount, template, host.limits)
             if spec.template.command == () and spec.template.entrypoint is None:
                 # The engine honours an empty command only if the entrypoint is given explicitly.
-                described = await self._engine.inspect_image(payload["image"])
                 payload["entrypoint"] = list(described.entrypoint)
             try:
                 container_id = await self._create_with_mount_sources(payload, spec, network)
@@ -258,7 +264,11 @@ class PodmanRuntime:
     async def _create_once(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> ContainerId:
         if not spec.pod:
             return await self._engine.create_container(payload)
-        own = {**dns_settings(spec), "sysctl": self._networks.sysctls(network), **bridge_settings(network, spec)}
+        own = {
+            **dns_settings(spec),
+            "sysctl": self._networks.sysctls(network, spec.template.options),
+            **bridge_settings(network, spec),
+        }
         async with self._pods.ensure_pod(spec.pod, network, own) as name:
             return await self._engine.create_container(add_to_pod(payload, name))
 

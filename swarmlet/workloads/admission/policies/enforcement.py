@@ -8,7 +8,8 @@
 """
 
 import shlex
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 
 from msgspec import Struct, field
@@ -70,17 +71,14 @@ class PolicyFinding(Struct, frozen=True):
 
     def is_allowed(self, now: float) -> bool:
         """Return whether an unexpired exception covers this violation."""
-        return self.exception is not None and now < self.exception.expires_at
+        return self.exception is not None and now < self.exception.ends_at
 
-    def to_refusal(self) -> AdmissionRefusal:
-        """Build the admission refusal for this violation."""
+    def to_refusal(self, command: str) -> AdmissionRefusal:
+        """Build the admission refusal for this violation, given the command that allows it."""
         if not self.is_evaluated:
             message = f"'{self.service}' is under the policy rule {self.rule}, but {self.message}"
             return AdmissionRefusal(NEEDS_CEL, SERVICES + self.service, message, RefusalKind.CONFLICT)
         ended = f" The exception of {self.exception.owner} has ended." if self.exception else ""
-        command = f"swarmlet policy allow {self.service} {self.rule} --owner NAME --for 30d"
-        if is_data_path(self.host_path):
-            command = f"swarmlet policy allow-path {self.service.partition('.')[0]} {shlex.quote(self.host_path)}"
         explanation = f"'{self.service}' breaks the policy rule {self.rule}: {self.message}.{ended}"
         explanation += f" An admin can allow it: {command}"
         return AdmissionRefusal(f"policy:{self.rule}", SERVICES + self.service, explanation, key=self.key)
@@ -134,7 +132,7 @@ class PolicyChecker(Struct, frozen=True, dict=True):
 
         def finding(rule: str, violation: RuleViolation, *, is_evaluated: bool = True) -> PolicyFinding:
             granted = (each for each in policy.exceptions if each.rule == rule and each.service in ("", spec.name))
-            exception = max(granted, key=lambda each: each.expires_at, default=None)
+            exception = max(granted, key=lambda each: each.ends_at, default=None)
             return PolicyFinding(
                 id_, rule, violation.key, violation.message, exception, is_evaluated, violation.host_path
             )
@@ -219,8 +217,38 @@ def check_security_policies(review: AdmissionReview) -> Iterator[AdmissionRefusa
         message = f"a newer release wrote {key}: upgrade this node, or use another node"
         yield AdmissionRefusal("needs-upgrade", key, message, RefusalKind.CONFLICT)
     checker = PolicyChecker(review.state, review.context, review.change.services)
-    for id_, spec in judged.items():
-        yield from (each.to_refusal() for each in checker.findings(id_, spec) if not each.is_allowed(review.now))
+    findings = (finding for id_, spec in judged.items() for finding in checker.findings(id_, spec))
+    yield from build_refusals(findings, review.now)
+
+
+def build_refusals(
+    findings: Iterable[PolicyFinding], now: float, *, is_session: bool = False
+) -> list[AdmissionRefusal]:
+    """Return a refusal for each violation that no exception covers. A session is offered only a short exception."""
+    refused = [finding for finding in findings if not finding.is_allowed(now)]
+    commands = _build_allow_commands(refused, is_session)
+    return [finding.to_refusal(command) for finding, command in zip(refused, commands, strict=True)]
+
+
+def _build_allow_commands(findings: Sequence[PolicyFinding], is_session: bool) -> Iterator[str]:
+    """Yield the command that allows each violation: one for all data paths of a stack, and one per service."""
+    rules: dict[str, set[str]] = defaultdict(set)
+    for finding in findings:
+        if not is_data_path(finding.host_path):
+            rules[finding.service].add(finding.rule)
+    paths: dict[str, set[str]] = defaultdict(set)
+    for finding in findings:
+        if finding.rule not in rules[finding.service]:
+            paths[finding.service.partition(".")[0]].add(finding.host_path)
+    for finding in findings:
+        stack, broken = finding.service.partition(".")[0], rules[finding.service]
+        if finding.rule in broken:
+            # An image needs its privileges for good, whereas an admin's own requirements are meant to be met.
+            duration = "" if broken <= RESTRICTED.keys() else " --for 30d"
+            duration = " --for 1h" if is_session else duration
+            yield f"swarmlet policy allow {finding.service} {' '.join(sorted(broken))}{duration}"
+        else:
+            yield f"swarmlet policy allow-path {stack} {shlex.join(sorted(paths[stack]))}"
 
 
 def policy_store_keys(review: AdmissionReview) -> set[str]:

@@ -20,12 +20,9 @@ def unconfined_node_warnings(observed: ObservedState) -> Iterator[str]:
 def expiring_exception_warnings(state: ClusterState, stack: str, now: float) -> Iterator[str]:
     """Yield a warning for each of the stack's policy exceptions that has expired or does so within a week."""
     for each in stored_policy(state, stack).exceptions:
-        if each.expires_at < now + WARNED_BEFORE_S:
+        if each.ends_at < now + WARNED_BEFORE_S:
             target = f"{stack}.{each.service}" if each.service else stack
-            when = (
-                f"{'ends' if now < each.expires_at else 'ended'} "
-                f"{datetime.fromtimestamp(each.expires_at, UTC):%F %R} UTC"
-            )
+            when = f"{'ends' if now < each.ends_at else 'ended'} {datetime.fromtimestamp(each.ends_at, UTC):%F %R} UTC"
             yield (
                 f"{target}: the exception of {each.owner} from the policy rule {each.rule} {when}: "
                 f"renew it, or 'swarmlet policy revoke {target} {each.rule}'"

@@ -15,7 +15,14 @@ from swarmlet.errors import quote_for_message
 from swarmlet.model.ids import is_metadata_address
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.model.policy import SecurityLevel
-from swarmlet.model.service.container import HOST_GATEWAY, Namespace, NetworkMode, is_kernel_mount_target
+from swarmlet.model.service.container import (
+    DEFAULT_CAPABILITIES,
+    HOST_GATEWAY,
+    NET_RAW,
+    Namespace,
+    NetworkMode,
+    is_kernel_mount_target,
+)
 from swarmlet.model.spec import Mount, MountKind, ServiceSpec
 from swarmlet.workloads.admission.policies.host_paths import CLOCK_FILES, HOST_PATHS, bound_path_of
 
@@ -34,10 +41,6 @@ class RuleViolation(NamedTuple):
 PolicyCheck = Callable[[ServiceSpec], Iterator[RuleViolation]]
 
 # fmt: off
-SAFE_CAPABILITIES = frozenset({
-    "AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE", "SETFCAP",
-    "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
-})
 SAFE_SYSCTLS = frozenset({
     "kernel.shm_rmid_forced", "net.ipv4.ip_local_port_range", "net.ipv4.ip_local_reserved_ports",
     "net.ipv4.ip_unprivileged_port_start", "net.ipv4.ping_group_range", "net.ipv4.tcp_fin_timeout",
@@ -108,23 +111,35 @@ def _host_ports(spec: ServiceSpec) -> Iterator[RuleViolation]:
 
 
 def _capabilities(spec: ServiceSpec) -> Iterator[RuleViolation]:
-    if added := sorted(set(spec.template.cap_add) - SAFE_CAPABILITIES):
+    added = sorted(set(spec.template.cap_add) - DEFAULT_CAPABILITIES)
+    if added and added != [NET_RAW]:
         yield RuleViolation("cap_add", f"it adds {', '.join(added)}; remove that from 'cap_add'")
+
+
+def _raw_sockets(spec: ServiceSpec) -> Iterator[RuleViolation]:
+    """Flag `NET_RAW` alone. Docker grants it, so it has an exception that does not also give away the host."""
+    if set(spec.template.cap_add) - DEFAULT_CAPABILITIES == {NET_RAW}:
+        yield RuleViolation("cap_add", "with NET_RAW it could pose as another task; remove that from 'cap_add'")
 
 
 def _host_paths(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for mount in spec.template.mounts:
         is_clock = mount.kind is MountKind.BIND and mount.read_only and mount.source in CLOCK_FILES
-        if (path := host_path_of(mount)) and not is_clock:
+        # An exception for the engine gives away all host paths anyway.
+        if (path := host_path_of(mount)) and not is_clock and not _exposes_engine(path):
             instead = "a named volume or a relative path" if mount.kind is MountKind.BIND else "no 'driver_opts'"
             instead = "':ro' after it" if mount.kind is MountKind.BIND and path in CLOCK_FILES else instead
             message = f"it mounts the host path {quote_for_message(path)}; write {instead}"
             yield RuleViolation(f"volumes.{mount.target}", message, bound_path_of(mount))
 
 
+def _exposes_engine(path: str) -> bool:
+    return re.fullmatch(_ENGINE_SOCKET, normpath("/" + path.lstrip("/"))) is not None
+
+
 def _engine_socket(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for mount in spec.template.mounts:
-        if (path := host_path_of(mount)) and re.fullmatch(_ENGINE_SOCKET, normpath("/" + path.lstrip("/"))):
+        if (path := host_path_of(mount)) and _exposes_engine(path):
             yield RuleViolation(
                 f"volumes.{mount.target}",
                 f"{quote_for_message(path)} exposes the container engine to it; remove the mount",
@@ -239,7 +254,7 @@ def _non_root_groups(spec: ServiceSpec) -> Iterator[RuleViolation]:
 def _drop_capabilities(spec: ServiceSpec) -> Iterator[RuleViolation]:
     if "ALL" not in spec.template.cap_drop:
         yield RuleViolation("cap_drop", "it keeps the default capabilities; write 'cap_drop: [ALL]'")
-    if added := sorted(SAFE_CAPABILITIES.intersection(spec.template.cap_add) - {"NET_BIND_SERVICE"}):
+    if added := sorted(DEFAULT_CAPABILITIES.intersection(spec.template.cap_add) - {"NET_BIND_SERVICE"}):
         yield RuleViolation("cap_add", f"it adds {', '.join(added)}; write at most 'cap_add: [NET_BIND_SERVICE]'")
 
 
@@ -250,6 +265,7 @@ BASELINE: Mapping[str, PolicyCheck] = {
     "host-namespaces": _host_namespaces,
     HOST_PORTS: _host_ports,
     "capabilities": _capabilities,
+    "raw-sockets": _raw_sockets,
     HOST_PATHS: _host_paths,
     "engine-socket": _engine_socket,
     "devices": _devices,

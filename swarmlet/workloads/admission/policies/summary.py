@@ -27,7 +27,7 @@ def summarize_policy(state: ClusterState, service: Service, now: float) -> dict[
         "signers": _listed(f"{each.name}#{_digest(each.public_key + (each.images or ''))}" for each in policy.signers),
         "rules": _listed(f"{each.name}#{_digest(each.expression)}" for each in policy.rules),
         "host paths": _listed(policy.host_paths),
-        "exceptions": _listed(each.rule for each in own if now < each.expires_at),
+        "exceptions": _listed(each.rule for each in own if now < each.ends_at),
     }
     return {part: text for part, text in parts.items() if text}
 

@@ -144,7 +144,7 @@ def check_vulnerabilities(review: AdmissionReview) -> Iterator[AdmissionRefusal]
             continue
         message = (
             f"'{id_}' breaks the policy rule {VULNERABILITIES}: {problem}. "
-            f"An admin can allow it: swarmlet policy allow {id_} {rule} --owner NAME --for 30d"
+            f"An admin can allow it: swarmlet policy allow {id_} {rule} --for 30d"
         )
         yield AdmissionRefusal(f"policy:{VULNERABILITIES}", SERVICES + id_, message, key="image")
 
@@ -170,9 +170,7 @@ def vulnerability_warnings(state: ClusterState, stack: StackName, now: float) ->
 
 
 def _excepted_rules(policy: SecurityPolicy, service: str, now: float) -> set[str]:
-    return {
-        granted.rule for granted in policy.exceptions if granted.service in ("", service) and now < granted.expires_at
-    }
+    return {granted.rule for granted in policy.exceptions if granted.service in ("", service) and now < granted.ends_at}
 
 
 def _is_excepted(vulnerability: str, excepted: set[str]) -> bool:

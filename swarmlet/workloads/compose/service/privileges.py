@@ -209,7 +209,7 @@ class PrivilegeFields(ComposeMapping):
     its node. `cap_add` or `devices` is nearly always enough.
     """
     security = key(_security, SecurityOptions(), name="security_opt", unique=scalar_text)
-    """`no-new-privileges` (the [default](../guides/hardening.md); `no-new-privileges:false` turns it off), `seccomp=…`,
+    """`no-new-privileges` (the [default](../guides/hardening.md) with `cap_drop: [ALL]`), `seccomp=…`,
     `apparmor=…`, `label=…`, `mask=…`, `unmask=…` or `systempaths=unconfined`. Profiles are paths on the node.
     """
     group_add = key(_distinct(_GROUP), (), form=wrap_in_list, unique=assignment_name)

@@ -24,11 +24,12 @@ BEYOND_BASELINE = {
     "x-swarmlet: {allow_to_nodes: [22]}": "host-ports",
     "extra_hosts: ['node:host-gateway']": "host-ports",
     "extra_hosts: ['metadata:169.254.169.254']": "host-ports",
-    **{f"cap_add: [{name}]": "capabilities" for name in ("SYS_ADMIN", "cap_net_raw", "all")},
+    **{f"cap_add: [{name}]": "capabilities" for name in ("SYS_ADMIN", "NET_RAW, NET_ADMIN", "all")},
+    "cap_add: [cap_net_raw, CHOWN]": "raw-sockets",
     "volumes: ['/etc:/host:ro']": "host-paths",
     "volumes: [{type: bind, source: /srv, target: /srv}]": "host-paths",
     **{
-        f"volumes: ['{path}:/host']": "host-paths engine-socket"
+        f"volumes: ['{path}:/host']": "engine-socket"
         for path in ("/run/podman/podman.sock", "/var/run/docker.sock", "/", "//run/./podman/", "/srv/../run")
     },
     "devices: [/dev/sda]": "devices",
@@ -79,10 +80,10 @@ COMPLETE = (
 def assert_refused(cluster: FakeCluster, parsed: ParsedStack, rules: str) -> None:
     found = refusals_of(cluster, parsed)
     assert [*found] == rules.split()
-    for rule, each in found.items():
+    for each in found.values():
         assert parsed.source_location_of("app", each.key).line == 4
         assert "; write " in each.message or "; remove " in each.message
-        command = "allow-path web /srv" if "'/srv';" in each.message else f"allow web.app {rule} "
+        command = "allow-path web /srv" if "'/srv';" in each.message else f"allow web.app {rules}"
         assert f"swarmlet policy {command}" in each.message
 
 
