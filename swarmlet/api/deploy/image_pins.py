@@ -68,6 +68,8 @@ class ImagePinner:
         self.unbuilt: frozenset[str] = frozenset()
         """In a plan: the images that the deploy would build."""
         self.warnings: list[str] = []
+        self.moved_tags: list[str] = []
+        """The services that get another image only because an upstream tag has moved, without asking for that."""
         self.refuses_missing = True
         """Whether an upstream image must exist. A restore clears this, so that a deleted image cannot block it."""
 
@@ -96,6 +98,7 @@ class ImagePinner:
                 refusals += [AdmissionRefusal(rule, key, message, key="image") for rule, message in problems]
         if refusals:
             raise Refused(*refusals)
+        self.moved_tags = [name for name in services if self._has_moved(spec.services[name], services[name])]
         return spec.model_copy(update={"services": services})
 
     async def pin_template(self, template: TaskTemplate) -> TaskTemplate:
@@ -115,6 +118,14 @@ class ImagePinner:
         if not uses:
             return deploy
         return reduce(lambda merged, use: merged.with_preconditions(*use.compares), uses[1:], deploy.merge(uses[0]))
+
+    def _has_moved(self, written: ServiceSpec, pinned: ServiceSpec) -> bool:
+        template, stored = written.template, self._state.services.get(service_id(self._stack, written.name))
+        if stored is None or template.pull_policy is not PullPolicy.MISSING or _is_pushed_name(template.image):
+            return False
+        deployed = stored.value.spec
+        is_same_name = deployed.image_as_written == written.image_as_written
+        return is_same_name and "@" in deployed.template.image and deployed.template.image != pinned.template.image
 
     def _note_unbuilt(self, service: ServiceSpec) -> None:
         self.unbuilt |= {service.template.image}

@@ -147,9 +147,19 @@ class Deployment:
             return Transaction((), ())
         self._revisions = stacks.revisions_after_deploy(state, self._stack, transaction)
         self._volume_warnings = volume_warnings(state, self._stack, transaction)
+        await self._warn_about_moved_tags()
         if state.volumes or any(service.template.mounts for service in spec.services.values()):
             self._before = replace(self._peer.take_snapshot(), state=state.copy())
         return secret_writes.merge_into(transaction.merge(self._build_restore_changes(state)))
+
+    async def _warn_about_moved_tags(self) -> None:
+        """Warn where Docker Compose would have kept the old image, since a new version may convert its data."""
+        if not (moved := self.images.moved_tags) or self._files is None:
+            return
+        advice = "write its old digest to keep it, or 'pull_policy: always' to follow the tag without this warning"
+        for name, place in zip(moved, await self._files.locate([(name, "image") for name in moved]), strict=True):
+            where = f"{place.filename}:{place.line}:{place.column}: " if place else ""
+            self.images.warnings.append(f"{where}the tag has moved, so '{name}' gets a new image: {advice}")
 
     def _build_restore_changes(self, state: ClusterState) -> Transaction:
         release = build_restore_release(state, self._stack)

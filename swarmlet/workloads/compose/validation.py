@@ -46,6 +46,7 @@ def check_conflicting_keys(service: ParsedService) -> None:
     _check_options(keys, spec.template.options)
     _check_lengths(keys, spec.template)
     _check_auto_userns(keys, spec.template)
+    _warn_about_differences_from_docker(keys, spec.template)
     if spec.mode is ServiceMode.GLOBAL:
         message = "a global service has one task on every node, remove this or write 'mode: replicated'"
         keys.deploy.report_error("replicas", message)
@@ -81,6 +82,18 @@ def _check_options(keys: ServiceFields, options: ContainerOptions) -> None:
         keys.report_error(
             "sysctls", "net.* would change the node's settings with 'network_mode: host', remove one of the two"
         )
+
+
+def _warn_about_differences_from_docker(keys: ServiceFields, template: TaskTemplate) -> None:
+    options = template.options
+    if set(template.cap_add) - {"NET_BIND_SERVICE"} and template.user.partition(":")[0] not in ("", "0", "root"):
+        keys.warn("cap_add", "Podman gives these to the service's 'user' too, and Docker only to root")
+    if options.domainname and "." not in options.hostname:
+        keys.warn("domainname", "is not part of 'hostname -f' under Podman: write the full name in 'hostname'")
+    has_chosen_name = options.hostname or Namespace.UTS in options.host_namespaces
+    if options.network is NetworkMode.HOST and template.writes_data and not has_chosen_name:
+        message = "the task keeps its own host name, as its data may move: write 'uts: host' to use the node's"
+        keys.warn("network_mode", message)
 
 
 def _check_auto_userns(keys: ServiceFields, template: TaskTemplate) -> None:

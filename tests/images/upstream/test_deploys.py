@@ -68,7 +68,9 @@ async def test_a_moved_tag_is_a_new_revision_and_a_plan_records_nothing(
     assert deployer.state.revision == revision
 
     repository.image = repository.push("1", "moved")
-    assert (await deployer.deploy(name)).image == repository.pinned
+    assert (await deployer.deploy(name, ": the tag has moved, so 'web' gets a new image")).image == repository.pinned
+    repository.image = repository.push("1", "moved again")
+    assert (await deployer.deploy(name, pull_policy="always")).image == repository.pinned
 
 
 async def test_a_cached_image_is_deployed_and_read_while_the_registry_is_down(
@@ -129,7 +131,7 @@ async def test_a_short_name_follows_its_tag_after_the_nodes_have_pulled_it(
 
     moved = repository.push("1", "moved")
 
-    assert (await deployer.deploy(short)).image == f"docker.io/{short}@{moved['digest']}"
+    assert (await deployer.deploy(short, "the tag has moved")).image == f"docker.io/{short}@{moved['digest']}"
     assert (await deployer.deploy(f"{short}@{moved['digest']}")).image == f"docker.io/{short}@{moved['digest']}"
 
 

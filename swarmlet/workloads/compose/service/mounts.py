@@ -287,6 +287,8 @@ def _tmpfs(node: Node, reading: ParseContext) -> ParsedMount:
         else:
             remedy = "write some of size=…, mode=…, uid=…, gid=…, ro, noexec, nosuid, nodev"
             raise compose_error_at(node, f"{quote_for_message(option)} is not a valid tmpfs option, {remedy}")
+    if any(option.startswith(("uid=", "gid=")) for option in options):
+        reading.warn(node, "Podman cannot set the owner: root owns it, and all users get the owner's permissions")
     return _build_mount(
         node, MountKind.TMPFS, DeclaredVolume(""), target=_target(node, target), options=tuple(options), **fields
     )

@@ -14,7 +14,7 @@ from swarmlet.model.service.container import (
     SecurityOptions,
     Ulimit,
 )
-from tests.workloads.compose.compose_builders import a_file, a_template, parse_warnings
+from tests.workloads.compose.compose_builders import a_file, a_template, parse, parse_warnings
 
 NULL = Device(source="/dev/null", target="/dev/null")
 CDI = Device(source="vendor.com/class=one", target="vendor.com/class=one")
@@ -85,8 +85,10 @@ LONG = {
 
 @pytest.mark.parametrize(("keys", "option", "value"), READ, ids=[keys for keys, _, _ in READ])
 def test_an_option_is_read(keys: str, option: str, value: Any) -> None:
-    options = a_template(keys).options
+    parsed = parse(a_file(keys))
+    options = parsed.spec.services["web"].template.options
 
+    assert len(parsed.warnings) == (option == "domainname")
     assert getattr(options, option) == (LONG[option] if value is None else value)
     rest = options.model_copy(update={option: getattr(ContainerOptions(), option)})
     assert rest == ContainerOptions()
@@ -141,3 +143,19 @@ def test_service_named_like_a_replica_of_another_gets_a_warning() -> None:
 
     assert "host name of a replica of 'db'" in str(warning)
     assert not parse_warnings("services: {db: {image: x, hostname: main}, db-1: {image: x}}")
+
+
+@pytest.mark.parametrize(
+    ("keys", "remedy", "warning"),
+    [
+        ("user: app\ncap_add: [SETUID]", "user: root\ncap_add: [SETUID]", "and Docker only to root"),
+        ("domainname: a.org", "domainname: a.org\nhostname: mail.a.org", "not part of 'hostname -f'"),
+        ("network_mode: host\nvolumes: [/data]", "network_mode: host\nvolumes: [/data]\nuts: host", "own host name"),
+        ("tmpfs: /run:uid=7", "tmpfs: /run", "cannot set the owner"),
+    ],
+)
+def test_a_difference_from_docker_gets_a_warning(keys: str, remedy: str, warning: str) -> None:
+    (found,) = parse_warnings(a_file(keys))
+
+    assert warning in str(found)
+    assert not parse_warnings(a_file(remedy))

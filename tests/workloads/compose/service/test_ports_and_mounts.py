@@ -36,7 +36,7 @@ def test_port_forms_are_parsed(written: str, expected: tuple[PublishedPort, ...]
 
 
 def test_tmpfs_options_are_parsed() -> None:
-    (mount,) = a_template("tmpfs: '/run:size=16m,mode=755,uid=7,gid=7,noexec'").mounts
+    (mount,) = parse(a_file("tmpfs: '/run:size=16m,mode=755,uid=7,gid=7,noexec'")).spec.services["web"].template.mounts
 
     assert mount == Mount(
         kind=MountKind.TMPFS, target="/run", size_bytes=16 << 20, mode=0o755, options=("uid=7", "gid=7", "noexec")

@@ -169,7 +169,7 @@ def test_an_unset_variable_in_an_env_file_warns_with_its_line() -> None:
 def test_user_working_dir_capabilities_and_grace_period_are_parsed() -> None:
     template = a_template(
         """\
-        user: app:app
+        user: root:app
         working_dir: /app
         read_only: true
         cap_add: [NET_ADMIN, cap_sys_time, NET_ADMIN]
@@ -178,7 +178,7 @@ def test_user_working_dir_capabilities_and_grace_period_are_parsed() -> None:
         """
     )
 
-    assert template.user == "app:app"
+    assert template.user == "root:app"
     assert template.working_dir == "/app"
     assert template.read_only
     assert template.cap_add == ("NET_ADMIN", "SYS_TIME")
