@@ -55,8 +55,8 @@ AREAS = {
     "node": "containers devices disks faults libraries processes",
     "volumes": "volume_backups volume_commands volume_faults volume_operations volume_recovery volume_safety "
     "volume_soak",
-    "workloads": "applications compose data jobs main_job nodes observation plan pods rollouts run scaling "
-    "message_queue scheduler secrets setup_command without_cel",
+    "workloads": "applications compose data docker_parity jobs main_job message_queue nodes observation plan pods "
+    "rollouts run scaling scheduler secrets setup_command without_cel",
 }
 """The areas of the modules in `tests/e2e` and `tests/system`. Any other test's area is its directory in `tests`."""
 

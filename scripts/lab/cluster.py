@@ -298,6 +298,17 @@ class Cluster:
             f"stack {stack} converges", lambda: agent.get(f"/v1/stacks/{stack}")["state"] == "healthy", timeout_s
         )
 
+    def remove_stacks(self) -> None:
+        """Remove all stacks, wait until their containers are gone, and prune the engines' volumes."""
+        first = self.agents[0]
+        for stack in first.get("/v1/stacks")["items"]:
+            first.request("DELETE", f"/v1/stacks/{stack['name']}")
+        eventually("no stack is left", lambda: not any(agent.get("/v1/stacks")["items"] for agent in self.agents), 60)
+        for host in self.hosts:
+            assert isinstance(host, NamespaceHost)
+            eventually("no container is left", lambda host=host: not run(*host.podman(), "ps", "-aq").strip(), 60, 0.2)
+            run(*host.podman(), "volume", "prune", "--force")
+
     def tasks(self, service: str = "", asked: Agent | None = None, everything: bool = False) -> list[dict[str, Any]]:
         query = [f"service={service}"] if service else []
         query += ["all=1"] if everything else []

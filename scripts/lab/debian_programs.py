@@ -10,7 +10,7 @@ from lab.workspace import run
 
 
 def unpack_programs(folder: str, *names: str) -> Path:
-    """Return the copy of a folder, such as `usr/bin`, with programs from the packages of the same names."""
+    """Return the copy of a folder, such as `usr/bin`, with programs from these packages or named after them."""
     root = CACHE / f"{names[0]}-{platform.freedesktop_os_release()['VERSION_CODENAME']}"
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / f"{names[0]}.lock").open("w") as lock, tempfile.TemporaryDirectory(dir=CACHE) as directory:

@@ -11,10 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from lab.cluster import Cluster, cluster, eventually
-from lab.hosts import NamespaceHost, why_no_namespaces
+from lab.cluster import Cluster, cluster
+from lab.hosts import why_no_namespaces
 from lab.kubernetes import Kubernetes, kubernetes_lab, why_unavailable
-from lab.workspace import run
 
 
 def pytest_runtest_setup() -> None:
@@ -41,21 +40,10 @@ class SharedCluster:
         yield made
         assert made.stalls() == [], "no agent's event loop may stall"
         if [agent.process for agent in made.alive()] == processes:
-            _empty(made)
+            made.remove_stacks()
             self._cluster = made
         else:
             self._cleanup.close()
-
-
-def _empty(made: Cluster) -> None:
-    first = made.agents[0]
-    for stack in first.get("/v1/stacks")["items"]:
-        first.request("DELETE", f"/v1/stacks/{stack['name']}")
-    eventually("no stack is left", lambda: not any(agent.get("/v1/stacks")["items"] for agent in made.agents), 60)
-    for host in made.hosts:
-        assert isinstance(host, NamespaceHost)
-        eventually("no container is left", lambda host=host: not run(*host.podman(), "ps", "-aq").strip(), 60, 0.2)
-        run(*host.podman(), "volume", "prune", "--force")
 
 
 @pytest.fixture(scope="session")

@@ -1,0 +1,1 @@
+"""Projects and tools for comparing swarmlet with Docker Compose at run time."""

@@ -1,0 +1,23 @@
+# Which image runs. The edit moves the tags `stable` and `latest`, and changes the built sources.
+x-version: &version
+  entrypoint: [program]
+  command: [var VERSION]
+  environment: {RELEASE: $RELEASE}
+
+services:
+  missing: {<<: *version, image: "parity/missing:stable"}
+  latest: {<<: *version, image: "parity/latest"}
+  always: {<<: *version, image: "parity/always:stable", pull_policy: always}
+  always-unchanged: {<<: *version, image: "parity/always:stable", pull_policy: always, environment: {}}
+  unchanged: {<<: *version, image: "parity/unchanged:stable", environment: {}}
+  built:
+    entrypoint: [program]
+    command: [cat /source, var ARGUMENT STAGE]
+    image: parity/built:stable
+    build: {context: app, dockerfile: Buildfile, target: chosen, args: {ARGUMENT: given}}
+  same-image:
+    entrypoint: [program]
+    command: [cat /source]
+    image: parity/built:stable
+    pull_policy: never
+    depends_on: [built]
