@@ -34,7 +34,9 @@ def show_layer_progress() -> Iterator[Progress]:
             description = f"{shorten_digest(layer)} {step:11}"
             bars.update(rows[layer], description=description, completed=done_bytes, total=total_bytes)
 
+        waiting = bars.add_task("transferring", total=None)  # keeps moving while no layer does
         yield update
+        bars.remove_task(waiting)
 
 
 def shorten_digest(digest: str) -> str:
