@@ -18,6 +18,7 @@ from benchmarks.docker_swarm import Daemon
 from lab import image
 from lab.cluster import SWARMLET, Cluster, cluster, eventually
 from lab.hosts import NamespaceHost
+from lab.terminal import at_a_terminal
 from lab.workspace import run
 from swarmlet.api.client import ApiClient
 from swarmlet.api.client.registry.protocol import Repository
@@ -150,6 +151,17 @@ def test_deploy_rolls_out_only_changed_sources(made: Cluster, project: Project) 
     assert len(project.tags()) == 2
     project.cli("service", "rollback", f"{project.stack}.web")
     assert running()[0][1] == first[0][1]
+
+
+@pytest.mark.parametrize("project", ["podman"], indirect=True)
+def test_deploy_shows_the_build_and_the_push_on_a_terminal(project: Project) -> None:
+    project.write("COPY page /www/page")
+    project.put("page", "old")
+    command: list[str | Path] = ["env", "--chdir", project.folder, "TERM=xterm", "NO_COLOR=1", SWARMLET, "deploy"]
+
+    with at_a_terminal(command, project.environment) as terminal:
+        for shown in ("web building with podman", "web pushing", "✔ web built and pushed", "✔ web 1/1 healthy"):
+            terminal.expect(shown, 120)
 
 
 @pytest.mark.parametrize("project", PODMAN_ENGINES, indirect=True)

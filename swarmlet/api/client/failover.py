@@ -36,7 +36,7 @@ ADDRESS = re.compile(r"(?:https?://)?(\[[^\x00-\x20\x7f\[\]]+\]|[^\x00-\x20\x7f/
 TOKEN_VARIABLE = "SWARMLET_TOKEN"
 ERROR_EXCERPT_CHARS_MAX = 200
 """Characters shown of an error body that is not a problem document; it may be a whole web page."""
-NO_CLUSTER_ADVICE = "create a cluster with 'swarmlet machine init', or connect to one with 'swarmlet context create'"
+CONFIG_DIRECTORY = Path("/etc/swarmlet")
 FAILOVER_STATUSES = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.MISDIRECTED_REQUEST)
 
 
@@ -151,7 +151,7 @@ class FailoverAttempts:
         self._unavailable: ApiError | None = None
         self._was_distrusted = False
         self._was_slow = False
-        self._advice = NO_CLUSTER_ADVICE if ruled_out else ""
+        self._advice = _advise_without_address() if ruled_out else ""
 
     def order(self, addresses: Sequence[ApiAddress]) -> list[ApiAddress]:
         """Put the addresses that have failed last, so that a lost host delays only one request."""
@@ -227,8 +227,19 @@ def _port_advice(address: ApiAddress) -> str:
 
 
 def _no_socket() -> str:
-    is_hidden = os.geteuid() != 0 and Path(SYSTEM_SOCKET).parent.exists()
-    return f"unix://{SYSTEM_SOCKET}: {'not accessible to this user, try sudo' if is_hidden else 'no such socket'}"
+    is_hidden = os.geteuid() != 0 and _has_had_agent()
+    return f"unix://{SYSTEM_SOCKET}: {'not accessible to this user' if is_hidden else 'no such socket'}"
+
+
+def _advise_without_address() -> str:
+    if _has_had_agent():
+        custom = f"{ADDRESS_VARIABLE}=unix://DATA_DIR/{Path(SYSTEM_SOCKET).name}"
+        return f"is the agent running? It takes a few seconds to start; for a custom data_dir, set {custom}"
+    return "create a cluster with 'swarmlet machine init', or connect to one with 'swarmlet context create'"
+
+
+def _has_had_agent() -> bool:
+    return Path(SYSTEM_SOCKET).parent.exists() or CONFIG_DIRECTORY.exists()
 
 
 def _problem(address: str, status: int, reason: str, text: str) -> Problem:

@@ -169,9 +169,22 @@ def test_error_names_socket_and_port_when_the_socket_does_not_exist(
     monkeypatch.delenv("SWARMLET_ADDR", raising=False)
     monkeypatch.setattr("os.geteuid", lambda: user_id)
 
-    with pytest.raises(NoPeer, match=rf"unix://{tmp_path}/api\.sock.*{missing}.*; 127\.0\.0\.1:{port}: ") as raised:
+    with pytest.raises(NoPeer, match=rf"unix://{tmp_path}/api\.sock.*{missing}.*; 127\.0\.0\.1:{port}: "):
         ApiClient.from_environment().send(get("/v1/status", WriteReply))
-    assert "swarmlet machine init" in str(raised.value) and len(str(raised.value).replace(str(tmp_path), "")) < 240
+
+
+def test_first_error_of_a_new_user_is_short(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr("swarmlet.api.client.failover.SYSTEM_SOCKET", "/no/swarmlet/api.sock")
+    monkeypatch.setattr("swarmlet.api.client.failover.CONFIG_DIRECTORY", tmp_path / "none")
+    monkeypatch.setattr("swarmlet.api.client.failover.API_PORT", a_free_port())
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
+    monkeypatch.delenv("SWARMLET_ADDR", raising=False)
+
+    with pytest.raises(NoPeer, match="swarmlet machine init") as raised:
+        ApiClient.from_environment().send(get("/v1/status", WriteReply))
+
+    assert len(str(raised.value)) < 240
 
 
 def test_addresses_come_from_the_environment(monkeypatch: pytest.MonkeyPatch, peer: Callable[..., str]) -> None:
