@@ -101,7 +101,9 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     folder = tmp_path_factory.mktemp("shop")
     (folder / "compose.yaml").write_text(COMPOSE)
     (folder / "spare.yaml").write_text(SPARE_SERVICE)
-    (folder / "node.toml").write_text('name = "node1"\naddress = "127.0.0.1"')
+    (folder / "node.toml").write_text(
+        'name = "node1"\naddress = "127.0.0.1"\nbootstrap = true\nruntime.kind = "process"'
+    )
     with cluster(1, "process") as lab:
         lab.start()
         agent = lab.agents[0]

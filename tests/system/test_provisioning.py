@@ -22,6 +22,7 @@ from lab.cluster import ROOT, SWARMLET, eventually
 from lab.servers import PASSWORD, USER, Server, ServerLab, prepare_root, server_lab
 from swarmlet.api.relay import SYSTEM_SOCKET
 from swarmlet.cli.provisioning.setup import TOKEN_TTL_S
+from swarmlet.errors import HEARTBEAT_PREFIX
 from tests.system.fresh_hosts import PUBLIC_IMAGE
 
 COMMAND_TIMEOUT_S = 900.0
@@ -86,7 +87,8 @@ class Laptop:
     def assert_refused(self, problem: str, *arguments: str) -> None:
         """Check that a command prints one error and changes nothing."""
         before = self.snapshot()
-        (error,) = self.run(*arguments, status=1).splitlines()
+        lines = self.run(*arguments, status=1).splitlines()
+        (error,) = (line for line in lines if not line.startswith(HEARTBEAT_PREFIX))
         assert problem in error
         assert self.snapshot() == before
 
