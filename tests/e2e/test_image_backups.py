@@ -19,6 +19,7 @@ from swarmlet.images.catalog.manifests import compute_digest
 from tests.e2e.test_image_commands import cli_json, client_of, saved
 from tests.images.archive_builders import write_docker_archive, write_oci_archive
 from tests.images.oci_builders import CONFIG, a_manifest
+from tests.volumes.trees import write_tree
 
 pytestmark = pytest.mark.cluster
 
@@ -65,7 +66,12 @@ def test_a_backup_repository_brings_back_the_images_of_a_stack_and_of_the_cluste
         image = push_archive(client, Path(write_docker_archive(tmp_path / "a", os.urandom(3 << 20))), "shop/db:1").image
         before = saved(client, "shop/db:1")
         voter.cli("volume", "import", "shop_data", str(source), "--node", worker.name)
-        two.deploy("shop", f"services: {{db: {{image: '{image}', scale: 0, volumes: [data:/d]}}}}\nvolumes: {{data: }}")
+        compose = (
+            f"services: {{db: {{image: '{image}', scale: 0, volumes: [data:/d, ./code:/c]}}}}\nvolumes: {{data: }}"
+        )
+        write_tree(tmp_path, {"compose.yaml": compose.encode(), "code/main": b"sent"})
+        deploy = ("deploy", "shop", "-f", str(tmp_path / "compose.yaml"))
+        assert "./code sent" in voter.cli(*deploy).stderr
         for _ in range(2):
             last = max((each.state_saved_at for each in client.volume_backups.repositories()), default=0)
             voter.cli("volume", "backup", "run", "shop_data")
@@ -82,6 +88,7 @@ def test_a_backup_repository_brings_back_the_images_of_a_stack_and_of_the_cluste
         shutil.rmtree(f"{worker.data_directory}-images/blobs")
         voter.cli("stack", "restore", "shop", "--yes")
         assert (saved(client, "shop/db:1"), client.images.get("shop/db:1").copies) == (before, 2)
+        assert "./code sent" not in voter.cli(*deploy).stderr, "the mounted files are restored too"
 
         replace_hosts(two, repository, "--password-file", str(password))
         assert saved(client, "shop/db:1") == before

@@ -14,6 +14,7 @@ from lab import backup_servers, public_images
 from lab.cluster import Agent, Cluster, eventually
 from lab.distribution import CantBeHad
 from lab.hosts import NamespaceHost
+from tests.volumes.trees import write_tree
 
 pytestmark = pytest.mark.full
 COMPOSE = """
@@ -31,8 +32,8 @@ services:
     healthcheck: {test: mariadb -proot-secret -e 'SELECT 1' shop, interval: 2s, start_period: 300s}
   redis:
     image: redis:7-alpine
-    command: [redis-server, --appendonly, "yes", --requirepass, redis-secret]
-    volumes: [redis:/data]
+    command: [redis-server, /conf/redis.conf, --appendonly, "yes", --requirepass, redis-secret]
+    volumes: [redis:/data, ./conf:/conf:ro]
   files:
     image: python:3
     command: [sleep, infinity]
@@ -115,7 +116,7 @@ def read_rows(cluster: Cluster) -> dict[str, list[str]]:
 def test_each_method_backs_up_and_passes_its_test_restore(three_hosts: Cluster, url: str, tmp_path: Path) -> None:
     agent = three_hosts.agents[0]
     (tmp_path / "compose.yaml").write_text(COMPOSE)
-    (tmp_path / "password").write_text("postgres-secret")
+    write_tree(tmp_path, {"password": b"postgres-secret", "conf/redis.conf": b"databases 2"})
     agent.cli("volume", "backup", "repository", "set", "default", url)
     agent.cli("deploy", "--file", str(tmp_path / "compose.yaml"), "--timeout", "600", "shop", timeout_s=SLOW_S)
     add_rows(agent, "monday")
