@@ -26,7 +26,7 @@ class ImageCopies(NamedTuple):
         """What is wrong with an image that only the cluster has, or an empty string."""
         if self.available:
             return "it has only one copy" if self.available < self.wanted else ""
-        return "the nodes that store it are down" if self.holders else "it is lost: push or load it again"
+        return "the nodes that store it are down" if self.holders else "it is lost: push, load or deploy it again"
 
 
 def stored_files(state: ClusterState, image: ImageManifest) -> dict[str, int]:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from swarmlet.images.catalog.health import count_copies, find_irreplaceable_images
 from swarmlet.model.alerts import AlertRule
+from swarmlet.model.bundles import is_bundle_repository
 from swarmlet.model.images import owning_stack
 from swarmlet.monitoring.alerts.core.cluster_rules import LONG_HOLD_S, AlertContext
 from swarmlet.monitoring.alerts.core.incidents import AlertCondition, AlertKey
@@ -19,9 +20,10 @@ def check_image_copies(facts: AlertContext) -> Iterator[AlertCondition]:
             is_lost = not copies.available
             rule = AlertRule.IMAGE_UNAVAILABLE if is_lost else AlertRule.IMAGE_UNDER_REPLICATED
             key = AlertKey(rule, image.repository)
+            subject = "mounted files" if is_bundle_repository(image.repository) else "image"
             conditions[key] = AlertCondition(
                 key,
-                f"image {name}: {copies.problem}",
+                f"{subject} {name}: {copies.problem}",
                 f"swarmlet image inspect {name}",
                 LONG_HOLD_S if is_lost else REPLICATION_HOLD_S,
                 is_lost,
