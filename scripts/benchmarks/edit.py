@@ -9,11 +9,10 @@ import sys
 import time
 from collections.abc import Callable
 
-from lab.docker_engine import DockerEngine, docker_engine
-
 from benchmarks.report import Row, finish, ratio_row, row
 from benchmarks.three_hosts import options
 from lab.cluster import cluster
+from lab.docker_engine import DockerEngine, docker_engine
 from lab.projects import NOTES_PORT, NotesProject
 from lab.upstream import Upstream
 from swarmlet.node.config.settings import SchedulingSettings

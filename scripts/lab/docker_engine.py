@@ -45,13 +45,13 @@ class DockerEngine:
         run(*self.host.enter(), "ip", "route", "add", "10.77.0.0/16", "via", network.gateway)
         directory = self.host.directory
         self._docker = root / "usr/bin/docker"
-        self._environment = {
+        self.environment = {
             "PATH": f"{root}/usr/sbin:{root}/usr/bin:{os.environ['PATH']}",
             "HOME": str(directory),
             "DOCKER_HOST": f"unix://{directory}/docker.sock",
         }
         settings = {
-            "hosts": [self._environment["DOCKER_HOST"]],
+            "hosts": [self.environment["DOCKER_HOST"]],
             "data-root": f"{directory}/data",
             "exec-root": f"{directory}/exec",
             "pidfile": f"{directory}/docker.pid",
@@ -66,7 +66,7 @@ class DockerEngine:
             workspace.record("cgroup", path=str(hierarchy / workspace.path.name))
         mounts = " && ".join(f"mkdir -p {path} && mount -t tmpfs tmpfs {path}" for path in PRIVATE_DIRECTORIES)
         script = f"{mounts} && exec dockerd --config-file {directory}/daemon.json"
-        daemon = self.host.start(["unshare", "-m", "sh", "-c", script], "docker.log", self._environment, engine=True)
+        daemon = self.host.start(["unshare", "-m", "sh", "-c", script], "docker.log", self.environment, engine=True)
         workspace.record("mount-namespace", pid=daemon.pid, start=start_time(daemon.pid))
 
         def answers() -> bool:
@@ -78,7 +78,7 @@ class DockerEngine:
 
     def docker(self, *argv: str, check: bool = True) -> str:
         """Run the `docker` command and return its output."""
-        return run(str(self._docker), *argv, check=check, timeout_s=COMMAND_TIMEOUT_S, env=self._environment)
+        return run(str(self._docker), *argv, check=check, timeout_s=COMMAND_TIMEOUT_S, env=self.environment)
 
     def compose(
         self, project: Path, *argv: str, variables: Mapping[str, str] | None = None
@@ -87,7 +87,7 @@ class DockerEngine:
         return subprocess.run(
             [self._compose, *argv],
             cwd=project,
-            env={**self._environment, **(variables or {})},
+            env={**self.environment, **(variables or {})},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

@@ -125,6 +125,8 @@ def _deploy_new_project(client: ApiClient, service: str) -> None:
     if (project := find_project()) is None or "." in (name := service.removeprefix(f"{project}.")):
         return
     if project in {stack.name for stack in client.latest.stacks.list()}:
+        # Docker Compose would use the files as they are now.
+        _print_notice("using the deployed configuration and files: deploy first if you have changed them")
         return
     from swarmlet.cli.commands.deploy import deploy
     from swarmlet.cli.compose_files import find_default_compose_files, read_compose_files

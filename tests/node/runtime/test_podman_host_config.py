@@ -5,10 +5,10 @@ from swarmlet.node.runtime.podman.host_config import SpecOverrides, deny_user_na
 OVERRIDES = SpecOverrides("/ours.json", "ours")
 
 
-def test_only_containers_without_new_privileges_get_the_apparmor_profile() -> None:
-    assert OVERRIDES.apply({"no_new_privileges": True})["apparmor_profile"] == "ours"
-    assert OVERRIDES.apply({"no_new_privileges": True, "apparmor_profile": "own"})["apparmor_profile"] == "own"
-    assert "apparmor_profile" not in OVERRIDES.apply({}) | SpecOverrides().apply({"no_new_privileges": True})
+def test_unprivileged_containers_get_the_apparmor_profile() -> None:
+    assert OVERRIDES.apply({})["apparmor_profile"] == "ours"
+    assert OVERRIDES.apply({"apparmor_profile": "own"})["apparmor_profile"] == "own"
+    assert "apparmor_profile" not in OVERRIDES.apply({"privileged": True}) | SpecOverrides().apply({})
 
 
 def test_privileged_containers_and_own_profiles_do_not_get_the_default_seccomp_profile() -> None:

@@ -4,7 +4,8 @@
 - The seccomp profile is the host's, except that creating a user namespace needs CAP_SYS_ADMIN, as in Docker. Its
   creator has all capabilities in it, which exposes much more of the kernel.
 - If AppArmor has a profile for crun, crun stacks it on that of a container without new privileges, whose processes
-  then cannot signal each other (container-libs issue 805). Such containers get a profile that allows it.
+  then cannot signal each other (container-libs issue 805). Podman's profile may also refuse crun's own signals
+  (containers/common issue 2321). On such a host, containers get a profile that allows both.
 """
 
 import json
@@ -41,7 +42,7 @@ class SpecOverrides(Struct, frozen=True):
         added = {"systemd": "false"}
         if self.seccomp_profile and not spec.get("privileged"):
             added["seccomp_profile_path"] = self.seccomp_profile
-        if self.apparmor_profile and spec.get("no_new_privileges") and not spec.get("privileged"):
+        if self.apparmor_profile and not spec.get("privileged"):
             added["apparmor_profile"] = self.apparmor_profile
         return {**added, **spec}
 
