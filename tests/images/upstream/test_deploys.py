@@ -227,7 +227,9 @@ async def test_a_deploy_and_a_garbage_collection_invalidate_each_other(deployer:
 
     stored = deployer.state.services["shop.web"]
     spec = StackSpec(name="shop", services={"web": stored.value.spec})
-    deploy = ImagePinner(deployer.peer, DEPLOYER_OF_SHOP, "shop").protect(deployer.state, spec, stored.build_update())
+    deploy = ImagePinner(deployer.peer, DEPLOYER_OF_SHOP, "shop").protect(
+        deployer.state, spec, stored.build_update(), ()
+    )
     await submit(Transaction((), (Delete(find_image(deployer.state, old).key),)))
     assert not (await submit(deploy)).succeeded
 

@@ -29,6 +29,7 @@ from tests.volumes.storage.support import (
 )
 
 
+@pytest.mark.root
 async def test_a_move_preserves_every_kind_of_file_and_its_final_pass_sends_only_changes(
     store: VolumeStore, other: VolumeStore
 ) -> None:

@@ -4,7 +4,7 @@ import gzip
 import itertools
 import shutil
 import stat
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
@@ -33,6 +33,13 @@ from tests.volumes.storage.support import (
 )
 
 
+async def import_archive(store: VolumeStore, chunks: AsyncIterable[bytes]) -> None:
+    if (copy := await store.find_copy(ID)) is None or copy.epoch < FIRST.epoch:
+        await store.begin_incoming(FIRST, LOCAL, "import")
+        await store.import_tar(ID, "import", chunks)
+        await store.activate(FIRST, "import")
+
+
 async def test_an_unused_store_creates_nothing(store: VolumeStore) -> None:
     assert await store.list_copies() == {}
     await store.seal(FIRST)
@@ -45,7 +52,7 @@ async def test_an_unused_store_creates_nothing(store: VolumeStore) -> None:
 async def test_creating_again_keeps_the_data_and_hides_it_from_other_users(store: VolumeStore) -> None:
     path = await create(store, rows=b"monday")
 
-    await store.create(FIRST, LOCAL, stream(make_archive(member("rows"))))
+    await store.create(FIRST, LOCAL)
 
     assert await store.mount_path(FIRST) == path == (store.directory / ID / "data").resolve()
     assert (path / "rows").read_bytes() == b"monday"
@@ -122,10 +129,11 @@ async def test_a_complete_copy_of_an_earlier_epoch_survives_the_next_operation(s
     assert await read_snapshot(store, "unused-epoch-2") == {"rows": b"archived"}
 
 
+@pytest.mark.root
 async def test_an_exported_archive_restores_every_kind_of_file(store: VolumeStore, other: VolumeStore) -> None:
     fill_with_every_kind_of_file(path := await create(store))
 
-    await other.create(FIRST, LOCAL, store.export_tar(FIRST, None))
+    await import_archive(other, store.export_tar(FIRST, None))
 
     assert describe(await other.mount_path(FIRST)) == describe(path)
 
@@ -134,9 +142,9 @@ async def test_a_cut_archive_is_refused_and_leaves_nothing_in_the_next_attempt(s
     archive = make_archive(member("one"), member("two"))
     for cut in (b"", archive[:700], archive[:1024], gzip.compress(archive)[:-9]):
         with pytest.raises(StorageError):
-            await store.create(FIRST, LOCAL, stream(cut))
+            await import_archive(store, stream(cut))
 
-    await store.create(FIRST, LOCAL, stream(gzip.compress(make_archive(member("three")))))
+    await import_archive(store, stream(gzip.compress(make_archive(member("three")))))
 
     assert [path.name for path in (await store.mount_path(FIRST)).iterdir()] == ["three"]
 
@@ -179,7 +187,7 @@ async def test_every_step_can_be_repeated_after_a_crash_at_any_marker_write(
                 return
         pytest.fail("the step never finished")
 
-    await repeat(lambda: store.create(FIRST, LOCAL, stream(make_archive(member("rows")))))
+    await repeat(lambda: import_archive(store, stream(make_archive(member("rows")))))
     await repeat(lambda: store.take_snapshot(FIRST, "nightly"))
     await repeat(lambda: store.begin_incoming(SECOND, LOCAL, "restore"))
     await repeat(lambda: store.copy_to_incoming(FIRST, "restore", snapshot="nightly"))
