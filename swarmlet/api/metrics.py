@@ -177,7 +177,9 @@ def _volume_metrics(peer: AgentContext) -> Iterator[Metric]:
         yield _gauges(f"swarmlet_volume_{metric}", text, "volume role", values[metric])
     yield _gauges("swarmlet_volume_fault", "1 while a volume has a fault, as seen from here", "volume kind", faults)
     deliveries = {(name,): stored.value.delivery for name, stored in situation.state.volumes.items()}
-    undelivered = {labels: result.conflict_count + result.held_back for labels, result in deliveries.items() if result}
+    undelivered: dict[tuple[str, ...], float] = {
+        labels: result.conflict_count + result.held_back for labels, result in deliveries.items() if result
+    }
     text = "Changes in a relative directory that its volume has not taken"
     yield _gauges("swarmlet_volume_undelivered_files", text, "volume", undelivered)
 

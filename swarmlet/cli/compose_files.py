@@ -157,6 +157,7 @@ def read_compose_files(
         variables=CachingLookup(variables.get),
         files=CachingLookup(lambda name: _read_text(at(name)) if name == os.devnull or is_file(name) else None),
         contents=CachingLookup(lambda name: _read_base64(at(name)) if is_file(name) else None),
+        executables=CachingLookup(lambda name: os.access(at(name), os.X_OK)),
         paths=CachingLookup(project.find_kind),
         bundles=CachingLookup(project.describe),
         profiles=frozenset(profiles or named),

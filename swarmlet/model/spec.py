@@ -129,6 +129,13 @@ class Mount(FrozenModel):
     """volume only: the name of the config with the files of a relative directory (`workloads.secrets.seeds`)."""
     seed_value: str = ""
     """The id of that config's value, so that a change in the directory is a new revision. Empty if none was sent."""
+    no_copy: bool = False
+    """volume only: an empty volume does not get the files that the image has at the target."""
+
+    @property
+    def copies_from_image(self) -> bool:
+        """Whether an empty volume gets the image's files. Docker copies nothing into a mounted directory."""
+        return not (self.no_copy or self.seed)
 
     @property
     def volume_class(self) -> VolumeClass | None:

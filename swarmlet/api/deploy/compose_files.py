@@ -35,6 +35,7 @@ async def collect_files(
         variables=request.variables,
         files=request.files,
         contents=request.contents,
+        executables=request.executables,
         paths=request.paths,
         bundles=request.bundles,
         profiles=frozenset(request.profiles),

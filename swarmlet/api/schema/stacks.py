@@ -53,6 +53,8 @@ class DeployRequest(RequestModel):
     """Referenced text files (env files, label files, other Compose files), by path relative to `folder`."""
     contents: dict[str, str] = Field(default_factory=dict, repr=False)
     """The files of configs and secrets in base64, by path relative to `folder`."""
+    executables: dict[str, bool] = Field(default_factory=dict)
+    """Whether those files are executable."""
     paths: dict[str, PathKind] = Field(default_factory=dict)
     """What the client found at each relative path that a service mounts, such as `./data`."""
     bundles: dict[str, Bundle] = Field(default_factory=dict, repr=False)

@@ -213,6 +213,8 @@ class ComposeInputs:
     """The text of env files, label files and other Compose files, by path."""
     contents: Mapping[str, str] = field(default_factory=dict, repr=False)
     """The contents of config and secret files in base64, by path."""
+    executables: Mapping[str, bool] = field(default_factory=dict)
+    """Whether those files are executable."""
     paths: Mapping[str, PathKind] = field(default_factory=dict)
     """What is at each relative path that a service mounts."""
     bundles: Mapping[str, Bundle] = field(default_factory=dict, repr=False)
@@ -236,6 +238,7 @@ class DeclaredFile:
     source: str
     """The name under which the cluster stores it."""
     content_base64: str = field(default="", repr=False)
+    is_executable: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -333,7 +333,11 @@ class ConfigOrSecretFields(ExternalResourceFields):
         content = self.read_content()
         if content is not None and (self.has_key("file") or self.has_key("environment")):
             self.reading.encryptable_contents[secret_id(self.kind, stack_scoped_name)] = content
-        return None if content is None else DeclaredFile(stack_scoped_name, content)
+        if content is None:
+            return None
+        file = self.node_for_key("file")
+        is_executable = file is not None and self.reading.given.executables.get(string(file), False)
+        return DeclaredFile(stack_scoped_name, content, is_executable)
 
     def read_content(self) -> str | None:
         """Return the content in base64, or None if it is invalid or not available yet.

@@ -115,7 +115,8 @@ def _mount(member: PodMember, storage: PodVolumes, mount: Mount, name: str) -> D
         volume, path = _add_managed_volume(member, storage, mount, name), DATA_DIRECTORY
         seeder, seeded = _list_mounts(member, storage, mount)[0]
         uid, gid = seeder.image.resolve_user(seeder.spec.template.user or seeder.image.user)
-        source = "" if normpath(seeded.target) in seeder.image.missing_volumes else seeded.target
+        has_files = seeded.copies_from_image and normpath(seeded.target) not in seeder.image.missing_volumes
+        source = seeded.target if has_files else ""
         storage.add_script(seeder, SEED_SCRIPT, [source, f"{uid or 0}:{gid or 0}"], {TARGET: volume})
     else:
         volume, path = storage.add_volume(member, name, _unmanaged_source(member, storage, mount)), None

@@ -57,9 +57,6 @@ EXPLAINED = (
     Explained("Owners and modes", "storage.relative-data", "deploy restart", "owner /seeded", "1000:1000 755"),
     Explained("Volume options", "storage.named", "deploy edit restart", "flags /new", "rw nosuid nodev"),
     Explained(
-        "Volume options", "storage.no-copy", "deploy restart", "ls /seeded", "file", "has no effect, a new volume"
-    ),
-    Explained(
         "Relative bind mounts",
         "storage.relative-file",
         "deploy edit restart",

@@ -225,7 +225,8 @@ def _managed_volume(mount: Mount, spec: ContainerSpec) -> dict[str, Any]:
 def _volume(mount: Mount) -> dict[str, Any]:
     """Return the spec of an engine volume. An anonymous one is removed with its container."""
     name = {"Name": mount.source} if mount.source else {}
-    return {**name, "Dest": mount.target, "Options": ["ro" if mount.read_only else "rw"]}
+    options = ["ro" if mount.read_only else "rw", *(["nocopy"] if mount.no_copy else [])]
+    return {**name, "Dest": mount.target, "Options": options}
 
 
 def _limits(limits: Resources, options: ContainerOptions) -> dict[str, Any]:

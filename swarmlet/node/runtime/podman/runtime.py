@@ -221,7 +221,7 @@ class PodmanRuntime:
             await self._volumes.ensure(mount for mount in spec.template.mounts if mount.target not in spec.volume_dirs)
             template = spec.template.model_copy(update={"image": payload["image"]})
             for mount in spec.template.mounts:
-                if mount.target in spec.volume_dirs and not mount.seed:  # Docker copies nothing into a bind mount
+                if mount.target in spec.volume_dirs and mount.copies_from_image:
                     await self._directories.populate(spec.volume_dirs[mount.target], mount, template, host.limits)
             if spec.template.command == () and spec.template.entrypoint is None:
                 # The engine honours an empty command only if the entrypoint is given explicitly.

@@ -58,7 +58,6 @@ PROPAGATIONS = ("rprivate", "private", "rshared", "shared", "rslave", "slave")
 _WITHOUT_EFFECT = {
     **dict.fromkeys(("z", "Z"), "the path keeps its label"),
     **dict.fromkeys(("cached", "delegated", "consistent"), "it is for other systems than Linux"),
-    "nocopy": "a new volume is populated from the image",
 }
 _TMPFS_FLAGS = frozenset({"exec", "noexec", "suid", "nosuid", "dev", "nodev"})
 _TMPFS_WITHOUT_EFFECT = (
@@ -107,7 +106,7 @@ def _read_short_mount(node: Node, reading: ParseContext) -> ParsedMount:
     if len(parts) > 3:
         raise compose_error_at(node, "too many colons, write SOURCE:TARGET or SOURCE:TARGET:ro")
     source = parts[0]
-    read_only, propagation = _options(node, parts[2] if len(parts) == 3 else "", reading)
+    read_only, propagation, no_copy = _options(node, parts[2] if len(parts) == 3 else "", reading)
     if not source:
         raise compose_error_at(node, "has no source (a variable that is not set?), write NAME:TARGET or /PATH:TARGET")
     if source.startswith((".", "~")) or "/" in source:
@@ -118,26 +117,27 @@ def _read_short_mount(node: Node, reading: ParseContext) -> ParsedMount:
         raise compose_error_at(node, f"the option {propagation} has no meaning for a {kind}, remove it")
     target = _target(node, parts[1])
     is_writable = read_only is False
-    return _build_mount(
-        node, kind, volume, is_writable, target=target, read_only=bool(read_only), propagation=propagation
-    )
+    options = {"read_only": bool(read_only), "propagation": propagation, "no_copy": no_copy}
+    return _build_mount(node, kind, volume, is_writable, target=target, **options)
 
 
-def _options(node: Node, options_text: str, reading: ParseContext) -> tuple[bool | None, str]:
-    """Parse the options of the short syntax into (read-only if specified, propagation)."""
-    read_only, propagation = None, ""
+def _options(node: Node, options_text: str, reading: ParseContext) -> tuple[bool | None, str, bool]:
+    """Parse the options of the short syntax into (read-only if specified, propagation, nocopy)."""
+    read_only, propagation, no_copy = None, "", False
     for option in options_text.split(",") if options_text else ():
         if option in ("ro", "rw"):
             read_only = option == "ro"
         elif option in PROPAGATIONS:
             propagation = option
+        elif option == "nocopy":
+            no_copy = True
         elif option in _WITHOUT_EFFECT:
             reading.warn(node, f"the option {option} has no effect, {_WITHOUT_EFFECT[option]}")
         else:
             raise compose_error_at(
                 node, f"the option {quote_for_message(option)} is not supported by swarmlet (yet), write ro or rw"
             )
-    return read_only, propagation
+    return read_only, propagation, no_copy
 
 
 def _path(node: Node, source: str, reading: ParseContext) -> DeclaredVolume:
@@ -212,7 +212,8 @@ class VolumeMountOptions(ComposeMapping):
     """The `volume` options of a mount in the long syntax."""
 
     labels = ignored_key("have no effect, volumes are created without labels", reader=name_value_pairs)
-    nocopy = ignored_key("has no effect, a new volume is populated from the image", reader=boolean)
+    nocopy = key(boolean, False)
+    """Do not fill an empty volume with the files that the image has at the target."""
     subpath = unsupported_key("remove it and mount the whole volume")
 
 
@@ -260,7 +261,12 @@ class LongMountFields(ConvertibleMapping[ParsedMount]):
             if other and other != kind:
                 self.report_error(other, f"has no meaning for a {kind}, remove it or write another type")
         bind_options = {"propagation": self.bind.propagation, "create_source": self.bind.create_source}
-        options = {**bind_options, "size_bytes": self.tmpfs.size_bytes, "mode": self.tmpfs.mode}
+        options = {
+            **bind_options,
+            "size_bytes": self.tmpfs.size_bytes,
+            "mode": self.tmpfs.mode,
+            "no_copy": self.volume.nocopy,
+        }
         is_writable = self.has_key("read_only") and not self.read_only
         return _build_mount(
             self.node, kind, source, is_writable, target=self.target, read_only=self.read_only, **options
@@ -312,7 +318,7 @@ class FileMountFields(ComposeMapping):
     gid = key(integer(0, _ID_MAX), 0)
     """The group in the container, as a numeric string. Default: 0."""
     mode = key(file_mode, 0o444)
-    """Permissions, in octal. Default: 0444 (world-readable)."""
+    """Permissions, in octal. Default: 0444 (world-readable), or 0555 if the source is an executable file."""
 
     def to_file_mount(self, kind: str) -> FileMount | None:
         """Build the file mount, or return None if the content is unavailable.
@@ -326,13 +332,14 @@ class FileMountFields(ComposeMapping):
         content, target = declared[self.source], normpath(join(DEFAULT_TARGET_DIRS[kind], self.target or self.source))
         if content is None:
             return None
-        return self.build_model(
+        file = self.build_model(
             FileMount,
             target=target,
             source=content.source,
             content_base64=content.content_base64,
             secret=kind == "secrets",
         )
+        return file.model_copy(update={"mode": 0o555}) if content.is_executable and not self.has_key("mode") else file
 
 
 def _name_in_folder(node: Node) -> str:

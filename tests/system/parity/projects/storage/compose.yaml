@@ -57,12 +57,13 @@ services:
     <<: *probe
     environment: {RELEASE: $RELEASE}
     secrets: [from-file, {source: from-variable, target: renamed, uid: "1000", gid: "50", mode: 0440}]
-    configs: [from-file, {source: inline, target: /etc/deep/inline, uid: "1000", gid: "50", mode: 0550}]
+    configs: [from-file, script, {source: inline, target: /etc/deep/inline, uid: "1000", gid: "50", mode: 0550}]
     command:
       - tree /run/secrets
       - cat /from-file /etc/deep/inline
       - owner /run/secrets /run/secrets/renamed /etc/deep/inline
       - owner /from-file
+      - can /script
       - writable /run/secrets/from-file
 
 volumes: {seeded: {}, new: {}, read-only: {}, of-user: {}, not-copied: {}}
@@ -71,4 +72,5 @@ secrets:
   from-variable: {environment: TOKEN}
 configs:
   from-file: {file: ./settings.conf}
+  script: {file: ./script.sh}
   inline: {content: "release $RELEASE"}
