@@ -1,16 +1,20 @@
 """Send a project's relative paths with its deploy, and say what was really sent and delivered."""
 
+import posixpath
+import shlex
 import sys
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from swarmlet.api.client import ApiClient
 from swarmlet.api.schema.stacks import DeliveryView, DeployReply, DeployRequest, SentPathView
 from swarmlet.cli.image_progress import show_layer_progress
 from swarmlet.cli.output import format_count
-from swarmlet.errors import ActionFailed, escape_unprintable
+from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 from swarmlet.model.bundles import PathKind
 from swarmlet.model.quantities import format_size
+from swarmlet.model.volumes import Delivery
 
 UPLOAD_ROUNDS_MAX = 3
 CONFLICTS_SHOWN_MAX = 10
@@ -56,23 +60,44 @@ def report_deliveries(reply: DeployReply, deliveries: Iterable[DeliveryView]) ->
     paths = {path.volume: path for path in reply.sent_paths}
     incomplete = [path.path for path in reply.sent_paths if path.problem]
     for delivery in (delivery for delivery in deliveries if delivery.volume in paths):
-        path, result, lines = paths[delivery.volume].path, delivery.result, []
-        if paths[delivery.volume].is_changed and delivery.revision > reply.revision:
-            lines.append(f"  {path}: {result.added} added, {result.updated} updated, {result.deleted} deleted")
-        if result.conflicts:
-            more = result.conflict_count - CONFLICTS_SHOWN_MAX
-            names = ", ".join(result.conflicts[:CONFLICTS_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
-            lines.append(
-                f"warning: {path}: conflict: you and a service have both changed {names}, and the service's version is "
-                "kept. To use yours, remove that one ('swarmlet exec SERVICE rm FILE') and restart the service. To "
-                "keep it, copy it here ('swarmlet task cp') and deploy"
-            )
-        if result.held_back:
-            lines.append(
-                f"warning: {path} lacks most of the files that were sent earlier, so {result.held_back} of them are "
-                "NOT deleted. If that was intended, remove them ('swarmlet exec SERVICE rm FILE') and restart it"
-            )
-        incomplete += [path] if result.conflicts or result.held_back else []
-        for line in lines:
-            print(escape_unprintable(line), file=sys.stderr)
+        path, result = paths[delivery.volume], delivery.result
+        if path.is_changed and delivery.revision > reply.revision:
+            _report(f"  {path.path}: {result.added} added, {result.updated} updated, {result.deleted} deleted")
+        if _warn_about_undelivered(path, result):
+            incomplete.append(path.path)
     return incomplete
+
+
+@contextmanager
+def report_conflicts_on_failure(client: ApiClient, stack: str, reply: DeployReply) -> Iterator[None]:
+    """Name the conflicts if the wait for a deploy fails, since they may be the cause."""
+    try:
+        yield
+    except SwarmletError:
+        paths = {path.volume: path for path in reply.sent_paths if path.volume}
+        with suppress(SwarmletError):
+            for delivery in client.stacks.get(stack).deliveries if paths else ():
+                if delivery.volume in paths:
+                    _warn_about_undelivered(paths[delivery.volume], delivery.result)
+        raise
+
+
+def _warn_about_undelivered(path: SentPathView, result: Delivery) -> bool:
+    """Print a warning if a volume has not taken all changes, and return whether there was one."""
+    remove = f"swarmlet run --no-deps --entrypoint rm {path.service}"
+    restart = "then deploy again, or restart the service if that changes nothing"
+    if result.conflicts:
+        more = result.conflict_count - CONFLICTS_SHOWN_MAX
+        names = ", ".join(result.conflicts[:CONFLICTS_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+        first = shlex.quote(posixpath.join(path.target, result.conflicts[0]))
+        _report(f"warning: {path.path}: you and a service have both changed {names}; the service's version is kept")
+        _report(f"  to use yours: {remove} {first}; {restart}")
+        _report(f"  to keep it: swarmlet task cp {path.service}:{first} to your directory; then deploy")
+    if result.held_back:
+        _report(f"warning: {path.path} lacks most of the files sent earlier, so {result.held_back} are NOT deleted")
+        _report(f"  if that was intended: {remove} {shlex.quote(path.target)}/FILE; {restart}")
+    return bool(result.conflicts or result.held_back)
+
+
+def _report(line: str) -> None:
+    print(escape_unprintable(line), file=sys.stderr)

@@ -111,6 +111,6 @@ def test_edits_reach_a_directory_that_services_write_and_follow_a_rollback(
     assert agent.get(f"/v1/volumes/{volume['name']}")["delivery"]["conflicts"] == ["settings"]
 
     write_tree(tmp_path / "app", {"init.sh": b"false", "code": b"3"})
-    with pytest.raises(RuntimeError, match="init"):
+    with pytest.raises(RuntimeError, match=r"(?s)both changed settings.*rm files.worker /app/settings.*init"):
         agent.cli(*deploy)
     eventually("the running worker has its own files again", lambda: read_code() == "2", 30)

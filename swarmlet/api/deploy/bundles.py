@@ -42,6 +42,12 @@ class BundleWrites:
         self.warnings: list[str] = []
         self.uploads: list[ImageManifest] = []
         paths = parsed.relative_paths
+        self._writers = {
+            mount.seed: (name, mount.target)
+            for name, spec in parsed.services.items()
+            for mount in spec.template.mounts
+            if mount.seed and not mount.read_only
+        }
         if refusals := [refusal for name, path in paths.items() for refusal in self._check(name, path)]:
             raise Refused(*refusals)
         self._values = {name: self._choose_value(name, path) for name, path in paths.items()}
@@ -111,7 +117,9 @@ class BundleWrites:
         else:
             value = self._store(secret, path, needs_database=bundle.has_database and not is_update)
         is_changed = not is_skipped and (before is None or before.id != value or not self._is_mounted(path, name))
+        service, target = self._writers.get(name, (path.service, path.target))
         fields = {"path": path.request.path, "volume": path.volume if path.request.is_seed else ""}
+        fields |= {"service": f"{self._stack}.{service}", "target": target}
         self.sent.append(SentPathView.from_sources(bundle, kind=path.kind, is_changed=is_changed, **fields))
         return value
 

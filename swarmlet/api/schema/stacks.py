@@ -92,6 +92,9 @@ class SentPathView(ApiModel):
     kind: PathKind
     volume: str = ""
     """The volume that gets the files. Empty if they are mounted read-only."""
+    service: str
+    target: str
+    """A service that mounts it, preferably one that writes to it, and where."""
     is_changed: bool
     """True if the services get other files than they had."""
     file_count: int = 0

@@ -23,7 +23,7 @@ from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption
 from swarmlet.cli.output import ProgressPrinter, is_machine_readable, print_result
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cli.scanning import retry_after_scans
-from swarmlet.cli.sent_paths import deploy_with_uploads, report_deliveries
+from swarmlet.cli.sent_paths import deploy_with_uploads, report_conflicts_on_failure, report_deliveries
 from swarmlet.cli.waiting import DetachOption, TimeoutOption, diagnose_on_failure, wait_converged
 
 app = typer.Typer()
@@ -67,7 +67,7 @@ def deploy(
         print_result(reply, f"{stack}: committed, {summarize_changes(reply)}")
         return
     poll = partial(client.latest.stacks.get, stack)
-    with diagnose_on_failure(client, stack):
+    with diagnose_on_failure(client, stack), report_conflicts_on_failure(client, stack, reply):
         view = wait_converged(poll, timeout, progress, reply.revisions)
     changed = summarize_changes(reply, undelivered=report_deliveries(reply, view.deliveries))
     summary = f"{stack}: healthy after {progress.elapsed_s:.1f} s, {changed}"

@@ -1,5 +1,7 @@
 """`swarmlet exec`: run a command in a running task."""
 
+from typing import Annotated
+
 import typer
 
 from swarmlet.cli.connection import connect
@@ -30,6 +32,7 @@ def exec_(
     env: EnvOption = None,
     user: UserOption = "",
     workdir: WorkdirOption = None,
+    no_tty: Annotated[bool, typer.Option("-T", help="As in Docker Compose: pass standard input, no terminal.")] = False,
 ) -> None:
     """Run a command in a running task.
 
@@ -42,6 +45,8 @@ def exec_(
         words = words[1:]
     elif words and words[0].startswith("-"):
         raise ActionFailed("BadCommand", f"{quote_for_message(words[0])} is not a program: put options before {target}")
-    wanted = build_command_request(ExecRequest, words, interactive, tty, env, user=user, working_dir=workdir)
+    wanted = build_command_request(
+        ExecRequest, words, interactive or no_tty, tty and not no_tty, env, user=user, working_dir=workdir
+    )
     client = connect()
     raise typer.Exit(relay_session(client.sessions.execute(resolve_task(client, target), wanted), wanted))

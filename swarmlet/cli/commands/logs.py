@@ -98,9 +98,9 @@ def logs(
 
 
 def select_log_tasks(tasks: list[TaskView], everything: bool) -> list[TaskView]:
-    """Select the tasks whose logs are shown: those that should run, or all if there are none or `everything` is set."""
-    running = [task for task in tasks if task.desired == "run"]
-    return tasks if everything or not running else running
+    """Select the tasks whose logs are shown: of each service those that should run, or all if it has none."""
+    with_running = {task.service for task in tasks if task.desired == "run"}
+    return [task for task in tasks if everything or task.desired == "run" or task.service not in with_running]
 
 
 def _list_current_tasks(client: ApiClient, target: str) -> list[TaskView]:

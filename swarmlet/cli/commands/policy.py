@@ -25,7 +25,7 @@ from swarmlet.cli.connection import connect
 from swarmlet.cli.failures import FAILURE_STATUS
 from swarmlet.cli.names import resolve_target
 from swarmlet.cli.options import YesOption, confirm
-from swarmlet.cli.output import print_result
+from swarmlet.cli.output import is_machine_readable, print_result, print_text
 from swarmlet.errors import ActionFailed
 from swarmlet.model.policy import (
     CLUSTER_SCOPE,
@@ -161,6 +161,9 @@ def allow(
     )
     policies = connect().policies
     _change_all(rules, lambda rule, is_dry: policies.allow(stack, to_rule_name(rule), wanted, dry_run=is_dry), dry_run)
+    if not dry_run and not is_machine_readable():
+        term = "until you revoke that" if lasts is None else f"for {lasts}"
+        print_text(f"{target} is now exempt from {', '.join(rules)} entirely, whatever a later deploy adds, {term}")
 
 
 @app.command()

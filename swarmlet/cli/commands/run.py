@@ -104,7 +104,8 @@ def run(
     # After any other error the command goes on until its timeout: a broken connection must not abort a migration.
     _clean_up(client, service, name)
     if ended.exit_code is None:
-        raise ActionFailed("RunFailed", f"the command in {service} did not finish: {ended.reason}")
+        problem = f"the command in {service} did not finish: {ended.reason}"
+        raise ActionFailed("CommandFailed", f"{problem}: see 'swarmlet diagnose {service.partition('.')[0]}'")
     raise typer.Exit(ended.exit_code)
 
 
@@ -176,6 +177,7 @@ def _wait(
 ) -> OneOffView:
     """Poll until the condition holds or the command has ended, and print what it waits for."""
     notices = _StderrProgress()
+    notices.status = f"the command in {service} has not started or ended yet"
     # The run's own deadline ends this loop.
     for view in poll_until_timeout(lambda: client.latest.services.get_one_off(service, name), timeout_s, notices):
         if view.ended_at is not None or until(view):

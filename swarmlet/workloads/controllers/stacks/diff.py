@@ -160,7 +160,8 @@ def _route(route: HttpRoute) -> tuple[str, dict[str, Any]]:
 def _diff_values(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
     if before == after:
         return
-    if path.endswith(".seed_value"):
+    is_relative_path = _is_file(path) and before and after and before["path"] and before["path"] == after["path"]
+    if is_relative_path or path.endswith(".seed_value"):
         yield FieldChange(_name(path.removesuffix(".seed_value")), "the files sent earlier", "the changed files")
         return
     if isinstance(before, list) and isinstance(after, list):

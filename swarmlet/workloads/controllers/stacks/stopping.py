@@ -18,6 +18,7 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_service, require_stack
 from swarmlet.workloads.controllers.dependencies import find_dependencies
 from swarmlet.workloads.controllers.jobs.triggers import rerun_failed_jobs
+from swarmlet.workloads.controllers.services.revision_history import resume_rollout
 
 
 class StackAction(StrEnum):
@@ -99,10 +100,15 @@ def _start_services(
 
 
 def restart_rollout_deadlines(state: ClusterState, service: ServiceId, now: float) -> Iterator[Transaction]:
-    """Yield the step that keeps an unfinished rollout from failing because of the time that its service was stopped."""
+    """Yield the step that keeps an unfinished rollout from failing because of the time that its service was stopped.
+
+    A rollback that has paused gets another attempt. Any other paused rollout might spread a bad revision.
+    """
     stored = state.rollouts.get(service)
     if stored is not None and stored.value.state is RolloutState.RUNNING:
         yield stored.build_update(failures_count_from=now)
+    elif stored is not None and stored.value.state is RolloutState.PAUSED and stored.value.rollback:
+        yield resume_rollout(state, service, now)
 
 
 def _rerun_exited(

@@ -268,3 +268,13 @@ def test_a_one_off_command_can_skip_the_dependencies() -> None:
     run_one_off(cluster, APP, needs_dependencies=False)
 
     assert [task.is_one_off for task in all_tasks(cluster)] == [True]
+
+
+@pytest.mark.parametrize(("is_rollback", "expected"), [(True, RolloutState.RUNNING), (False, RolloutState.PAUSED)])
+def test_a_restart_resumes_only_a_paused_rollback(is_rollback: bool, expected: RolloutState) -> None:
+    cluster = running(a_shop())
+    cluster.commit(cluster.state.rollouts[DB].build_update(state=RolloutState.PAUSED, rollback=is_rollback))
+
+    request(cluster, RESTART)
+
+    assert cluster.state.rollouts[DB].value.state is expected
