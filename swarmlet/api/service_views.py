@@ -35,6 +35,7 @@ from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.services.rollout import is_stuck
 from swarmlet.workloads.controllers.stacks.diff import HIDDEN, FieldChange, diff_service_specs
 from swarmlet.workloads.controllers.view.task import slot_key
+from swarmlet.workloads.secrets.seeds import find_desired_seed
 from swarmlet.workloads.secrets.templates import decrypt_spec
 
 VIEWER_VISIBLE_KEYS = ("image", "deploy.", "ports", "networks")
@@ -72,7 +73,8 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     is_done = rollout is None or rollout.state == RolloutState.DONE
     stopping = sum(task.desired is DesiredTaskState.STOP and _still_runs(snapshot, task) for task in tasks)
     if service.is_stopped:
-        state, problem = ServiceState.PROGRESSING if retired or stopping else ServiceState.STOPPED, ""
+        problem = _describe_unconfirmed_stops(snapshot, tasks)
+        state = ServiceState.PROGRESSING if retired or stopping or problem else ServiceState.STOPPED
     elif job and job.state:
         state, problem = job.state, job.problem or placement.message
     elif (
@@ -95,6 +97,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     notes = (
         describe_node_inconsistencies(snapshot.observed, service, current, snapshot.http_ports),
         describe_nodes_pinned_by_volumes(snapshot, service),
+        _describe_rolled_back_files(snapshot.state, service),
         "has exited with status 0, so nothing serves its ports"
         if finished and not job and _has_ports(template)
         else "",
@@ -115,7 +118,7 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         urls=list(dict.fromkeys(_format_urls(snapshot, service.spec))),
         **({} if state is ServiceState.HEALTHY else describe_progress(snapshot, service, running)),
         state=state,
-        problem="" if service.is_stopped else "; ".join(filter(None, (problem, *notes))),
+        problem=problem if service.is_stopped else "; ".join(filter(None, (problem, *notes))),
         verdict=_most_common_verdict(snapshot, running),
         per_node=placement.per_node if problem else {},
         unplaceable=unplaceable_views(placement),
@@ -212,6 +215,25 @@ def _has_ports(template: TaskTemplate) -> bool:
 def _on_draining_node(snapshot: ClusterSnapshot, tasks: list[Task]) -> bool:
     nodes = (snapshot.state.nodes.get(task.node) for task in tasks)
     return any(node is not None and node.value.drain is not None for node in nodes)
+
+
+def _describe_unconfirmed_stops(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
+    nodes = {
+        snapshot.node_name(task.node)
+        for task in tasks
+        if snapshot.observed.liveness(task.node) is not Liveness.ALIVE
+        and task.final_exit_code is None
+        and not ((status := snapshot.task_status(task)) and status.phase in (Phase.STOPPED, Phase.EXITED))
+    }
+    return f"may still run on {', '.join(sorted(nodes))}, until the agent there is back" if nodes else ""
+
+
+def _describe_rolled_back_files(state: ClusterState, service: Service) -> str:
+    for mount in (mount for mount in service.spec.template.mounts if mount.seed_value):
+        if (seed := find_desired_seed(state, mount.seed)) and seed.id != mount.seed_value:
+            cause = f"its files in {mount.target} were rolled back with another service, but its tasks were not"
+            return f"{cause}: deploy a release that works"
+    return ""
 
 
 def _still_runs(snapshot: ClusterSnapshot, task: Task) -> bool:

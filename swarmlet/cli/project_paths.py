@@ -19,15 +19,17 @@ from msgspec.structs import replace
 from swarmlet.errors import ActionFailed
 from swarmlet.model import bundles
 from swarmlet.model.bundles import Bundle, BundleRequest, Entry, Listing, PathKind
+from swarmlet.volumes.storage.helper.merge import INCOMING
 
 CHUNK_BYTES_MIN, CHUNK_BYTES_AVERAGE = 256 << 10, 2 << 20
 CACHE_DIRECTORY = "__pycache__"
 """Both sides rewrite it all the time, and each can rebuild it."""
 PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".DS_Store")
 DATABASE_MARKER = re.compile(
-    r"PG_VERSION|ibdata1|aria_log_control|WiredTiger|MANIFEST-\d{6}|schema\.DAT|chunks_head|node\.lock|.*\.aof\.manifest"
+    r"PG_VERSION|ibdata1|aria_log_control|WiredTiger|MANIFEST-\d{6}|schema\.DAT|chunks_head|.*\.aof\.manifest"
 )
-"""Identifies the directory of PostgreSQL, MySQL, MariaDB, MongoDB, LevelDB, RabbitMQ, Prometheus, Elastic or Redis."""
+"""Identifies the directory of PostgreSQL, MySQL, MariaDB, MongoDB, LevelDB, RabbitMQ, Prometheus or Redis."""
+ELASTICSEARCH_MARKERS = frozenset({"node.lock", "_state"})
 SQLITE_MAGIC, SQLITE_SUFFIXES = b"SQLite format 3\0", ("-wal", "-shm", "-journal")
 
 
@@ -131,6 +133,8 @@ class ProjectPaths:
             path, name, is_in_database = pending.pop()
             if name.count("/") >= bundles.BUNDLE_DEPTH_MAX or len(name.encode()) > bundles.PATH_BYTES_MAX:
                 raise _CannotSend(f"is more than {bundles.BUNDLE_DEPTH_MAX} directories deep, or has too long a path")
+            if path.name == INCOMING:
+                raise _CannotSend(f"contains {name}, whose name is reserved")
             entry = self._describe_entry(path, name)
             disk_bytes += entry.disk_bytes
             if disk_bytes > bundles.BUNDLE_BYTES_MAX:
@@ -139,14 +143,14 @@ class ProjectPaths:
             is_database = is_in_database
             if entry.signature == bundles.DIRECTORY:
                 children = sorted((child.name for child in path.iterdir()), reverse=True)
-                is_database |= any(map(DATABASE_MARKER.fullmatch, children))
+                is_database |= any(map(DATABASE_MARKER.fullmatch, children)) or ELASTICSEARCH_MARKERS.issubset(children)
                 names = {f"{name}/{child}".lstrip("/"): child for child in children if child != CACHE_DIRECTORY}
                 pending += [(path / names[inner], inner, is_database) for inner in names if inner not in excluded]
             elif entry.signature == bundles.FILE:
                 with path.open("rb") as file:
                     content = file.read(entry.size_bytes)
                 entry = replace(entry, signature=bundles.FILE + hashlib.sha256(content).hexdigest())
-                is_database |= content.startswith(SQLITE_MAGIC) or name.endswith(SQLITE_SUFFIXES)
+                is_database |= _is_sqlite(path, content)
             if request.is_seed:
                 entries.append(replace(entry, is_database=is_database))
             else:  # the agent's sandbox forbids the set-group-id bit, which means nothing where nothing is created
@@ -169,6 +173,13 @@ class ProjectPaths:
         return Entry(name, signature, size_bytes, status.st_mode & mode_mask, uid, gid, max(status.st_mtime_ns, 0))
 
 
+def _is_sqlite(path: Path, content: bytes) -> bool:
+    """Return whether a file is a database or one of its journals, which are empty or binary if they are alone."""
+    if not path.name.endswith(SQLITE_SUFFIXES):
+        return content.startswith(SQLITE_MAGIC)
+    return not content or b"\0" in content[:32] or Path(str(path).rpartition("-")[0]).is_file()
+
+
 def _summarize(listing: Listing) -> Bundle:
     # A fresh checkout has other times, and databases are sent only to new volumes. Neither is a change.
     compared = [replace(entry, mtime_ns=0) for entry in listing.entries if not entry.is_database]
@@ -178,5 +189,5 @@ def _summarize(listing: Listing) -> Bundle:
         file_count=sum(Path(entry.path).name not in PLACEHOLDERS for entry in files),
         size_bytes=sum(entry.size_bytes for entry in files),
         disk_bytes=sum(entry.disk_bytes for entry in listing.entries),
-        has_database=len(compared) < len(listing.entries),
+        database=next((entry.path or "." for entry in listing.entries if entry.is_database), ""),
     )

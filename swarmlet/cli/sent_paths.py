@@ -45,7 +45,9 @@ def describe_sent_path(path: SentPathView, *, is_new_volume: bool) -> str:
     if is_new_volume:
         return f"filled from {amount}"
     text = f"gets the changes in {amount}" if path.is_changed else f"{path.path} is as it was sent"
-    return f"{text}; its database files are sent only to a new volume" if path.has_database else text
+    if path.database:
+        text += f"; databases such as {posixpath.join(path.path, path.database)} are sent only to a new volume"
+    return text
 
 
 def format_read_only_paths(paths: Iterable[SentPathView]) -> Iterator[str]:

@@ -19,6 +19,7 @@ from swarmlet.cli.waiting import (
     wait_converged,
     wait_stopped,
 )
+from swarmlet.errors import ActionFailed
 
 TargetsArgument = Annotated[
     list[str] | None,
@@ -82,7 +83,10 @@ def _control(
     poll = partial(_fetch_services, client, stack, reply.services)
     if action == "stop":
         wait_stopped(client, stack, reply.services, timeout_s, progress)
-        print_result(poll(), f"{subject}: stopped after {progress.elapsed_s:.1f} s")
+        view = poll()
+        if problems := [f"{service.id} {service.problem}" for service in view.services if service.problem]:
+            raise ActionFailed("NotStopped", "; ".join(problems))
+        print_result(view, f"{subject}: stopped after {progress.elapsed_s:.1f} s")
         return
     with diagnose_on_failure(client, stack):
         view = wait_converged(poll, timeout_s, progress)

@@ -134,7 +134,8 @@ class Bundle(FrozenModel):
     """Without placeholders such as `.gitkeep`."""
     size_bytes: int = Field(default=0, ge=0)
     disk_bytes: int = Field(default=0, ge=0, le=BUNDLE_BYTES_MAX)
-    has_database: bool = False
+    database: str = Field(default="", max_length=PATH_BYTES_MAX)
+    """The first path that belongs to a database, or `.` if all do."""
     index: BundleIndex | None = None
     """Set once the agent has asked for the content, and the client has uploaded it."""
     problem: str = Field(default="", max_length=5_000)

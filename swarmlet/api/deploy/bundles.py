@@ -115,7 +115,7 @@ class BundleWrites:
         if is_skipped:
             value = self._writes.select(secret, before.id) if before and is_update else ""
         else:
-            value = self._store(secret, path, needs_database=bundle.has_database and not is_update)
+            value = self._store(secret, path, before, needs_database=bool(bundle.database) and not is_update)
         is_changed = not is_skipped and (before is None or before.id != value or not self._is_mounted(path, name))
         service, target = self._writers.get(name, (path.service, path.target))
         fields = {"path": path.request.path, "volume": path.volume if path.request.is_seed else ""}
@@ -123,9 +123,11 @@ class BundleWrites:
         self.sent.append(SentPathView.from_sources(bundle, kind=path.kind, is_changed=is_changed, **fields))
         return value
 
-    def _store(self, secret: Secret, path: "RelativePath", *, needs_database: bool) -> str:
+    def _store(self, secret: Secret, path: "RelativePath", before: SecretValue | None, *, needs_database: bool) -> str:
         bundle, stored = path.bundle, self._load_versions(secret.name)
-        same = next((id_ for id_, envelope in stored.items() if _fingerprint_of(envelope) == bundle.fingerprint), "")
+        # A volume has one version for all services. Any other is a new release, even for a service that had it before.
+        reusable = [id_ for id_ in stored if not path.request.is_seed or (before and id_ == before.id)]
+        same = next((id_ for id_ in reusable if _fingerprint_of(stored[id_]) == bundle.fingerprint), "")
         # The fingerprint does not cover databases, so a stored version may have an older one.
         if same and not needs_database and not is_bundle_lost(self._state, _index_of(stored[same]).reference):
             return self._writes.select(secret, same)

@@ -99,7 +99,8 @@ class SentPathView(ApiModel):
     """True if the services get other files than they had."""
     file_count: int = 0
     size_bytes: int = 0
-    has_database: bool = False
+    database: str = ""
+    """The first file or directory that only a new volume gets, because it is a database."""
     """True if some of the files belong to a database. Only a new volume gets them."""
     problem: str = ""
     """Why it is not sent."""

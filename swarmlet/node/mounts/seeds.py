@@ -61,7 +61,9 @@ class SeedMerger:
                 with suppress(InvalidBundle):
                     sent = listing if id_ == seed.id else await self._reader.read_listing(index)
                     await asyncio.to_thread(planner.add_sent, sent, is_last=last is not None and id_ == last.value)
-            steps = await asyncio.to_thread(planner.plan_update, listing, last.conflicts if last else ())
+            is_rollback = last is not None and seed.version < versions.get(last.value, seed).version
+            conflicts = last.conflicts if last else ()
+            steps = await asyncio.to_thread(planner.plan_update, listing, conflicts, is_rollback=is_rollback)
         contents = self._reader.read_contents(indexes[seed.id])
         result = await self._store.merge(volume.ref, steps, count_allowed_deletions(listing), contents) if steps else {}
         return Delivery(value=seed.id, **result)

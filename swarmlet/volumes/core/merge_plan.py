@@ -1,15 +1,16 @@
 """Plan how a bundle gets into a directory that programs write as well: a three-way merge. Pure.
 
 The three sides are the bundle, the bundle that was last delivered, and the disk, which `storage.helper.merge` reads.
-Any version that a deploy has ever sent counts as the user's, because the disk may be behind the cluster's record after
-a failover or a restore, and ahead of it after an interrupted merge.
+The disk may be behind the cluster's record after a failover or a restore, and ahead of it after an interrupted merge.
+So a file is also the user's if it has the content and the exact modification time of any other version that was sent.
+The time shows that a merge wrote it, rather than a program that happened to write the same.
 """
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 
 from swarmlet.model.bundles import DIRECTORY, Entry, Listing
-from swarmlet.volumes.storage.helper.merge import ABSENT, Step
+from swarmlet.volumes.storage.helper.merge import ABSENT, Step, add_time
 
 DELETIONS_ALWAYS_ALLOWED = 10
 
@@ -19,6 +20,7 @@ class MergePlanner:
 
     def __init__(self) -> None:
         self._sent: defaultdict[str, set[str]] = defaultdict(set)
+        self._signatures: defaultdict[str, set[str]] = defaultdict(set)
         self._databases: set[str] = set()
         self._last: dict[str, Entry] = {}
         self._last_owner: tuple[int, int] | None = None
@@ -26,7 +28,8 @@ class MergePlanner:
     def add_sent(self, listing: Listing, *, is_last: bool = False) -> None:
         """Take a bundle that may have been delivered. `is_last` marks the one that certainly was, most recently."""
         for entry in listing.entries:
-            self._sent[entry.path].add(entry.signature)
+            self._sent[entry.path].add(add_time(entry.signature, entry.mtime_ns))
+            self._signatures[entry.path].add(entry.signature)
             if entry.is_database:
                 self._databases.add(entry.path)
         if is_last:
@@ -43,24 +46,32 @@ class MergePlanner:
             steps.append(Step(entry.path, entry.signature, replaces, True, *fields))
         return steps
 
-    def plan_update(self, listing: Listing, conflicts: Collection[str]) -> list[Step]:
-        """Return the steps that deliver the user's changes, and check the paths of earlier conflicts again."""
+    def plan_update(self, listing: Listing, conflicts: Collection[str], *, is_rollback: bool = False) -> list[Step]:
+        """Return the steps that deliver the user's changes, and check the paths of earlier conflicts again.
+
+        A rollback undoes only what merges wrote: the last bundle may have had copies of a program's files.
+        """
         steps = []
         for entry, offset in _with_offsets(listing):
-            last, sent = self._last.get(entry.path), self._sent.get(entry.path, set())
+            last, others = self._last.get(entry.path), self._signatures.get(entry.path, set()) - {entry.signature}
             is_changed = last is None or last.signature != entry.signature or entry.path in conflicts
             changes = self._find_access_changes(entry, listing.owner)
-            if entry.is_database or not (is_changed or changes or sent - {entry.signature}):
+            if entry.is_database or not (is_changed or changes or others):
                 continue
             # A file that a program has deleted comes back only if the user changes it.
-            replaces = sorted(sent | {ABSENT} if is_changed else sent)
+            replaces = self._list_replaceable(entry.path, is_rollback) + ([ABSENT] if is_changed else [])
+            replaces += others & {DIRECTORY}
             fields = offset, entry.size_bytes, entry.mtime_ns, _resolve_access(entry, None), changes
             steps.append(Step(entry.path, entry.signature, replaces, is_changed, *fields))
-        gone = sorted(self._sent.keys() - {entry.path for entry in listing.entries})
-        steps += [
-            Step(path, ABSENT, sorted(self._sent[path]), path in self._last or path in conflicts) for path in gone
-        ]
+        for path in sorted(self._sent.keys() - {entry.path for entry in listing.entries}):
+            is_changed = path in self._last or path in conflicts
+            steps.append(Step(path, ABSENT, self._list_replaceable(path, is_rollback), is_changed))
         return [step for step in steps if step.path not in self._databases]
+
+    def _list_replaceable(self, path: str, is_rollback: bool) -> list[str]:
+        last = self._last.get(path)
+        has_content_only = last is not None and (last.signature == DIRECTORY or not is_rollback)
+        return sorted(self._sent.get(path, ())) + ([last.signature] if last and has_content_only else [])
 
     def _find_access_changes(self, entry: Entry, owner: tuple[int, int] | None) -> list[tuple[int, int, int]]:
         if (last := self._last.get(entry.path)) is None:

@@ -253,6 +253,24 @@ async def test_changes_are_delivered_and_rolled_back(project: Project) -> None:
     assert await project.merge() == {"a.py": b"first", "gone.py": b""}
 
 
+async def test_files_that_were_rolled_back_are_a_new_release_for_every_service(project: Project) -> None:
+    """Or an init service that has since run on the earlier files would count as done."""
+    service = "{image: web, volumes: [./src:/src]}"
+    project.write("compose.yaml", f"services: {{web: {service}, worker: {service}}}".encode())
+    project.write("src/code", b"1")
+    first = await project.deploy()
+    await project.merge()
+    project.write("src/code", b"2")
+    await project.deploy()
+    await project.peer.consensus.submit(build_write(first, project.state.services[first.id]))
+    worker = project.state.services[ServiceId("shop.worker")].value
+
+    view = await (await project.api.get(f"/v1/services/{worker.id}")).json()
+    assert "files in /src were rolled back" in view["problem"]
+    await project.deploy()
+    assert project.state.services[worker.id].value.revision != worker.revision
+
+
 async def test_volume_remembers_what_was_sent_after_its_stack_is_removed(project: Project) -> None:
     project.mount("./dags:/dags")
     project.write("dags/a.py", b"first")
@@ -313,7 +331,7 @@ async def test_new_volume_gets_the_present_database(project: Project) -> None:
 
     project.write("data/db", SQLITE_MAGIC + b"from a local test")
 
-    assert "its database files are sent only to a new volume" in (await project.run("deploy", "--detach"))[1]
+    assert "such as ./data/db are sent only to a new volume" in (await project.run("deploy", "--detach"))[1]
     assert project.service.revision == second.revision
 
 

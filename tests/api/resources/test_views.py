@@ -68,11 +68,12 @@ def a_moment(
     mode: ServiceMode = ServiceMode.REPLICATED,
     liveness: dict[NodeId, Liveness] | None = None,
     problems: dict[ServiceId, ServiceProblem] | None = None,
+    is_stopped: bool = False,
 ) -> ClusterSnapshot:
     spec = ServiceSpec(name="web", template=TEMPLATE, replicas=replicas, mode=mode)
     stored = [
         Stack(name=StackName("hello"), services=("web",), deployed_at=900.0),
-        Service(id=WEB, stack=StackName("hello"), spec=spec, revision=TEMPLATE.revision()),
+        Service(id=WEB, stack=StackName("hello"), spec=spec, revision=TEMPLATE.revision(), is_stopped=is_stopped),
         *(Node(id=node, name=f"host-{node}", status=NodeStatus.UP, status_since=1.0) for node in (N1, N2)),
         *tasks,
     ]
@@ -189,6 +190,16 @@ async def test_a_crash_loop_makes_a_service_stuck() -> None:
     (view,) = await service_views(a_moment([task], [looping], replicas=1))
 
     assert (view.state, view.problem) == (ServiceState.FAILING, "exited with status 1")
+
+
+@pytest.mark.parametrize(("last_seen", "status"), [(Phase.RUNNING, "stopping"), (Phase.STOPPED, "stopped")])
+async def test_service_is_not_stopped_while_it_may_run_on_a_dead_node(last_seen: Phase, status: str) -> None:
+    task = a_task(1, N2, desired=DesiredTaskState.STOP)
+    snapshot = a_moment([task], [a_status(task, last_seen)], liveness={N2: Liveness.DEAD}, is_stopped=True)
+
+    (view,) = await service_views(snapshot)
+
+    assert (view.status, "may still run on host-n2" in view.problem) == (status, status == "stopping")
 
 
 def test_a_task_of_a_dead_node_has_an_unknown_phase() -> None:

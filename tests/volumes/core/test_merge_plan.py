@@ -32,8 +32,15 @@ class Directory:
         self._sent: list[Listing] = []
         self._last: tuple[Listing, Delivery] | None = None
 
-    def deploy(self, changes: dict[str, bytes | None] | None = None, cut_after_bytes: int | None = None) -> Delivery:
+    def deploy(
+        self,
+        changes: dict[str, bytes | None] | None = None,
+        cut_after_bytes: int | None = None,
+        is_rollback: bool = False,
+    ) -> Delivery:
         write_tree(self.local, changes or {})
+        for name in (name for name, content in (changes or {}).items() if content is not None):
+            os.utime(self.local / name, (0, len(self._sent)))  # the clock may not tick before the program writes
         project, planner = ProjectPaths(self.local.parent), MergePlanner()
         listing = project.scan(REQUEST)[1]
         self._sent.append(listing)
@@ -42,7 +49,7 @@ class Directory:
         else:
             for sent in self._sent:
                 planner.add_sent(sent, is_last=sent is self._last[0])
-            steps = planner.plan_update(listing, self._last[1].conflicts)
+            steps = planner.plan_update(listing, self._last[1].conflicts, is_rollback=is_rollback)
         contents = io.BytesIO(b"".join(project.read_chunks(REQUEST, listing))[:cut_after_bytes])
         result = Delivery(value="", **Merge(self.volume, contents).run(steps, count_allowed_deletions(listing)))
         self._last = listing, result
@@ -125,6 +132,36 @@ def test_rollback_undoes_an_interrupted_delivery(directory: Directory) -> None:
 
     assert directory.deploy({"a": b"1", "b": None, "z": b"1"}).conflicts == ()
     assert read_tree(directory.volume) == {"a": b"1", "z": b"1"}
+
+
+def test_rollback_keeps_the_programs_files_that_the_user_has_copied(directory: Directory) -> None:
+    directory.deploy({"orders": b"seed", "code": b"1"})
+    write_tree(directory.volume, theirs := {"orders": b"seed, order", "upload": b"photo"})
+    directory.deploy({**theirs, "code": b"2", "new/code": b"2"})
+    shutil.rmtree(directory.local / "new")
+
+    directory.deploy({"orders": b"seed", "upload": None, "code": b"1"}, is_rollback=True)
+
+    assert read_tree(directory.volume) == {**theirs, "code": b"1"}
+    assert not (directory.volume / "new").exists()
+
+
+def test_programs_file_is_kept_even_if_it_equals_an_earlier_version(directory: Directory) -> None:
+    directory.deploy({"state": b"1", "marker": b"", "cache/old": b"1"})
+    shutil.rmtree(directory.local / "cache")
+    directory.deploy({"state": b"2", "marker": None})
+    write_tree(directory.volume, theirs := {"state": b"1", "marker": b""})
+    (directory.volume / "cache").mkdir()
+
+    assert directory.deploy({"other": b"1"}).conflicts == ()
+    assert read_tree(directory.volume) == {**theirs, "other": b"1"}
+    assert (directory.volume / "cache").is_dir()
+
+
+def test_names_alone_do_not_make_a_database(directory: Directory) -> None:
+    directory.deploy({"bin/export-journal": b"1", "node.lock": b"1", "main.js": b"1"})
+
+    assert directory.deploy({"bin/export-journal": b"2", "main.js": b"2"}).updated == 2
 
 
 def test_checkout_that_lacks_most_files_deletes_none(directory: Directory) -> None:

@@ -34,7 +34,7 @@ class Step(NamedTuple):
     path: str
     signature: str
     replaces: Sequence[str] | None
-    """The signatures that may be replaced. None allows all, in a directory that no program has used yet."""
+    """The signatures that may be replaced, some with `add_time`. None allows all, where no program has written yet."""
     is_changed: bool
     """Whether the user has changed the entry, so that keeping a program's version is a conflict."""
     offset: int = 0
@@ -97,13 +97,13 @@ class Merge:
 
     def _find_deletable(self, step: Step, parent: int, name: str) -> list[Step]:
         found = _read_signature(parent, name)
-        return [step] if found not in (ABSENT, DIRECTORY) and _may_replace(step, found) else []
+        return [step] if found not in (ABSENT, DIRECTORY) and _may_replace(step, found, parent, name) else []
 
     def _delete(self, step: Step, parent: int, name: str) -> None:
         found = _read_signature(parent, name)
         if found == ABSENT:
             return
-        if not _may_replace(step, found):
+        if not _may_replace(step, found, parent, name):
             self._conflicts += [step.path] if step.is_changed else []
         elif found == DIRECTORY:
             os.rmdir(name, dir_fd=parent)  # it stays if it has a program's files
@@ -117,7 +117,7 @@ class Merge:
             if step.access_changes:
                 _set_access(parent, name, _change_access(step, parent, name))
             return
-        if not _may_replace(step, found):
+        if not _may_replace(step, found, parent, name):
             self._conflicts += [step.path] if step.is_changed else []
             return
         is_edit = found.startswith(FILE) and step.signature.startswith(FILE) and step.replaces is not None
@@ -166,8 +166,15 @@ class Merge:
             yield block
 
 
-def _may_replace(step: Step, found: str) -> bool:
-    return step.replaces is None or found in step.replaces
+def add_time(signature: str, mtime_ns: int) -> str:
+    """Return a signature that also requires a modification time."""
+    return f"{mtime_ns} {signature}"
+
+
+def _may_replace(step: Step, found: str, parent: int, name: str) -> bool:
+    if step.replaces is None or found in step.replaces:
+        return True
+    return found != ABSENT and add_time(found, os.lstat(name, dir_fd=parent).st_mtime_ns) in step.replaces
 
 
 def _read_signature(parent: int, name: str) -> str:
