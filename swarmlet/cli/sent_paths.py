@@ -92,9 +92,10 @@ def _warn_about_undelivered(path: SentPathView, result: Delivery) -> bool:
         more = result.conflict_count - CONFLICTS_SHOWN_MAX
         names = ", ".join(result.conflicts[:CONFLICTS_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
         first = shlex.quote(posixpath.join(path.target, result.conflicts[0]))
+        local = shlex.quote(posixpath.join(path.path, result.conflicts[0]))
         _report(f"warning: {path.path}: you and a service have both changed {names}; the service's version is kept")
         _report(f"  to use yours: {remove} {first}; {restart}")
-        _report(f"  to keep it: swarmlet task cp {path.service}:{first} to your directory; then deploy")
+        _report(f"  to keep it: swarmlet task cp {path.service}:{first} {local}; then deploy")
     if result.held_back:
         _report(f"warning: {path.path} lacks most of the files sent earlier, so {result.held_back} are NOT deleted")
         _report(f"  if that was intended: {remove} {shlex.quote(path.target)}/FILE; {restart}")

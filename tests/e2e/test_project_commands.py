@@ -74,6 +74,7 @@ def test_a_stopped_stack_is_shown_as_stopped_and_is_no_problem(agent: Agent) -> 
     assert "shop.web is stopped" in agent.cli("diagnose", "web").stdout
     assert "shop.web is stopped" in agent.cli("service", "explain", "web").stdout
     assert "swarmlet stack start shop.web" in error_of(agent, "service", "scale", "web=2")
+    assert "shop.web is stopped" in error_of(agent, "exec", "web", "true")
 
     with at_a_terminal([SWARMLET, "stack", "start"], client_environment(agent)) as terminal:
         terminal.expect(r"shop: healthy after")

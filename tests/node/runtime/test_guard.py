@@ -29,7 +29,7 @@ from tests.node.runtime.runtime_builders import (
 STUBBORN = "trap '' TERM INT HUP; (trap '' TERM; while :; do sleep 1; done) & while :; do sleep 1; done"
 
 
-@pytest.fixture(params=["podman", "process"])
+@pytest.fixture(params=[pytest.param("podman", marks=pytest.mark.engine), "process"])
 def guarded(request: pytest.FixtureRequest) -> RuntimeHarness:
     world: RuntimeHarness = request.getfixturevalue("podman" if request.param == "podman" else "processes")
     return world

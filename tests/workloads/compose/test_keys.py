@@ -181,6 +181,8 @@ def test_every_supported_key_is_read(row: Row) -> None:
     text, path = a_file_with(row, [[[]]])
     if ".bind." in row.path:
         text = text.replace('"tmpfs"', '"bind", "source": "/x"')
+    if ".volume.nocopy" in row.path:
+        text = text.replace('"tmpfs"', '"volume"')
     if ".canary.analysis" in row.path:
         text = text.replace('"rollout"', '"ingress": "a.org", "rollout"')
     if ".external." in row.path:

@@ -160,6 +160,9 @@ class SessionsApi:
             return target
         service, slot = (match[1], int(match[2])) if (match := SLOT_NAME.fullmatch(target)) else (target, None)
         if not (tasks := [task for task in self._client.tasks.list(service=service) if slot in (None, task.slot)]):
+            if self._client.services.get(service).is_stopped:
+                advice = f"use 'swarmlet run {service} COMMAND', or 'swarmlet stack start {service}'"
+                raise ActionFailed("NoTask", f"{service} is stopped: {advice}")
             raise ActionFailed("NoTask", f"{target} has no task: see 'swarmlet service explain {service}'")
         return min(tasks, key=lambda task: (not task.ready, task.phase != "running", task.slot)).id
 
