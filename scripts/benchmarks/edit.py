@@ -50,7 +50,7 @@ def measure(project: NotesProject, docker: DockerEngine, rounds: int) -> list[Ro
     without_window_s = [total_s - SchedulingSettings().observation for total_s in ours_s[1:]]
     return [
         row("one-line edit until the command ends", ours_s[1:], "s", peer=PEER, peer_samples=theirs_s[1:]),
-        ratio_row("the same without the observation window", without_window_s, PEER, theirs_s[1:], RATIO_BAR),
+        ratio_row("one-line edit, less the 5 s window", without_window_s, PEER, theirs_s[1:], RATIO_BAR),
     ]
 
 
