@@ -48,9 +48,9 @@ def test_a_terminal_shows_the_first_prompt_and_passes_the_answer(agent: Agent) -
 
 @pytest.mark.parametrize("delay_s", [0, 0.2, 0.5, 1])
 def test_a_terminal_shows_the_output_of_a_command_that_ends_while_it_attaches(agent: Agent, delay_s: float) -> None:
-    script = f"echo first; sleep {delay_s}; echo last; exit 4"
+    script = f"echo BEGIN; sleep {delay_s}; echo END; exit 4"
     with at_a_terminal([SWARMLET, "run", "server", "sh", "-c", script], client_environment(agent)) as terminal:
-        assert terminal.expect(r"(?s)first.*last").split() == ["first", "last"]
+        assert terminal.expect(r"(?s)BEGIN.*END").split() == ["BEGIN", "END"]
         assert terminal.process.wait(60) == 4
 
 
@@ -75,6 +75,8 @@ def test_a_command_may_leave_its_input_unread(agent: Agent, delay_s: float) -> N
 
 
 def test_a_short_name_selects_the_task_to_copy_from(agent: Agent, tmp_path: Path) -> None:
+    agent.cli("run", "server", "sh", "-c", "echo example.org > /keys/b")
+    agent.cli("deploy")
     agent.cli("task", "cp", "server:/keys/b", "key")
 
     assert (tmp_path / "key").read_text() == "example.org\n"
