@@ -73,8 +73,6 @@ class BundleWrites:
     def _check(self, name: str, path: "RelativePath") -> Iterator[AdmissionRefusal]:
         """Refuse a path that cannot be sent, or that would change its kind because of what this checkout has there."""
         relative, has_volume = path.request.path, self._has_volume(path)
-        specs = (stored.value.spec for stored in self._state.services.values())
-        was_read_only = any(file.source == name for spec in specs for file in spec.template.files)
         problem = ""
         if not path.request.is_seed and has_volume:
             kept = f"the volume {path.volume}, which has the services' files"
@@ -84,7 +82,7 @@ class BundleWrites:
                 )
             else:
                 self.warnings.append(f"{relative} is sent read-only, in place of {kept} until you remove it")
-        elif path.request.is_seed and was_read_only:
+        elif path.request.is_seed and self._is_mounted_read_only(name):
             if path.is_guessed and path.kind is not PathKind.DIRECTORY:
                 problem = f"{relative} is {path.kind.replace('-', ' ')} here, but its files are mounted now: restore "
                 problem += "them, or write ':rw' to replace them with an empty volume"
@@ -164,8 +162,9 @@ class BundleWrites:
 
     def _is_mounted(self, path: "RelativePath", name: str) -> bool:
         """Return whether the services already have a path's current version, or will get it without this deploy."""
-        if path.request.is_seed:
-            return self._has_volume(path)
+        return self._has_volume(path) if path.request.is_seed else self._is_mounted_read_only(name)
+
+    def _is_mounted_read_only(self, name: str) -> bool:
         specs = (stored.value.spec for stored in self._state.services.values())
         return any(file.source == name for spec in specs for file in spec.template.files)
 

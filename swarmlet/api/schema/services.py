@@ -97,7 +97,7 @@ class ServiceState(StrEnum):
     FAILING = "failing"
     """The service cannot make progress; `problem` gives the reason. Retries continue."""
     STOPPED = "stopped"
-    """It was stopped on request, and none of its tasks runs on a node that can be reached."""
+    """It was stopped on request, and all its tasks are known to have ended."""
     PARTLY_STOPPED = "partly stopped"
     """For a stack: some services are stopped, and the others are healthy."""
 

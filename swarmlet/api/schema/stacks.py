@@ -101,7 +101,6 @@ class SentPathView(ApiModel):
     size_bytes: int = 0
     database: str = ""
     """The first file or directory that only a new volume gets, because it is a database."""
-    """True if some of the files belong to a database. Only a new volume gets them."""
     problem: str = ""
     """Why it is not sent."""
 

@@ -25,10 +25,17 @@ from swarmlet.cli.log_streams.printing import make_log_printer
 from swarmlet.cli.log_streams.reading import LogOptions
 from swarmlet.cli.names import find_project, resolve_name
 from swarmlet.cli.output import ProgressPrinter
-from swarmlet.cli.sessions import EnvOption, UserOption, WorkdirOption, build_session_request, parse_variables
+from swarmlet.cli.sessions import (
+    EnvOption,
+    UserOption,
+    WorkdirOption,
+    build_session_request,
+    parse_variables,
+    print_notice,
+)
 from swarmlet.cli.terminal import STDIN, STDOUT, relay_session, send_input
 from swarmlet.cli.waiting import poll_until_timeout
-from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable, quote_for_message
+from swarmlet.errors import ActionFailed, SwarmletError, quote_for_message
 from swarmlet.node.exec.requests import AttachRequest
 
 END_REPORT_TIMEOUT_S = 15.0
@@ -127,7 +134,7 @@ def _deploy_new_project(client: ApiClient, service: str) -> None:
         return
     if project in {stack.name for stack in client.latest.stacks.list()}:
         # Docker Compose would use the files as they are now.
-        _print_notice("using the deployed configuration and files: deploy first if you have changed them")
+        print_notice("using the deployed configuration and files: deploy first if you have changed them")
         return
     from swarmlet.cli.commands.deploy import deploy
     from swarmlet.cli.compose_files import find_default_compose_files, read_compose_files
@@ -136,7 +143,7 @@ def _deploy_new_project(client: ApiClient, service: str) -> None:
     if name not in parse_stack(*read_compose_files(find_default_compose_files())).spec.services:
         remedy = "check the name, or enable its profile with 'swarmlet deploy --no-start --profile NAME'"
         raise ActionFailed("NoService", f"this directory's project has no service {quote_for_message(name)}: {remedy}")
-    _print_notice(f"the stack {project} does not exist yet: deploying it without starting it")
+    print_notice(f"the stack {project} does not exist yet: deploying it without starting it")
     with redirect_stdout(sys.stderr):
         deploy(no_start=True)
 
@@ -192,7 +199,7 @@ def _clean_up(client: ApiClient, service: str, name: str) -> None:
     try:
         client.services.remove_one_off(service, name)
     except SwarmletError as error:
-        _print_notice(f"the task was not removed, and the cluster will do so after its timeout: {error}")
+        print_notice(f"the task was not removed, and the cluster will do so after its timeout: {error}")
 
 
 class _StderrProgress(ProgressPrinter):
@@ -200,9 +207,5 @@ class _StderrProgress(ProgressPrinter):
 
     def update(self, line: str) -> None:
         if line != self.status:
-            _print_notice(line)
+            print_notice(line)
         self.status = HEARTBEAT.status = line
-
-
-def _print_notice(line: str) -> None:
-    print(f"swarmlet: {escape_unprintable(line)}", file=sys.stderr, flush=True)

@@ -19,8 +19,8 @@ class MergePlanner:
     """Collects the bundles that were sent to a directory, and plans the delivery of one."""
 
     def __init__(self) -> None:
-        self._sent: defaultdict[str, set[str]] = defaultdict(set)
-        self._signatures: defaultdict[str, set[str]] = defaultdict(set)
+        self._sent: defaultdict[str, set[tuple[str, int]]] = defaultdict(set)
+        """The signatures and modification times of each path's versions."""
         self._databases: set[str] = set()
         self._last: dict[str, Entry] = {}
         self._last_owner: tuple[int, int] | None = None
@@ -28,8 +28,7 @@ class MergePlanner:
     def add_sent(self, listing: Listing, *, is_last: bool = False) -> None:
         """Take a bundle that may have been delivered. `is_last` marks the one that certainly was, most recently."""
         for entry in listing.entries:
-            self._sent[entry.path].add(add_time(entry.signature, entry.mtime_ns))
-            self._signatures[entry.path].add(entry.signature)
+            self._sent[entry.path].add((entry.signature, entry.mtime_ns))
             if entry.is_database:
                 self._databases.add(entry.path)
         if is_last:
@@ -53,7 +52,8 @@ class MergePlanner:
         """
         steps = []
         for entry, offset in _with_offsets(listing):
-            last, others = self._last.get(entry.path), self._signatures.get(entry.path, set()) - {entry.signature}
+            last = self._last.get(entry.path)
+            others = {signature for signature, _ in self._sent.get(entry.path, ())} - {entry.signature}
             is_changed = last is None or last.signature != entry.signature or entry.path in conflicts
             changes = self._find_access_changes(entry, listing.owner)
             if entry.is_database or not (is_changed or changes or others):
@@ -71,7 +71,8 @@ class MergePlanner:
     def _list_replaceable(self, path: str, is_rollback: bool) -> list[str]:
         last = self._last.get(path)
         has_content_only = last is not None and (last.signature == DIRECTORY or not is_rollback)
-        return sorted(self._sent.get(path, ())) + ([last.signature] if last and has_content_only else [])
+        written = sorted(add_time(*version) for version in self._sent.get(path, ()))
+        return written + ([last.signature] if last and has_content_only else [])
 
     def _find_access_changes(self, entry: Entry, owner: tuple[int, int] | None) -> list[tuple[int, int, int]]:
         if (last := self._last.get(entry.path)) is None:

@@ -69,7 +69,6 @@ _TMPFS_WITHOUT_EFFECT = (
 SERVICE_FILES_BYTES_MAX = 256 * 1024
 """Maximum total size of a service's configs and secrets. A 1 MiB store object holds them in base64."""
 DEFAULT_TARGET_DIRS = {"configs": "/", "secrets": "/run/secrets"}
-"""Maximum directory depth of a config's or secret's target. Nodes remove the directories recursively."""
 _ID_MAX = 2**31 - 1
 _ENGINE_SOCKETS = ("docker.sock", "podman.sock")
 _ENGINE_SOCKET_WARNING = (

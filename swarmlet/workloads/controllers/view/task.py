@@ -92,7 +92,7 @@ class TaskRecord(Struct, frozen=True):
         return self.exit_code == 0
 
     def is_retired(self, service: Service) -> bool:
-        """Return whether a stop or restart of its service has ended the task's turn. Completed work stays done."""
+        """Return whether a stop or restart of its service requires the task to stop. A completed task is exempt."""
         return self.task.incarnation != service.incarnation and not (self.should_run and self.succeeded)
 
     @property
