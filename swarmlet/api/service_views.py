@@ -34,7 +34,7 @@ from swarmlet.workloads.controllers.dependencies import job_run_awaited_by_deplo
 from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.services.rollout import is_stuck
 from swarmlet.workloads.controllers.stacks.diff import HIDDEN, FieldChange, diff_service_specs
-from swarmlet.workloads.controllers.view.task import slot_key
+from swarmlet.workloads.controllers.view.task import occupies_node, slot_key
 from swarmlet.workloads.secrets.seeds import find_desired_seed
 from swarmlet.workloads.secrets.templates import decrypt_spec
 
@@ -92,7 +92,10 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         )
     looping = sum(status.crash_looping for status in map(snapshot.task_status, current) if status)
     if looping and not job and state is ServiceState.HEALTHY:
-        problem = f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
+        state, problem = (
+            ServiceState.PROGRESSING,
+            f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'",
+        )
     template = service.spec.template
     notes = (
         describe_node_inconsistencies(snapshot.observed, service, current, snapshot.http_ports),
@@ -222,8 +225,7 @@ def _describe_unconfirmed_stops(snapshot: ClusterSnapshot, tasks: list[Task]) ->
         snapshot.node_name(task.node)
         for task in tasks
         if snapshot.observed.liveness(task.node) is not Liveness.ALIVE
-        and task.final_exit_code is None
-        and not ((status := snapshot.task_status(task)) and status.phase in (Phase.STOPPED, Phase.EXITED))
+        and occupies_node(task, snapshot.task_status(task))
     }
     return f"may still run on {', '.join(sorted(nodes))}, until the agent there is back" if nodes else ""
 

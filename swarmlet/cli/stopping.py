@@ -16,6 +16,7 @@ from swarmlet.cli.waiting import (
     DetachOption,
     TimeoutOption,
     diagnose_on_failure,
+    summarize_health,
     wait_converged,
     wait_stopped,
 )
@@ -90,7 +91,7 @@ def _control(
         return
     with diagnose_on_failure(client, stack):
         view = wait_converged(poll, timeout_s, progress)
-    print_result(view, f"{subject}: healthy after {progress.elapsed_s:.1f} s")
+    print_result(view, f"{subject}: {summarize_health(view.services, progress)}")
 
 
 def _parse_targets(targets: list[str] | None) -> tuple[str, list[str]]:

@@ -132,6 +132,13 @@ def wait_converged(
     raise NotConverged(f"not healthy after {progress.elapsed_s:.0f} s, still retrying: {reasons}")
 
 
+def summarize_health(services: Sequence[ServiceView], progress: ProgressPrinter) -> str:
+    """Return the closing words for converged services, which are called healthy only if none has a problem."""
+    elapsed = f"after {progress.elapsed_s:.1f} s"
+    problems = [f"{service.name}: {service.problem}" for service in services if service.problem]
+    return f"started {elapsed} with warnings ({'; '.join(problems)})" if problems else f"healthy {elapsed}"
+
+
 def is_move_stalled(
     client: ApiClient, services: Collection[str], progress: ProgressPrinter, grace_s: float = 0
 ) -> bool:

@@ -12,7 +12,7 @@ from swarmlet.api.schema.stacks import DeployReply, StackView
 from swarmlet.cli import waiting
 from swarmlet.cli.output import ProgressPrinter
 from swarmlet.cli.service_progress import show_services
-from swarmlet.cli.waiting import NotConverged, wait_converged
+from swarmlet.cli.waiting import NotConverged, summarize_health, wait_converged
 from tests.cli.cli_builders import JsonServer, cli_pointed_at
 
 NEW, OLD = "new000000000", "old000000000"
@@ -173,3 +173,12 @@ def test_without_a_terminal_each_change_is_printed_once(capsys: pytest.CaptureFi
         "web 0/3 pulling [0 B of 2.0 KiB]",
         "web 3/3 observing",
     ]
+
+
+def test_converged_services_are_not_called_healthy_while_one_has_a_problem() -> None:
+    service = a_service(ServiceState.HEALTHY).model_copy(update={"problem": "nothing serves its ports"})
+
+    summary = summarize_health([service], ProgressPrinter())
+
+    assert "healthy" not in summary and "web: nothing serves its ports" in summary
+    assert summarize_health([service.model_copy(update={"problem": ""})], ProgressPrinter()).startswith("healthy")

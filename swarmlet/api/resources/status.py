@@ -38,12 +38,12 @@ async def status(snapshot: ClusterSnapshot, request: web.Request) -> StatusView:
     others = [view for view in node_views(snapshot) if view.id != peer.node_id]
     node_problems = [f"{view.name}: {problem}" for view in others for problem in view.problems]
     node_problems += [f"node pool {each.pool}: {each.message}" for each in snapshot.pool_decisions if each.problem]
-    # A converged service may still be crash-looping; its port problems are listed with the nodes. A scheduled job
+    # The port problems of a converged service are listed with the nodes. A scheduled job
     # always counts as converged, even if its runs are blocked.
     with_problems = [
         view
         for view in services
-        if view.problem and (view.state is not ServiceState.HEALTHY or view.crash_looping or view.mode.endswith("-job"))
+        if view.problem and (view.state is not ServiceState.HEALTHY or view.mode.endswith("-job"))
     ]
     service_problems = [f"{view.id}: {view.problem}" for view in with_problems]
     for stack in filter(principal.can_read, sorted(snapshot.state.stacks)):

@@ -24,7 +24,7 @@ from swarmlet.cli.output import ProgressPrinter, is_machine_readable, print_resu
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cli.scanning import retry_after_scans
 from swarmlet.cli.sent_paths import deploy_with_uploads, report_conflicts_on_failure, report_deliveries
-from swarmlet.cli.waiting import DetachOption, TimeoutOption, diagnose_on_failure, wait_converged
+from swarmlet.cli.waiting import DetachOption, TimeoutOption, diagnose_on_failure, summarize_health, wait_converged
 
 app = typer.Typer()
 
@@ -70,5 +70,5 @@ def deploy(
     with diagnose_on_failure(client, stack), report_conflicts_on_failure(client, stack, reply):
         view = wait_converged(poll, timeout, progress, reply.revisions)
     changed = summarize_changes(reply, undelivered=report_deliveries(reply, view.deliveries))
-    summary = f"{stack}: healthy after {progress.elapsed_s:.1f} s, {changed}"
+    summary = f"{stack}: {summarize_health(view.services, progress)}, {changed}"
     print_result(view, chain([summary], format_endpoints(client, view)))

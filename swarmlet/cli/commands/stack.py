@@ -51,7 +51,7 @@ from swarmlet.cli.output import (
 from swarmlet.cli.project_paths import ProjectPaths
 from swarmlet.cli.stopping import restart, start, stop
 from swarmlet.cli.volume_operations import MANAGED_CLASSES, confirm_data_loss, describe_removal, remove_volumes
-from swarmlet.cli.waiting import DetachOption, poll_until_timeout, wait_converged, wait_removed
+from swarmlet.cli.waiting import DetachOption, poll_until_timeout, summarize_health, wait_converged, wait_removed
 from swarmlet.errors import ActionFailed
 from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.workloads.compose import (
@@ -351,8 +351,8 @@ def restore(
         if view.restore_error:
             remedy = "Services with volumes stay stopped: repeat this command, or deploy to use the data as it is"
             raise ActionFailed("NotRestored", f"volume {volume} was not restored: {view.restore_error}. {remedy}")
-    wait_converged(partial(client.latest.stacks.get, stack), None, progress, reply.revisions)
-    print_result(reply, f"{stack}: healthy after {progress.elapsed_s:.1f} s, {restored}")
+    services = wait_converged(partial(client.latest.stacks.get, stack), None, progress, reply.revisions).services
+    print_result(reply, f"{stack}: {summarize_health(services, progress)}, {restored}")
 
 
 app.command()(stop)

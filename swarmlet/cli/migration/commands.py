@@ -56,7 +56,7 @@ def migrate(
     copy_image: Annotated[
         str, typer.Option(metavar="IMAGE", help="An image with bash, awk and GNU tar, for the receiving pods.")
     ] = COPY_IMAGE,
-    timeout: Annotated[float, declare_timeout("How long to wait for pods to become ready.")] = 300.0,
+    timeout: Annotated[float, declare_timeout("How long to wait for the next workload to become ready.")] = 300.0,
     dry_run: DryRunOption = False,
     yes: YesOption = False,
 ) -> None:

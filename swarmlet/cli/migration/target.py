@@ -51,16 +51,23 @@ def delete_workloads(kubectl: Kubectl, migration: str, timeout_s: float) -> None
 def wait_until_ready(
     kubectl: Kubectl, documents: Sequence[Object], progress: ProgressPrinter, timeout_s: float, stable_s: float = 0.0
 ) -> None:
-    """Wait until objects have been ready for `stable_s`. Raises `ActionFailed` with the reasons after the timeout."""
-    names, began = [name_of(document) for document in documents], time.monotonic()
-    last_unready = last_explained = began
+    """Wait until objects have been ready for `stable_s`.
+
+    Raises:
+        ActionFailed: With the reasons, if no further object has become ready for `timeout_s`.
+    """
+    names = [name_of(document) for document in documents]
+    last_unready = last_explained = last_advanced = time.monotonic()
+    fewest_waiting = len(names)
     while names:
         found = {name_of(document): document for document in kubectl.get(*names)}
         if waiting := [name for name in names if name not in found or not readiness.is_ready(found[name])]:
             last_unready = time.monotonic()
             progress.update(f"waiting for {', '.join(waiting)}")
             unready = [found[name] for name in waiting if name in found]
-            if last_unready - began >= timeout_s:
+            if len(waiting) < fewest_waiting:
+                fewest_waiting, last_advanced = len(waiting), last_unready
+            if last_unready - last_advanced >= timeout_s:
                 summary = f"not ready after {timeout_s:g} s: {', '.join(waiting)}"
                 raise ActionFailed("NotReady", "\n".join((summary, *_explain(kubectl, unready))))
             if last_unready - last_explained >= EXPLAIN_INTERVAL_S:

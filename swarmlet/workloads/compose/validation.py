@@ -325,8 +325,18 @@ def resolve_shared_networks(services: Services, names: Collection[str], reading:
             pod = _pod_name(owner, services, len(services))
             for member in {name, owner} & updated.keys():
                 updated[member] = _assign_to_pod(updated[member], pod, node)
+            if owner in services:
+                updated[name] = _share_host_name(updated[name], services[owner].spec.template.options)
     joined = _unify_pod_networks(updated, reading.stack)
     return {name: _isolate_if_internal(service, reading) for name, service in joined.items()}
+
+
+def _share_host_name(service: ParsedService, owner: ContainerOptions) -> ParsedService:
+    """Give a service the host name that is declared for the owner of its network namespace, as Docker does."""
+    options = service.spec.template.options
+    if options.hostname or Namespace.UTS in options.host_namespaces:
+        return service
+    return service.with_template(options=options.model_copy(update={"hostname": owner.hostname}))
 
 
 def _unify_pod_networks(services: Services, stack: str) -> Services:

@@ -323,7 +323,7 @@ async def test_a_crash_loop_is_a_problem_also_while_the_task_is_ready() -> None:
 
     (view,) = await service_views(a_moment([task], [a_status(task, crash_looping=True)], replicas=1))
 
-    assert (view.state, view.status, view.crash_looping) == (ServiceState.HEALTHY, "crash loop", 1)
+    assert (view.state, view.status, view.crash_looping) == (ServiceState.PROGRESSING, "crash loop", 1)
     assert "crash loop: see 'swarmlet diagnose hello.web'" in view.problem
 
 
