@@ -53,7 +53,8 @@ AREAS = {
     "network": "certificates connections datagrams egress ingress isolation links names names_quorum ports reach "
     "traffic vip",
     "node": "containers devices disks faults libraries processes",
-    "volumes": "volume_backups volume_commands volume_faults volume_operations volume_recovery volume_safety "
+    "volumes": "backup_matrix backup_protection volume_backups volume_commands volume_faults "
+    "volume_operations volume_recovery volume_safety "
     "volume_soak",
     "workloads": "applications compose data docker_parity jobs main_job message_queue nodes observation plan pods "
     "rollouts run scaling scheduler secrets setup_command without_cel",

@@ -241,6 +241,8 @@ def _remove_cgroups(containers: list[str]) -> None:
     """Remove the unused cgroups of killed containers. An hour of power failures would leave hundreds."""
     deadline = time.monotonic() + CGROUP_END_DEADLINE_S
     for container in containers:
+        with contextlib.suppress(OSError):  # in cgroups v1, a frozen process does not end until it is thawed
+            (CGROUPS / f"freezer/libpod_parent/libpod-{container}/freezer.state").write_text("THAWED")
         for pattern in ("libpod_parent", "*/libpod_parent"):  # cgroups v2, and v1
             for group in CGROUPS.glob(f"{pattern}/libpod-{container}"):
                 while group.exists() and time.monotonic() < deadline:

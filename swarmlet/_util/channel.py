@@ -38,3 +38,13 @@ async def run_with_background(main: Coroutine[Any, Any, T], *others: Coroutine[A
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
     return result
+
+
+async def run_all(*coroutines: Coroutine[Any, Any, Any]) -> list[Any]:
+    """Run coroutines concurrently and return their results. The first failure cancels the others and is raised."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            running = [group.create_task(coroutine) for coroutine in coroutines]
+    except ExceptionGroup as failures:
+        raise failures.exceptions[0] from None
+    return [task.result() for task in running]

@@ -18,6 +18,7 @@ from swarmlet.model.machines import MachineState
 from swarmlet.model.observed import Liveness
 from swarmlet.model.spec import get_autoscale_settings
 from swarmlet.model.state import ClusterState
+from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.network.ingress.route_metrics import LATENCY_BUCKETS_S, RouteMetrics
 from swarmlet.volumes.backup.core.records import records_of
 from swarmlet.volumes.core.health import find_faults, find_latest_operations, replica_lag_s
@@ -164,10 +165,10 @@ def _volume_metrics(peer: AgentContext) -> Iterator[Metric]:
     situation = peer.take_snapshot().reconcile_input
     values: dict[str, dict[tuple[str, ...], float]] = {name: {} for name in VOLUME_METRICS}
     faults: dict[tuple[str, ...], float] = {}
-    latest = find_latest_operations(situation.state)
+    latest, usage = find_latest_operations(situation.state), VolumeUsage(situation.state)
     for name, stored in situation.state.volumes.items():
         volume = stored.value
-        faults |= {(name, fault.kind): 1 for fault in find_faults(situation, volume, latest.get(volume.id))}
+        faults |= {(name, fault.kind): 1 for fault in find_faults(situation, volume, latest.get(volume.id), usage)}
         if report := situation.observed.copy_report(peer.node_id, volume.id):
             found = (report.used_bytes, report.free_bytes, report.capacity_bytes, replica_lag_s(situation, report))
             for metric, value in zip(VOLUME_METRICS, found, strict=True):
@@ -191,9 +192,10 @@ def _backup_metrics(state: ClusterState) -> Iterator[Metric]:
     yield _gauges("swarmlet_backup_last_success_seconds", "Unix time of a volume's newest backup", "volume", times)
     failed: dict[tuple[str, ...], float] = {}
     for (name,), record in records.items():
-        failed[name, "backup"] = bool(record.error)
+        failed[name, "backup"] = bool(record.error or ((last := newest[name,]) and last.warning))
+        failed[name, "check"] = bool(record.check_error or record.missing)
         failed[name, "test"] = bool(record.last_test and record.last_test.error)
-    yield _gauges("swarmlet_backup_failed", "1 if the last backup or test restore failed", "volume step", failed)
+    yield _gauges("swarmlet_backup_failed", "1 if the last backup, check or test restore failed", "volume step", failed)
 
 
 def _gauges(name: str, text: str, labels: str, values: Mapping[tuple[str, ...], float]) -> GaugeMetricFamily:

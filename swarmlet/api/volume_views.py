@@ -8,16 +8,17 @@ from swarmlet.api.schema import volumes as schema
 from swarmlet.api.schema.volume_backups import BackupView
 from swarmlet.errors import escape_unprintable
 from swarmlet.model.access import Principal
-from swarmlet.model.ids import NodeId
+from swarmlet.model.ids import NodeId, is_test_copy
 from swarmlet.model.volumes import CopyReport, Volume, VolumeOperation
-from swarmlet.volumes.backup.core.records import find_problems, record_of
+from swarmlet.volumes.backup.core.problems import find_problems
+from swarmlet.volumes.backup.core.records import record_of
 from swarmlet.volumes.core import health
 from swarmlet.volumes.core.cluster import is_available
 from swarmlet.volumes.core.health import FaultKind, VolumeFault
 from swarmlet.volumes.core.requests import is_prunable
 
 HIDDEN_USER = "(another stack)"
-DEGRADING_KINDS = (FaultKind.DISK_FULL, FaultKind.UNDER_REPLICATED)
+DEGRADING_KINDS = (FaultKind.DISK_FULL, FaultKind.UNDER_REPLICATED, FaultKind.CANNOT_FAIL_OVER)
 
 
 def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Sequence[Volume]) -> list[schema.VolumeView]:
@@ -30,7 +31,7 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
     backup_problems, views = list(find_problems(snapshot.state, snapshot.now)), []
     for volume in volumes:
         operation, loss = latest.get(volume.id), volume.last_loss
-        faults = health.find_faults(situation, volume, operation)
+        faults = health.find_faults(situation, volume, operation, usage)
         users = with_tasks[volume.name] | {service.id for service in usage.services_of(volume)}
         record = record_of(snapshot.state, volume)
         backup = record.newest_of(volume.id) if record else None
@@ -75,8 +76,11 @@ def volume_problems(snapshot: ClusterSnapshot, principal: Principal) -> list[str
     """List the faults of the volumes that a principal may read."""
     situation, latest = snapshot.reconcile_input, health.find_latest_operations(snapshot.state)
     volumes = (stored.value for _, stored in sorted(snapshot.state.volumes.items()))
-    readable = (volume for volume in volumes if principal.can_read(volume.stack))
-    faults = (fault for volume in readable for fault in health.find_faults(situation, volume, latest.get(volume.id)))
+    readable = (volume for volume in volumes if principal.can_read(volume.stack) and not is_test_copy(volume.stack))
+    usage = snapshot.volume_relations.usage
+    faults = (
+        fault for volume in readable for fault in health.find_faults(situation, volume, latest.get(volume.id), usage)
+    )
     return list(dict.fromkeys(map(str, faults)))  # the volumes of a group share their operation
 
 

@@ -17,6 +17,7 @@ from msgspec import Struct
 from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel, StoredModel
+from swarmlet.model.ids import is_test_copy
 
 CREDENTIALS = "credentials/"
 STACK_PATTERNS_MAX = 32
@@ -71,7 +72,9 @@ class AccessGrant(FrozenModel):
 
     def covers_stack(self, stack: str | None) -> bool:
         """Return whether the grant applies to a stack, or to the whole cluster if `stack` is None."""
-        return not self.stacks or (stack is not None and any(fnmatchcase(stack, pattern) for pattern in self.stacks))
+        if stack is None or is_test_copy(stack):  # a pattern may match a copy of data that it does not cover
+            return not self.stacks
+        return not self.stacks or any(fnmatchcase(stack, pattern) for pattern in self.stacks)
 
     def __str__(self) -> str:
         more = f" with {', '.join(self.permissions)}" if self.permissions else ""

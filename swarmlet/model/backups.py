@@ -1,8 +1,9 @@
 """Volume backups: their policy, the repositories that hold them, and the record of each volume's backups.
 
 Invariants:
-- A `Backup` is recorded only after restic has stored all of it.
-- A volume has at most one run at a time, so one node writes to its restic repository.
+- The unit of a backup is the set: one `Backup` for each volume of a placement group, all from one instant. A set is
+  recorded only after restic has stored all of it, and is restored and deleted as a whole.
+- A volume has at most one run at a time, and none while the leader prunes, so one node writes to its restic repository.
 - The record outlives its volume, so that a deleted volume can be restored. If another stack's volume takes the name,
   the record is archived as `VOLUME@STACK`.
 """
@@ -16,7 +17,7 @@ from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, StackName, VolumeId
 from swarmlet.model.secrets import Ciphertext
 
-BACKUP_REPOSITORIES, VOLUME_BACKUPS = "backup-repositories/", "volume-backups/"
+BACKUP_REPOSITORIES, VOLUME_BACKUPS, RESTORE_TESTS = "backup-repositories/", "volume-backups/", "restore-tests/"
 DEFAULT_REPOSITORY = "default"
 NODES_URL = "nodes"
 """The URL of a repository that is stored on the cluster's own nodes."""
@@ -26,29 +27,39 @@ BACKUP_SNAPSHOT_PREFIX = "for-backup-"
 """Nodes delete a volume snapshot with this prefix as soon as no run reads it."""
 REPOSITORY_NAME_PATTERN = r"^[a-z0-9][a-z0-9_-]{0,62}$"
 REPOSITORY_URL_PATTERN = (
-    rf"^({NODES_URL}|s3:(https?://)?[\w.:\[\]-]+(/[\w.~-]+)+|sftp://\w[\w.-]*@[\w\[][\w.:\[\]-]*/(/?[\w.~-]+)+)$"
+    rf"^({NODES_URL}|(/\w[\w.~-]*)+"
+    r"|s3:(https?://)?[\w.:\[\]-]+(/[\w.~-]+)+|sftp://\w[\w.-]*@[\w\[][\w.:\[\]-]*/(/?[\w.~-]+)+)$"
 )
 KEPT_MAX, BACKUPS_MAX = 100, 500
 """Backups per retention rule, and in one volume's record."""
 ERROR_CHARACTERS_MAX = 600
+HOOK_CHARACTERS_MAX = 4096
+EXCLUSIONS_MAX, EXCLUSION_PATTERN = 32, r"^(?!.*\*\*)/?[^/?\[\\$\n]{1,128}(/[^/?\[\\$\n]{1,128}){0,7}$"
 
 
 class BackupMethod(StrEnum):
     """How a consistent copy of a volume is obtained."""
 
     AUTO = "auto"
-    """`snapshot` for a replicated volume, a dump for a running database with a well-known image, otherwise `stop`."""
-    SNAPSHOT = "snapshot"
-    STOP = "stop"
+    """A dump for a well-known database on one local volume, if that covers all its files. Otherwise `files`."""
+    FILES = "files"
     POSTGRES = "postgres"
     MYSQL = "mysql"
-    REDIS = "redis"
     HOOK = "hook"
 
     @property
     def is_dump(self) -> bool:
         """Whether the backup is the output of a command, rather than the volume's files."""
-        return self not in (BackupMethod.AUTO, BackupMethod.SNAPSHOT, BackupMethod.STOP)
+        return self not in (BackupMethod.AUTO, BackupMethod.FILES)
+
+
+class RestoreTestMode(StrEnum):
+    """How far a test restore goes."""
+
+    START = "start"
+    FILES = "files"
+    """Only restore and compare the data, for services that cannot start in isolation."""
+    NONE = "none"
 
 
 class Retention(FrozenModel):
@@ -69,9 +80,11 @@ class BackupPolicy(FrozenModel):
     method: BackupMethod = BackupMethod.AUTO
     service: str = ""
     """The service in whose container a dump runs. Empty chooses one that writes to the volume."""
-    dump: str = ""
-    load: str = ""
+    dump: str = Field(default="", max_length=HOOK_CHARACTERS_MAX)
+    load: str = Field(default="", max_length=HOOK_CHARACTERS_MAX)
+    exclusions: tuple[str, ...] = Field(default=(), max_length=EXCLUSIONS_MAX)
     keep: Retention = Retention()
+    test: RestoreTestMode = RestoreTestMode.START
     test_interval_s: float = Field(default=7 * 86_400.0, ge=0)
 
 
@@ -106,11 +119,27 @@ class BackupRepository(StoredModel, key=BACKUP_REPOSITORIES + "{name}"):
     """An encoded `RepositoryAccess`."""
     is_password_exported: bool = False
     """An administrator has supplied or read the password, so it may exist outside the cluster."""
-    is_state_outdated: bool = False
-    """It has volume backups that its newest copy of the cluster state does not list."""
+    is_read_only: bool = False
+    """Another cluster has written to it and may still do so. This one only restores from it, until it takes over."""
+    state_outdated_at: float = 0.0
+    """Since when it has volume backups that its newest copy of the cluster state does not list; 0 if it has none."""
     state_saved_at: float = 0.0
     state_failed_at: float = 0.0
     state_error: str = ""
+
+    @property
+    def is_on_nodes(self) -> bool:
+        """Whether its files are on the disks of nodes: on other nodes than the data, or in a directory beside it."""
+        return self.url == NODES_URL or self.url.startswith("/")
+
+
+class Manifest(FrozenModel):
+    """A summary of a backup's content, which is taken from the source without restic."""
+
+    digest: str = Field(max_length=64)
+    file_count: int = Field(ge=0, lt=2**63)
+    size_bytes: int = Field(ge=0, lt=2**63)
+    is_sparse: bool = False
 
 
 class Backup(FrozenModel):
@@ -118,25 +147,40 @@ class Backup(FrozenModel):
 
     id: str = Field(pattern=r"^[0-9a-f]{8}$")
     """The short id of its restic snapshot."""
+    set_id: str = Field(max_length=16)
+    set_size: int = Field(default=1, ge=1, le=10_000)
     created_at: float = Field(ge=0, lt=2**34)
     method: BackupMethod
-    size_bytes: int = Field(ge=0, lt=2**63)
+    manifest: Manifest
     volume_id: VolumeId = Field(max_length=128)
     """Retention never deletes the backups of an unrelated volume with the same name."""
     repository: str
     node: NodeId = NO_NODE
     """The node that stores it, if the repository is on the cluster's nodes."""
+    is_on_volumes_disk: bool = False
+    """It is on the file system that also holds that node's volumes."""
+    pause_s: float = Field(default=0.0, ge=0, lt=2**34)
+    """For how long the services were frozen."""
+    warning: str = Field(default="", max_length=ERROR_CHARACTERS_MAX)
+    """Why it may not have the services' data, although it was stored."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size before deduplication and compression."""
+        return self.manifest.size_bytes
 
 
 class BackupRequest(FrozenModel):
-    """An operator's request for a backup outside the schedule."""
+    """A request for a backup outside the schedule."""
 
     repository: str = ""
     is_tested: bool = False
+    avoids_dump: bool = False
+    """It replaces an automatic dump that has failed."""
 
 
 class BackupRun(FrozenModel):
-    """A backup in progress."""
+    """One volume's part of a backup in progress. The parts of a set have the same id."""
 
     id: str
     started_at: float
@@ -147,6 +191,8 @@ class BackupRun(FrozenModel):
     repository: str
     repository_node: NodeId = NO_NODE
     method: BackupMethod
+    is_automatic: bool = False
+    """The user has not chosen the method, so a dump must prove that it covers all files."""
     service: ServiceId = ServiceId("")
     """The service in whose container the dump runs."""
     operation: str = ""
@@ -159,14 +205,38 @@ class BackupRun(FrozenModel):
         return BACKUP_SNAPSHOT_PREFIX + self.id
 
 
+class RestoreTestStep(StrEnum):
+    """The steps of a test restore, in order."""
+
+    PENDING = "pending"
+    RESTORING = "restoring"
+    STARTING = "starting"
+    ENDED = "ended"
+    """The result is recorded, and the copy is being removed."""
+
+
+class RestoreTestRun(StoredModel, key=RESTORE_TESTS + "{name}"):
+    """A test restore in progress. It owns an isolated copy of a stack, and outlives it."""
+
+    name: StackName
+    """The name of the copy."""
+    stack: StackName
+    set_id: str
+    mode: RestoreTestMode
+    step: RestoreTestStep = RestoreTestStep.PENDING
+    step_since: float
+    services: tuple[ServiceId, ...] = ()
+    """The services of the copy that must become healthy."""
+
+
 class RestoreTest(FrozenModel):
     """The result of a test restore."""
 
     backup: str = Field(max_length=64)
     finished_at: float
     error: str = Field(default="", max_length=ERROR_CHARACTERS_MAX)
-    is_read_only: bool = False
-    """The node lacked the space for a restore, so the backup was only read and its checksums verified."""
+    has_started_services: bool = False
+    """Otherwise the data was only restored and compared."""
 
 
 class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
@@ -189,7 +259,19 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
     """Why the last attempt failed."""
     last_test: RestoreTest | None = None
     proven_backup: str = ""
-    """The last backup that passed a test in which it was restored, not only read."""
+    """The last backup that passed a test restore."""
+    dump_error: str = ""
+    """Why the last automatic dump was replaced by a backup of the files."""
+    has_unusable_dumps: bool = False
+    """An automatic dump has failed its test restore, so only the files are backed up from now on."""
+    missing: tuple[str, ...] = ()
+    """The backups that their repository no longer had when it was last checked."""
+    check_error: str = ""
+    """Why that check failed."""
+    discarded: tuple[Backup, ...] = ()
+    """Expired and removed backups that the leader has yet to delete from their repositories."""
+    is_pruning: bool = False
+    prune_error: str = ""
     pending_restore: str = ""
     """The backup that the leader restores as soon as it can, after a stack or the cluster was restored."""
     pending_epoch: int = 0
@@ -209,13 +291,18 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
         """Return the backup with an id."""
         return next((backup for backup in self.backups if backup.id == backup_id), None)
 
+    def find_in_set(self, set_id: str) -> Backup | None:
+        """Return this volume's part of a set."""
+        return next((backup for backup in self.backups if backup.set_id == set_id), None)
+
     def owner_of(self, backup: Backup) -> VolumeId:
         """Return the id of the volume whose history a backup is part of."""
         return self.heirs.get(backup.volume_id, backup.volume_id)
 
     def newest_of(self, volume: VolumeId) -> Backup | None:
         """Return the newest backup of the volume with an id, ignoring unrelated volumes of the same name."""
-        return next((backup for backup in reversed(self.backups) if self.owner_of(backup) == volume), None)
+        present = (backup for backup in reversed(self.backups) if backup.id not in self.missing)
+        return next((backup for backup in present if self.owner_of(backup) == volume), None)
 
     def latest_for(self, volume: VolumeId | None) -> Backup | None:
         """Return the backup that `latest` means: the volume's newest, else the newest of a removed volume."""

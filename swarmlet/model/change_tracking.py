@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from msgspec import Struct, field
 
-from swarmlet.model.backups import BACKUP_REPOSITORIES, VOLUME_BACKUPS
+from swarmlet.model.backups import BACKUP_REPOSITORIES, RESTORE_TESTS, VOLUME_BACKUPS
 from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.kinds import KINDS
@@ -27,7 +27,7 @@ Objects = Mapping[str, Mapping[Any, Versioned[Any]]]
 
 IGNORED_PREFIXES = (
     *(STACKS, PORTS, DATA_KEYS, RECIPIENTS, SECRETS, SECRET_VALUES, CERTIFICATES, ORDERS, ACCOUNTS),
-    *(BACKUP_REPOSITORIES, VOLUME_BACKUPS),
+    *(BACKUP_REPOSITORIES, VOLUME_BACKUPS, RESTORE_TESTS),
 )
 """Kinds that no reconcile pass depends on. The effects of stacks and port claims show up in the services."""
 

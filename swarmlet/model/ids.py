@@ -73,3 +73,11 @@ class Address(NamedTuple):
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+TEST_COPY_PREFIX = "restore-test--"
+
+
+def is_test_copy(stack: str) -> bool:
+    """Return whether a stack is the temporary copy in which a backup is restored as a test."""
+    return stack.startswith(TEST_COPY_PREFIX)

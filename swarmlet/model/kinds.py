@@ -19,7 +19,14 @@ from swarmlet.model import images, objects, scans
 from swarmlet.model.access import CREDENTIALS, Credential
 from swarmlet.model.alerts import INCIDENTS, RECEIVERS, SILENCES, AlertReceiver, AlertSilence, Incident
 from swarmlet.model.authority import JOIN_TOKENS, NODE_CERTIFICATES, ROOTS, CertificateInUse, JoinToken, RootCa
-from swarmlet.model.backups import BACKUP_REPOSITORIES, VOLUME_BACKUPS, BackupRepository, VolumeBackups
+from swarmlet.model.backups import (
+    BACKUP_REPOSITORIES,
+    RESTORE_TESTS,
+    VOLUME_BACKUPS,
+    BackupRepository,
+    RestoreTestRun,
+    VolumeBackups,
+)
 from swarmlet.model.certificates import ACCOUNTS, CERTIFICATES, ORDERS, AcmeAccount, Certificate, CertificateOrder
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.identity import IDENTITIES, REGISTRATION_LOCK, NodeIdentity, RegistrationLock
@@ -153,6 +160,7 @@ KINDS: Mapping[str, ObjectKind] = {
         ObjectKind(VOLUME_OPERATIONS, VolumeOperation, is_node_bound=True),
         ObjectKind(BACKUP_REPOSITORIES, BackupRepository, sealed="access"),
         ObjectKind(VOLUME_BACKUPS, VolumeBackups),
+        ObjectKind(RESTORE_TESTS, RestoreTestRun),
         ObjectKind(images.IMAGE_BLOBS, images.ImageBlob),
         ObjectKind(
             images.IMAGE_MANIFESTS, images.ImageManifest, (FieldIndex("repository", by="digest"), FieldIndex("subject"))

@@ -26,7 +26,7 @@ from swarmlet.model.service.autoscale import AUTOSCALING, AutoscalerState
 from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS, Job, JobRun, OneOffRun, RunId
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.tables import REFERENCE_EXT_TYPE, ObjectTable, ReferenceIndex
-from swarmlet.model.transaction import Versioned
+from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.model.volumes import VOLUME_OPERATIONS, VOLUMES, Volume, VolumeOperation
 
 __all__ = ["ClusterState", "TemplateDecryptor", "UnreadableObject", "Versioned"]
@@ -164,6 +164,13 @@ class ClusterState:
         for key, value, modified in sorted(objects, key=lambda entry: order.get(_split_key(entry[0])[0], len(order))):
             state.put(key, value, modified)
         state.revision = revision
+        return state
+
+    def after(self, transaction: Transaction) -> "ClusterState":
+        """Return the state that a transaction would lead to, at the same revision."""
+        state = self.copy()
+        for key, value in transaction.final_values().items():
+            _ = state.delete(key, state.revision) if value is None else state.put(key, value, state.revision)
         return state
 
     def copy(self) -> "ClusterState":

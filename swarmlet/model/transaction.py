@@ -1,5 +1,7 @@
 """Store transactions, modeled on etcd's: a list of comparisons, and the writes to apply if all of them hold."""
 
+from collections.abc import Iterable
+from functools import reduce
 from typing import Any, Generic
 
 from msgspec import Struct
@@ -102,3 +104,8 @@ def build_write(after: FrozenModel, before: Versioned[Any] | None, reason: str =
     """Build a compare-and-swap transaction that replaces `before`, or creates the object if `before` is None."""
     written = Versioned(after, before.revision if before else 0)
     return Transaction((written.unchanged_precondition,), (put(written.key, after),), reason=reason)
+
+
+def merge_all(transactions: Iterable[Transaction], reason: str = "") -> Transaction:
+    """Combine transactions into one atomic transaction."""
+    return reduce(Transaction.merge, transactions, Transaction((), (), reason=reason))

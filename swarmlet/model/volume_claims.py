@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, StackName, service_id
+from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, StackName, VolumeId, service_id
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.spec import Mount, MountKind, ServiceMode, TaskTemplate, VolumeMode
 from swarmlet.model.state import ClusterState
@@ -223,6 +223,20 @@ def tasks_using(state: ClusterState, names: Iterable[str]) -> list[Task]:
     tasks = (stored.value for stored in state.tasks.values() if stored.value.volumes)
     using = (task for task in tasks if any(ref.name in wanted for ref in task.volumes.values()))
     return sorted(using, key=lambda task: task.id)
+
+
+def writes_to(task: Task, volume: VolumeId) -> bool:
+    """Return whether a task has a writable mount of a volume."""
+    read_only = {mount.target for mount in task.template.mounts if mount.read_only}
+    return any(ref.id == volume and target not in read_only for target, ref in task.volumes.items())
+
+
+def find_initializing_volumes(state: ClusterState) -> set[VolumeId]:
+    """Return the volumes on which a service is starting for the first time."""
+    new = {stored.value.id for stored in state.volumes.values() if not stored.value.is_initialized}
+    tasks = (stored.value for stored in (state.tasks.values() if new else ()) if stored.value.volumes)
+    servers = (task for task in tasks if task.may_start and not task.run and task.final_exit_code is None)
+    return {ref.id for task in servers for ref in task.volumes.values() if ref.id in new and writes_to(task, ref.id)}
 
 
 def placement_group(state: ClusterState, volume: Volume) -> PlacementGroup:

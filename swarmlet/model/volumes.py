@@ -47,6 +47,8 @@ class VolumeOptions(FrozenModel):
     max_lag_s: float = Field(default=30.0, ge=0)
     """Failover is automatic only if it loses at most this many seconds of writes."""
     backup: BackupPolicy | None = None
+    is_left_out_of_backups: bool = False
+    """The backups of the other volumes of its services do not include it."""
 
 
 class VolumeRef(FrozenModel):
@@ -102,6 +104,8 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
     created_at: float
     is_provisioned: bool = False
     """The primary has created its copy. Until then there is no data, and the volume may be assigned elsewhere."""
+    is_initialized: bool = False
+    """Its writers have been ready once. A database cannot recover from a copy that was taken during its first start."""
     service: ServiceId = ServiceId("")
     """The service that an anonymous volume belongs to; empty for all other volumes."""
     slot: int = 0
@@ -172,15 +176,19 @@ class RestoreSourceKind(StrEnum):
 
 
 class RestoreSource(FrozenModel):
-    """The data that a restore puts into a volume."""
+    """The data that a restore puts into its volumes."""
 
     kind: RestoreSourceKind
-    name: str = ""
-    """The name of the snapshot, or the id of the backup."""
-    repository: str = ""
-    """The repository that holds the backup."""
+    names: dict[str, str] = Field(default_factory=dict)
+    """By volume: the name of its snapshot, or the id of its backup."""
+    records: dict[str, str] = Field(default_factory=dict)
+    """By volume: the name of the record that has its backup."""
+    policies: dict[str, BackupPolicy] = Field(default_factory=dict)
+    """By volume, for a dump that is restored under another name: the policy that says how to load it."""
+    is_compared: bool = False
+    """The restore fails unless the files match the backup's manifest."""
     node: NodeId = NO_NODE
-    """The node that holds the snapshot. Snapshots stay where they were taken when a volume moves."""
+    """The node that holds the snapshots. Snapshots stay where they were taken when a volume moves."""
 
 
 class VolumeOperation(StoredModel, key=VOLUME_OPERATIONS + "{id}"):
@@ -241,6 +249,8 @@ class SnapshotInfo(FrozenModel):
     name: str
     created_at: float
     epoch: int
+    set_id: str = ""
+    """The same for the snapshots of a placement group that are from one instant."""
 
 
 class CopyReport(FrozenModel):
@@ -256,10 +266,12 @@ class CopyReport(FrozenModel):
     """Free space of the file system that holds the copy."""
     capacity_bytes: int | None = None
     synced_at: float = 0.0
-    """For a replica: the Unix time at which the primary took its newest complete snapshot.
+    """For a replica: the Unix time at which the primary took the newest snapshot that it has of the whole group.
 
     While replication works, this is refreshed only every third of `max_lag_s`.
     """
+    have_writers_started: bool = False
+    """For the primary of a volume that is not initialized yet: its writers have become ready."""
     snapshots: tuple[SnapshotInfo, ...] = ()
     operation: str = ""
     """The operation that the remaining fields describe."""

@@ -10,7 +10,7 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, suppress
 from types import MappingProxyType
 
@@ -23,6 +23,7 @@ from swarmlet.model.ids import NodeId, ServiceId, TaskId, VolumeId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.spec import TaskTemplate
+from swarmlet.model.volume_claims import writes_to
 from swarmlet.node.coalesced_calls import ContainerSnapshot, SharedContainerLister, SharedImagePuller
 from swarmlet.node.devices import DeviceAllocator, DeviceCatalog
 from swarmlet.node.engine_monitor import EngineMonitor
@@ -222,6 +223,20 @@ class NodeReconciler:
             if not has_ended and (task is None or any(ref.id == volume for ref in task.volumes.values())):
                 return True
         return not self._listed
+
+    def find_writers(self, volumes: Collection[VolumeId]) -> list[TaskRunner] | None:
+        """Return the runners of the tasks that may write to any of the volumes, or None before the first listing.
+
+        A container whose task is unknown may write to any.
+        """
+        if not self._listed:
+            return None
+        tasks = ((runner, runner.task_state.task) for _, runner in sorted(self._runners.items()))
+        return [runner for runner, task in tasks if task is None or any(writes_to(task, id_) for id_ in volumes)]
+
+    def lease_end(self, task: TaskId) -> float:
+        """Return the monotonic time until which a task that needs a lease may run."""
+        return self._leases.get(task, 0.0)
 
     def problems(self) -> tuple[str, ...]:
         """Return human-readable problems that keep this node from running tasks."""

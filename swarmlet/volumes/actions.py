@@ -2,18 +2,25 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, nullcontext
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import aclosing, asynccontextmanager, nullcontext
 from functools import partial
+from typing import Any
+from weakref import WeakValueDictionary
 
-from swarmlet.model.volumes import RestoreSourceKind, Volume, VolumeClass, VolumeOperation, VolumeRef
+from swarmlet._util.channel import run_with_background
+from swarmlet.model.ids import StackName, VolumeId
+from swarmlet.model.volumes import CopyRole, RestoreSourceKind, Volume, VolumeClass, VolumeOperation, VolumeRef
 from swarmlet.volumes.calls import FETCH_DATA, FETCH_REPLICA, VolumeCalls
 from swarmlet.volumes.core.assignments import Assignment
-from swarmlet.volumes.core.copy_planner import Action, ActionKind
+from swarmlet.volumes.core.copy_planner import Action, ActionKind, find_replicated_group
 from swarmlet.volumes.core.operations import class_after
+from swarmlet.volumes.storage.copies import Copy
 from swarmlet.volumes.storage.errors import StorageError
-from swarmlet.volumes.storage.rsync import Progress
+from swarmlet.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S, Progress
+from swarmlet.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.volumes.storage.store import VolumeStore
+from swarmlet.volumes.writers import Writers
 
 BackupRestorer = Callable[[VolumeOperation, VolumeRef, Progress], Awaitable[None]]
 """Fills the incoming copy of a restore from `operation.restore_from`, with `VolumeStore.run_restic`.
@@ -22,10 +29,10 @@ It gets the volume at its next epoch. The incoming copy already exists, and is m
 `SwarmletError` is retried a few times and then fails the operation. It is cancelled if the operation ends.
 """
 
-PASSES_MAX, QUICK_PASS_S = 3, 2.0
-"""The copy made while tasks run is repeated until a pass is quick, so that little is left for the final one."""
 BULK_TRANSFERS_MAX = 3
 """Full copies that a node makes at once. Final passes and replication never wait, because tasks depend on them."""
+STACK_BULK_TRANSFERS_MAX = 2
+"""Fewer, so that the slow restore hooks of one stack cannot keep the others waiting."""
 
 
 async def _refuse_backup(_operation: VolumeOperation, _ref: VolumeRef, _progress: Progress) -> None:
@@ -38,7 +45,10 @@ class ActionRunner:
     def __init__(self, store: VolumeStore, calls: VolumeCalls) -> None:
         self._store, self._calls = store, calls
         self._bulk_transfers = asyncio.Semaphore(BULK_TRANSFERS_MAX)
+        self._stack_transfers: WeakValueDictionary[StackName, asyncio.Semaphore] = WeakValueDictionary()
         self.restore_backup: BackupRestorer = _refuse_backup
+        self.writers: Writers
+        """Set it before the first action."""
 
     async def run(self, action: Action, assignment: Assignment, progress: Progress) -> None:
         """Run an action on a volume that the cluster knows. Raises `SwarmletError`."""
@@ -60,70 +70,107 @@ class ActionRunner:
             case ActionKind.DISCARD_MOVED_DATA:
                 await store.discard_stale_data(volume.ref)
             case ActionKind.KEEP_DIVERGED_DATA:
-                await store.keep_stale_data(volume.ref)
+                await store.keep_stale_data(volume.ref, origin.id if origin else "")
             case ActionKind.DISCARD_SYNC_SNAPSHOTS:
                 await store.discard_sync_snapshots(volume.id)
             case _:
-                async with self._bulk_transfers if _is_bulk(action, operation) else nullcontext():
-                    await self._transfer(action, volume, operation, progress)
+                async with self._claim_slot(volume.stack) if _is_bulk(action, operation) else nullcontext():
+                    await self._transfer(action, assignment, progress)
 
-    async def _transfer(
-        self, action: Action, volume: Volume, operation: VolumeOperation | None, progress: Progress
-    ) -> None:
+    @asynccontextmanager
+    async def _claim_slot(self, stack: StackName) -> AsyncIterator[None]:
+        own = self._stack_transfers.setdefault(stack, asyncio.Semaphore(STACK_BULK_TRANSFERS_MAX))
+        async with own, self._bulk_transfers:
+            yield
+
+    async def _transfer(self, action: Action, assignment: Assignment, progress: Progress) -> None:
+        volume, operation = assignment.volume, assignment.operation
+        assert volume is not None
         match action.kind:
             case ActionKind.REPLICATE:
-                await self._fetch_replica(volume, progress, is_final=False)
+                await self._replicate(assignment, progress)
             case ActionKind.STAGE_REPLICA if operation:
-                await self._stage_replica(volume, operation)
+                await self._stage_replica(volume, operation, _ids_of(assignment.group))
             case ActionKind.FILL if operation:
                 await self._fill(volume, operation, progress)
             case ActionKind.COPY if operation:
-                await _repeat(partial(self._copy, volume, operation, progress, is_final=action.is_final), action)
+                copy = partial(self._copy, volume, operation, assignment.group, progress, is_final=action.is_final)
+                await _repeat(copy, action)
             case ActionKind.SNAPSHOT if operation:
-                take = partial(self._store.take_snapshot, volume.ref, operation.snapshot, progress=progress)
-                await _repeat(partial(take, is_final=action.is_final), action)
+                await self._take_snapshots(operation, progress)
             case _:
                 raise AssertionError(f"{action} does not fit its assignment")
+
+    async def _take_snapshots(self, operation: VolumeOperation, progress: Progress) -> None:
+        ids = [ref.id for ref in operation.volumes]
+        request = SnapshotRequest(operation.snapshot, operation.id, await self.writers.flush(ids))
+        await self._store.take_snapshots(operation.volumes, request, partial(self.writers.freeze, ids), progress)
+
+    async def _replicate(self, assignment: Assignment, progress: Progress) -> None:
+        """Fetch the snapshots that the primary takes of a whole group at one instant."""
+        group, ids = find_replicated_group(assignment), _ids_of(assignment.group)
+        copies = {member.id: await self._store.find_copy(member.id) for member in group}
+        # A volume without a replica comes last, so that the others have a common snapshot while it is filled.
+        first, *others = sorted(group, key=lambda member: not _is_replica(copies[member.id]))
+        name = await self._fetch_replica(first, ids, progress, group=tuple(member.ref for member in others))
+        for member in others:
+            await self._fetch_replica(member, ids, progress, name=name)
 
     async def _begin(self, volume: Volume, operation: VolumeOperation) -> None:
         await self._store.begin_incoming(operation.next_ref(volume.ref), class_after(operation, volume), operation.id)
 
-    async def _fetch_replica(self, volume: Volume, progress: Progress, *, is_final: bool) -> None:
-        receive = partial(self._store.receive_replica, volume.ref, progress=progress)
-        await self._calls.fetch(volume.node, FETCH_REPLICA, volume.ref, receive, is_final=is_final)
+    async def _fetch_replica(self, volume: Volume, ids: Sequence[VolumeId], progress: Progress, **request: Any) -> str:
+        receive = partial(self._store.receive_replica, volume.ref, group=ids, progress=progress)
+        return await self._calls.fetch(volume.node, FETCH_REPLICA, volume.ref, receive, **request)
 
-    async def _stage_replica(self, volume: Volume, operation: VolumeOperation) -> None:
+    async def _stage_replica(self, volume: Volume, operation: VolumeOperation, group: Sequence[VolumeId]) -> None:
         if volume.name in operation.adopted:
             raise StorageError(f"the copy of volume {volume.name} that was to be promoted is gone")
         await self._begin(volume, operation)
-        await self._store.stage_replica(volume.id, operation.id)
+        await self._store.stage_replica(volume.id, operation.id, group)
 
-    async def _copy(self, volume: Volume, operation: VolumeOperation, progress: Progress, *, is_final: bool) -> None:
+    async def _copy(
+        self, volume: Volume, operation: VolumeOperation, group: Sequence[Volume], progress: Progress, *, is_final: bool
+    ) -> None:
         if volume.volume_class is VolumeClass.REPLICATED:
-            await self._fetch_replica(volume, progress, is_final=is_final)
-            if is_final:
-                await self._stage_replica(volume, operation)
+            await self._fetch_replica(volume, _ids_of(group), progress, is_final=is_final)
+            if is_final:  # nothing writes any more, so each volume's own last snapshot fits the others
+                await self._stage_replica(volume, operation, ())
             return
         await self._begin(volume, operation)
+        copy: Coroutine[Any, Any, object]
         if operation.source == operation.target:
-            await self._store.copy_to_incoming(volume.ref, operation.id, is_final=is_final, progress=progress)
+            copy = self._store.copy_to_incoming(volume.ref, operation.id, is_final=is_final, progress=progress)
         else:
             receive = partial(self._store.receive, volume.id, operation.id, progress=progress)
-            await self._calls.fetch(volume.node, FETCH_DATA, volume.ref, receive, is_final=is_final)
+            copy = self._calls.fetch(volume.node, FETCH_DATA, volume.ref, receive, is_final=is_final)
+        await run_with_background(copy, self._store.watch_space(class_after(operation, volume)))
 
     async def _fill(self, volume: Volume, operation: VolumeOperation, progress: Progress) -> None:
         store, source = self._store, operation.restore_from
         assert source is not None
         await self._begin(volume, operation)
-        if source.kind is RestoreSourceKind.SNAPSHOT and source.node == operation.target:
-            await store.copy_to_incoming(volume.ref, operation.id, snapshot=source.name, progress=progress)
-        elif source.kind is RestoreSourceKind.SNAPSHOT:
-            async with aclosing(self._calls.fetch_snapshot(source.node, volume.ref, source.name)) as chunks:
-                await store.import_tar(volume.id, operation.id, count_bytes(chunks, progress))
-        elif source.kind is not RestoreSourceKind.UPLOAD:
-            if source.kind is RestoreSourceKind.BACKUP:
-                await self.restore_backup(operation, operation.next_ref(volume.ref), progress)
+        if source.kind is RestoreSourceKind.EMPTY:
             await store.finish_incoming(volume.id, operation.id)
+        elif source.kind is not RestoreSourceKind.UPLOAD:
+            await run_with_background(
+                self._restore(volume, operation, progress), store.watch_space(volume.volume_class)
+            )
+
+    async def _restore(self, volume: Volume, operation: VolumeOperation, progress: Progress) -> None:
+        store, source = self._store, operation.restore_from
+        assert source is not None
+        if source.kind is RestoreSourceKind.BACKUP:
+            await self.restore_backup(operation, operation.next_ref(volume.ref), progress)
+            await store.finish_incoming(volume.id, operation.id)
+        elif source.node == operation.target:
+            await store.copy_to_incoming(
+                volume.ref, operation.id, snapshot=source.names[volume.name], progress=progress
+            )
+        else:
+            archive = self._calls.fetch_snapshot(source.node, volume.ref, source.names[volume.name])
+            async with aclosing(archive) as chunks:
+                await store.import_tar(volume.id, operation.id, count_bytes(chunks, progress))
 
 
 async def count_bytes(chunks: AsyncIterable[bytes], progress: Progress) -> AsyncIterator[bytes]:
@@ -134,6 +181,14 @@ async def count_bytes(chunks: AsyncIterable[bytes], progress: Progress) -> Async
         progress(copied_bytes, 0)
         yield chunk
         await asyncio.sleep(0)  # a source that always has data would otherwise starve the event loop
+
+
+def _ids_of(volumes: Sequence[Volume]) -> list[VolumeId]:
+    return [volume.id for volume in volumes]
+
+
+def _is_replica(copy: Copy | None) -> bool:
+    return copy is not None and copy.role is CopyRole.REPLICA
 
 
 def _is_bulk(action: Action, operation: VolumeOperation | None) -> bool:

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from swarmlet._util.channel import Channel
 from swarmlet.cluster.raft.consensus import Consensus
@@ -34,6 +34,8 @@ class VolumeRequest(FrozenModel):
     name: str = ""
     """The name of the snapshot, or the id of the operation that an upload belongs to."""
     is_final: bool = False
+    group: tuple[VolumeRef, ...] = ()
+    """For a replica that names no snapshot: the other volumes to snapshot at the same instant."""
 
 
 class VolumeCalls:
@@ -74,14 +76,14 @@ class VolumeCalls:
         return self._stream(node, FETCH_SNAPSHOT, self._encode(ref, snapshot))
 
     async def fetch(
-        self, node: NodeId, method: str, ref: VolumeRef, receive: Callable[[Channel], Awaitable[T]], *, is_final: bool
+        self, node: NodeId, method: str, ref: VolumeRef, receive: Callable[[Channel], Awaitable[T]], **fields: Any
     ) -> T:
-        """Connect `receive` to the primary's `FETCH_DATA` or `FETCH_REPLICA` handler."""
-        return await self._connect(node, method, self._encode(ref, is_final=is_final), receive)
+        """Connect `receive` to the primary's `FETCH_DATA` or `FETCH_REPLICA` handler, with more request fields."""
+        return await self._connect(node, method, self._encode(ref, **fields), receive)
 
-    def _encode(self, ref: VolumeRef, name: str = "", *, is_final: bool = False) -> bytes:
+    def _encode(self, ref: VolumeRef, name: str = "", **fields: Any) -> bytes:
         revision = self._consensus.replica.state.revision
-        return encode(VolumeRequest(ref=ref, revision=revision, name=name, is_final=is_final))
+        return encode(VolumeRequest(ref=ref, revision=revision, name=name, **fields))
 
     async def _connect(self, node: NodeId, method: str, body: bytes, work: Callable[[Channel], Awaitable[T]]) -> T:
         return await connect(partial(self._network.duplex, node, method, body), work)

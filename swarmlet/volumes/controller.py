@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import structlog
 
@@ -12,6 +12,7 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.errors import SwarmletError
 from swarmlet.model.exclusive import ExclusiveTaskLeases
+from swarmlet.model.transaction import Transaction
 from swarmlet.volumes.core.failover import start_failovers
 from swarmlet.volumes.core.maintenance import maintain_volumes
 from swarmlet.volumes.core.operations import are_volumes_readable
@@ -26,6 +27,26 @@ MAINTENANCE_INTERVAL_S = 1.0
 """Maintenance looks at all services, so it does not run on every change."""
 
 log = structlog.get_logger()
+
+
+async def submit_each(consensus: Consensus, transactions: Iterable[Transaction], counters: dict[str, int]) -> list[str]:
+    """Commit independent transactions, and describe those that were rejected. One of those does not hold up the rest.
+
+    Raises `SwarmletError` if this node no longer leads.
+    """
+    failures, term = [], consensus.raft.term
+    for transaction in transactions:
+        try:
+            result = await consensus.submit(transaction)
+        except SwarmletError as error:
+            if not consensus.is_leader or consensus.raft.term != term:
+                raise
+            failures.append(f"the leader cannot commit '{transaction.reason[:200]}': {error}")
+            continue
+        counters["transactions" if result.succeeded else "stale_transactions"] += 1
+        if result.succeeded:
+            log.info("transaction_committed", reason=transaction.reason, revision=result.revision)
+    return failures
 
 
 class VolumeController:
@@ -108,9 +129,6 @@ class VolumeController:
         if time.monotonic() - self._maintained_at >= MAINTENANCE_INTERVAL_S:
             maintain_volumes(situation, routine)
             self._problems["maintenance"], self._maintained_at, wait_s = routine.problems, time.monotonic(), RESYNC_S
-        for transaction in (*urgent.transactions, *routine.transactions):
-            result = await consensus.submit(transaction)
-            self.counters["transactions" if result.succeeded else "stale_transactions"] += 1
-            if result.succeeded:
-                log.info("transaction_committed", reason=transaction.reason, revision=result.revision)
+        failures = await submit_each(consensus, [*urgent.transactions, *routine.transactions], self.counters)
+        self._problems["pass"] += failures
         return min([wait_s, *(at - self._clocks.now() for at in urgent.wake_at)])

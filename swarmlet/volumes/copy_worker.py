@@ -14,12 +14,12 @@ from swarmlet._util.channel import run_with_background
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import VolumeId
-from swarmlet.model.volumes import EXPORT_SNAPSHOT_PREFIX, CopyReport, OperationStep
+from swarmlet.model.volumes import EXPORT_SNAPSHOT_PREFIX, CopyReport, CopyRole, OperationStep
 from swarmlet.volumes.actions import ActionRunner, count_bytes
 from swarmlet.volumes.core.assignments import Assignment
 from swarmlet.volumes.core.copy_planner import Action, ActionKind, CopyFacts, CopyPlanner
-from swarmlet.volumes.storage.copies import Copy
-from swarmlet.volumes.storage.errors import TransferFailed
+from swarmlet.volumes.storage.copies import Copy, SyncSnapshot
+from swarmlet.volumes.storage.errors import PermanentError, TransferFailed
 from swarmlet.volumes.storage.jobs import QUICK_JOB_TIMEOUT_S
 from swarmlet.volumes.storage.store import Usage, VolumeStore
 
@@ -28,6 +28,7 @@ RECHECK_S = 30.0
 UNMOUNT_POLL_S = 1.0
 """A fallback: the end of a container normally arrives as an event."""
 PROGRESS_INTERVAL_S = 1.0
+FIRST_START_POLL_S = 1.0
 MEASURE_INTERVAL_S, MEASURE_SHARE = 60.0, 0.002
 """A copy is measured at most this often, and for at most this share of the time."""
 USAGE_TOLERANCE = 0.05
@@ -43,6 +44,8 @@ class WorkerContext(Struct):
     store: VolumeStore
     runner: ActionRunner
     publish: Callable[[VolumeId, CopyReport | None], None]
+    refresh: Callable[[VolumeId], None]
+    """Makes a volume's worker read its disk again."""
     is_mounted: Callable[[VolumeId], bool] = lambda _volume: True
     changed: ChangeSignal = field(default_factory=ChangeSignal)
     """Set after a copy has changed on disk."""
@@ -62,6 +65,8 @@ class CopyWorker:
         self._progress, self._progress_published_at = ("", 0, 0), 0.0
         self._usage: Usage | None = None
         self._needs_measuring = asyncio.Event()
+        self._promotable: SyncSnapshot | None = None
+        self._have_writers_started = False
         self.copy: Copy | None = None
         self.report: CopyReport | None = None
 
@@ -79,7 +84,9 @@ class CopyWorker:
 
     async def run(self) -> Assignment:
         """Work until there is nothing to do or report, and return the assignment for which that was so."""
-        return await run_with_background(self._work(), self._measure(), self._expire_exports())
+        return await run_with_background(
+            self._work(), self._measure(), self._expire_exports(), self._watch_first_start()
+        )
 
     async def receive_upload(self, operation: str, chunks: AsyncIterable[bytes]) -> None:
         """Fill the incoming copy of a restore from an archive. If that fails, so does the operation."""
@@ -103,7 +110,9 @@ class CopyWorker:
                     changed.clear()
             async with self._writing:
                 counted = count_bytes(chunks, partial(self._record_progress, operation))
-                await self._context.store.import_tar(self._id, operation, counted)
+                store, volume = self._context.store, self._assignment.volume
+                guards = [store.watch_space(volume.volume_class)] if volume else []
+                await run_with_background(store.import_tar(self._id, operation, counted), *guards)
 
         try:
             await run_with_background(extract(), abort_when_cancelled())
@@ -123,7 +132,12 @@ class CopyWorker:
                 # The disk is read after the state, or a volume that was just provisioned would seem to be missing.
                 assignment, is_mounted = self._assignment, self._is_mounted
                 self._set_copy(await self._context.store.find_copy(self._id))
-                facts = CopyFacts(assignment, self.copy, is_mounted)
+                group = [member.id for member in assignment.group]
+                is_replica = self.copy is not None and self.copy.role is CopyRole.REPLICA
+                self._promotable = (
+                    await self._context.store.find_common_snapshot(self._id, group) if is_replica else None
+                )
+                facts = self._build_facts(assignment, is_mounted)
                 if woken.is_set():
                     continue
                 self._publish(self._planner.report(facts, _now()))
@@ -143,7 +157,7 @@ class CopyWorker:
             while not running.done():
                 await woken.wait()
                 woken.clear()
-                facts = CopyFacts(self._assignment, self.copy, self._is_mounted)
+                facts = self._build_facts(self._assignment, self._is_mounted)
                 planned = self._planner.plan(facts)
                 # A transfer from a primary that is only suspected may succeed, and a large one is costly to repeat.
                 may_finish = action.kind is ActionKind.REPLICATE and planned is None and self._is_replica(action)
@@ -152,6 +166,9 @@ class CopyWorker:
                     return
                 if not running.done() and self._assignment.volume == assignment.volume:  # else the disk must be read
                     self._publish(self._planner.report(facts, _now()))
+
+    def _build_facts(self, assignment: Assignment, is_mounted: bool) -> CopyFacts:
+        return CopyFacts(assignment, self.copy, is_mounted, self._promotable, self._have_writers_started)
 
     def _is_replica(self, action: Action) -> bool:
         assignment, volume = self._assignment, self._assignment.volume
@@ -173,12 +190,33 @@ class CopyWorker:
                 cause = str(error) if is_expected else repr(error)
                 log.warning("volume_action_failed", volume=name, action=kind, error=cause, exc_info=not is_expected)
                 context.counters["actions_failed"] += 1
-                self._planner.record_failure(action, self._assignment, cause, _now())
+                is_permanent = isinstance(error, PermanentError)
+                self._planner.record_failure(action, self._assignment, cause, _now(), is_permanent=is_permanent)
                 return
+            finally:
+                self._refresh_group(assignment)
         self._planner.record_success(action, started_at)
         context.counters["snapshots_replicated" if action.kind is ActionKind.REPLICATE else "actions"] += 1
         if action.kind is not ActionKind.REPLICATE:
             log.info("volume_action_done", volume=name, action=kind, took_s=round(_now() - started_at, 3))
+
+    def _refresh_group(self, assignment: Assignment) -> None:
+        """Wake the workers of the volumes whose copies, or whose common snapshot, an action may have changed."""
+        refs = assignment.operation.volumes if assignment.operation else ()
+        for id_ in {*(member.id for member in assignment.group), *(ref.id for ref in refs)} - {self._id}:
+            self._context.refresh(id_)
+
+    async def _watch_first_start(self) -> None:
+        with subscribe_to_signals(self._woken) as woken:
+            while not self._have_writers_started:
+                woken.clear()
+                volume = self._assignment.volume
+                if volume and volume.node == self._assignment.node and self._assignment.is_initializing:
+                    await asyncio.sleep(FIRST_START_POLL_S)
+                    self._have_writers_started = await self._context.runner.writers.have_started(self._id)
+                else:
+                    await woken.wait()
+        self.refresh()
 
     def _set_copy(self, copy: Copy | None) -> None:
         before, self.copy = self.copy, copy

@@ -25,7 +25,9 @@ class LocalCopies:
 
     def __init__(self, consensus: Consensus, membership: Memberlist, store: VolumeStore, runner: ActionRunner) -> None:
         self._consensus, self._membership = consensus, membership
-        self.context = WorkerContext(store, runner, lambda id_, new: membership.publish(VOLUME_KEY_PREFIX + id_, new))
+        self.context = WorkerContext(
+            store, runner, lambda id_, new: membership.publish(VOLUME_KEY_PREFIX + id_, new), self.refresh
+        )
         self.workers: dict[VolumeId, CopyWorker] = {}
         self.is_current = asyncio.Event()
         """Set once this node has caught up with the leader. Until then its state may be of any age."""
@@ -80,6 +82,11 @@ class LocalCopies:
             elif id_ not in self._idle:
                 self.workers[id_] = CopyWorker(id_, assignment, self.context)
                 self._group.create_task(self._run_worker(id_))
+
+    def refresh(self, volume: VolumeId) -> None:
+        """Make a volume's worker read the disk again, after something else has changed its copy."""
+        if worker := self.workers.get(volume):
+            worker.refresh()
 
     def problems(self) -> list[str]:
         """Return the problems of this node's copies."""

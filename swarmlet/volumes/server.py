@@ -7,6 +7,7 @@ assignment sends that volume to the caller. The other methods are for voters, wh
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
+from functools import partial
 
 from swarmlet._util.channel import Channel
 from swarmlet._util.waiting import wait_for_event
@@ -14,6 +15,7 @@ from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.model.frozen import decode
 from swarmlet.model.ids import NodeId
+from swarmlet.model.volume_claims import find_initializing_volumes
 from swarmlet.model.volumes import RestoreSourceKind
 from swarmlet.volumes import calls
 from swarmlet.volumes.calls import VolumeRequest
@@ -52,7 +54,8 @@ class VolumeServer:
     async def _accept_fetch(self, caller: NodeId, body: bytes, channel: Channel) -> VolumeRequest:
         request = await self._read_request(body)
         state, node = self._consensus.replica.state, self._consensus.node_id
-        if not may_fetch_data(state, node, caller, request.ref, is_final=request.is_final):
+        refs = (request.ref, *request.group)
+        if not all(may_fetch_data(state, node, caller, ref, is_final=request.is_final) for ref in refs):
             raise _refusal(request, caller)
         await channel.accept()
         return request
@@ -63,10 +66,20 @@ class VolumeServer:
 
     async def _send_replica(self, caller: NodeId, body: bytes, channel: Channel) -> None:
         request = await self._accept_fetch(caller, body, channel)
-        stored = self._consensus.replica.state.volumes.get(request.ref.name)
-        # Every request gets a new snapshot, because the caller takes the time of its request as the snapshot's age.
-        await self._store.take_sync_snapshot(request.ref, {caller, *(stored.value.replica_nodes if stored else ())})
-        await self._store.send_replica(request.ref, channel, caller)
+        # Every round gets new snapshots, because the caller takes the time of its request as their age.
+        name = request.name or await self._take_sync_snapshots(caller, request)
+        await self._store.send_replica(request.ref, channel, caller, name)
+
+    async def _take_sync_snapshots(self, caller: NodeId, request: VolumeRequest) -> str:
+        state, refs = self._consensus.replica.state, (request.ref, *request.group)
+        volumes = {ref: state.volumes[ref.name].value for ref in refs if ref.name in state.volumes}
+        # A move may copy a database that is still initializing, since it ends with a copy of the stopped one.
+        is_move = any((found := state.operation_of(volume)) and found.target == caller for volume in volumes.values())
+        if not is_move and find_initializing_volumes(state) & {ref.id for ref in refs}:
+            raise TransferFailed(f"the services of volume {request.ref.name} have not finished their first start")
+        group = {ref: {caller, *volume.replica_nodes} for ref, volume in volumes.items()}
+        freeze = partial(self._copies.context.runner.writers.freeze, [ref.id for ref in refs])
+        return await self._store.take_sync_snapshots(group, caller, freeze)
 
     async def _send_snapshot(self, caller: NodeId, body: bytes) -> AsyncGenerator[bytes, None]:
         request = await self._read_request(body)
@@ -88,8 +101,7 @@ class VolumeServer:
         try:
             await self._store.delete_snapshot(request.ref.id, request.name)
         finally:
-            if worker := self._copies.workers.get(request.ref.id):
-                worker.refresh()
+            self._copies.refresh(request.ref.id)
         return b""
 
     async def _receive_upload(self, _caller: NodeId, body: bytes, channel: Channel) -> None:

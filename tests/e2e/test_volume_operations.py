@@ -212,8 +212,7 @@ async def test_a_volume_is_imported_moved_snapshotted_restored_exported_and_dele
 
         # The snapshot has stayed on the first node.
         assert await trio.export(0, "monday") == monday
-        source = RestoreSource(kind=RestoreSourceKind.SNAPSHOT, name="monday")
-        await trio.run(requests.build_restore(trio.situation, NAME, source), primary=1)
+        await trio.run(requests.build_snapshot_restore(trio.situation, NAME, "monday"), primary=1)
         assert (trio.data(1) / "rows").read_bytes() == monday
         assert await trio.export(1, "before-epoch-3") == b"tuesday"
         await calls.delete_snapshot(trio.node(1), trio.volume.ref, "before-epoch-3")

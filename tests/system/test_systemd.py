@@ -189,8 +189,8 @@ async def main(step, directory, target_class):
         if IS_ROOT:
             replica = SECOND.model_copy(update={"id": "v2"})
             for _ in range(2):
-                await store.take_sync_snapshot(SECOND, ["self"])
-                send = lambda channel: store.send_replica(SECOND, channel, "self")
+                name = await store.take_sync_snapshots({SECOND: ["self"]}, "self")
+                send = lambda channel: store.send_replica(SECOND, channel, "self", name)
                 await connect(send, lambda channel: store.receive_replica(replica, channel))
     else:
         await store.delete(ID)

@@ -18,7 +18,8 @@ from swarmlet.model.backups import REPOSITORIES_DIR
 from swarmlet.model.ids import NodeId
 from swarmlet.model.volumes import VolumeOperation, VolumeRef
 from swarmlet.volumes.backup.calls import GRANT_RPC, REPOSITORY_RPC, RESULT_RPC
-from swarmlet.volumes.backup.core.records import describe_problems, records_of
+from swarmlet.volumes.backup.core.problems import describe_problems
+from swarmlet.volumes.backup.core.records import records_of, repositories_of
 from swarmlet.volumes.storage.rsync import Progress
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ class BackupsComponent(AgentComponent):
         audit: AuditLog,
     ) -> None:
         self._cluster, self._store, self._tasks, self._audit = cluster, volumes.store, tasks, audit
-        self._images, self._is_active = images, False
+        self._images, self._refresh, self._is_active = images, volumes.copies.refresh, False
         cluster.network.on_call(GRANT_RPC, self._grant)
         cluster.network.on_call(RESULT_RPC, self._record_result)
         cluster.network.on_call(REPOSITORY_RPC, self._serve_repository)
@@ -74,7 +75,8 @@ class BackupsComponent(AgentComponent):
 
     def _is_used(self) -> bool:
         state = self._cluster.state
-        return bool(records_of(state)) or any(stored.value.options.backup for stored in state.volumes.values())
+        is_recorded = bool(records_of(state) or repositories_of(state))
+        return is_recorded or any(stored.value.options.backup for stored in state.volumes.values())
 
     async def _grant(self, caller: NodeId, body: bytes) -> bytes:
         return await self._controller.grant(caller, body)
@@ -112,7 +114,7 @@ class BackupsComponent(AgentComponent):
         containers = DatabaseCommands(
             cluster.node_id, lambda: cluster.state, self._tasks.loop, self._tasks.sessions, self._tasks.bundles
         )
-        return BackupWorker(cluster.consensus, cluster.network, self._store, containers)
+        return BackupWorker(cluster.consensus, cluster.network, self._store, containers, self._refresh)
 
     @cached_property
     def _server(self) -> "RepositoryServer":

@@ -51,6 +51,7 @@ from swarmlet.node.tasks.redaction import redact_message
 from swarmlet.node.template_delivery import DecryptedTemplateCache
 from swarmlet.node.unenforced_policy import reject_isolated_service, unenforced_policy_problems
 from swarmlet.node.usage.loop import UsageLoop
+from swarmlet.node.volume_writers import VolumeWriters
 from swarmlet.workloads.controllers.addresses import subnet_exhaustion_warnings
 from swarmlet.workloads.controllers.scaling.autoscale import autoscale_scrape_targets
 from swarmlet.workloads.controllers.scaling.scale_to_zero import is_scale_from_zero_task
@@ -126,6 +127,9 @@ class TasksComponent(AgentComponent):
             redact=self._redact,
         )
         volumes.copies.context.is_mounted = self.loop.may_have_mounted
+        volumes.runner.writers = VolumeWriters(
+            self.loop, runtime, volumes.store.freezer, self._templates.decrypt_template
+        )
         self.sessions = NodeSessions(self.loop, runtime, data.path / "sessions")
         network.on_duplex(SESSION_RPC, self.sessions.serve)
         self.facts = NodeFactsPublisher(config, membership)

@@ -27,7 +27,7 @@ class VolumesComponent(AgentComponent):
         )
         self.calls = VolumeCalls(cluster.consensus, cluster.network)
         self.runner = ActionRunner(self.store, self.calls)
-        """Set its `restore_backup` to make restores from backups work."""
+        """Other components set its `writers` and `restore_backup`."""
         self.copies = LocalCopies(cluster.consensus, cluster.membership, self.store, self.runner)
         self.changed = self.copies.context.changed
         """Set after a copy has changed on disk, such as when it has become the primary and can be mounted."""
@@ -40,6 +40,10 @@ class VolumesComponent(AgentComponent):
     @override
     def critical_loops(self) -> list[Loop]:
         return [self.copies.run]  # its workers keep copies safe, and it cannot adopt them again
+
+    @override
+    def loops(self) -> list[Loop]:
+        return [self.store.freezer.thaw_leftovers]
 
     @override
     def problems(self) -> list[str]:

@@ -32,6 +32,7 @@ from swarmlet.api.transactions import commit_change, new_salt, preview_change
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.errors import SwarmletError
 from swarmlet.model.access import Principal
+from swarmlet.model.databases import identify_image
 from swarmlet.model.encrypted_fields import get_plaintext_fields
 from swarmlet.model.ids import RevisionHash, ServiceId, StackName
 from swarmlet.model.objects import SERVICES, Task
@@ -79,6 +80,7 @@ class Deployment:
         self._revisions: dict[ServiceId, RevisionHash] = {}
         """Each service's revision according to the transaction that was built last."""
         self._volume_warnings: list[str] = []
+        self.protection_warnings: list[str] = []
         self.bundles: BundleWrites
         """The relative paths according to the transaction that was built last."""
         self.saved_bundles: Mapping[str, SecretEnvelope] = {}
@@ -147,10 +149,20 @@ class Deployment:
             return Transaction((), ())
         self._revisions = stacks.revisions_after_deploy(state, self._stack, transaction)
         self._volume_warnings = volume_warnings(state, self._stack, transaction)
+        self.protection_warnings = self._find_protection_warnings(state, transaction)
         await self._warn_about_moved_tags()
         if state.volumes or any(service.template.mounts for service in spec.services.values()):
             self._before = replace(self._peer.take_snapshot(), state=state.copy())
         return secret_writes.merge_into(transaction.merge(self._build_restore_changes(state)))
+
+    def _find_protection_warnings(self, state: ClusterState, deploy: Transaction) -> list[str]:
+        services = self.parsed.services
+        if not any(spec.volume_options or identify_image(spec.template.image) for spec in services.values()):
+            return []
+        from swarmlet.volumes.backup.core.warnings import find_protection_warnings
+
+        after = replace(self._peer.take_snapshot().reconcile_input, state=state.after(deploy))
+        return find_protection_warnings(state, after, self._stack, services)
 
     async def _warn_about_moved_tags(self) -> None:
         """Warn where Docker Compose would have kept the old image, since a new version may convert its data."""
@@ -223,6 +235,7 @@ class Deployment:
         snapshot, stack = self._peer.take_snapshot(), self._stack
         warnings = [
             *self._volume_warnings,
+            *self.protection_warnings,
             *self.bundles.warnings,
             *self.images.warnings,
             *map(str, self.parsed.warnings),

@@ -6,7 +6,7 @@
 3. The saved services are deployed like any others, through admission. The same transaction marks the volumes for a
    restore, which the leader then starts. No task runs on the stack's volumes until all are restored.
 
-Repeating it after a failure is safe.
+Repeating it after a failure is safe. Under another name, an isolated copy is deployed instead (`backup.stack_copies`).
 """
 
 import asyncio
@@ -27,43 +27,53 @@ from swarmlet.api.requests import PEER, note_for_audit
 from swarmlet.api.resources.image_transfers import record_images
 from swarmlet.api.schema.volume_backups import StackRestoreReply, StackRestoreRequest
 from swarmlet.api.transactions import commit_change
-from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.recovery.backup_decryption import build_state_from_store, load_backup, load_vault_from_header
 from swarmlet.images.backup import FileRestorer, select_files
 from swarmlet.images.catalog.health import count_file_copies
 from swarmlet.images.catalog.queries import find_image, find_manifest, list_files, tags_of, walk_manifests
 from swarmlet.model.backups import Backup
-from swarmlet.model.ids import StackName
+from swarmlet.model.ids import StackName, is_test_copy
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, Secret, SecretValue
-from swarmlet.model.service.container import FileMount
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction
+from swarmlet.model.transaction import Transaction, merge_all
+from swarmlet.model.volumes import Volume
 from swarmlet.volumes.backup.core.access import STATE_PATH
 from swarmlet.volumes.backup.core.methods import BackupFailed
 from swarmlet.volumes.backup.core.records import find_state_nodes
-from swarmlet.volumes.backup.core.recovery import build_pending_restore, build_volume_import, find_stack_volumes
+from swarmlet.volumes.backup.core.recovery import (
+    build_backups_import,
+    build_pending_restore,
+    build_volume_import,
+    find_stack_volumes,
+    select_saved_records,
+)
 from swarmlet.volumes.backup.core.requests import require_repository
 from swarmlet.volumes.backup.dumps import Write
 from swarmlet.volumes.backup.keys import decrypt_access, find_repository_by_password
-from swarmlet.volumes.backup.repositories import fetch_images, fetch_state, find_state, open_repository
+from swarmlet.volumes.backup.repositories import (
+    add_unrecorded_backups,
+    fetch_images,
+    fetch_state,
+    find_state,
+    open_repository,
+    open_volume_repository,
+)
+from swarmlet.volumes.backup.stack_copies import CopyRequest, SourceCluster, StackCopier
 from swarmlet.workloads.compose import ParsedStack
 from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 from swarmlet.workloads.secrets.changes import SecretWrites
 from swarmlet.workloads.secrets.seeds import find_desired_seed
-from swarmlet.workloads.secrets.templates import decrypt_spec
+from swarmlet.workloads.secrets.templates import ensure_state_key
 
 
-class SavedCluster(NamedTuple):
-    """A cluster state from a repository, and the keys to its secrets."""
+class SavedStack(NamedTuple):
+    """A stack in a cluster state from a repository."""
 
-    state: ClusterState
-    vault: Vault
+    cluster: SourceCluster
     saved_at: float
-
-    def load_envelope(self, file: FileMount) -> SecretEnvelope:
-        """Return the value of a mounted secret or config."""
-        return self.vault.load_envelope(self.state, self.state.tables[SECRET_VALUES].objects[file.value].value)
+    volumes: list[tuple[Volume, list[Backup]]]
+    """Those that had data, each with its backups in that repository."""
 
 
 class _RestoringDeployment(Deployment):
@@ -84,58 +94,88 @@ async def restore_stack(request: web.Request, wanted: StackRestoreRequest) -> St
     """Restore the stack that the request's path names. Raises `Refused` or `BackupFailed`."""
     peer, stack = request.app[PEER], StackName(request.match_info["stack"])
     await catch_up_with_leader(peer)
-    saved, former_name = await _fetch_saved_cluster(request, stack, wanted)
-    specs = {
-        stored.value.spec.name: decrypt_spec(saved.state, saved.vault, id_, stored.value.spec)
-        for id_, stored in services_of_stack(saved.state, stack).items()
-    }
+    found = await _fetch_saved_stack(request, stack, wanted)
+    if wanted.name:
+        return await _restore_copy(request, found, stack, StackName(wanted.name))
+    saved, volumes, specs = found.cluster, found.volumes, found.cluster.decrypt_services(stack)
     files = {file.secret_id: file for spec in specs.values() for file in spec.template.files if not file.path}
-    volumes = [
-        (volume, [backup.model_copy(update={"repository": wanted.repository}) for backup in backups])
-        for volume, backups in find_stack_volumes(saved.state, stack, former_name)
-    ]
 
     def build_imports(state: ClusterState) -> Transaction:
         now, step = time.time(), Transaction((), (), reason=f"prepare the restore of stack {stack}")
         writes = SecretWrites(state, peer.vault, now)
         for id_, file in files.items():
             if file.is_external and id_ not in state.tables[SECRETS].objects:
-                writes.set(Secret(kind=file.kind, name=file.source, stacks=(stack,)), saved.load_envelope(file))
+                writes.set(Secret(kind=file.kind, name=file.source, stacks=(stack,)), saved.load_envelope(file.value))
         imports = (build_volume_import(state, volume, backups, now) for volume, backups in volumes)
         return writes.merge_into(reduce(Transaction.merge, imports, step))
 
     await commit_change(peer, build_imports, partial(note_for_audit, request))
-    envelopes = {id_: saved.load_envelope(file) for id_, file in files.items() if not file.is_external}
+    envelopes = {id_: saved.load_envelope(file.value) for id_, file in files.items() if not file.is_external}
     deployment = _RestoringDeployment(peer, principal_of(request), ParsedStack(stack, specs, (), ()), envelopes, ())
     bundles = _find_bundles(saved.state, stack).items()
     deployment.saved_bundles = {name: saved.vault.load_envelope(saved.state, value) for name, value in bundles}
     deployment.backups = {volume.name: backups[-1] for volume, backups in volumes if backups}
     deployment.images.refuses_missing = False
     reply = await deployment.apply(partial(note_for_audit, request))
-    missing = [volume.name for volume, _ in volumes if volume.node and volume.name not in deployment.backups]
-    warnings = [
-        f"volume {name} has no backup in this repository: see 'swarmlet volume inspect {name}'" for name in missing
-    ]
     return StackRestoreReply(
         revision=reply.revision,
-        saved_at=saved.saved_at,
+        saved_at=found.saved_at,
         volumes={name: backup.id for name, backup in deployment.backups.items()},
         revisions=reply.revisions,
-        warnings=[*warnings, *deployment.images.warnings],
+        warnings=[*_warn_about_missing_backups(found), *deployment.images.warnings],
     )
 
 
-async def _fetch_saved_cluster(
-    request: web.Request, stack: StackName, wanted: StackRestoreRequest
-) -> tuple[SavedCluster, str]:
-    """Restore a stack's images from the newest saved state with it. Return that, and the repository's name in it."""
-    peer = request.app[PEER]
+async def _restore_copy(
+    request: web.Request, saved: SavedStack, stack: StackName, name: StackName
+) -> StackRestoreReply:
+    peer, on_submit = request.app[PEER], partial(note_for_audit, request)
+    if name == stack or is_test_copy(name):
+        raise web.HTTPBadRequest(text=f"a copy cannot be named {name}: choose another name")
+
+    def build_imports(state: ClusterState) -> Transaction:
+        imports = (
+            build_backups_import(state, volume, backups, time.time()) for volume, backups in saved.volumes if backups
+        )
+        return merge_all(imports, f"prepare the restore of stack {stack} as {name}")
+
+    await commit_change(peer, build_imports, on_submit)
+    key = await ensure_state_key(peer.consensus, peer.vault)
+    copy = CopyRequest(stack, name, {volume.name: backups[-1] for volume, backups in saved.volumes if backups})
+
+    def build(_state: ClusterState) -> Transaction:
+        copier = StackCopier(peer.take_snapshot().reconcile_input, peer.vault, key, peer.admission_context())
+        return copier.build_copy(saved.cluster, copy)
+
+    revision, _ = await commit_change(peer, build, on_submit)
+    state = peer.consensus.replica.state
+    restores = [stored.value for stored in state.volume_operations.values() if stored.created == revision]
+    return StackRestoreReply(
+        revision=revision,
+        saved_at=saved.saved_at,
+        operations=[operation.id for operation in restores],
+        volumes={k: v for found in restores if found.restore_from for k, v in found.restore_from.names.items()},
+        revisions={id_: stored.value.revision for id_, stored in services_of_stack(state, name).items()},
+        warnings=_warn_about_missing_backups(saved),
+    )
+
+
+def _warn_about_missing_backups(saved: SavedStack) -> list[str]:
+    missing = (volume.name for volume, backups in saved.volumes if volume.node and not backups)
+    return [f"volume {name} has no backup in this repository: see 'swarmlet volume inspect {name}'" for name in missing]
+
+
+async def _fetch_saved_stack(request: web.Request, stack: StackName, wanted: StackRestoreRequest) -> SavedStack:
+    """Load the newest saved state that has a stack, and restore the stack's images from it."""
+    peer, network = request.app[PEER], request.app[NETWORK]
     situation = peer.take_snapshot().reconcile_input
     repository = require_repository(situation.state, wanted.repository).value
     access = decrypt_access(situation.state, peer.vault, repository)
-    open_on = partial(open_repository, request.app[NETWORK], repository.name, access, STATE_PATH)
+    open_on = partial(open_repository, network, repository.name, access, STATE_PATH)
     found, failure = [], BackupFailed(f"no available node has backups of repository {repository.name}")
-    for node in find_state_nodes(situation, repository):
+    # A disk from another cluster holds backups that this one does not know yet.
+    nodes = find_state_nodes(situation, repository) or [node.id for node in peer.take_snapshot().nodes_up()]
+    for node in nodes:
         try:
             async with open_on(node) as restic:
                 found.append((await find_state(restic, stack, wanted.state), node))
@@ -145,9 +185,18 @@ async def _fetch_saved_cluster(
         raise failure
     snapshot, node = max(found, key=lambda candidate: candidate[0].created_at)
     async with open_on(node) as restic, fetch_state(restic, snapshot) as file:
-        saved = await asyncio.to_thread(_load, file)
+        saved, saved_at = await asyncio.to_thread(_load, file)
         await _restore_images(request, saved.state, stack, partial(fetch_images, restic, snapshot))
-    return saved, find_repository_by_password(saved.state, saved.vault, access, repository.name).name
+    former_name = find_repository_by_password(saved.state, saved.vault, access, repository.name).name
+    records = select_saved_records(saved.state, stack, former_name, repository.name, situation.state.nodes)
+    if not wanted.state:
+        records = await add_unrecorded_backups(
+            records,
+            repository.name,
+            [holder for _, holder in found],
+            lambda record, holder: open_volume_repository(network, access, record, repository.name, holder),
+        )
+    return SavedStack(saved, saved_at, list(find_stack_volumes(saved.state, stack, records)))
 
 
 async def _restore_images(
@@ -179,6 +228,6 @@ def _find_bundles(state: ClusterState, stack: StackName) -> dict[str, SecretValu
     return bundles | {name: value for name in seeds if (value := find_desired_seed(state, name))}
 
 
-def _load(file: Path) -> SavedCluster:
+def _load(file: Path) -> tuple[SourceCluster, float]:
     head, store = load_backup(file)
-    return SavedCluster(build_state_from_store(store), load_vault_from_header(head) or Vault(), head.taken_at)
+    return SourceCluster(build_state_from_store(store), load_vault_from_header(head) or Vault()), head.taken_at

@@ -72,7 +72,7 @@ async def deploy_stack(request: web.Request) -> web.Response:
     deployment = await _load_deployment(request)
     if is_dry_run(request):
         transaction = await deployment.preview()
-        warnings = [*deployment.bundles.warnings, *deployment.images.warnings]
+        warnings = [*deployment.protection_warnings, *deployment.bundles.warnings, *deployment.images.warnings]
         await respond_with_plan(request, transaction, deployment.parsed, warnings, deployment.bundles.sent)
     reply = await deployment.apply(partial(note_for_audit, request))
     return json_response(reply, reply.revision)

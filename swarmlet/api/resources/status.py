@@ -12,6 +12,7 @@ from swarmlet.api.schema.cluster import NodeLinkView, RaftRole, StatusView
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.service_views import service_views
 from swarmlet.api.volume_views import volume_problems
+from swarmlet.model.ids import is_test_copy
 from swarmlet.model.observed import Liveness
 from swarmlet.model.service.placement import normalize_architecture
 from swarmlet.network.links.roster import describe_peer_transport
@@ -33,7 +34,11 @@ async def healthz(request: web.Request) -> web.Response:
 async def status(snapshot: ClusterSnapshot, request: web.Request) -> StatusView:
     """Return a summary of the cluster and its problems, as seen by this node."""
     peer, principal = request.app[PEER], principal_of(request)
-    revision, services = snapshot.state.revision, await service_views(snapshot, principal.can_read)
+
+    def is_counted(stack: str) -> bool:
+        return principal.can_read(stack) and not is_test_copy(stack)
+
+    revision, services = snapshot.state.revision, await service_views(snapshot, is_counted)
     nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
     others = [view for view in node_views(snapshot) if view.id != peer.node_id]
     node_problems = [f"{view.name}: {problem}" for view in others for problem in view.problems]
@@ -46,7 +51,7 @@ async def status(snapshot: ClusterSnapshot, request: web.Request) -> StatusView:
         if view.problem and (view.state is not ServiceState.HEALTHY or view.mode.endswith("-job"))
     ]
     service_problems = [f"{view.id}: {view.problem}" for view in with_problems]
-    for stack in filter(principal.can_read, sorted(snapshot.state.stacks)):
+    for stack in filter(is_counted, sorted(snapshot.state.stacks)):
         service_problems += expiring_exception_warnings(snapshot.state, stack, snapshot.now)
     service_problems += volume_problems(snapshot, principal)
     machines = (node.facts.architecture for node in nodes if node.facts)

@@ -60,7 +60,7 @@ async def start_import(request: web.Request) -> web.Response:
             raise web.HTTPForbidden(text=f"{principal.name} lacks the permission 'exec' in the stack of that volume")
         if not wanted.replace:
             raise web.HTTPConflict(text=f"volume {wanted.name} exists: pass --replace to replace its content")
-        return builders.build_restore(situation, wanted.name, UPLOAD, node=resolve_node(situation, wanted.node))
+        return builders.build_restore(situation, [stored.value], UPLOAD, node=resolve_node(situation, wanted.node))
 
     return await start_operation(request, build)
 

@@ -47,7 +47,6 @@ from swarmlet.model.volumes import (
     OperationKind,
     OperationStep,
     RestoreSource,
-    RestoreSourceKind,
     Volume,
     VolumeOperation,
     VolumeOptions,
@@ -145,13 +144,14 @@ async def promote_volume(request: web.Request) -> web.Response:
 @routes.post("/v1/volumes/{volume}/restore", body=schema.VolumeRestoreRequest, returns=VolumeOperationView)
 @requires_permission(Permission.DEPLOY, PermissionScope.STACK)
 async def restore_volume(request: web.Request) -> web.Response:
-    """Replace a volume's content with a snapshot. The replaced content becomes another snapshot."""
+    """Restore a snapshot of a volume and of its placement group. The replaced content becomes another snapshot."""
     wanted = await parse_body(request, schema.VolumeRestoreRequest)
     volume, _ = await locate_snapshot(request, wanted.snapshot)
-    source = RestoreSource(kind=RestoreSourceKind.SNAPSHOT, name=wanted.snapshot)
 
     def build(situation: ReconcileInput) -> NewOperation:
-        return builders.build_restore(situation, volume.name, source, node=resolve_node(situation, wanted.node))
+        return builders.build_snapshot_restore(
+            situation, volume.name, wanted.snapshot, resolve_node(situation, wanted.node)
+        )
 
     return await start_operation(request, build)
 
@@ -159,24 +159,32 @@ async def restore_volume(request: web.Request) -> web.Response:
 @routes.post("/v1/volumes/{volume}/snapshots", body=schema.VolumeSnapshotRequest, returns=VolumeOperationView)
 @requires_permission(Permission.DEPLOY, PermissionScope.STACK)
 async def take_snapshot(request: web.Request) -> web.Response:
-    """Take a snapshot of a volume. The tasks of a local volume stop briefly."""
+    """Take a snapshot of a volume and its placement group, at one instant. Their writers are frozen briefly."""
     wanted = await parse_body(request, schema.VolumeSnapshotRequest)
     name, snapshot = request.match_info["volume"], wanted.name or time.strftime("%Y%m%d-%H%M%S", time.gmtime())
-    return await start_operation(request, lambda situation: builders.build_snapshot(situation, [name], snapshot))
+
+    def build(situation: ReconcileInput) -> NewOperation:
+        group = builders.find_group_volumes(situation.state, builders.require_volume(situation.state, name))
+        return builders.build_snapshot(situation, [member.name for member in group], snapshot)
+
+    return await start_operation(request, build)
 
 
 @routes.delete("/v1/volumes/{volume}/snapshots/{snapshot}")
 @requires_permission(Permission.DEPLOY, PermissionScope.STACK)
 async def remove_snapshot(request: web.Request) -> web.Response:
-    """Delete a snapshot."""
+    """Delete a snapshot, with those that the rest of the placement group took at the same instant."""
     peer, name = request.app[PEER], request.match_info["snapshot"]
     volume, node = await locate_snapshot(request, name)
-    operation = peer.consensus.replica.state.operation_of(volume)
-    if operation and name in (operation.snapshot, operation.restore_from and operation.restore_from.name):
+    situation = peer.take_snapshot().reconcile_input
+    operation, names = situation.state.operation_of(volume), builders.find_snapshot_set(situation, volume, name, node)
+    restored = operation.restore_from.names.get(volume.name) if operation and operation.restore_from else None
+    if operation and name in (operation.snapshot, restored):
         raise web.HTTPConflict(text=f"a {operation.kind} is using it: see 'swarmlet volume inspect {volume.name}'")
     if is_dry_run(request):
-        return dry_run_response(request, f"delete the snapshot {name} of volume {volume.name}")
-    await peer.volumes.delete_snapshot(node, volume.ref, name)
+        return dry_run_response(request, f"delete the snapshot {name} of volume {', '.join(names)}")
+    for ref, snapshot in [(situation.state.volumes[member].value.ref, names[member]) for member in reversed(names)]:
+        await peer.volumes.delete_snapshot(node, ref, snapshot)
     return json_response(WriteReply(revision=peer.consensus.store.revision), peer.consensus.store.revision)
 
 
@@ -269,20 +277,27 @@ async def locate_snapshot(request: web.Request, name: str) -> tuple[Volume, Node
     peer = request.app[PEER]
     await catch_up_with_leader(peer)
     volume = volume_from_path(request, peer.consensus.replica.state)
-    deadline = time.monotonic() + (REPORT_DELAY_S if _was_just_taken(peer, volume, name) else 0)
+    set_size = _count_just_taken(peer, volume, name)
+    deadline = time.monotonic() + (REPORT_DELAY_S if set_size else 0)
     with subscribe_to_signals(peer.membership.changed) as changed:
         while time.monotonic() < deadline:
             changed.clear()
             with suppress(Refused):
-                return volume, builders.find_snapshot_node(peer.take_snapshot().reconcile_input, volume, name)
+                situation = peer.take_snapshot().reconcile_input
+                node = builders.find_snapshot_node(situation, volume, name)
+                if len(builders.find_snapshot_set(situation, volume, name, node)) >= set_size:
+                    return volume, node
             await wait_for_event(changed, deadline - time.monotonic())
     return volume, builders.find_snapshot_node(peer.take_snapshot().reconcile_input, volume, name)
 
 
-def _was_just_taken(peer: AgentContext, volume: Volume, name: str) -> bool:
+def _count_just_taken(peer: AgentContext, volume: Volume, name: str) -> int:
+    """Return how many volumes a recent operation has given that snapshot, or 0 if there was none."""
     operations = (stored.value for stored in peer.consensus.replica.state.volume_operations.values())
     done = (operation for operation in operations if operation.step is OperationStep.DONE)
-    return any(operation.snapshot == name and volume.ref in operation.volumes for operation in done)
+    return max(
+        (len(found.volumes) for found in done if found.snapshot == name and volume.ref in found.volumes), default=0
+    )
 
 
 def _authorize_operation(principal: Principal, state: ClusterState, operation: VolumeOperation) -> None:

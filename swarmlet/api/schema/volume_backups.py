@@ -4,6 +4,7 @@ from pydantic import Field
 
 from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.model.backups import RepositoryAccess
+from swarmlet.model.ids import NAME_PATTERN
 
 DEFAULT_REPOSITORY, LATEST = "default", "latest"
 
@@ -21,6 +22,12 @@ class BackupView(ApiModel):
     repository: str
     node: str
     """The name of the node that stores it. Empty for S3 and SFTP."""
+    set_id: str
+    """The same for the backups of a placement group that were taken together."""
+    pause_s: float
+    """For how long the services were frozen."""
+    warning: str
+    """Why it may not have the services' data."""
 
 
 class RestoreTestView(ApiModel):
@@ -29,8 +36,8 @@ class RestoreTestView(ApiModel):
     backup: str
     finished_at: float
     error: str
-    is_read_only: bool
-    """The node lacked the space for a restore, so the backup was only read and its checksums verified."""
+    has_started_services: bool
+    """Otherwise the data was only restored and compared with its manifest."""
 
 
 class VolumeBackupsView(ApiModel):
@@ -41,8 +48,14 @@ class VolumeBackupsView(ApiModel):
     schedule: str
     """Empty if the volume is backed up only on demand."""
     state: str
-    """`ok`, `none`, `requested`, `running`, `restoring`, `failed`, `overdue` or `removed`."""
+    """`ok`, `partial`, `none`, `requested`, `running`, `testing`, `restoring`, `failed`, `overdue` or `removed`."""
     problem: str
+    group: list[str]
+    """The volumes that are backed up and restored together with this one, including itself."""
+    uncovered: list[str]
+    """The host paths and shares that its services also write to, which makes a backup `partial`."""
+    dump_error: str
+    """Why the files were backed up in place of a dump."""
     backups: list[BackupView]
     """Oldest first."""
     latest: str
@@ -70,11 +83,27 @@ class BackupRunRequest(RequestModel):
 
 
 class BackupRestoreRequest(RequestModel):
-    """A request to replace a volume's content with a backup."""
+    """A request to replace the content of a volume and its group with a backup."""
 
     backup: str = Field(default=LATEST, max_length=64)
     node: str = Field(default="", max_length=256)
     """The node for the restored volume. Empty keeps the volume's node, or chooses one if that is lost."""
+    name: str = Field(default="", max_length=200)
+    """Create a new volume of this name from this backup alone, and leave the original as it is."""
+
+
+class BackupTestRequest(RequestModel):
+    """A request to restore an existing backup as a test."""
+
+    backup: str = Field(default=LATEST, max_length=64)
+
+
+class BackupDownloadRequest(RequestModel):
+    """A request for the content of a backup: its dump, one file, or a directory as a tar archive."""
+
+    backup: str = Field(default=LATEST, max_length=64)
+    path: str = Field(default="", max_length=4096, pattern=r"^[^\x00]*$")
+    """Relative to the volume's root. Empty is everything."""
 
 
 class BackupRestoreReply(ApiModel):
@@ -91,6 +120,8 @@ class StackRestoreRequest(RequestModel):
     repository: str = Field(default=DEFAULT_REPOSITORY, max_length=64)
     state: str = Field(default="", max_length=64)
     """The restic snapshot of the saved cluster state. Empty uses the newest one that has the stack."""
+    name: str = Field(default="", pattern=f"^$|{NAME_PATTERN}")
+    """Restore an isolated copy under this name, and leave the original as it is."""
 
 
 class StackRestoreReply(ApiModel):
@@ -101,6 +132,8 @@ class StackRestoreReply(ApiModel):
     """When the stack's definition was saved."""
     volumes: dict[str, str]
     """The backup that is being restored, by volume."""
+    operations: list[str] = Field(default_factory=list)
+    """For a copy: the volume operations that restore them."""
     revisions: dict[str, str]
     """The target revision of each service."""
     warnings: list[str]
@@ -118,6 +151,8 @@ class RepositoryView(ApiModel):
     name: str
     url: str
     is_password_exported: bool
+    is_read_only: bool
+    """Another cluster may use it, so this one only restores from it until it takes over."""
     state_saved_at: float
     """When the cluster state was last saved in it; 0 if never."""
     state_error: str

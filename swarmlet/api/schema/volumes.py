@@ -58,6 +58,8 @@ class VolumeSnapshotView(ApiModel):
     node: str
     created_at: float
     epoch: int
+    set_id: str = ""
+    """The same for the snapshots of a placement group that are from one instant, and are restored together."""
 
 
 class DataLossView(ApiModel):

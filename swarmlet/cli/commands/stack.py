@@ -15,7 +15,7 @@ from swarmlet.api.schema import ApiModel
 from swarmlet.api.schema.kubernetes import ExportView
 from swarmlet.api.schema.volume_backups import DEFAULT_REPOSITORY, StackRestoreRequest
 from swarmlet.api.schema.volumes import VolumeView
-from swarmlet.cli.arguments import declare_timeout, translate_validation_errors
+from swarmlet.cli.arguments import build_validated_request, declare_timeout, translate_validation_errors
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.compose_files import (
     FilesOption,
@@ -50,7 +50,13 @@ from swarmlet.cli.output import (
 )
 from swarmlet.cli.project_paths import ProjectPaths
 from swarmlet.cli.stopping import restart, start, stop
-from swarmlet.cli.volume_operations import MANAGED_CLASSES, confirm_data_loss, describe_removal, remove_volumes
+from swarmlet.cli.volume_operations import (
+    MANAGED_CLASSES,
+    confirm_data_loss,
+    describe_removal,
+    remove_volumes,
+    wait_for_operation,
+)
 from swarmlet.cli.waiting import DetachOption, poll_until_timeout, summarize_health, wait_converged, wait_removed
 from swarmlet.errors import ActionFailed
 from swarmlet.model.kubernetes import ExportOptions
@@ -326,6 +332,9 @@ def restore(
     stack: StackArgument,
     repository: Annotated[str, typer.Option(help="The backup repository to read.")] = DEFAULT_REPOSITORY,
     state: Annotated[str, typer.Option(metavar="ID", help="Use this saved state, not the newest.")] = "",
+    name: Annotated[
+        str, typer.Option("--as", metavar="NAME", show_default=False, help="Restore an isolated copy under this name.")
+    ] = "",
     detach: DetachOption = False,
     yes: YesOption = False,
 ) -> None:
@@ -333,17 +342,25 @@ def restore(
 
     The stack may come from another cluster. The present content of its volumes is kept as snapshots. Services with
     volumes are stopped until all volumes are restored.
+
+    With --as, the stack is left as it is. The copy has one replica of each service, and no outbound network, published
+    ports, routes, schedules or backups: use 'exec' and 'port-forward', or deploy your files over it.
     """
-    confirm_data_loss([], f"Replace the stack {stack} and the content of its volumes with their backups?", yes)
+    request = build_validated_request(StackRestoreRequest, repository=repository, state=state, name=name)
+    if not name:
+        confirm_data_loss([], f"Replace the stack {stack} and the content of its volumes with their backups?", yes)
     client, progress = connect(), ProgressPrinter()
-    reply = client.volume_backups.restore_stack(stack, StackRestoreRequest(repository=repository, state=state))
+    reply = client.volume_backups.restore_stack(stack, request)
+    stack = name or stack
     for warning in reply.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     restored = f"as of {format_time(reply.saved_at)}, with {format_count(len(reply.volumes), 'volume')}"
     if detach:
         print_result(reply, f"{stack}: being restored {restored}")
         return
-    for volume, backup in reply.volumes.items():
+    for operation in reply.operations:
+        wait_for_operation(client, client.latest.volumes.operation(operation), progress)
+    for volume, backup in () if name else reply.volumes.items():
         for view in poll_until_timeout(partial(client.latest.volume_backups.get, volume), None, progress):
             if view.state != "restoring":
                 break

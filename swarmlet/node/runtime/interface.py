@@ -13,6 +13,7 @@ Every implementation follows these rules, which the contract tests check:
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from enum import StrEnum
+from pathlib import Path
 from typing import Literal, NamedTuple, NewType, Protocol
 
 import structlog
@@ -406,6 +407,9 @@ class Runtime(Protocol):
 
         This does not call the engine, so it never delays a restart.
         """
+
+    async def find_freezer_cgroup(self, container_id: ContainerId) -> Path | None:
+        """Return the cgroup that freezes a running container, or None if it has none."""
 
     async def usage(self, *, with_io: bool = False) -> Mapping[TaskId, ContainerUsage]:
         """Return the CPU and memory usage of each running container, omitting unreadable ones. Cheap to call."""

@@ -16,6 +16,7 @@ import structlog
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmlet._util.stopwatch import Stopwatch
 from swarmlet.model.host_names import replica_host_name
 from swarmlet.model.ids import NodeId, ServiceId, TaskId
 from swarmlet.model.objects import Task
@@ -42,6 +43,9 @@ from swarmlet.node.tasks.redaction import redact_event
 from swarmlet.node.tasks.state import LocalTaskState
 
 REDACTED_TEXTS_MAX = 8
+
+FROZEN_SHARE_MAX = 0.1
+"""A failed probe does not count if the container was frozen for more of its time."""
 
 log = structlog.get_logger()
 
@@ -95,6 +99,8 @@ class TaskRunner:
 
     def __init__(self, task_id: TaskId, around: RunnerContext, absent: bool) -> None:
         self.task: Task | None = None
+        self.frozen_time = Stopwatch(around.clock)
+        """Runs while the task's container is frozen for a snapshot."""
         self._context = around
         self._machine = TaskStateMachine(task_id, around.settings, absent)
         self._faults = 0
@@ -237,8 +243,14 @@ class TaskRunner:
                 self._operation = group.create_task(self._perform(effect))
 
     async def _run_probe(self, request: events.RunProbe) -> None:
+        began, frozen_before_s = self._context.clock(), self.frozen_time.total_s
         try:
             result = await run_probe(request, self._context.runtime, self._context.settings.query_timeout_s)
+            # Not every overlap excuses a failure, or a service that is frozen every few seconds could hang unnoticed.
+            frozen_s, took_s = self.frozen_time.total_s - frozen_before_s, self._context.clock() - began
+            if result.verdict is ProbeVerdict.FAILED and frozen_s > FROZEN_SHARE_MAX * took_s:
+                message = "it was frozen for a snapshot"
+                result = events.ProbeFinished(request.run, ProbeVerdict.INCONCLUSIVE, message, request.readiness)
         except Exception as fault:
             log.exception("probe_internal_error", task=self._machine.task_id)
             result = events.ProbeFinished(

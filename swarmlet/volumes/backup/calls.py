@@ -1,6 +1,6 @@
 """The names and messages of the backup RPCs."""
 
-from swarmlet.model.backups import RepositoryAccess
+from swarmlet.model.backups import BackupPolicy, RepositoryAccess
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.spec import TaskTemplate
 
@@ -14,6 +14,7 @@ class Database(FrozenModel):
     """Decrypted, and with the contents of its secrets and configs."""
     target: str
     """Where it mounts the volume."""
+    policy: BackupPolicy
 
 
 class Grant(FrozenModel):

@@ -1,10 +1,11 @@
-"""The leader's side of backups: it runs the scheduler, serves the workers and saves the cluster state."""
+"""The leader's side of backups: it schedules them, serves the workers, deploys tests and saves the cluster state."""
 
 import asyncio
 import time
 from base64 import b64encode
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 import structlog
 
@@ -26,36 +27,39 @@ from swarmlet.model.backups import (
     NODES_URL,
     BackupRepository,
     RepositoryAccess,
+    VolumeBackups,
 )
 from swarmlet.model.frozen import decode, encode
-from swarmlet.model.ids import NodeId
+from swarmlet.model.ids import NodeId, is_test_copy
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import Volume
 from swarmlet.volumes.backup.calls import GRANT_RPC, Database, Grant
 from swarmlet.volumes.backup.core.access import (
     STATE_PATH,
-    derive_password,
     find_assigned_restore,
     find_assigned_run,
-    volume_path,
 )
-from swarmlet.volumes.backup.core.methods import BackupFailed, require_writer
-from swarmlet.volumes.backup.core.records import find_state_nodes, records_of, repositories_of
+from swarmlet.volumes.backup.core.methods import BackupFailed, policy_of, require_writer
+from swarmlet.volumes.backup.core.records import find_state_nodes, has_backups, records_of, repositories_of
 from swarmlet.volumes.backup.core.requests import require_repository
+from swarmlet.volumes.backup.core.restore_tests import build_test_result, select_next_test
+from swarmlet.volumes.backup.core.results import RunResult, build_result
 from swarmlet.volumes.backup.core.scheduler import (
     NEVER,
     RETRY_DELAY_S,
-    RunResult,
-    build_result,
     plan_backups,
     wanted_repositories,
 )
 from swarmlet.volumes.backup.keys import build_repository, decrypt_access, new_password
-from swarmlet.volumes.backup.repositories import open_repository, save_images, save_state
+from swarmlet.volumes.backup.repositories import derive_access, open_repository, save_images, save_state
+from swarmlet.volumes.backup.stack_copies import StackCopier
+from swarmlet.volumes.backup.upkeep import RepositoryUpkeep
+from swarmlet.volumes.controller import submit_each
 from swarmlet.volumes.core.requests import require_volume
+from swarmlet.workloads.admission import AdmissionContext
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.secrets.templates import decrypt_spec
+from swarmlet.workloads.secrets.templates import decrypt_spec, ensure_state_key
 
 PAUSE_S, FAILURE_PAUSE_S = 0.2, 5.0
 SLEEP_MAX_S = 60.0
@@ -81,12 +85,16 @@ class BackupController:
     ) -> None:
         self._cluster, self._consensus, self._membership = cluster, consensus, membership
         self._network, self._vault, self._audit, self._images = network, vault, audit, images
+        self._upkeep = RepositoryUpkeep(consensus, network, vault)
         self.failures: dict[str, str] = {}
 
     async def run(self) -> None:
         """Run until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._repeat("scheduling backups", self._schedule))
+            group.create_task(self._repeat("starting test restores", self._start_test))
+            group.create_task(self._repeat("checking backups", self._upkeep.check_backups))
+            group.create_task(self._repeat("deleting expired backups", self._upkeep.prune))
             await self._repeat("saving the cluster state", self._save_states)
 
     async def grant(self, caller: NodeId, body: bytes) -> bytes:
@@ -94,17 +102,16 @@ class BackupController:
         await self._consensus.read_barrier()
         state, name = self._state, body.decode(errors="replace")[:256]
         stored, identity = records_of(state).get(name), state.identities.get(caller)
-        work = None
-        if stored:
-            work = find_assigned_run(stored.value, caller) or find_assigned_restore(state, stored.value, caller)
+        run = find_assigned_run(stored.value, caller) if stored else None
+        work = (stored.value, run) if stored and run else find_assigned_restore(state, name, caller)
         principal = f"node:{identity.value.name if identity else caller}"
         self._audit.record(principal, GRANT_RPC, name, "read" if work else "denied")
-        if stored is None or work is None:
+        if work is None:
             raise BackupFailed("this node has no backup or restore of that volume")
-        access = decrypt_access(state, self._vault, require_repository(state, work.repository).value)
-        access = access.model_copy(update={"password": derive_password(access.password, volume_path(stored.value))})
-        database = self._decrypt_database(require_volume(state, name)) if work.method.is_dump else None
-        return encode(Grant(access=access, database=database))
+        record, part = work
+        access = decrypt_access(state, self._vault, require_repository(state, part.repository).value)
+        database = self._decrypt_database(require_volume(state, name), record) if part.method.is_dump else None
+        return encode(Grant(access=derive_access(access, record), database=database))
 
     async def record_result(self, caller: NodeId, body: bytes) -> bytes:
         """Commit the result of the caller's run. The caller repeats this until it sees the run end."""
@@ -120,9 +127,13 @@ class BackupController:
         voters = frozenset(self._consensus.raft.membership.voters)
         return ReconcileInput(self._state, self._membership.observed(), time.time(), voters=voters)
 
-    def _decrypt_database(self, volume: Volume) -> Database:
-        state, vault = self._state, self._vault
-        service, target = require_writer(state, volume)
+    def _decrypt_database(self, volume: Volume, record: VolumeBackups) -> Database:
+        state, vault, operation = self._state, self._vault, self._state.operation_of(volume)
+        policies = operation.restore_from.policies if operation and operation.restore_from else {}
+        policy = policies.get(volume.name) or policy_of(volume)
+        # A volume that is restored beside its original has no service of its own.
+        mounted = require_volume(state, record.name) if volume.stack == record.stack else volume
+        service, target = require_writer(state, mounted, policy)
         template, files = decrypt_spec(state, vault, service.id, service.spec).template, []
         for file in template.files:
             value, secret = (
@@ -133,9 +144,9 @@ class BackupController:
                 raise BackupFailed(f"the {file.kind} {file.source} was removed, or the stack's access was revoked")
             content = b64encode(vault.load_envelope(state, value.value).decrypt()).decode()
             files.append(file.model_copy(update={"content_base64": content}))
-        return Database(template=template.model_copy(update={"files": tuple(files)}), target=target)
+        return Database(template=template.model_copy(update={"files": tuple(files)}), target=target, policy=policy)
 
-    async def _repeat(self, activity: str, step: Callable[[], Awaitable[float]]) -> None:
+    async def _repeat(self, activity: str, step: Callable[[], Coroutine[Any, Any, float]]) -> None:
         """Run a step after every change while this node leads, and at the Unix time that it returns."""
         consensus, was_leader = self._consensus, False
         with subscribe_to_signals(consensus.role_changed, consensus.replica.changed) as changed:
@@ -146,7 +157,8 @@ class BackupController:
                     await asyncio.sleep(LEADERSHIP_SETTLE_S)
                     continue
                 try:
-                    wake_at = await step() if is_leader and not self._state.unreadable else NEVER
+                    if is_leader and not self._state.unreadable:
+                        wake_at = await run_with_background(step(), self._fail_when_deposed())
                     self.failures.pop(activity, None)
                 except Exception as error:  # a bug in backups must not stop the agent
                     if activity not in self.failures:
@@ -165,25 +177,40 @@ class BackupController:
             await self._consensus.submit(step)
             return 0.0
         plan = plan_backups(self._situation())
-        if plan.transaction:
-            await self._consensus.submit(plan.transaction)
-        return 0.0 if plan.transaction else plan.wake_at
+        if failures := await submit_each(self._consensus, plan.transactions, Counter()):
+            raise BackupFailed("; ".join(failures))
+        return 0.0 if plan.transactions else plan.wake_at
+
+    async def _start_test(self) -> float:
+        if select_next_test(self._situation()) is None:
+            return NEVER
+        key = await ensure_state_key(self._consensus, self._vault)
+        situation = self._situation()
+        if stored := select_next_test(situation):
+            copier = StackCopier(situation, self._vault, key, AdmissionContext(is_test_restore=True))
+            try:
+                await self._consensus.submit(copier.build_test(stored))
+            except SwarmletError as error:  # this conflicts if the copy was deployed after all
+                await self._consensus.submit(build_test_result(situation, stored, str(error)))
+        return 0.0
 
     async def _save_states(self) -> float:
         for stored in list(repositories_of(self._state).values()):
             repository = stored.value
-            if repository.is_state_outdated and time.time() >= repository.state_failed_at + RETRY_DELAY_S:
+            if repository.state_outdated_at and time.time() >= repository.state_failed_at + RETRY_DELAY_S:
+                began, fields = time.time(), dict[str, object]()
                 try:
-                    await run_with_background(self._save_state(repository), self._fail_when_deposed())
+                    await self._save_state(repository)
                 except SwarmletError as error:
-                    if not self._consensus.is_leader:
-                        break
-                    message = str(error)[:ERROR_CHARACTERS_MAX]
-                    step = stored.build_update(state_error=message, state_failed_at=time.time())
-                else:
-                    step = stored.build_update(is_state_outdated=False, state_error="", state_saved_at=time.time())
-                with suppress(SwarmletError):  # a conflict means that another backup has finished meanwhile
-                    await self._consensus.submit(step)
+                    fields = {"state_error": str(error)[:ERROR_CHARACTERS_MAX], "state_failed_at": time.time()}
+                if current := repositories_of(self._state).get(repository.name):
+                    outdated_at = 0.0 if current.revision == stored.revision else began  # by a backup meanwhile
+                    fields = fields or {
+                        "state_outdated_at": outdated_at,
+                        "state_error": "",
+                        "state_saved_at": time.time(),
+                    }
+                    await self._consensus.submit(current.build_update(**fields))
         return NEVER
 
     async def _fail_when_deposed(self) -> None:
@@ -201,7 +228,7 @@ class BackupController:
         access, view, stacks = (
             decrypt_access(state, self._vault, repository),
             consensus.store.view(),
-            sorted(state.stacks),
+            sorted(stack for stack in state.stacks if not is_test_copy(stack)),
         )
         head = BackupHeader(
             cluster=self._cluster,
@@ -214,6 +241,8 @@ class BackupController:
             data_keys=self._vault.export_data_keys(state),
         )
         if not (nodes := find_state_nodes(self._situation(), repository)):
+            if not has_backups(state, repository.name):
+                return  # the last one was removed
             raise BackupFailed("no node that stores its backups is available")
         files, failure = select_files(state), ""
         for node in nodes:

@@ -2,6 +2,8 @@
 
 They take credentials from the variables of the official images. A load runs in a temporary container without a network,
 whose server has just initialized an empty volume. The service itself therefore never sees a partly loaded database.
+
+A dump that swarmlet has chosen by itself first checks that it covers everything on the volume, and fails otherwise.
 """
 
 import secrets
@@ -9,10 +11,11 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from swarmlet.model.backups import BackupMethod, BackupPolicy
+from swarmlet.model.backups import BackupMethod, BackupRun
 from swarmlet.model.ids import ServiceId, VolumeId
 from swarmlet.volumes.backup.calls import Database
 from swarmlet.volumes.backup.core.methods import BackupFailed
+from swarmlet.volumes.database_scripts import FUNCTIONS, POSTGRES
 
 Write = Callable[[bytes], Awaitable[None]]
 Producer = Callable[[Write], Awaitable[None]]
@@ -41,14 +44,7 @@ STRICT_SHELL = """
 shell=$(command -v bash || echo sh) strict=-e
 if "$shell" -o pipefail -c : 2>/dev/null; then strict='-e -o pipefail'; fi
 "$shell" $strict -c "$1" && """
-FUNCTIONS = r"""
-fail() { echo "$*" >&2; exit 1; }
-setting() {
-  for name; do
-    eval "value=\${$name:-} file=\${${name}_FILE:-}"
-    if [ -n "$value" ]; then printf %s "$value"; return; elif [ -n "$file" ]; then cat "$file"; return; fi
-  done
-}
+CHECKS = r"""
 wait_until() {
   tries=0
   until "$@" >/dev/null 2>&1 </dev/null; do
@@ -59,30 +55,67 @@ wait_until() {
 }
 require_on_volume() {
   [ -n "$1" ] || fail "the server did not report its data directory"
-  mount=/
-  while read -r _ path _; do
-    case "$1/" in "$path"/*) [ ${#path} -le ${#mount} ] || mount=$path ;; esac
-  done </proc/mounts
+  find_mount "$1"
   [ "$mount" = "$SWARMLET_VOLUME" ] || fail "the database is in $1, not on the volume at $SWARMLET_VOLUME"
 }
+require_none() {
+  [ -z "$1" ] || fail "a dump would omit $(printf %s "$1" | sed -n 1p)"
+}
+require_no_other_files() {
+  others=$(find "$SWARMLET_VOLUME" -path "$1" -prune -o -name lost+found -prune -o ! -type d -print)
+  require_none "$others"
+  for entry in "$1"/* "$1"/.[!.]*; do
+    [ ! -e "$entry" ] || [ "${entry##*/}" = lost+found ] || is_covered "$entry" || require_none "$entry"
+  done
+}
 """
-POSTGRES = r"""
-PGUSER=$(setting POSTGRES_USER) PGPASSWORD=$(setting POSTGRES_PASSWORD)
-export PGUSER="${PGUSER:-postgres}" PGPASSWORD
-sql() { psql -X -q -t -A -w -v ON_ERROR_STOP=1 -d postgres "$@"; }
-"""
-POSTGRES_DUMP = r"""
+POSTGRES_FILES = "postgresql.conf postgresql.auto.conf pg_hba.conf pg_ident.conf"
+"""They precede the dump as comments, so that it remains a script for psql."""
+POSTGRES_DUMP = rf"""
+is_covered() {{
+  case " {POSTGRES_FILES} " in *" ${{1##*/}} "*) return 0 ;; esac
+  case ${{1##*/}} in
+    PG_VERSION | postmaster.* | base | global | pg_commit_ts | pg_dynshmem | pg_logical | pg_multixact | pg_notify) ;;
+    pg_replslot | pg_serial | pg_snapshots | pg_stat | pg_stat_tmp | pg_subtrans | pg_tblspc | pg_twophase) ;;
+    pg_wal | pg_xact) ;;
+    *) return 1 ;;
+  esac
+}}
 directory=$(sql -c 'SHOW data_directory')
 require_on_volume "$directory"
+[ ! -L "$directory/pg_wal" ] || fail "a dump cannot restore a database whose WAL is elsewhere"
+[ -z "$(ls "$directory/pg_tblspc")" ] || fail "a dump cannot restore tablespaces"
+if [ -n "$SWARMLET_IS_AUTOMATIC" ]; then
+  require_no_other_files "$directory"
+  omitted=$(sql -c "SELECT 'replication slot ' || slot_name FROM pg_replication_slots
+    UNION SELECT 'subscription ' || subname FROM pg_subscription
+    UNION SELECT 'prepared transaction ' || gid FROM pg_prepared_xacts
+    UNION SELECT 'database ' || datname FROM pg_database WHERE NOT datallowconn AND datname <> 'template0'")
+  require_none "$omitted"
+fi
+for name in {POSTGRES_FILES}; do
+  if [ -f "$directory/$name" ]; then
+    content=$(base64 <"$directory/$name")
+    echo "-- swarmlet-file $name $(printf %s "$content" | tr -d '\n')"
+  fi
+done
+echo '-- swarmlet-end'
 pg_dumpall -w --clean --if-exists --quote-all-identifiers
 """
 # While the image initializes the volume, its temporary server does not listen on TCP.
 # The dump drops and creates every role, which fails for the one that loads it.
 POSTGRES_LOAD = r"""
 wait_until pg_isready -h 127.0.0.1
+directory=$(sql -c 'SHOW data_directory' </dev/null)
+while read -r _ marker name content && [ "$marker" = swarmlet-file ]; do
+  printf %s "$content" | base64 -d >"$directory/${name##*/}.restored"
+done
 role=$(printf %s "$PGUSER" | sed 's/[].[*^$/\\]/\\&/g')
 LC_ALL=C sed -e '1,/^\\connect /{' -e "/^DROP ROLE IF EXISTS \"$role\";\$/d" -e "/^CREATE ROLE \"$role\";\$/d" -e '}' |
   sql >/dev/null
+for file in "$directory"/*.restored; do
+  [ ! -f "$file" ] || { cat "$file" >"${file%.restored}"; rm "$file"; }
+done
 """
 MYSQL = r"""
 MYSQL_PWD=$(setting MARIADB_ROOT_PASSWORD MYSQL_ROOT_PASSWORD)
@@ -92,7 +125,21 @@ sql() { "$client" --user=root --batch --skip-column-names "$@"; }
 """
 MYSQL_DUMP = r"""
 directory=$(sql -e 'SELECT @@datadir')
-require_on_volume "$directory"
+require_on_volume "${directory%/}"
+is_covered() {
+  case ${1##*/} in
+    mysql | performance_schema | sys | aria_log* | ib_* | ibdata* | ibtmp* | undo[0-9]* | multi-master.info) ;;
+    *_upgrade_info | ddl_recovery*.log | tc.log | *.pid | .my-healthcheck.cnf) ;;
+    *) [ -f "$1/db.opt" ] ;;
+  esac
+}
+if [ -n "$SWARMLET_IS_AUTOMATIC" ]; then
+  require_no_other_files "${directory%/}"
+  omitted=$(sql -e "SELECT CONCAT('the history or recent rows of ', table_name) FROM information_schema.tables
+    WHERE table_schema NOT IN ('mysql', 'sys', 'performance_schema', 'information_schema')
+    AND table_type NOT IN ('VIEW', 'SEQUENCE') AND (table_type <> 'BASE TABLE' OR engine <> 'InnoDB')")
+  require_none "$omitted"
+fi
 dump=$(command -v mariadb-dump || echo mysqldump)
 case $("$dump" --help) in *set-gtid-purged*) set -- --set-gtid-purged=OFF ;; *) set -- ;; esac
 "$dump" --user=root --all-databases --single-transaction --routines --events --hex-blob --max-allowed-packet=1G "$@"
@@ -114,65 +161,25 @@ check=$(sql -e 'SET GLOBAL max_allowed_packet = 1073741824; SELECT @@datadir')/.
   fi
 } | sql --max-allowed-packet=1G >/dev/null
 """
-REDIS = r"""
-password=$(setting REDISCLI_AUTH REDIS_PASSWORD)
-[ -z "$password" ] || export REDISCLI_AUTH="$password"
-cli=$(command -v redis-cli || echo valkey-cli)
-config() { "$cli" -e config get "$1" | sed -n 2p; }
-"""
-REDIS_DUMP = r"""
-directory=$(config dir)
-require_on_volume "$directory"
-"$cli" --rdb -
-"""
-# A running server cannot load a file, so it is told to write nothing more, and a second one takes over its directory.
-# That one verifies the dump, and converts it to an append-only file if the service has one.
-REDIS_LOAD = r"""
-wait_until "$cli" -e ping
-directory=$(config dir) file=$(config dbfilename) has_aof=$(config appendonly) databases=$(config databases)
-aof_directory=$(config appenddirname) aof_file=$(config appendfilename)
-require_on_volume "$directory"
-"$cli" -e config set save '' appendonly no >/dev/null
-cd "$directory"
-rm -rf "./${aof_directory:?}"
-cat >"$file"
-unset REDISCLI_AUTH
-"$(command -v redis-server || echo valkey-server)" --port 16379 --dbfilename "$file" --databases "$databases" \
-  --appenddirname "$aof_directory" --appendfilename "$aof_file" >&2 </dev/null &
-has_state() { case $("$cli" -p 16379 info persistence) in *$1*) ;; *) ! kill -0 $! ;; esac; }
-wait_until has_state '[!_]loading:0'
-if [ "$has_aof" = yes ]; then
-  "$cli" -e -p 16379 config set appendonly yes >/dev/null
-  wait_until has_state 'aof_rewrite_in_progress:0*aof_rewrite_scheduled:0*aof_last_bgrewrite_status:ok'
-fi
-"$cli" -p 16379 shutdown save
-wait $!
-chown -R "$(stat -c %u:%g .)" .
-"""
 SCRIPTS = {
     BackupMethod.POSTGRES: (POSTGRES + POSTGRES_DUMP, POSTGRES + POSTGRES_LOAD),
     BackupMethod.MYSQL: (MYSQL + MYSQL_DUMP, MYSQL + MYSQL_LOAD),
-    BackupMethod.REDIS: (REDIS + REDIS_DUMP, REDIS + REDIS_LOAD),
 }
 
 
-def build_load_command(method: BackupMethod, policy: BackupPolicy, database: Database) -> Command:
+def build_load_command(method: BackupMethod, database: Database) -> Command:
     """Return the command that loads a dump from its standard input. Raises `BackupFailed`."""
-    script = policy.load if method is BackupMethod.HOOK else FUNCTIONS + SCRIPTS[method][1]
+    script = database.policy.load if method is BackupMethod.HOOK else FUNCTIONS + CHECKS + SCRIPTS[method][1]
     if not script:
         raise BackupFailed("the backup was made by a hook: deploy the volume with 'backup.load' first")
-    return Command(("sh", "-c", STRICT_SHELL + "cat >/dev/null", "load", script), _environment(database))
+    return Command(("sh", "-c", STRICT_SHELL + "cat >/dev/null", "load", script), {"SWARMLET_VOLUME": database.target})
 
 
 async def dump(
-    run: Callable[[Command, Write], Awaitable[None]],
-    method: BackupMethod,
-    policy: BackupPolicy,
-    database: Database,
-    write: Write,
+    execute: Callable[[Command, Write], Awaitable[None]], run: BackupRun, database: Database, write: Write
 ) -> None:
     """Run a dump and write its output. Podman can drop the end of an output, so a marker must follow the dump."""
-    script = policy.dump if method is BackupMethod.HOOK else FUNCTIONS + SCRIPTS[method][0]
+    script = database.policy.dump if run.method is BackupMethod.HOOK else FUNCTIONS + CHECKS + SCRIPTS[run.method][0]
     marker, tail = secrets.token_hex(16), b""
 
     async def write_all_but_tail(chunk: bytes) -> None:
@@ -182,14 +189,7 @@ async def dump(
         await write(pending[: -len(marker)])
 
     argv = ("sh", "-c", f"{STRICT_SHELL}printf {marker}", "dump", script)
-    await run(Command(argv, _environment(database)), write_all_but_tail)
+    environment = {"SWARMLET_VOLUME": database.target, "SWARMLET_IS_AUTOMATIC": "1" if run.is_automatic else ""}
+    await execute(Command(argv, environment), write_all_but_tail)
     if tail != marker.encode():
         raise BackupFailed("the end of the dump did not arrive")
-
-
-def _environment(database: Database) -> dict[str, str]:
-    environment = {"SWARMLET_VOLUME": database.target}
-    arguments = [*(database.template.entrypoint or ()), *(database.template.command or ())]
-    if "--requirepass" in arguments[:-1]:
-        environment["REDISCLI_AUTH"] = arguments[arguments.index("--requirepass") + 1]
-    return environment

@@ -22,12 +22,12 @@ def decrypt_access(state: ClusterState, vault: Vault, repository: BackupReposito
 
 
 def build_repository(
-    state: ClusterState, vault: Vault, name: str, access: RepositoryAccess, *, is_password_exported: bool
+    state: ClusterState, vault: Vault, name: str, access: RepositoryAccess, **flags: bool
 ) -> Transaction:
     """Return the transaction that creates a repository or replaces its location and credentials."""
     data_key, encrypt = vault.prepare_encryption(state)
     stored = repositories_of(state).get(name)
-    fields = {"url": access.url, "access": encrypt(encode(access)), "is_password_exported": is_password_exported}
+    fields = {"url": access.url, "access": encrypt(encode(access)), **flags}
     repository = BackupRepository.model_validate({**dict(stored.value if stored else {}), "name": name, **fields})
     return build_write(repository, stored, f"set backup repository {name} to {access.url}").merge(data_key)
 

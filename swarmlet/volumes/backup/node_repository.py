@@ -1,4 +1,4 @@
-"""Repositories on the cluster's own nodes.
+"""Repositories on the cluster's own nodes: in their volumes directories, or in a directory of the user's choice.
 
 restic speaks its REST protocol to a bridge on loopback, which exists only while the repository is open and requires a
 random password. The bridge turns requests into calls over mTLS to the node that stores the files. That node authorizes
@@ -12,7 +12,6 @@ import hmac
 import os
 import re
 import secrets
-import shutil
 import time
 from base64 import b64encode
 from collections.abc import AsyncGenerator
@@ -26,14 +25,15 @@ from msgspec import DecodeError, Struct, json, msgpack
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
+from swarmlet.model.backups import NODES_URL
 from swarmlet.model.ids import NodeId
 from swarmlet.volumes.backup.calls import REPOSITORY_RPC
 from swarmlet.volumes.backup.core.access import may_access
 from swarmlet.volumes.backup.core.methods import BackupFailed
+from swarmlet.volumes.backup.core.records import repositories_of
+from swarmlet.volumes.storage.space import check_space
 
 CHUNK_BYTES, FILE_BYTES_MAX = 1 << 20, 1 << 30
-FREE_BYTES_MIN = 512 << 20
-"""Backups must not fill the disk that holds this node's own volumes."""
 CALL_TIMEOUT_S, ABANDONED_AFTER_S = 120.0, 3600.0
 TYPES = ("data", "index", "keys", "locks", "snapshots")
 _NAME = r"[A-Za-z0-9][A-Za-z0-9_.~-]*"
@@ -71,10 +71,14 @@ class RepositoryServer:
             await self._consensus.read_barrier()
             if not self._is_allowed(caller, call):
                 raise BackupFailed("the calling node has no backup or restore that uses this repository")
+        url = repositories_of(self._consensus.replica.state)[call.repository].value.url
+        directory = self._directory / call.repository if url == NODES_URL else Path(url)
         try:
-            return msgpack.encode(await asyncio.to_thread(apply_file_call, self._directory, call))
+            if url != NODES_URL and not (url.startswith("/") and await asyncio.to_thread(directory.is_dir)):
+                raise BackupFailed(f"{url} is not a directory on this node: mount its disk, or create it")
+            return msgpack.encode(await asyncio.to_thread(apply_file_call, directory, call))
         except OSError as error:
-            raise BackupFailed(f"{self._directory}: {error.strerror or error}") from None
+            raise BackupFailed(f"{directory}: {error.strerror or error}") from None
 
     def _is_allowed(self, caller: NodeId, call: FileCall) -> bool:
         writes = call.action not in ("list", "stat", "read")
@@ -82,13 +86,13 @@ class RepositoryServer:
 
 
 def apply_file_call(directory: Path, call: FileCall) -> object:
-    """Carry out a call in the directory of all repositories. A file gets its name only when it is whole and synced."""
+    """Carry out a call in a repository's directory. A file gets its name only when it is whole and synced."""
     is_located = LOCATION_PATTERN.fullmatch(f"{call.repository}/{call.path}") and FILE_PATTERN.fullmatch(call.file)
     kind, _, name = call.file.partition("/")
     is_directory = not name and kind != "config"
     if not is_located or is_directory != (call.action in ("create", "list")) or not 0 <= call.offset <= FILE_BYTES_MAX:
         raise BackupFailed("the request is malformed")
-    root = directory / call.repository / call.path
+    root = directory / call.path
     file = root / kind / (name[:2] if kind == "data" else "") / name
     partial = root / "partial" / (name or kind)
     match call.action:
@@ -107,8 +111,8 @@ def apply_file_call(directory: Path, call: FileCall) -> object:
                 return os.pread(opened.fileno(), min(call.length, CHUNK_BYTES), call.offset)
         case "write":
             # A full disk must still take the lock and index that pruning needs.
-            if kind == "data" and shutil.disk_usage(root).free < FREE_BYTES_MIN:
-                raise BackupFailed(f"{directory} has less than {FREE_BYTES_MIN >> 20} MiB free")
+            if kind == "data":
+                check_space(directory)
             partial.parent.mkdir(exist_ok=True)
             with partial.open("r+b" if call.offset else "wb") as opened:
                 opened.seek(call.offset)

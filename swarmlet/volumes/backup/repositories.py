@@ -8,23 +8,28 @@ The files of pushed images are a snapshot of their own, which all saved states w
 
 import asyncio
 import hashlib
+import json
 import tempfile
-from collections.abc import AsyncGenerator, Iterable, Mapping
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.images.backup import stream_files
 from swarmlet.images.distribution.distributor import Distributor
-from swarmlet.model.backups import RepositoryAccess, Retention
+from swarmlet.model.backups import Backup, RepositoryAccess, Retention, VolumeBackups
 from swarmlet.model.ids import NodeId
+from swarmlet.volumes.backup.core.access import derive_password, volume_path
+from swarmlet.volumes.backup.core.listings import Location, merge_listings
 from swarmlet.volumes.backup.core.methods import BackupFailed
 from swarmlet.volumes.backup.core.retention import select_expired
 from swarmlet.volumes.backup.dumps import Write
 from swarmlet.volumes.backup.node_repository import open_bridge
 from swarmlet.volumes.backup.restic import COMPLETE, PRIVATE_TMP, Restic, Snapshot, locate, open_restic
 
-STATE_FILE = "cluster.backup"
+STATE_FILE, DUMP_FILE = "cluster.backup", "dump"
+RECORD = "record"
 SEQUENCE = "sequence"
 """The tag that orders saved states. By time, a state from a leader whose clock was ahead would stay the newest."""
 IMAGES_FILE, NEEDS_IMAGES, HOLDS_IMAGES = "images", "images", "holds"
@@ -42,6 +47,51 @@ async def open_repository(
             url = await stack.enter_async_context(open_bridge(network, node, name, path))
             located = RepositoryAccess(url=url, password=access.password)
         yield await stack.enter_async_context(open_restic(located))
+
+
+def open_volume_repository(
+    network: PeerNetwork, access: RepositoryAccess, record: VolumeBackups, repository: str, node: NodeId
+) -> AbstractAsyncContextManager[Restic]:
+    """Open a volume's restic repository. `access` has the main password."""
+    return open_repository(network, repository, derive_access(access, record), volume_path(record), node)
+
+
+def derive_access(access: RepositoryAccess, record: VolumeBackups) -> RepositoryAccess:
+    """Return an access with the password of a volume's restic repository in place of the main one."""
+    return access.model_copy(update={"password": derive_password(access.password, volume_path(record))})
+
+
+def format_backup_tag(backup: Backup) -> str:
+    """Return the tag from which `list_backups` rebuilds a backup's record."""
+    return (
+        f"{RECORD}={urlsafe_b64encode(backup.model_dump_json(exclude={'id', 'repository', 'node'}).encode()).decode()}"
+    )
+
+
+async def list_backups(restic: Restic, repository: str, node: NodeId) -> list[Backup]:
+    """List the complete backups in a volume's restic repository, oldest first."""
+    backups = []
+    for snapshot in (snapshot for snapshot in await restic.list_snapshots() if COMPLETE in snapshot.tags):
+        with suppress(ValueError, TypeError):  # somebody else's snapshot
+            fields = json.loads(urlsafe_b64decode(snapshot.value_of(RECORD)))
+            backups.append(Backup.model_validate({**fields, "id": snapshot.id, "repository": repository, "node": node}))
+    return backups
+
+
+async def add_unrecorded_backups(
+    records: Sequence[VolumeBackups],
+    repository: str,
+    nodes: Sequence[NodeId],
+    open_volume: Callable[[VolumeBackups, NodeId], AbstractAsyncContextManager[Restic]],
+) -> list[VolumeBackups]:
+    """Return a saved state's records of one stack with the backups that were made after it was saved."""
+    listings = {}
+    for record in records:
+        for node in nodes:
+            with suppress(BackupFailed):  # the restore reports it, if it needs this repository
+                async with open_volume(record, node) as restic:
+                    listings[Location(record.name, repository, node)] = await list_backups(restic, repository, node)
+    return merge_listings(records, listings)
 
 
 async def save_images(

@@ -43,6 +43,10 @@ class _InputClosed(Exception):
     """restic has exited before the end of its input."""
 
 
+class RepositoryNotFound(BackupFailed):
+    """restic has found no repository. It says the same if it cannot reach the storage."""
+
+
 class Snapshot(NamedTuple):
     """A restic snapshot."""
 
@@ -79,9 +83,7 @@ class Restic:
         """Check the credentials and the password, or create the repository if it is new. Return its locks."""
         try:
             return await self._list_locks()
-        except BackupFailed as error:
-            if MISSING_REPOSITORY not in str(error):
-                raise
+        except RepositoryNotFound:
             await self.run("init")  # refuses an existing repository
             return []
 
@@ -143,6 +145,14 @@ class Restic:
     async def mark_complete(self, snapshot: str, *tags: str) -> None:
         """Make a snapshot a backup. This gives it a new id."""
         await self.run("tag", *(f"--add={tag}" for tag in (COMPLETE, *tags)), snapshot)
+
+    async def check(self) -> None:
+        """Check that the repository has all the files that its snapshots refer to, without reading their data."""
+        await self.run("check", "--no-lock", "--quiet", timeout_s=LONG_TIMEOUT_S)
+
+    async def can_restore_sparse_files(self) -> bool:
+        """Return whether this version of restic has `restore --sparse`, which came in 0.15."""
+        return b"--sparse" in await self.run("restore", "--help")
 
     async def forget(self, snapshots: Collection[str]) -> None:
         """Delete snapshots and the data that only they refer to."""
@@ -224,7 +234,8 @@ class Restic:
                         output = await errors
                         words = (self._take_ssh_errors() + output).decode(errors="replace").split()
                         cause = " ".join(words) or f"exit status {status}"
-                        raise BackupFailed(f"{command} failed: {escape_unprintable(self._redact(cause))}")
+                        kind = RepositoryNotFound if MISSING_REPOSITORY in cause else BackupFailed
+                        raise kind(f"{command} failed: {escape_unprintable(self._redact(cause))}")
             except TimeoutError:
                 raise BackupFailed(f"{command} made no progress for {timeout_s:g} s") from None
             finally:

@@ -1,288 +1,295 @@
 """A node's side of backups: it carries out the runs and restores that the committed state assigns to it.
 
-A run stores the backup, tests it if that is due, and only then deletes expired backups. It is cancelled as soon as the
-leader ends it, and starts again if the agent restarts.
+A run stores every volume of its set before it marks any as complete. It is cancelled as soon as the leader ends it, and
+starts again if the agent restarts.
 """
 
 import asyncio
-import shutil
-import time
+import hashlib
 from collections import Counter
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 import structlog
 
-from swarmlet._util.channel import run_with_background
 from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.model.backups import (
     BACKUP_SNAPSHOT_PREFIX,
-    BACKUPS_MAX,
     ERROR_CHARACTERS_MAX,
+    NODES_URL,
     Backup,
-    BackupMethod,
-    BackupPolicy,
     BackupRun,
-    RestoreTest,
-    Retention,
+    Manifest,
     VolumeBackups,
 )
 from swarmlet.model.frozen import decode, encode
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.state import ClusterState
-from swarmlet.model.volumes import VolumeClass, VolumeOperation, VolumeRef
+from swarmlet.model.volumes import VolumeOperation, VolumeRef
 from swarmlet.volumes.backup import dumps
-from swarmlet.volumes.backup.calls import GRANT_RPC, RESULT_RPC, Grant
-from swarmlet.volumes.backup.core.access import find_assigned_restore, find_assigned_run, volume_path
-from swarmlet.volumes.backup.core.methods import BackupFailed
-from swarmlet.volumes.backup.core.records import records_of
-from swarmlet.volumes.backup.core.retention import select_expired_backups
-from swarmlet.volumes.backup.core.scheduler import RunResult
-from swarmlet.volumes.backup.repositories import open_repository
-from swarmlet.volumes.backup.restic import COMPLETE, LONG_TIMEOUT_S, Restic, read_summary
-from swarmlet.volumes.storage.rsync import Progress, ignore_progress
+from swarmlet.volumes.backup.calls import GRANT_RPC, RESULT_RPC, Database, Grant
+from swarmlet.volumes.backup.core.access import find_assigned_restore, volume_path
+from swarmlet.volumes.backup.core.methods import BackupFailed, policy_of
+from swarmlet.volumes.backup.core.results import Parts, RunResult, find_runs
+from swarmlet.volumes.backup.repositories import DUMP_FILE, format_backup_tag, list_backups, open_repository
+from swarmlet.volumes.backup.restic import LONG_TIMEOUT_S, Restic, read_summary
+from swarmlet.volumes.core.requests import require_volume
+from swarmlet.volumes.storage.errors import PermanentError
+from swarmlet.volumes.storage.rsync import Progress
 from swarmlet.volumes.storage.store import VolumeStore
 
-DUMP_FILE = "dump"
-TEST_PREFIX, TEST_OPERATION = "test-restore-", "test"
 CALL_TIMEOUT_S, RETRY_PAUSE_S, GRANT_ATTEMPTS = 10.0, 2.0, 5
-FREE_BYTES_MIN, SPACE_CHECK_S = 1 << 30, 0.5
-"""A test restore leaves this much free for the services on the same disk."""
-LOADED_SIZE_FACTOR = 3
-"""An estimate of a database's size with its indexes and logs, relative to its dump."""
+LOADED_SIZE_FACTOR = 2
+"""A low estimate of a database's size with its indexes and logs, relative to its dump."""
+UNKNOWN_ID = "00000000"
+"""A snapshot gets its final id only when it is tagged."""
 
 log = structlog.get_logger()
 
 
 class Session(NamedTuple):
-    """What a node knows and may do for one volume's run or restore."""
+    """A volume's opened repository, and what the leader has granted for the work in it."""
 
-    record: VolumeBackups
-    policy: BackupPolicy
-    keep: Retention | None
-    """None if the volume declares no policy."""
+    restic: Restic
     grant: Grant
 
 
 class BackupWorker:
-    """Carries out one run at a time, and the restores of volume operations."""
+    """Carries out this node's runs, and the restores of its volume operations."""
 
     def __init__(
-        self, consensus: Consensus, network: PeerNetwork, store: VolumeStore, containers: dumps.Containers
+        self,
+        consensus: Consensus,
+        network: PeerNetwork,
+        store: VolumeStore,
+        containers: dumps.Containers,
+        refresh: Callable[[VolumeId], None],
     ) -> None:
+        """`refresh` is called after a volume's snapshot has been deleted."""
         self._consensus, self._network, self._store, self._containers = consensus, network, store, containers
+        self._refresh = refresh
         self.counters = Counter[str]()
 
     async def run(self) -> None:
         """Carry out this node's runs until cancelled."""
-        while True:
-            await self._remove_leftovers()
-            await self._wait_until(lambda: self._find_run() is not None)
-            if found := self._find_run():
-                await run_with_background(self._wait_until(partial(self._has_ended, found[1])), self._report(*found))
+        running: dict[str, asyncio.Task[None]] = {}
+        known: set[str] | None = None
+        async with asyncio.TaskGroup() as group:
+            with subscribe_to_signals(self._consensus.replica.changed) as changed:
+                while True:
+                    changed.clear()
+                    runs = self._find_own_runs()
+                    for id_ in running.keys() - runs.keys():
+                        running.pop(id_).cancel()
+                    for id_, parts in runs.items():
+                        if id_ not in running and not parts[0][1].operation:
+                            running[id_] = group.create_task(self._report(parts))
+                    if known is None or known - runs.keys():
+                        group.create_task(self._remove_leftovers())
+                    known = set(runs)
+                    await changed.wait()
 
     async def restore(self, operation: VolumeOperation, ref: VolumeRef, progress: Progress) -> None:
         """Fill the incoming copy of a restore operation from its backup. Raises `SwarmletError`."""
-        stored = records_of(self._state).get(ref.name)
-        backup = find_assigned_restore(self._state, stored.value, self._network.node_id) if stored else None
-        if stored is None or backup is None:
+        if (found := find_assigned_restore(self._state, ref.name, self._network.node_id)) is None:
             raise BackupFailed("the backup no longer exists")
-        session = await self._open_session(stored.value)
-        async with self._open(session, backup.repository, backup.node) as restic:
-            await self._restore(session, restic, backup, ref, operation.id, progress)
+        record, backup = found
+        progress(0, backup.size_bytes)
+        async with self._open(ref.name, record, backup.repository, backup.node) as (restic, grant):
+            if grant.database:
+                await self._load_dump(restic, backup, grant.database, ref, operation.id)
+            else:
+                await self._restore_files(restic, backup, ref, operation.id)
+        if not grant.database and operation.restore_from and operation.restore_from.is_compared:
+            _compare(await self._store.compute_manifest(ref, operation=operation.id), backup)
 
     @property
     def _state(self) -> ClusterState:
         return self._consensus.replica.state
 
-    def _find_run(self) -> tuple[VolumeBackups, BackupRun] | None:
-        records = (stored.value for stored in records_of(self._state).values())
-        return next(((each, run) for each in records if (run := find_assigned_run(each, self._network.node_id))), None)
-
-    def _has_ended(self, run: BackupRun) -> bool:
-        return all(stored.value.run != run for stored in records_of(self._state).values())
-
-    async def _wait_until(self, condition: Callable[[], bool]) -> None:
-        with subscribe_to_signals(self._consensus.replica.changed) as changed:
-            while not condition():
-                changed.clear()
-                await changed.wait()
+    def _find_own_runs(self) -> dict[str, Parts]:
+        return {
+            id_: parts for id_, parts in find_runs(self._state).items() if parts[0][1].node == self._network.node_id
+        }
 
     async def _call_leader(self, method: str, body: bytes) -> bytes:
         if (leader := self._consensus.leader_id) is None:
             raise BackupFailed("the cluster has no leader")
         return await self._network.call(leader, method, body, CALL_TIMEOUT_S)
 
-    async def _open_session(self, record: VolumeBackups) -> Session:
-        request = partial(self._call_leader, GRANT_RPC, record.name.encode())
+    async def _request_grant(self, volume: str) -> Grant:
         for _ in range(GRANT_ATTEMPTS):
             with suppress(SwarmletError):
-                response = await request()
-                break
+                return decode(Grant, await self._call_leader(GRANT_RPC, volume.encode()))
             await asyncio.sleep(RETRY_PAUSE_S)
-        else:
-            response = await request()
-        volume = self._state.volumes.get(record.name)
-        policy = volume.value.options.backup if volume else None
-        return Session(record, policy or BackupPolicy(), policy.keep if policy else None, decode(Grant, response))
+        return decode(Grant, await self._call_leader(GRANT_RPC, volume.encode()))
 
-    def _open(self, session: Session, repository: str, node: NodeId) -> AbstractAsyncContextManager[Restic]:
-        return open_repository(self._network, repository, session.grant.access, volume_path(session.record), node)
+    @asynccontextmanager
+    async def _open(self, volume: str, record: VolumeBackups, repository: str, node: NodeId) -> AsyncIterator[Session]:
+        grant = await self._request_grant(volume)
+        async with open_repository(self._network, repository, grant.access, volume_path(record), node) as restic:
+            yield Session(restic, grant)
 
-    async def _report(self, record: VolumeBackups, run: BackupRun) -> None:
+    # Backups
+
+    async def _report(self, parts: Parts) -> None:
         """Carry out a run, and send its result until this task is cancelled."""
         try:
-            result = await self._back_up(await self._open_session(record), run)
-        except Exception as error:  # noqa: BLE001 # a bug in backups must not stop the agent
-            result = RunResult(volume=record.name, run=run.id, error=_describe(error))
+            result = await self._back_up(parts)
+        except Exception as error:  # a bug in backups must not stop the agent
+            if not isinstance(error, SwarmletError):
+                log.exception("backup_crashed")
+            result = RunResult(run=parts[0][1].id, error=(str(error) or type(error).__name__)[:ERROR_CHARACTERS_MAX])
         self.counters["failed" if result.error else "succeeded"] += 1
-        log.info("backup_finished", volume=record.name, error=result.error)
+        log.info("backup_finished", volumes=[stored.value.name for stored, _ in parts], error=result.error)
         while True:
             with suppress(SwarmletError):
                 await self._call_leader(RESULT_RPC, encode(result))
             await asyncio.sleep(RETRY_PAUSE_S)
 
-    async def _back_up(self, session: Session, run: BackupRun) -> RunResult:
-        record, test, error = session.record, None, ""
-        async with self._open(session, run.repository, run.repository_node) as restic:
-            await restic.prepare()
-            snapshot, size_bytes = await self._store_snapshot(session, restic, run)
-            await restic.mark_complete(snapshot, f"method={run.method}", f"size={size_bytes}", f"run={run.id}")
-            snapshots = await restic.list_snapshots()
-            backups = {
-                snapshot.id: Backup(
-                    id=snapshot.id,
-                    created_at=snapshot.created_at,
-                    method=BackupMethod(snapshot.value_of("method")),
-                    size_bytes=int(snapshot.value_of("size")),
-                    volume_id=VolumeId(snapshot.host),
-                    repository=run.repository,
-                    node=run.repository_node,
-                )
-                for snapshot in snapshots
-                if COMPLETE in snapshot.tags
-            }
-            own = [snapshot.id for snapshot in snapshots if snapshot.value_of("run") == run.id]
-            if not own:
-                raise BackupFailed("the repository does not list the new backup")
-            incomplete = {snapshot.id for snapshot in snapshots if snapshot.host == run.volume_id} - backups.keys()
-            for backup in record.backups:
-                if backup.repository == run.repository and backup.node not in ("", run.repository_node):
-                    backups.setdefault(backup.id, backup)
-            test = await self._test(session, restic, backups[own[-1]]) if run.is_tested else None
-            try:
-                if not (test and test.error):  # otherwise the older backups may be the only good ones
-                    await self._prune(session, restic, run, backups, keep=own[-1], incomplete=incomplete)
-            except SwarmletError as failure:
-                error = _describe(BackupFailed(f"it was stored, but expired backups were not deleted: {failure}"))
-        newest = sorted(backups.values(), key=lambda backup: (backup.id == own[-1], backup.created_at))[-BACKUPS_MAX:]
-        return RunResult(volume=record.name, run=run.id, error=error, backups=tuple(newest), test=test)
+    async def _back_up(self, parts: Parts) -> RunResult:
+        stored_parts, backups, listed = [], {}, {}
+        async with AsyncExitStack() as sessions:
+            for record, run in ((stored.value, run) for stored, run in parts):
+                opened = self._open(record.name, record, run.repository, run.repository_node)
+                session = await sessions.enter_async_context(opened)
+                snapshot, backup = await self._store_part(session, record.name, run, len(parts))
+                stored_parts.append((record.name, session.restic, snapshot, backup))
+            for name, restic, snapshot, backup in stored_parts:
+                await restic.mark_complete(snapshot, f"set={backup.set_id}", format_backup_tag(backup))
+                found = await list_backups(restic, backup.repository, backup.node)
+                if not (own := [other for other in found if other.set_id == backup.set_id]):
+                    raise BackupFailed("the repository does not list the new backup")
+                backups[name], listed[name] = own[-1], tuple(other.id for other in found)
+        return RunResult(run=parts[0][1].id, backups=backups, listed=listed)
 
-    async def _store_snapshot(self, session: Session, restic: Restic, run: BackupRun) -> tuple[str, int]:
-        if database := session.grant.database:
-            in_task = partial(self._containers.read_from_task, run.service, run.volume_id)
-            produce = partial(dumps.dump, in_task, run.method, session.policy, database)
-            return await restic.store_stream(DUMP_FILE, run.volume_id, produce)
-        ref = VolumeRef(name=session.record.name, id=run.volume_id, epoch=run.epoch)
-        arguments = ("backup", "--json", f"--host={run.volume_id}", *restic.helper_options, "/data")
+    async def _store_part(self, session: Session, name: str, run: BackupRun, set_size: int) -> tuple[str, Backup]:
+        """Store one volume of a set, and return its incomplete restic snapshot and its record."""
+        (restic, grant), notes = session, {}
+        await restic.prepare()
+        if grant.database:
+            snapshot, manifest = await self._store_dump(restic, run, grant.database)
+        else:
+            snapshot, manifest = await self._store_files(restic, name, run)
+            taken = await self._store.describe_snapshot(run.volume_id, run.snapshot)
+            notes = {"warning": taken.warning[:ERROR_CHARACTERS_MAX], "pause_s": taken.pause_s}
+        await restic.check()  # a new snapshot may refer to data that the repository has lost
+        backup = Backup(
+            id=UNKNOWN_ID,
+            set_id=run.id,
+            set_size=set_size,
+            created_at=run.started_at,
+            method=run.method,
+            manifest=manifest,
+            volume_id=run.volume_id,
+            repository=run.repository,
+            node=run.repository_node,
+            is_on_volumes_disk=await asyncio.to_thread(self._is_on_volumes_disk, grant.access.url),
+        )
+        return snapshot, backup.model_copy(update=notes)
+
+    def _is_on_volumes_disk(self, url: str) -> bool:
+        if url.startswith("/"):
+            return Path(url).stat().st_dev == self._store.directory.stat().st_dev
+        return url == NODES_URL
+
+    async def _store_dump(self, restic: Restic, run: BackupRun, database: Database) -> tuple[str, Manifest]:
+        in_task, stream = partial(self._containers.read_from_task, run.service, run.volume_id), _StreamManifest()
+        snapshot, _ = await restic.store_stream(
+            DUMP_FILE, run.volume_id, lambda write: dumps.dump(in_task, run, database, stream.tap(write))
+        )
+        return snapshot, stream.manifest
+
+    async def _store_files(self, restic: Restic, name: str, run: BackupRun) -> tuple[str, Manifest]:
+        ref = VolumeRef(name=name, id=run.volume_id, epoch=run.epoch)
+        exclusions = policy_of(require_volume(self._state, name)).exclusions
+        manifest = await self._store.compute_manifest(ref, exclusions, snapshot=run.snapshot)
+        excluded = (f"--exclude=/data/{p.lstrip('/') if '/' in p else f'**/{p}'}" for p in exclusions)
+        arguments = ("backup", "--json", f"--host={run.volume_id}", *excluded, *restic.helper_options, "/data")
         start = self._store.run_restic(ref, arguments, restic.environment, snapshot=run.snapshot, files=restic.files)
         with restic.translate_errors():
             async with start as job:
-                snapshot, size_bytes = await read_summary(job.read)
+                snapshot, _ = await read_summary(job.read)
                 await job.wait()
         if not snapshot:
             raise BackupFailed("restic did not report a snapshot")
-        return snapshot, size_bytes
+        return snapshot, manifest
 
-    async def _prune(
-        self,
-        session: Session,
-        restic: Restic,
-        run: BackupRun,
-        backups: dict[str, Backup],
-        *,
-        keep: str,
-        incomplete: set[str],
-    ) -> None:
-        """Delete expired backups from their repositories and from `backups`."""
-        expired = select_expired_backups(session.record, backups.values(), backups[keep], session.keep)
-        # They are unlisted first: a failed prune may already have forgotten them, and the next run lists what is left.
-        here = {backups.pop(backup.id).id for backup in expired if backup.node == run.repository_node}
-        await restic.forget(here | incomplete)
-        for node in {backup.node for backup in expired} - {run.repository_node}:
-            there = [backup.id for backup in expired if backup.node == node]
-            with suppress(SwarmletError):  # that node may be down; the next run tries again
-                if node in self._state.nodes:
-                    async with self._open(session, run.repository, node) as other:
-                        await other.prepare()
-                        await other.forget(there)
-                for id_ in there:
-                    del backups[id_]
-
-    async def _test(self, session: Session, restic: Restic, backup: Backup) -> RestoreTest:
-        """Restore a backup into a scratch copy. Without room for that, read and verify all data instead."""
-        ref, error = VolumeRef(name=session.record.name, id=VolumeId(TEST_PREFIX + backup.id), epoch=1), ""
-        needed_bytes = backup.size_bytes * (LOADED_SIZE_FACTOR if backup.method.is_dump else 1)
-        is_read_only = await self._measure_free_bytes() < needed_bytes + 2 * FREE_BYTES_MIN
+    async def _remove_leftovers(self) -> None:
+        """Delete the snapshots of runs that have ended."""
         try:
-            await restic.run("check", "--no-lock", *(["--read-data"] * is_read_only), timeout_s=LONG_TIMEOUT_S)
-            if not is_read_only:
-                await self._store.begin_incoming(ref, VolumeClass.LOCAL, TEST_OPERATION)
-                restore = self._restore(session, restic, backup, ref, TEST_OPERATION, ignore_progress)
-                await run_with_background(restore, self._guard_free_space())
-        except Exception as failure:  # noqa: BLE001 # the backup itself must still be recorded
-            error = _describe(failure)
-        self.counters["tests_failed" if error else "tests_passed"] += 1
-        return RestoreTest(backup=backup.id, finished_at=time.time(), error=error, is_read_only=is_read_only)
+            await self._consensus.read_barrier()
+            for copy in (await self._store.list_copies()).values():
+                for name in (info.name for info in copy.snapshots if info.name.startswith(BACKUP_SNAPSHOT_PREFIX)):
+                    if name.removeprefix(BACKUP_SNAPSHOT_PREFIX) not in self._find_own_runs():
+                        await self._store.delete_snapshot(copy.id, name)
+                        self._refresh(copy.id)
+        except SwarmletError as error:
+            log.warning("backup_leftovers_not_removed", error=str(error))
 
-    async def _measure_free_bytes(self) -> int:
-        return (await asyncio.to_thread(shutil.disk_usage, self._store.directory)).free
+    # Restores
 
-    async def _guard_free_space(self) -> None:
-        while True:
-            await asyncio.sleep(SPACE_CHECK_S)
-            if await self._measure_free_bytes() < FREE_BYTES_MIN:
-                raise BackupFailed(f"it was stopped, because {self._store.directory} had less than 1 GiB free")
-
-    async def _restore(
-        self, session: Session, restic: Restic, backup: Backup, ref: VolumeRef, operation: str, progress: Progress
+    async def _load_dump(
+        self, restic: Restic, backup: Backup, database: Database, ref: VolumeRef, operation: str
     ) -> None:
-        progress(0, backup.size_bytes)
-        if database := session.grant.database:
-            command = dumps.build_load_command(backup.method, session.policy, database)
-            produce = partial(restic.read_stream, backup.id, DUMP_FILE)
-            async with self._store.fill_directory(ref.id, operation) as directory:
-                await self._containers.load_directory(database, directory, command, produce)
-            return
-        arguments = ("restore", backup.id, "--no-lock", "--verify", "--target=/", *restic.helper_options)
+        command, stream = dumps.build_load_command(backup.method, database), _StreamManifest()
+
+        async def produce(write: dumps.Write) -> None:
+            await restic.read_stream(backup.id, DUMP_FILE, stream.tap(write))
+            _compare(stream.manifest, backup)
+
+        async with self._store.fill_directory(ref.id, operation) as directory:
+            await self._require_space(ref, LOADED_SIZE_FACTOR * backup.size_bytes)
+            await self._containers.load_directory(database, directory, command, produce)
+
+    async def _restore_files(self, restic: Restic, backup: Backup, ref: VolumeRef, operation: str) -> None:
+        keeps_holes = backup.manifest.is_sparse and await restic.can_restore_sparse_files()
+        options = ("--no-lock", "--verify", "--target=/", *restic.helper_options, *(["--sparse"] * keeps_holes))
+        async with self._store.fill_directory(ref.id, operation):  # frees the space of an earlier attempt
+            await self._require_space(ref, 0 if keeps_holes else backup.size_bytes)
+        arguments = ("restore", backup.id, *options)
         start = self._store.run_restic(ref, arguments, restic.environment, operation=operation, files=restic.files)
         with restic.translate_errors():
             async with asyncio.timeout(LONG_TIMEOUT_S), start as job:
                 while await job.read():
                     pass
                 await job.wait()
+        if backup.manifest.is_sparse and not keeps_holes:
+            await self._store.restore_holes(ref.id, operation)
 
-    async def _remove_leftovers(self) -> None:
-        """Delete the scratch copies and snapshots of runs that have ended."""
-        try:
-            await self._consensus.read_barrier()
-            for copy in (await self._store.list_copies()).values():
-                if copy.id.startswith(TEST_PREFIX):
-                    await self._store.delete(copy.id)
-                for name in (info.name for info in copy.snapshots if info.name.startswith(BACKUP_SNAPSHOT_PREFIX)):
-                    stored = records_of(self._state).get(copy.name)
-                    if not (stored and stored.value.run and stored.value.run.snapshot == name):
-                        await self._store.delete_snapshot(copy.id, name)
-        except SwarmletError as error:
-            log.warning("backup_leftovers_not_removed", error=str(error))
+    async def _require_space(self, ref: VolumeRef, needed_bytes: int) -> None:
+        await self._store.require_space(require_volume(self._state, ref.name).volume_class, needed_bytes)
 
 
-def _describe(error: Exception) -> str:
-    if not isinstance(error, SwarmletError):
-        log.error("backup_crashed", exc_info=error)
-    return (str(error) or type(error).__name__)[:ERROR_CHARACTERS_MAX]
+class _StreamManifest:
+    """Computes the manifest of a dump while it passes."""
+
+    def __init__(self) -> None:
+        self._digest, self._size_bytes = hashlib.sha256(), 0
+
+    @property
+    def manifest(self) -> Manifest:
+        return Manifest(digest=self._digest.hexdigest()[:32], file_count=1, size_bytes=self._size_bytes)
+
+    def tap(self, write: dumps.Write) -> dumps.Write:
+        async def count_and_write(chunk: bytes) -> None:
+            self._digest.update(chunk)
+            self._size_bytes += len(chunk)
+            await write(chunk)
+
+        return count_and_write
+
+
+def _compare(found: Manifest, backup: Backup) -> None:
+    """Raise `PermanentError` unless restored data has the manifest that was taken from its source."""
+    if found.digest != (expected := backup.manifest).digest:
+        raise PermanentError(
+            f"backup {backup.id} differs from its source: it has {found.file_count:,} files with {found.size_bytes:,} "
+            f"bytes, and the source had {expected.file_count:,} with {expected.size_bytes:,}"
+        )

@@ -7,6 +7,7 @@ from msgspec import Struct
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.observed import Liveness, ObservedState
 from swarmlet.model.state import ClusterState
+from swarmlet.model.volume_claims import VolumeUsage, find_initializing_volumes
 from swarmlet.model.volumes import (
     CopyRole,
     OperationKind,
@@ -16,7 +17,7 @@ from swarmlet.model.volumes import (
     VolumeOperation,
     VolumeRef,
 )
-from swarmlet.volumes.core.operations import deleted_volumes, find_origins, is_instant_snapshot
+from swarmlet.volumes.core.operations import deleted_volumes, find_origins
 
 
 class Assignment(Struct, frozen=True):
@@ -30,7 +31,13 @@ class Assignment(Struct, frozen=True):
     origin: VolumeOperation | None = None
     """The operation that began the current epoch."""
     is_deleted: bool = False
-    is_instant_snapshot: bool = False
+    group: tuple[Volume, ...] = ()
+    """The volumes of its placement group that this node replicates, or receives as replicas in an operation.
+
+    The first one fetches the snapshots of all, so that they are from one instant.
+    """
+    is_initializing: bool = False
+    """A service is starting on the volume for the first time."""
     is_primary_active: bool = False
     """The primary is alive and reports intact data at the current epoch."""
     is_peer_alive: bool = True
@@ -53,10 +60,29 @@ class Assignments:
             for volume in self._volumes.values()
             if node in (volume.node, *volume.replica_nodes) or self._operation_of(volume)
         ]
+        self._initializing = find_initializing_volumes(state) if self._expected else set()
+        self._groups = self._find_groups()
 
     def find(self, observed: ObservedState, on_disk: Iterable[VolumeId]) -> dict[VolumeId, Assignment]:
         """Return the assignments for the volumes that the node has or should have."""
         return {id_: self._assign(observed, id_) for id_ in dict.fromkeys((*self._expected, *on_disk))}
+
+    def _find_groups(self) -> dict[VolumeId, tuple[Volume, ...]]:
+        received = {volume.name: volume for volume in map(self._volumes.__getitem__, self._expected)}
+        received = {name: volume for name, volume in received.items() if self._is_received_as_replica(volume)}
+        usage, groups = VolumeUsage(self._state) if len(received) > 1 else None, dict[VolumeId, tuple[Volume, ...]]()
+        for name, volume in received.items():
+            if volume.id not in groups:
+                names = usage.group_of(volumes=(name,)).volumes if usage else (name,)
+                members = (received[other] for other in names if other in received)
+                group = tuple(member for member in members if member.node == volume.node)
+                groups |= dict.fromkeys((member.id for member in group), group)
+        return groups
+
+    def _is_received_as_replica(self, volume: Volume) -> bool:
+        operation = self._operation_of(volume)
+        is_target = operation is not None and operation.kind is not OperationKind.RESTORE and volume.node != self._node
+        return volume.volume_class is VolumeClass.REPLICATED and (self._node in volume.replica_nodes or is_target)
 
     def _operation_of(self, volume: Volume) -> VolumeOperation | None:
         operation = self._state.operation_of(volume)
@@ -74,7 +100,8 @@ class Assignments:
             volume,
             operation,
             self._origins.get(id_),
-            is_instant_snapshot=operation is not None and is_instant_snapshot(self._state, operation),
+            group=self._groups.get(id_, ()),
+            is_initializing=any(member.id in self._initializing for member in (volume, *self._groups.get(id_, ()))),
             is_primary_active=is_intact and observed.liveness(volume.node) is Liveness.ALIVE,
             is_peer_alive=not peer or observed.liveness(peer) is Liveness.ALIVE,
         )
@@ -97,4 +124,5 @@ def may_fetch_snapshot(state: ClusterState, node: NodeId, caller: NodeId, ref: V
     operation = state.operation_of(stored.value) if stored and stored.value.id == ref.id else None
     if operation is None or operation.restore_from is None:
         return False
-    return (operation.target, operation.restore_from.node, operation.restore_from.name) == (caller, node, snapshot)
+    source = operation.restore_from
+    return (operation.target, source.node, source.names.get(ref.name)) == (caller, node, snapshot)

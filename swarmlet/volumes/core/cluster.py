@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import ZONE_LABEL, Liveness
+from swarmlet.model.service.placement import Placement
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import PlacementGroup
 from swarmlet.model.volumes import CopyReport, CopyRole, Volume
@@ -17,11 +18,12 @@ from swarmlet.workloads.controllers.nodes.records import (
     merge_pod_request,
 )
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from swarmlet.workloads.scheduler import ClusterTopology, PlacementRequest
-from swarmlet.workloads.scheduler.filters import FILTERS
+from swarmlet.workloads.scheduler import ClusterTopology, PlacementRequest, SchedulerNode
+from swarmlet.workloads.scheduler.filters import ELIGIBILITY_FILTERS, FILTERS
 from swarmlet.workloads.scheduler.rules import PreparedRules, SchedulerRules
 
 _RULES = SchedulerRules(FILTERS, ())
+_DATA_RULES = SchedulerRules(ELIGIBILITY_FILTERS, ())
 
 
 def node_name(state: ClusterState, node: NodeId) -> str:
@@ -82,16 +84,7 @@ def volumes_beside(state: ClusterState, group: PlacementGroup, node: NodeId) -> 
 def find_refusals(situation: ReconcileInput, group: PlacementGroup) -> dict[NodeId, str]:
     """Return why each node could not run all replicas of a group. The reason is empty for a node that could."""
     state, members = situation.state, {(replica.service, replica.slot) for replica in group.replicas}
-    accounts = {
-        node: build_scheduler_node(
-            stored.value,
-            situation.observed.nodes.get(node),
-            situation.voters,
-            situation.now,
-            state.active_feature_level,
-        )
-        for node, stored in state.nodes.items()
-    }
+    accounts = {node: _build_account(situation, node) for node in state.nodes}
     for task in (stored.value for stored in state.tasks.values()):
         if task.may_start and task.node in accounts and (task.service, task.slot) not in members:
             service = state.services.get(task.service)
@@ -99,6 +92,17 @@ def find_refusals(situation: ReconcileInput, group: PlacementGroup) -> dict[Node
             accounts[task.node].update_reservations(replace(request, allocated=task.devices))
     rules = PreparedRules.for_request(_build_request(state, group), ClusterTopology(accounts.values()), _RULES)
     return {node: rules.rejection_reason(account) or "" for node, account in accounts.items()}
+
+
+def may_hold_data(situation: ReconcileInput, group: PlacementGroup, node: NodeId) -> bool:
+    """Return whether the placement constraints of all a group's services allow a node to have a copy of its data."""
+    state = situation.state
+    constraints = [rule for id_ in group.services for rule in state.services[id_].value.spec.placement.constraints]
+    if not constraints or node not in state.nodes:
+        return node in state.nodes
+    account = _build_account(situation, node)
+    request = PlacementRequest(service=ServiceId(""), placement=Placement(constraints=tuple(constraints)))
+    return not PreparedRules.for_request(request, ClusterTopology([account]), _DATA_RULES).rejection_reason(account)
 
 
 def rank_targets(situation: ReconcileInput, nodes: Iterable[NodeId], volumes: Sequence[Volume]) -> list[NodeId]:
@@ -109,6 +113,12 @@ def rank_targets(situation: ReconcileInput, nodes: Iterable[NodeId], volumes: Se
         return -replicas, len(situation.state.volumes_on(node)), node_name(situation.state, node)
 
     return sorted(nodes, key=rank)
+
+
+def _build_account(situation: ReconcileInput, node: NodeId) -> SchedulerNode:
+    state, seen = situation.state, situation.observed.nodes.get(node)
+    level = state.active_feature_level
+    return build_scheduler_node(state.nodes[node].value, seen, situation.voters, situation.now, level)
 
 
 def _build_request(state: ClusterState, group: PlacementGroup) -> PlacementRequest:

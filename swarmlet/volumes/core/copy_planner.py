@@ -23,7 +23,7 @@ from swarmlet.model.volumes import (
 )
 from swarmlet.volumes.core.assignments import Assignment
 from swarmlet.volumes.core.operations import ERROR_CHARACTERS_MAX
-from swarmlet.volumes.storage.copies import CREATE, Copy
+from swarmlet.volumes.storage.copies import CREATE, Copy, SyncSnapshot
 
 RETRY_BACKOFF = Backoff(0.5, 30.0)
 ATTEMPTS_MAX = 6
@@ -47,7 +47,7 @@ class ActionKind(Enum):
     KEEP_DIVERGED_DATA = auto()
     DISCARD_SYNC_SNAPSHOTS = auto()
     REPLICATE = auto()
-    """Fetch a new snapshot from the primary."""
+    """Fetch a new snapshot of the group from the primary."""
     COPY = auto()
     """Run a pass of a move."""
     STAGE_REPLICA = auto()
@@ -55,6 +55,7 @@ class ActionKind(Enum):
     FILL = auto()
     """Fill the incoming copy of a restore. For an upload, only create it."""
     SNAPSHOT = auto()
+    """Take the snapshots of all volumes of the operation."""
 
 
 class Action(Struct, frozen=True):
@@ -76,6 +77,9 @@ class CopyFacts(Struct, frozen=True):
     """The copy on this node's disk, if there is one."""
     is_mounted: bool
     """A container on this node may be using the volume."""
+    promotable: SyncSnapshot | None = None
+    """The copy's newest sync snapshot that the rest of `assignment.group` has too."""
+    have_writers_started: bool = False
 
 
 class CopyPlanner:
@@ -105,8 +109,9 @@ class CopyPlanner:
         is_target = assignment.operation is not None and assignment.operation.target == assignment.node
         # The target of an operation must not change its replica after it has staged it.
         is_frozen = is_target and assignment.operation is not None and assignment.operation.blocks_tasks
-        if action is None and assignment.node in volume.replica_nodes and not is_frozen:
-            return Action(ActionKind.REPLICATE, volume.epoch) if assignment.is_primary_active else None
+        if action is None and find_replicated_group(assignment)[:1] == [volume] and not is_frozen:
+            is_ready = assignment.is_primary_active and not assignment.is_initializing
+            return Action(ActionKind.REPLICATE, volume.epoch) if is_ready else None
         return action
 
     def due_at(self, action: Action, assignment: Assignment) -> float:
@@ -125,17 +130,19 @@ class CopyPlanner:
             self._fetched = action.epoch, started_at
         elif action.kind is ActionKind.DISCARD_SYNC_SNAPSHOTS:
             self._fetched = None
-        elif action.kind in (ActionKind.COPY, ActionKind.SNAPSHOT):
+        elif action.kind is ActionKind.COPY:
             self._prepared = action.name
 
-    def record_failure(self, action: Action, assignment: Assignment, error: str, now: float) -> None:
+    def record_failure(
+        self, action: Action, assignment: Assignment, error: str, now: float, *, is_permanent: bool = False
+    ) -> None:
         """Record that an action has failed, and give up the operation if it keeps failing."""
         self._failures = self._failures + 1 if action == self._failed else 1
         if action.kind in (ActionKind.COPY, ActionKind.FILL) and not assignment.is_peer_alive:
             self._failures = min(self._failures, ATTEMPTS_MAX // 2)  # the leader decides when a node is lost
         self._failed, self._error = action, error
         self._retry_at = now + RETRY_BACKOFF.delay_s(self._failures)
-        is_hopeless = self._failures >= ATTEMPTS_MAX or any(text in error for text in DISK_FULL)
+        is_hopeless = self._failures >= ATTEMPTS_MAX or is_permanent or any(text in error for text in DISK_FULL)
         if is_hopeless and assignment.operation and action.kind is not ActionKind.REPLICATE:
             self.give_up(assignment.operation.id, error)
 
@@ -165,8 +172,12 @@ class CopyPlanner:
                 "epoch": copy.epoch,
                 "has_data": copy.has_data and copy.role is not CopyRole.MISSING,
                 "snapshots": tuple(sorted(copy.snapshots, key=lambda info: info.created_at)[-SNAPSHOTS_REPORTED_MAX:]),
-                "synced_at": self._throttle_synced_at(assignment, copy) if role is CopyRole.REPLICA else 0.0,
+                "have_writers_started": facts.have_writers_started and assignment.is_initializing,
             }
+        if role is CopyRole.REPLICA and (promotable := facts.promotable):
+            fields |= {"epoch": promotable.epoch, "synced_at": self._throttle_synced_at(assignment, promotable)}
+        elif role is CopyRole.REPLICA:
+            role = CopyRole.STALE  # it does not fit the other replicas of its group
         return CopyReport.model_validate({"role": role, "error": error[:ERROR_CHARACTERS_MAX], **fields})
 
     def _plan_operation(
@@ -180,11 +191,13 @@ class CopyPlanner:
             has_begun = copy is not None and copy.incoming is not None and copy.incoming.operation == operation.id
             awaits_upload = has_begun and operation.restore_from.kind is RestoreSourceKind.UPLOAD
             return None if awaits_upload else Action(ActionKind.FILL, volume.epoch, operation.id)
-        kind = ActionKind.COPY if operation.kind is OperationKind.MOVE else ActionKind.SNAPSHOT
-        if operation.step is OperationStep.FINALIZING or assignment.is_instant_snapshot:
-            return Action(kind, volume.epoch, operation.id, is_final=True)
+        if operation.kind is OperationKind.SNAPSHOT:
+            is_due = operation.volumes[0].id == volume.id and operation.step is not OperationStep.STOPPING
+            return Action(ActionKind.SNAPSHOT, volume.epoch, operation.id) if is_due else None
+        if operation.step is OperationStep.FINALIZING:
+            return Action(ActionKind.COPY, volume.epoch, operation.id, is_final=True)
         needs_pass = operation.step is OperationStep.PREPARING and self._prepared != operation.id
-        return Action(kind, volume.epoch, operation.id) if needs_pass else None
+        return Action(ActionKind.COPY, volume.epoch, operation.id) if needs_pass else None
 
     def _find_completed_step(self, facts: CopyFacts, operation: VolumeOperation) -> OperationStep | None:
         assignment, copy = facts.assignment, facts.copy
@@ -197,8 +210,7 @@ class CopyPlanner:
             is_sealed = not (copy and assignment.volume and _plan_role(assignment, assignment.volume, copy))
             is_done = is_sealed and not facts.is_mounted and (is_staged or not (is_restore and is_target))
             return OperationStep.STOPPING if is_done else None
-        has_copied = self._prepared == operation.id and not assignment.is_instant_snapshot
-        return OperationStep.PREPARING if is_staged or has_copied else None
+        return OperationStep.PREPARING if is_staged or self._prepared == operation.id else None
 
     def _measure_replica_age(self, facts: CopyFacts, operation: VolumeOperation, now: float) -> float | None:
         """Bound the writes that a failover loses, with this node's clock alone.
@@ -213,13 +225,18 @@ class CopyPlanner:
             self._replica_age = operation.id, age_s
         return self._replica_age[1]
 
-    def _throttle_synced_at(self, assignment: Assignment, copy: Copy) -> float:
+    def _throttle_synced_at(self, assignment: Assignment, snapshot: SyncSnapshot) -> float:
         """Leave small advances unreported while replication works, because every report goes to every node."""
         is_routine = assignment.is_primary_active and not assignment.operation and not self._failures
         step_s = assignment.volume.options.max_lag_s / 3 if assignment.volume and is_routine else 0.0
-        if abs(copy.synced_at - self._reported_synced_at) >= step_s:
-            self._reported_synced_at = copy.synced_at
+        if abs(snapshot.created_at - self._reported_synced_at) >= step_s:
+            self._reported_synced_at = snapshot.created_at
         return self._reported_synced_at
+
+
+def find_replicated_group(assignment: Assignment) -> list[Volume]:
+    """Return the volumes of an assignment's group of which its node should have a replica."""
+    return [member for member in assignment.group if assignment.node in member.replica_nodes]
 
 
 def _plan_role(assignment: Assignment, volume: Volume, copy: Copy) -> Action | None:
@@ -265,7 +282,7 @@ def _plan_cleanup(assignment: Assignment, volume: Volume, copy: Copy) -> Action 
         is_redundant = was_moved and copy.epoch == volume.epoch - 1
         return Action(ActionKind.DISCARD_MOVED_DATA if is_redundant else ActionKind.KEEP_DIVERGED_DATA, volume.epoch)
     replicates = assignment.node in volume.replica_nodes or (assignment.node == volume.node and volume.replica_nodes)
-    if copy.synced_at and not replicates and operation is None:
+    if copy.sync_snapshots and not replicates and operation is None:
         return Action(ActionKind.DISCARD_SYNC_SNAPSHOTS, volume.epoch)
     return None
 

@@ -3,7 +3,7 @@
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.volumes import OperationKind, OperationStep
 from swarmlet.volumes.core.maintenance import maintain_volumes
-from swarmlet.volumes.core.operations import build_step, build_success, is_instant_snapshot
+from swarmlet.volumes.core.operations import build_step, build_success
 from swarmlet.volumes.core.progress import Decisions
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
@@ -13,7 +13,7 @@ def forecast_operations(situation: ReconcileInput) -> list[Transaction]:
     state, decisions = situation.state, Decisions()
     maintain_volumes(situation, decisions)
     for operation in (stored.value for stored in state.volume_operations.values() if not stored.value.is_finished):
-        stops_tasks = operation.kind is not OperationKind.DELETE and not is_instant_snapshot(state, operation)
+        stops_tasks = operation.kind not in (OperationKind.DELETE, OperationKind.SNAPSHOT)
         if operation.step is OperationStep.PREPARING and stops_tasks:
             decisions.transactions.append(build_step(state, operation, OperationStep.STOPPING, situation.now))
         else:

@@ -27,6 +27,7 @@ from swarmlet.volumes.core.cluster import (
     is_missing,
     live_report,
     node_name,
+    volumes_beside,
 )
 from swarmlet.volumes.core.operations import CANCELLED, describe_operation, find_failures
 from swarmlet.workloads.admission.refusals import format_name_list
@@ -47,6 +48,7 @@ class FaultKind(StrEnum):
     DISK_FULL = "disk-full"
     DISK_NEARLY_FULL = "disk-nearly-full"
     UNDER_REPLICATED = "under-replicated"
+    CANNOT_FAIL_OVER = "cannot-fail-over"
     OPERATION_FAILED = "operation-failed"
     WRITES_LOST = "writes-lost"
 
@@ -65,11 +67,21 @@ class VolumeFault(Struct, frozen=True):
         return f"{self.summary}: {self.advice}"
 
 
-def find_faults(situation: ReconcileInput, volume: Volume, latest: VolumeOperation | None = None) -> list[VolumeFault]:
-    """Return a volume's faults, the most serious first. `latest` is its entry in `find_latest_operations`."""
+def find_faults(
+    situation: ReconcileInput, volume: Volume, latest: VolumeOperation | None = None, usage: VolumeUsage | None = None
+) -> list[VolumeFault]:
+    """Return a volume's faults, the most serious first.
+
+    Args:
+        situation: The cluster.
+        volume: The volume.
+        latest: Its entry in `find_latest_operations`, if failed operations are of interest.
+        usage: The index of the cluster's volumes, if it is of interest whether a failover is possible.
+    """
     faults = [*_check_primary(situation, volume)] or [*_check_disks(situation, volume)]
     if not any(fault.kind in UNAVAILABLE_KINDS for fault in faults):
         faults += _check_replicas(situation, volume)
+        faults += _check_failover(situation, volume, usage) if usage else ()
     if latest and latest.step is OperationStep.FAILED and not latest.error.startswith(CANCELLED):
         summary = f"the {describe_operation(latest)} failed"
         faults.append(VolumeFault(FaultKind.OPERATION_FAILED, summary, latest.error))
@@ -121,6 +133,8 @@ def describe_progress(situation: ReconcileInput, operation: VolumeOperation) -> 
         return f"promoting the copy on {target}"
     copied, total = count_copied_bytes(situation, operation)
     amount = (f", {format_size(copied)}" + (f" of {format_size(total)}" if total else "")) if copied else ""
+    if operation.kind is OperationKind.SNAPSHOT:
+        return f"taking a snapshot on {target}{amount}"
     what = "copying the last changes" if operation.step is OperationStep.FINALIZING else "copying"
     return f"{what} to {target}{amount}"
 
@@ -191,10 +205,13 @@ def _check_replicas(situation: ReconcileInput, volume: Volume) -> Iterator[Volum
     copies, reasons = 1, []
     for node in volume.replica_nodes:
         report, name = live_report(situation, node, volume), node_name(situation.state, node)
+        is_up = absence_s(situation, node) is None
         if report and report.error:
             reasons.append(f"on {name}: {escape_unprintable(report.error)}")
+        elif (report is None or report.role is CopyRole.INCOMING) and not volume.is_initialized and is_up:
+            reasons.append(f"{name} is filled once its services have started")
         elif report is None or not has_role(situation, node, volume, CopyRole.REPLICA):
-            reasons.append(f"{name} {'is not up' if absence_s(situation, node) is not None else 'is being filled'}")
+            reasons.append(f"{name} {'is being filled' if is_up else 'is not up'}")
         elif (lag_s := situation.now - report.synced_at) > lag_limit_s:
             reasons.append(f"{name} lags by {lag_s:.0f} s, and max_lag is {options.max_lag_s:g} s")
         else:
@@ -203,6 +220,26 @@ def _check_replicas(situation: ReconcileInput, volume: Volume) -> Iterator[Volum
         why = "; ".join(reasons) or "no further node is assigned"
         summary = f"volume {volume.name} has {copies} of its {options.replicas} copies ({why})"
         yield VolumeFault(FaultKind.UNDER_REPLICATED, summary, f"see 'swarmlet volume inspect {volume.name}'")
+
+
+def _check_failover(situation: ReconcileInput, volume: Volume, usage: VolumeUsage) -> Iterator[VolumeFault]:
+    """Yield a fault if a replicated volume's services could not follow it to any of its replicas."""
+    if not volume.is_provisioned or volume.options.replicas == 1:
+        return
+    state, group = situation.state, usage.group_of(volumes=(volume.name,))
+    summary = f"volume {volume.name} cannot fail over"
+    for member in volumes_beside(state, group, volume.node):
+        if member.options.replicas == 1:
+            cause = f"its services also need {member.path or f'volume {member.name}'}, which is only on one node"
+            advice = "make that a named volume with 'replicas: 2', or remove it from them"
+            yield VolumeFault(FaultKind.CANNOT_FAIL_OVER, f"{summary} ({cause})", advice)
+            return
+    replicas = [node for node in volume.replica_nodes if has_role(situation, node, volume, CopyRole.REPLICA)]
+    refusals = find_refusals(situation, group) if replicas else {}
+    if replicas and all(refusals[node] for node in replicas):
+        cause = format_name_list([f"{node_name(state, node)} {refusals[node]}" for node in replicas])
+        advice = "let its services run on a node that has a replica"
+        yield VolumeFault(FaultKind.CANNOT_FAIL_OVER, f"{summary} ({cause})", advice)
 
 
 def _format_utc(at: float) -> str:

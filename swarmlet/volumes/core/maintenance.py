@@ -13,6 +13,7 @@ from swarmlet.volumes.core.cluster import (
     has_role,
     is_available,
     live_report,
+    may_hold_data,
     node_name,
     rank_targets,
     volumes_beside,
@@ -46,7 +47,15 @@ def maintain_volumes(situation: ReconcileInput, decisions: Decisions) -> None:
             moves += 1
         else:
             _assign_replicas(situation, group, volumes, decisions)
+    _record_first_starts(situation, decisions)
     _prune_operations(situation, decisions)
+
+
+def _record_first_starts(situation: ReconcileInput, decisions: Decisions) -> None:
+    for name, stored in situation.state.volumes.items():
+        report = None if stored.value.is_initialized else live_report(situation, stored.value.node, stored.value)
+        if report and report.have_writers_started:
+            decisions.transactions.append(stored.build_update(f"volume {name} is initialized", is_initialized=True))
 
 
 def _find_settled_groups(situation: ReconcileInput) -> Iterator[tuple[PlacementGroup, list[Volume]]]:
@@ -110,12 +119,12 @@ def _assign_replicas(
         nodes = chosen[:count]
         if len(nodes) < count:
             decisions.problems.append(
-                f"volume {volume.name} has nodes for only {len(nodes) + 1} of its {count + 1} copies: add a node, or "
-                f"see 'swarmlet volume inspect {volume.name}'"
+                f"volume {volume.name} has nodes for only {len(nodes) + 1} of its {count + 1} copies: add a node that "
+                f"its placement constraints allow, or see 'swarmlet volume inspect {volume.name}'"
             )
         if len(nodes) < count or not all(_is_current(situation, node, volume) for node in nodes):
             # An old replica may be the last good one until its successors are complete.
-            nodes += [node for node in volume.replica_nodes if node not in nodes and node in state.nodes]
+            nodes += [node for node in volume.replica_nodes if node not in nodes and _may_keep(situation, group, node)]
         if set(nodes) != set(volume.replica_nodes):
             reason = f"volume {volume.name}: replicas on {', '.join(node_name(state, n) for n in nodes) or 'no node'}"
             decisions.transactions.append(state.volumes[volume.name].build_update(reason, replica_nodes=tuple(nodes)))
@@ -130,6 +139,7 @@ def _choose_replica_nodes(situation: ReconcileInput, group: PlacementGroup, volu
         node
         for node in assigned
         if node not in failing
+        and _may_keep(situation, group, node)
         and not _is_draining(situation, node)
         and (absence_s(situation, node) or 0) < REBUILD_AFTER_S
     ]
@@ -139,13 +149,16 @@ def _choose_replica_nodes(situation: ReconcileInput, group: PlacementGroup, volu
         for node, stored in state.nodes.items()
         if node not in (primary, *assigned) and is_available(situation, node) and not stored.value.cordoned
     ]
-    if len(chosen) == count or not free or len(failing) >= FAILING_REPLICAS_MAX:
+    # The constraints of a removed stack are no longer known.
+    is_orphaned = not group.replicas and not all(volume.is_external for volume in volumes)
+    if len(chosen) == count or not free or len(failing) >= FAILING_REPLICAS_MAX or is_orphaned:
         return chosen
+    free = [node for node in free if may_hold_data(situation, group, node)]
     refusals = find_refusals(situation, group)
     load = Counter(node for each in state.volumes.values() for node in (each.value.node, *each.value.replica_nodes))
 
     def rank(node: NodeId) -> tuple[bool, bool, int, str]:
-        # A node that cannot run the services is a last resort: it protects the data, but cannot take over.
+        # A node without room for the services is a last resort: it protects the data, but cannot take over.
         zones = {zone_of(situation, holder) for holder in (primary, *chosen)}
         return bool(refusals[node]), zone_of(situation, node) in zones, load[node], node_name(state, node)
 
@@ -153,6 +166,12 @@ def _choose_replica_nodes(situation: ReconcileInput, group: PlacementGroup, volu
         chosen.append(min(free, key=rank))
         free.remove(chosen[-1])
     return chosen
+
+
+def _may_keep(situation: ReconcileInput, group: PlacementGroup, node: NodeId) -> bool:
+    """Return whether a node may keep its replica. One whose attributes are not known at the moment may."""
+    seen = situation.observed.nodes.get(node)
+    return may_hold_data(situation, group, node) if seen and seen.facts else node in situation.state.nodes
 
 
 def _has_error(situation: ReconcileInput, node: NodeId, volume: Volume) -> bool:

@@ -152,16 +152,6 @@ def find_failures(state: ClusterState, kind: OperationKind, volume: Volume) -> l
     return [operation for operation in failed if volume.ref in operation.volumes]
 
 
-def is_instant_snapshot(state: ClusterState, operation: VolumeOperation) -> bool:
-    """Return whether an operation takes btrfs snapshots only, for which no task has to stop.
-
-    The snapshot of a locked volume must have its very last write, so it always waits until the tasks have stopped.
-    """
-    return operation.kind is OperationKind.SNAPSHOT and all(
-        volume.volume_class is VolumeClass.REPLICATED and not volume.lock for volume in volumes_of(state, operation)
-    )
-
-
 def are_volumes_readable(state: ClusterState) -> bool:
     """Return whether this release understands all volumes and operations. If not, it must not act on any."""
     return not any(key.startswith((VOLUMES, VOLUME_OPERATIONS)) for key in state.unreadable)

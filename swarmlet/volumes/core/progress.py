@@ -5,8 +5,6 @@ names its operation and step, and stays true until the operation ends: a sealed 
 stays complete.
 """
 
-from collections.abc import Sequence
-
 from msgspec import Struct, field
 
 from swarmlet.errors import escape_unprintable
@@ -14,7 +12,7 @@ from swarmlet.model.exclusive import LEASE_S
 from swarmlet.model.ids import NodeId
 from swarmlet.model.objects import NODES, Task
 from swarmlet.model.transaction import RevisionPrecondition, Transaction
-from swarmlet.model.volume_claims import tasks_using
+from swarmlet.model.volume_claims import tasks_using, writes_to
 from swarmlet.model.volumes import (
     CopyReport,
     CopyRole,
@@ -30,7 +28,6 @@ from swarmlet.volumes.core.operations import (
     build_failure,
     build_step,
     build_success,
-    is_instant_snapshot,
     volumes_of,
 )
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -98,7 +95,7 @@ class _Progress:
         match operation.step:
             case OperationStep.PREPARING if self._has_completed(operation.target, OperationStep.PREPARING):
                 is_new = not any(volume.is_provisioned for volume in self._volumes)
-                if is_new or is_instant_snapshot(self._state, operation):
+                if is_new or operation.kind is OperationKind.SNAPSHOT:
                     return self._succeed()
                 return self._go_to(OperationStep.STOPPING)
             case OperationStep.STOPPING if operation.kind is OperationKind.RESTORE:
@@ -123,7 +120,9 @@ class _Progress:
         if not self._has_completed(operation.target, OperationStep.FINALIZING):
             return None
         reports = self._reports(operation.target)
-        if not operation.is_forced and (refusal := self._find_excessive_loss(reports)):
+        # The group's snapshots are from one instant. Only the volume that fetches them knows their age.
+        age_s = min((report.replica_age_s for report in reports if report.replica_age_s is not None), default=None)
+        if not operation.is_forced and (refusal := self._find_excessive_loss(age_s)):
             return self._fail(refusal)
         # An agent that restarts, or a host that reboots, returns with all its data.
         grace_s = 0.0 if operation.is_forced else situation.settings.agent_grace_s
@@ -132,12 +131,12 @@ class _Progress:
         ):
             return None
         pairs = zip(self._volumes, reports, strict=True)
-        found = {volume.name: self._find_loss(volume, report) for volume, report in pairs}
+        found = {volume.name: self._find_loss(volume, report, age_s) for volume, report in pairs}
         return build_success(self._state, operation, self._now, {name: loss for name, loss in found.items() if loss})
 
-    def _find_excessive_loss(self, reports: Sequence[CopyReport]) -> str:
-        for volume, report in zip(self._volumes, reports, strict=True):
-            age_s, limit_s = report.replica_age_s, volume.options.max_lag_s
+    def _find_excessive_loss(self, age_s: float | None) -> str:
+        for volume in self._volumes:
+            limit_s = volume.options.max_lag_s
             if age_s is None or age_s > limit_s:
                 amount = "an unknown amount of writes" if age_s is None else f"up to {age_s:.0f} s of writes"
                 return (
@@ -146,16 +145,16 @@ class _Progress:
                 )
         return ""
 
-    def _find_loss(self, volume: Volume, report: CopyReport) -> DataLoss | None:
+    def _find_loss(self, volume: Volume, report: CopyReport, age_s: float | None) -> DataLoss | None:
         fenced_at, adopted_epoch = self._operation.step_since, self._operation.adopted.get(volume.name)
         if adopted_epoch is not None and adopted_epoch >= volume.epoch:
             return None  # the primary's own disk
         if adopted_epoch is not None:
             since = volume.created_at
-        elif report.replica_age_s is None:
+        elif age_s is None:
             since = min(report.synced_at, fenced_at) - CLOCK_SLACK_S
         else:
-            since = fenced_at - report.replica_age_s
+            since = fenced_at - age_s
         return DataLoss(since=since, until=fenced_at, former_node=volume.node)
 
     def _is_fenced(self, *, is_forced: bool) -> bool:
@@ -167,8 +166,7 @@ class _Progress:
         return not fencing.pending and (is_forced or not unproven)
 
     def _is_writer(self, task: Task) -> bool:
-        read_only = {mount.target for mount in task.template.mounts if mount.read_only}
-        return any(ref in self._operation.volumes and path not in read_only for path, ref in task.volumes.items())
+        return any(ref in task.volumes.values() and writes_to(task, ref.id) for ref in self._operation.volumes)
 
     def _is_source_sealed(self) -> bool:
         return self._has_completed(self._operation.source, OperationStep.STOPPING)

@@ -25,6 +25,7 @@ from swarmlet.model.volumes import (
     OperationStep,
     RestoreSource,
     RestoreSourceKind,
+    SnapshotInfo,
     Volume,
     VolumeClass,
     VolumeOptions,
@@ -77,11 +78,19 @@ def build_create(
     source: RestoreSource | None = None,
 ) -> NewOperation:
     """Create a volume, empty or from an upload or a backup. See `build_failure` for what a failure leaves."""
+    source = source or RestoreSource(kind=RestoreSourceKind.EMPTY)
+    return build_restore(situation, [new_volume(situation, name, stack, options)], source, node=node)
+
+
+def new_volume(
+    situation: ReconcileInput, name: str, stack: StackName, options: VolumeOptions = DEFAULT_OPTIONS
+) -> Volume:
+    """Return the record of a volume for `build_restore` to create."""
     if not re.fullmatch(CLUSTER_VOLUME_NAME_PATTERN, name) or len(name) > NAME_CHARACTERS_MAX:
         raise _refusal(name, "its name may have only letters, digits, '_', '.' and '-'", RefusalKind.INVALID)
     if name in situation.state.volumes:
         raise _refusal(name, f"it already exists: see 'swarmlet volume inspect {name}'")
-    volume = Volume(
+    return Volume(
         name=name,
         id=VolumeId(hashlib.sha256(f"{name} {situation.state.revision} {situation.now!r}".encode()).hexdigest()[:16]),
         stack=stack,
@@ -92,29 +101,56 @@ def build_create(
         options=options,
         is_external=True,
     )
-    target = _choose_restore_target(situation, volume, node)
-    return start_operation(
-        situation.state,
-        OperationKind.RESTORE,
-        [volume.model_copy(update={"node": target})],
-        situation.now,
-        target=target,
-        restore_from=source or RestoreSource(kind=RestoreSourceKind.EMPTY),
-    )
 
 
 def build_restore(
-    situation: ReconcileInput, name: str, source: RestoreSource, *, node: NodeId = NO_NODE
+    situation: ReconcileInput, volumes: Sequence[Volume], source: RestoreSource, *, node: NodeId = NO_NODE
 ) -> NewOperation:
-    """Replace a volume's content, which is kept as a snapshot. If its node is lost, the volume gets a new one."""
-    volume = _require_idle(situation.state, require_volume(situation.state, name))
-    _require_managed(volume)
-    if source.kind is RestoreSourceKind.SNAPSHOT:
-        source = source.model_copy(update={"node": find_snapshot_node(situation, volume, source.name, source.node)})
-    target = _choose_restore_target(situation, volume, node)
+    """Replace the content of volumes, which is kept as snapshots. If their node is lost, they get a new one.
+
+    Volumes with epoch 0 are created.
+    """
+    existing = [_require_idle(situation.state, volume) for volume in volumes if volume.epoch]
+    for volume in existing:
+        _require_managed(volume)
+        if volume.node != existing[0].node:
+            raise _refusal(volume.name, f"it is not on the node of volume {existing[0].name}: move it there first")
+    # One lost volume does not take the others away from a node that is up.
+    first = min(existing, key=lambda volume: _is_data_lost(situation, volume), default=volumes[0])
+    target = _choose_restore_target(situation, first, node)
+    created = [volume.model_copy(update={"node": target}) for volume in volumes if not volume.epoch]
     return start_operation(
-        situation.state, OperationKind.RESTORE, [volume], situation.now, target=target, restore_from=source
+        situation.state, OperationKind.RESTORE, [*existing, *created], situation.now, target=target, restore_from=source
     )
+
+
+def build_snapshot_restore(situation: ReconcileInput, name: str, snapshot: str, node: NodeId = NO_NODE) -> NewOperation:
+    """Restore a volume's snapshot, and those that the rest of its placement group took at the same instant."""
+    volume = require_volume(situation.state, name)
+    holder = find_snapshot_node(situation, volume, snapshot)
+    names = find_snapshot_set(situation, volume, snapshot, holder)
+    source = RestoreSource(kind=RestoreSourceKind.SNAPSHOT, names=names, node=holder)
+    return build_restore(situation, [situation.state.volumes[member].value for member in names], source, node=node)
+
+
+def find_snapshot_set(situation: ReconcileInput, volume: Volume, snapshot: str, node: NodeId) -> dict[str, str]:
+    """Return the snapshots on a node that a volume's group took at the instant of one of its own, by volume."""
+
+    def list_snapshots(member: Volume) -> Sequence[SnapshotInfo]:
+        report = live_report(situation, node, member)
+        return report.snapshots if report else ()
+
+    set_id = next((info.set_id for info in list_snapshots(volume) if info.name == snapshot), "")
+    members = find_group_volumes(situation.state, volume) if set_id else []
+    others = {member.name: info.name for member in members for info in list_snapshots(member) if info.set_id == set_id}
+    return {volume.name: snapshot} | others
+
+
+def find_group_volumes(state: ClusterState, volume: Volume, usage: VolumeUsage | None = None) -> list[Volume]:
+    """Return a volume, and then the other managed volumes of its stack that are in its placement group."""
+    beside = volumes_beside(state, (usage or VolumeUsage(state)).group_of(volumes=(volume.name,)), volume.node)
+    own = (member for member in beside if member.stack == volume.stack and member.volume_class in MANAGED_CLASSES)
+    return [volume, *(member for member in own if member.name != volume.name)]
 
 
 def build_move(situation: ReconcileInput, name: str, node: NodeId = NO_NODE) -> NewOperation:
@@ -128,14 +164,14 @@ def build_move(situation: ReconcileInput, name: str, node: NodeId = NO_NODE) -> 
         raise _refusal(name, f"it is already on {node_name(state, node)}")
     volumes = [_require_data(situation, member) for member in volumes_beside(state, group, volume.node)]
     refusals = {other: why for other, why in find_refusals(situation, group).items() if other != volume.node}
-    target = _choose_node(situation, volumes, refusals, node)
+    target = choose_node(situation, volumes, refusals, node)
     return start_operation(state, OperationKind.MOVE, volumes, situation.now, target=target)
 
 
 def build_snapshot(
     situation: ReconcileInput, names: Sequence[str], snapshot: str, *, is_temporary: bool = False
 ) -> NewOperation:
-    """Take a snapshot of volumes on one node. Unless all are replicated, their tasks stop briefly."""
+    """Take a snapshot of volumes on one node, at one instant. Their writers may be frozen briefly."""
     volumes = [_require_data(situation, require_volume(situation.state, name)) for name in sorted(set(names))]
     if not re.fullmatch(SNAPSHOT_NAME_PATTERN, snapshot):
         message = "a snapshot's name has up to 64 letters, digits, '_', '.' and '-'"
@@ -153,9 +189,10 @@ def build_snapshot(
             raise _refusal(volume.name, f"it already has a snapshot '{snapshot}': choose another name")
         if len(existing) >= SNAPSHOTS_MAX:
             raise _refusal(volume.name, f"it has {SNAPSHOTS_MAX} snapshots: delete some first")
-    return start_operation(
-        situation.state, OperationKind.SNAPSHOT, volumes, situation.now, target=volumes[0].node, snapshot=snapshot
-    )
+    # The snapshot of a locked volume must have its very last write, so it waits until the tasks have stopped.
+    step = OperationStep.STOPPING if any(volume.lock for volume in volumes) else OperationStep.PREPARING
+    fields = {"target": volumes[0].node, "snapshot": snapshot, "step": step}
+    return start_operation(situation.state, OperationKind.SNAPSHOT, volumes, situation.now, **fields)
 
 
 def build_lock(state: ClusterState, stack: StackName, lock: str, expected: str | None) -> Transaction:
@@ -294,12 +331,13 @@ def _choose_restore_target(situation: ReconcileInput, volume: Volume, node: Node
         operation = state.operation_of(member)
         if is_available(situation, beside := operation.target if operation else member.node):
             return beside
-    return _choose_node(situation, [volume], find_refusals(situation, group), node)
+    return choose_node(situation, [volume], find_refusals(situation, group), node)
 
 
-def _choose_node(
+def choose_node(
     situation: ReconcileInput, volumes: Sequence[Volume], refusals: dict[NodeId, str], node: NodeId
 ) -> NodeId:
+    """Return the given node, or the best one, unless `refusals` has a reason against it."""
     if node:
         refusals = {node: refusals.get(node, "is not a member of the cluster")}
     if ranked := rank_targets(situation, (other for other, why in refusals.items() if not why), volumes):

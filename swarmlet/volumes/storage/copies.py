@@ -1,5 +1,6 @@
 """The store's description of a copy. It does no I/O, so that pure cores can take it as input."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from swarmlet.model.ids import VolumeId
@@ -20,6 +21,16 @@ class Incoming:
 
 
 @dataclass(frozen=True)
+class SyncSnapshot:
+    """A complete snapshot for replication. Those that a group's volumes took at one instant have the same name."""
+
+    name: str
+    epoch: int
+    created_at: float
+    """By the primary's clock."""
+
+
+@dataclass(frozen=True)
 class Copy:
     """What this node holds of a volume."""
 
@@ -31,10 +42,18 @@ class Copy:
     volume_class: VolumeClass = VolumeClass.LOCAL
     has_data: bool = False
     """It has live or sealed data, not only snapshots or a replica."""
-    synced_at: float = 0.0
-    """When the primary took the newest complete sync snapshot that is on this node."""
+    sync_snapshots: tuple[SyncSnapshot, ...] = ()
+    """Oldest first."""
     snapshots: tuple[SnapshotInfo, ...] = ()
     partial_snapshots: tuple[str, ...] = ()
     """The names of snapshots that were begun but not completed."""
     incoming: Incoming | None = None
     error: str = ""
+
+
+def find_common_snapshot(copy: Copy | None, group: Iterable[Copy | None]) -> SyncSnapshot | None:
+    """Return a copy's newest sync snapshot that all replicas of its group have too. Only that may be promoted."""
+    replicas = [member for member in group if member and member.role is CopyRole.REPLICA]
+    names = [{snapshot.name for snapshot in member.sync_snapshots} for member in replicas]
+    own = reversed(copy.sync_snapshots if copy else ())
+    return next((snapshot for snapshot in own if all(snapshot.name in held for held in names)), None)

@@ -31,6 +31,7 @@ from swarmlet.volumes.storage.errors import CopyMissing, StorageError
 from swarmlet.volumes.storage.helper import NAME_PATTERN, POOL_NAME
 from swarmlet.volumes.storage.jobs import JOB_TIMEOUT_S, HelperClient
 from swarmlet.volumes.storage.marker import Marker, Tree, TreeKind
+from swarmlet.volumes.storage.space import check_space
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -98,6 +99,18 @@ class Disk:
         await self.require_files(volume, source)
         source_name, name = self.locate(volume, source), self.locate(volume, tree)
         await self.helper.run("snapshot", source=source_name, tree=name, is_writable=is_writable)
+
+    async def measure(self, volume: VolumeId, tree: Tree) -> int:
+        """Return the bytes that a tree takes on disk. This visits every file."""
+        return int(await self.helper.run("measure", timeout_s=JOB_TIMEOUT_S, tree=self.locate(volume, tree)))
+
+    def directory_for(self, *, is_btrfs: bool) -> Path:
+        """Return a directory on the file system that holds one kind of tree."""
+        return self.directory / POOL_NAME if is_btrfs else self.directory
+
+    async def require_space(self, needed_bytes: int, *, is_btrfs: bool) -> None:
+        """Raise `NotEnoughSpace` unless a new tree of that size leaves the reserve free."""
+        await self.call(check_space, self.directory_for(is_btrfs=is_btrfs), needed_bytes)
 
     async def remove_files(self, volume: VolumeId, tree: Tree) -> None:
         """Delete the files of a tree."""

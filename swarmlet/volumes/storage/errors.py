@@ -21,3 +21,11 @@ class TransferFailed(StorageError):
 
 class PeerFailed(TransferFailed):
     """The other side of a transfer reported an error."""
+
+
+class PermanentError(StorageError):
+    """Repeating the action would fail in the same way, so its operation is given up."""
+
+
+class NotEnoughSpace(PermanentError):
+    """A copy would use the space that is reserved for the services."""

@@ -48,6 +48,12 @@ class Tree(FrozenModel):
     """Orders the sync snapshots of one epoch, independently of clocks."""
     created_at: float = 0.0
     is_complete: bool = False
+    set_id: str = ""
+    """The same for the snapshots of a placement group that are from one instant."""
+    warning: str = ""
+    """Why a snapshot may lack writes that a service has acknowledged."""
+    pause_s: float = 0.0
+    """For how long the writers were frozen for a snapshot."""
     is_from_replica: bool = False
     """It was cloned from a sync snapshot, so the sync snapshots remain valid parents for incremental transfers."""
 
@@ -62,6 +68,8 @@ class Marker(FrozenModel):
     trees: tuple[Tree, ...] = ()
     acknowledged: dict[str, str] = Field(default_factory=dict)
     """The newest sync snapshot that each replica node has confirmed."""
+    offered: dict[str, str] = Field(default_factory=dict)
+    """The sync snapshot that each replica node is fetching, or will fetch after the rest of the group."""
 
     @property
     def sync_snapshots(self) -> list[Tree]:
@@ -129,19 +137,19 @@ class Marker(FrozenModel):
             marker = marker.with_tree(tree, kind=TreeKind.TRASH)
         return marker
 
-    def with_snapshot_of(self, tree: Tree | None, name: str, now: float) -> Self:
+    def with_snapshot_of(self, tree: Tree | None, name: str, now: float, set_id: str = "") -> Self:
         """Turn a tree into a snapshot, with a suffix if the name is taken."""
         if tree is None:
             return self
         if self.find(TreeKind.SNAPSHOT, name):
             name = f"{name}-{tree.directory}"
-        return self.with_tree(tree, kind=TreeKind.SNAPSHOT, name=name, created_at=now)
+        return self.with_tree(tree, kind=TreeKind.SNAPSHOT, name=name, created_at=now, set_id=set_id)
 
     def with_primary(self, ref: VolumeRef, tree: Tree, now: float) -> Self:
         """Make a complete tree the live data of a new epoch, and keep the previous data as a snapshot."""
         if ref.epoch <= self.epoch:
             raise self.mismatch(ref)
-        marker = self.with_snapshot_of(self.find(TreeKind.DATA), f"before-epoch-{ref.epoch}", now)
+        marker = self.with_snapshot_of(self.find(TreeKind.DATA), f"before-epoch-{ref.epoch}", now, tree.name)
         marker = marker.with_completed(tree, kind=TreeKind.DATA, name="", epoch=ref.epoch)
         if not tree.is_from_replica:
             marker = marker.without(*marker.sync_snapshots)
@@ -153,13 +161,16 @@ class Marker(FrozenModel):
         if self.role is CopyRole.PRIMARY or ref.epoch < self.epoch or has_that_data:
             raise self.mismatch(ref)
 
-    def with_replica(self, ref: VolumeRef, tree: Tree, now: float) -> Self:
-        """Count a received snapshot, and keep the data of a former primary as a snapshot."""
+    def with_replica(self, ref: VolumeRef, tree: Tree, now: float, keep: str = "") -> Self:
+        """Count a received snapshot, and keep the data of a former primary as a snapshot.
+
+        `keep` names a sync snapshot that must stay, because it is the newest that the whole group has.
+        """
         self.check_accepts_replica(ref)
         marker = self.without(*(other for other in self.sync_snapshots if other.name == tree.name))
         marker = marker.with_snapshot_of(self.find(TreeKind.DATA), f"diverged-epoch-{self.epoch}", now)
         marker = marker.with_completed(tree).changed(epoch=ref.epoch, role=CopyRole.REPLICA, acknowledged={})
-        return marker.without(*marker.sync_snapshots[:-SYNC_SNAPSHOTS_KEPT])
+        return marker.without(*(old for old in marker.sync_snapshots[:-SYNC_SNAPSHOTS_KEPT] if old.name != keep))
 
     def pruned_for(self, replica_nodes: Collection[str]) -> Self:
         """Discard the primary's sync snapshots that no replica needs as the parent of its next transfer."""
@@ -168,5 +179,7 @@ class Marker(FrozenModel):
         keeps_earlier = len(acknowledged) < len(replica_nodes)
         older = self.sync_snapshots[:-SYNC_SNAPSHOTS_KEPT]
         inherited = [tree for tree in self.sync_snapshots if tree.epoch < self.epoch and keeps_earlier]
-        needed = {*acknowledged.values(), *(tree.name for tree in inherited[-SYNC_SNAPSHOTS_KEPT:])}
-        return self.without(*(tree for tree in older if tree.name not in needed)).changed(acknowledged=acknowledged)
+        offered = {node: name for node, name in self.offered.items() if node in replica_nodes}
+        needed = {*acknowledged.values(), *offered.values(), *(tree.name for tree in inherited[-SYNC_SNAPSHOTS_KEPT:])}
+        marker = self.without(*(tree for tree in older if tree.name not in needed))
+        return marker.changed(acknowledged=acknowledged, offered=offered)

@@ -4,21 +4,31 @@ The receiver lists its snapshots, and the sender picks the newest one that both 
 received into a new tree, which counts only once the marker says so: a cut stream leaves something that looks like a
 snapshot (https://github.com/digint/btrbk/issues/161). Older snapshots are discarded in the same marker update, so a
 replica always has a complete one (https://github.com/longhorn/longhorn/issues/7425).
+
+The volumes of a placement group take their snapshots together, under one name, while their writers are frozen.
 """
 
+import secrets
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
+from contextlib import ExitStack
+from functools import partial
 
 from pydantic import Field
 
+from swarmlet._util.channel import run_all, run_with_background
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.volumes import VolumeRef
 from swarmlet.volumes.storage.disk import Disk, new_tree
 from swarmlet.volumes.storage.errors import CopyMissing, StorageError, TransferFailed
+from swarmlet.volumes.storage.freezing import Freeze
 from swarmlet.volumes.storage.link import Link
 from swarmlet.volumes.storage.marker import Marker, Tree, TreeKind
 from swarmlet.volumes.storage.rsync import Progress, Status
+from swarmlet.volumes.storage.space import watch_space
+
+FREEZE_LIMIT_S = 30.0
 
 
 class Inventory(FrozenModel):
@@ -44,54 +54,72 @@ class Replicator:
         self._disk = disk
         self._needs_full_copy: set[VolumeId] = set()
 
-    async def take_snapshot(self, ref: VolumeRef, replica_nodes: Collection[NodeId]) -> float:
-        """Take a sync snapshot and return its time."""
+    async def take_snapshots(self, group: Mapping[VolumeRef, Collection[NodeId]], node: NodeId, freeze: Freeze) -> str:
+        """Take a sync snapshot of each volume for a replica node, and return their name.
+
+        `group` has the replica nodes of each volume. Snapshots that none of them needs are discarded.
+        """
+        name, parts = secrets.token_hex(6), list[tuple[VolumeRef, Tree, Tree]]()
+
+        async def clone_all() -> None:
+            await run_all(*(self._disk.clone(ref.id, data, tree) for ref, data, tree in parts))
+
+        def complete(ref: VolumeRef, tree: Tree, marker: Marker) -> Marker:
+            marker.require_data(ref, may_be_sealed=True)
+            return marker.with_completed(tree).changed(offered={**marker.offered, node: name}).pruned_for(group[ref])
+
+        with ExitStack() as in_use:
+            for ref in group:
+                parts.append((ref, *await self._begin_snapshot(ref, name, in_use)))
+            if len(parts) == 1:
+                await clone_all()
+            else:
+                await self._disk.helper.run("sync", tree=self._disk.locate(parts[0][0].id, parts[0][1]))
+                await freeze(clone_all, FREEZE_LIMIT_S)
+            for ref, _, tree in parts:
+                await self._disk.update(ref.id, partial(complete, ref, tree))
+        return name
+
+    async def _begin_snapshot(self, ref: VolumeRef, name: str, in_use: ExitStack) -> tuple[Tree, Tree]:
+        """Record a new sync snapshot, and return the volume's data and that snapshot."""
         marker = await self._disk.read(ref.id)
         data = marker.require_data(ref, may_be_sealed=True)
         if not data.is_btrfs:
             raise StorageError(f"volume {ref.name} is not stored on btrfs, so it cannot be replicated")
         await self._disk.tidy(ref.id)  # first, because a full pool has no space for another snapshot
+        await self._disk.require_files(ref.id, data)
         sequence = max((tree.sequence for tree in marker.sync_snapshots), default=0) + 1
-        tree = new_tree(TreeKind.SYNC, is_btrfs=True, epoch=ref.epoch, sequence=sequence)
-        tree = tree.model_copy(update={"name": tree.directory})
+        tree = new_tree(TreeKind.SYNC, is_btrfs=True, name=name, epoch=ref.epoch, sequence=sequence)
+        in_use.enter_context(self._disk.using(data, tree))
+        await self._disk.update(ref.id, lambda marker: marker.with_tree(tree))
+        return data, tree
 
-        def complete(marker: Marker) -> Marker:
-            marker.require_data(ref, may_be_sealed=True)
-            return marker.with_completed(tree).pruned_for(replica_nodes)
-
-        with self._disk.using(data, tree):
-            await self._disk.update(ref.id, lambda marker: marker.with_tree(tree))
-            await self._disk.clone(ref.id, data, tree)
-            await self._disk.update(ref.id, complete)
-        return tree.created_at
-
-    async def send(self, ref: VolumeRef, link: Link, replica_node: NodeId, progress: Progress) -> float:
-        """Send the newest sync snapshot and return its time."""
+    async def send(self, ref: VolumeRef, link: Link, replica_node: NodeId, name: str, progress: Progress) -> None:
+        """Send a sync snapshot."""
         inventory = await link.receive(Inventory)
         marker = await self._disk.read(ref.id)
         marker.require_data(ref, may_be_sealed=True)
         snapshots = marker.sync_snapshots
-        if not snapshots or snapshots[-1].epoch != ref.epoch:
-            raise CopyMissing(f"volume {ref.name} has no snapshot to replicate yet")
-        tree = snapshots[-1]
+        tree = next((tree for tree in snapshots if (tree.name, tree.epoch) == (name, ref.epoch)), None)
+        if tree is None:
+            raise CopyMissing(f"volume {ref.name} has no such snapshot to replicate")
         parent = next((other for other in reversed(snapshots) if other.name in inventory.names), None)
         with self._disk.using(tree, parent):
             await self._disk.require_files(ref.id, tree)
             fields = tree.model_dump(include={"name", "epoch", "sequence", "created_at"})
             await link.send(SyncOffer(**fields, parent=parent.name if parent else ""))
             if parent != tree:
-                name, parent_name = self._disk.locate(ref.id, tree), parent and self._disk.locate(ref.id, parent)
-                async with self._disk.helper.start("btrfs-send", tree=name, parent=parent_name) as job:
+                location, parent_name = self._disk.locate(ref.id, tree), parent and self._disk.locate(ref.id, parent)
+                async with self._disk.helper.start("btrfs-send", tree=location, parent=parent_name) as job:
                     await link.pump(job, _count_bytes(progress))
             if not (await link.receive(Status)).is_complete:
                 raise TransferFailed("the other node did not confirm the transfer")
             await self._disk.update(
                 ref.id, lambda marker: marker.changed(acknowledged={**marker.acknowledged, replica_node: tree.name})
             )
-        return tree.created_at
 
-    async def receive(self, ref: VolumeRef, link: Link, progress: Progress) -> float:
-        """Receive a sync snapshot and return its time."""
+    async def receive(self, ref: VolumeRef, link: Link, keep: str, progress: Progress) -> str:
+        """Receive a sync snapshot and return its name. See `Marker.with_replica` for `keep`."""
         marker = await self._disk.read(ref.id)
         marker.check_accepts_replica(ref)
         snapshots = await link.keep_alive(self._prepare(ref.id, marker))
@@ -102,9 +130,10 @@ class Replicator:
             if offer.epoch != ref.epoch or offer.parent not in ("", *names):
                 raise TransferFailed(f"the other node offered a snapshot that does not fit volume {ref.name}")
             if offer.name != offer.parent:
-                await self._receive_snapshot(ref, link, offer, progress)
+                guard = watch_space(self._disk.directory_for(is_btrfs=True))
+                await run_with_background(self._receive_snapshot(ref, link, offer, keep, progress), guard)
         await link.send(Status(is_complete=True))
-        return offer.created_at
+        return offer.name
 
     async def _prepare(self, volume: VolumeId, marker: Marker) -> list[Tree]:
         """Free the space of earlier attempts, and return the sync snapshots whose files exist."""
@@ -115,7 +144,9 @@ class Replicator:
             tree for tree in marker.sync_snapshots if await self._disk.call(self._disk.path_of(volume, tree).is_dir)
         ]
 
-    async def _receive_snapshot(self, ref: VolumeRef, link: Link, offer: SyncOffer, progress: Progress) -> None:
+    async def _receive_snapshot(
+        self, ref: VolumeRef, link: Link, offer: SyncOffer, keep: str, progress: Progress
+    ) -> None:
         tree = new_tree(TreeKind.SYNC, is_btrfs=True, **offer.model_dump(exclude={"parent"}))
         name = self._disk.locate(ref.id, tree)
         try:
@@ -124,7 +155,7 @@ class Replicator:
                 async with self._disk.helper.start("btrfs-receive", tree=name) as job:
                     await link.pump(job, _count_bytes(progress))
                 await link.keep_alive(self._disk.helper.run("check-received", tree=name))
-                await self._disk.update(ref.id, lambda marker: marker.with_replica(ref, tree, time.time()))
+                await self._disk.update(ref.id, lambda marker: marker.with_replica(ref, tree, time.time(), keep))
         except StorageError as error:
             if "parent subvol" in str(error) or "clone" in str(error):
                 self._needs_full_copy.add(ref.id)  # the same increment would fail again

@@ -7,10 +7,14 @@ through a memory mapping, and files whose time was set back. A final pass theref
 (`helper/digest.py`). If they differ, rsync runs again without skipping anything, and they must then match.
 """
 
-from collections.abc import Awaitable, Callable
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
+from typing import Any
 
 from pydantic import Field
 
+from swarmlet._util.channel import run_with_background
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.volumes.storage.errors import TransferFailed
 from swarmlet.volumes.storage.jobs import JOB_TIMEOUT_S, HelperClient
@@ -18,6 +22,8 @@ from swarmlet.volumes.storage.link import Link
 
 Progress = Callable[[int, int], None]
 """Receives the bytes transferred so far and the size of the source, which is 0 if it was not measured."""
+PASSES_MAX, QUICK_PASS_S = 3, 2.0
+"""The copy made while tasks run is repeated until a pass is quick, so that little is left for the final one."""
 CHANGED_WHILE_READ = (23, 24)
 """rsync's exit statuses for files that changed or vanished. They are normal while tasks run."""
 
@@ -58,15 +64,23 @@ async def send_tree(link: Link, helper: HelperClient, tree: str, is_final: bool,
 
 
 async def receive_tree(
-    link: Link, helper: HelperClient, tree: str | None, complete: Callable[[], Awaitable[None]], progress: Progress
+    link: Link,
+    helper: HelperClient,
+    tree: str | None,
+    admit: Callable[[int], Coroutine[Any, Any, None]],
+    complete: Callable[[], Awaitable[None]],
+    progress: Progress,
 ) -> bool:
     """Receive one pass into a tree, and return whether the copy is complete.
 
     Args:
         tree: None if an earlier final pass has succeeded; nothing is transferred then.
+        admit: Raises if a source of the given size does not fit.
         complete: Records a verified and synced copy, before the sender learns of it.
     """
     offer = await link.receive(Offer)
+    if tree and offer.total_bytes:
+        await link.keep_alive(admit(offer.total_bytes))
     await link.send(Status(is_complete=tree is None))
     if tree is None:
         return True
@@ -87,14 +101,15 @@ async def _run_pass(
         copied_bytes += size_bytes
         progress(copied_bytes, offer.total_bytes and max(offer.total_bytes, copied_bytes))
 
-    operation = "rsync-send" if is_sender else "rsync-receive"
     for is_thorough in (False, True):
-        async with helper.start(operation, tree=tree, is_thorough=is_thorough) as job:
-            # A quick final pass may also fail on a file that the thorough one replaces.
-            await link.pump(job, count, (0,) if is_thorough else (0, *CHANGED_WHILE_READ))
+        copy = run_rsync(link, helper, tree, count, is_sender, is_thorough=is_thorough)
         # Before the final pass, this fills the cache of file hashes and flushes the bulk of the data.
-        digest = helper.run("digest", timeout_s=JOB_TIMEOUT_S, tree=tree, is_final=offer.is_final, syncs=not is_sender)
-        ours = Digest(value=await link.keep_alive(digest))
+        digest = partial(read_digest, helper, tree, is_final=offer.is_final, syncs=not is_sender)
+        if is_sender and offer.is_final:
+            ours = await _read_during(link, digest(), copy)  # this source no longer changes
+        else:
+            await copy
+            ours = Digest(value=await link.keep_alive(digest()))
         await link.send(ours)
         if await link.receive(Digest) == ours or not offer.is_final:
             return
@@ -102,3 +117,31 @@ async def _run_pass(
         "the copy differs from its source: check that nothing writes to the volume, and that the target's file system "
         "supports its owners, ACLs and extended attributes"
     )
+
+
+async def _read_during(link: Link, digest: Coroutine[Any, Any, str], copy: Coroutine[Any, Any, None]) -> Digest:
+    """Compute a digest while a copy runs, and keep the link alive if it takes longer."""
+    result = asyncio.get_running_loop().create_future()
+
+    async def read() -> None:
+        result.set_result(await digest)
+
+    async def copy_and_wait() -> Digest:
+        await copy
+        return Digest(value=await link.keep_alive(asyncio.wait_for(result, JOB_TIMEOUT_S)))
+
+    return await run_with_background(copy_and_wait(), read())
+
+
+async def run_rsync(
+    link: Link, helper: HelperClient, tree: str, count: Callable[[int], None], is_sender: bool, *, is_thorough: bool
+) -> None:
+    """Run one side of rsync over a link. `count` gets the size of each chunk."""
+    async with helper.start("rsync-send" if is_sender else "rsync-receive", tree=tree, is_thorough=is_thorough) as job:
+        # A quick final pass may also fail on a file that the thorough one replaces.
+        await link.pump(job, count, (0,) if is_thorough else (0, *CHANGED_WHILE_READ))
+
+
+async def read_digest(helper: HelperClient, tree: str, *, is_final: bool, syncs: bool = False) -> str:
+    """Return the digest of a tree, or only fill its cache unless `is_final`. `syncs` also writes it to disk."""
+    return await helper.run("digest", timeout_s=JOB_TIMEOUT_S, tree=tree, is_final=is_final, syncs=syncs)

@@ -8,7 +8,7 @@ the `delete` and `discard` methods. All methods raise `StorageError`.
     move            target: begin_incoming, receive (each pass), activate
                     source: send, seal, send(is_final=True), then discard_stale_data, or unseal on failure
     restore         begin_incoming, then import_tar, copy_to_incoming, run_restic or finish_incoming, then activate
-    replication     primary: take_sync_snapshot, send_replica; replica: receive_replica
+    replication     primary: take_sync_snapshots, send_replica; replica: receive_replica
     promotion       begin_incoming, stage_replica, activate
 
 Transfers take an accepted `Channel`. Either side may be the RPC handler; the other uses `link.connect`.
@@ -18,26 +18,31 @@ import asyncio
 import json
 import shutil
 import time
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Collection, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
 
 from swarmlet._util.channel import Channel
+from swarmlet.model.backups import Manifest
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.volumes import CopyRole, SnapshotInfo, VolumeClass, VolumeRef
 from swarmlet.volumes.storage import archive
-from swarmlet.volumes.storage.copies import CREATE, Copy, Incoming
+from swarmlet.volumes.storage.copies import CREATE, Copy, Incoming, SyncSnapshot, find_common_snapshot
 from swarmlet.volumes.storage.disk import Disk, new_tree
 from swarmlet.volumes.storage.errors import CopyMismatch, CopyMissing, StorageError
+from swarmlet.volumes.storage.freezing import Freeze, Freezer, Work, run_unfrozen
 from swarmlet.volumes.storage.helper.merge import Step
 from swarmlet.volumes.storage.jobs import JOB_TIMEOUT_S, HelperClient, Job
 from swarmlet.volumes.storage.link import STALL_TIMEOUT_S, connect, open_link
 from swarmlet.volumes.storage.marker import Marker, Tree, TreeKind
 from swarmlet.volumes.storage.replication import Replicator
 from swarmlet.volumes.storage.rsync import Progress, ignore_progress, receive_tree, send_tree
+from swarmlet.volumes.storage.snapshots import SnapshotRequest, Snapshotter
+from swarmlet.volumes.storage.space import watch_space
 
 POOL_SIZE_BYTES = 10 << 30
 
@@ -67,6 +72,8 @@ class VolumeStore:
         self._helper = HelperClient(directory, ("podman", "unshare") if is_rootless_podman else ())
         self._disk = Disk(directory, self._helper, pool_size_bytes)
         self._replicator = Replicator(self._disk)
+        self._snapshotter = Snapshotter(self._disk, stall_timeout_s)
+        self.freezer = Freezer(directory, self._helper)
         self._stall_timeout_s = stall_timeout_s
         self._locks: WeakValueDictionary[tuple[str, ...], asyncio.Lock] = WeakValueDictionary()
 
@@ -98,13 +105,21 @@ class VolumeStore:
         await self._disk.tidy(volume)
         marker = await self._disk.read(volume)
         tree = _find_current(marker) or marker.find(TreeKind.INCOMING)
-        path, used = self.directory, "0"
+        path, used_bytes = self.directory, 0
         if tree:
             with self._disk.using(tree):
                 path = await self._disk.require_files(volume, tree)
-                used = await self._helper.run("measure", timeout_s=JOB_TIMEOUT_S, tree=self._disk.locate(volume, tree))
+                used_bytes = await self._disk.measure(volume, tree)
         space = await self._disk.call(shutil.disk_usage, path)
-        return Usage(int(used), space.free, space.total)
+        return Usage(used_bytes, space.free, space.total)
+
+    async def require_space(self, volume_class: VolumeClass, needed_bytes: int) -> None:
+        """Raise `NotEnoughSpace` unless a new copy of that class and size leaves the reserve free."""
+        await self._disk.require_space(needed_bytes, is_btrfs=volume_class is VolumeClass.REPLICATED)
+
+    async def watch_space(self, volume_class: VolumeClass) -> None:
+        """Raise `NotEnoughSpace` as soon as the disk for a class of volumes has only its reserve left."""
+        await watch_space(self._disk.directory_for(is_btrfs=volume_class is VolumeClass.REPLICATED))
 
     async def create(self, ref: VolumeRef, volume_class: VolumeClass) -> None:
         """Create the empty primary copy of an unprovisioned volume. An existing one is kept."""
@@ -177,9 +192,9 @@ class VolumeStore:
 
         await self._disk.update(ref.id, switch)
 
-    async def keep_stale_data(self, ref: VolumeRef) -> None:
+    async def keep_stale_data(self, ref: VolumeRef, set_id: str = "") -> None:
         """Turn data that is older than `ref` into the snapshot `diverged-epoch-N`, as after a failover."""
-        await self._retire(ref, keeps_data=True)
+        await self._retire(ref, keeps_data=True, set_id=set_id)
 
     async def discard_stale_data(self, ref: VolumeRef) -> None:
         """Delete data that is older than `ref`, once a move has committed. Snapshots and sync snapshots are kept."""
@@ -260,7 +275,8 @@ class VolumeStore:
         """Receive one pass into an incoming copy, and return whether it is now complete, verified and synced."""
         async with open_link(channel, self._stall_timeout_s) as link, self._fill_incoming(volume, operation) as tree:
             name = self._disk.locate(volume, tree) if tree else None
-            return await receive_tree(link, self._helper, name, lambda: self._complete(volume, tree), progress)
+            admit, complete = partial(self._admit, volume, tree), partial(self._complete, volume, tree)
+            return await receive_tree(link, self._helper, name, admit, complete, progress)
 
     async def copy_to_incoming(
         self,
@@ -273,6 +289,8 @@ class VolumeStore:
     ) -> None:
         """Fill an incoming copy from a snapshot (a restore), or from the data at `ref` (a change of class)."""
         async with self._read(ref, snapshot) as source, self._fill_incoming(ref.id, operation) as tree:
+            if tree and snapshot and not (source.is_btrfs and tree.is_btrfs):
+                await self._admit(ref.id, tree, await self._disk.measure(ref.id, source))
             if tree:
                 await self._copy(ref.id, source, tree, is_final, progress)
 
@@ -294,27 +312,20 @@ class VolumeStore:
 
     # Snapshots
 
-    async def take_snapshot(
-        self, ref: VolumeRef, name: str, *, is_final: bool = True, progress: Progress = ignore_progress
+    async def take_snapshots(
+        self,
+        refs: Sequence[VolumeRef],
+        request: SnapshotRequest,
+        freeze: Freeze = run_unfrozen,
+        progress: Progress = ignore_progress,
     ) -> None:
-        """Take a named snapshot, unless it exists.
+        """Take a named snapshot of volumes at one instant, unless the first one has it."""
+        async with self._lock_all(refs, TreeKind.SNAPSHOT):
+            await self._snapshotter.take(refs, request, self._excluding_merges(refs, freeze), progress)
 
-        On btrfs this is atomic, and a call that is not final does nothing. A local volume is copied: call this with
-        `is_final=False` while tasks run, then again once they have stopped.
-        """
-        async with self._lock(ref.id, TreeKind.SNAPSHOT, name), self._read(ref, None) as data:
-            new = new_tree(TreeKind.SNAPSHOT, is_btrfs=data.is_btrfs, name=name, epoch=ref.epoch)
-
-            def begin(marker: Marker) -> Marker:
-                earlier = marker.find(TreeKind.SNAPSHOT, name)
-                if earlier and (earlier.is_complete or earlier.epoch == ref.epoch):
-                    return marker
-                return marker.without(earlier).with_tree(new)
-
-            tree = (await self._disk.update(ref.id, begin)).find(TreeKind.SNAPSHOT, name)
-            if tree and not tree.is_complete:
-                with self._disk.using(tree):
-                    await self._copy(ref.id, data, tree, is_final, progress)
+    async def describe_snapshot(self, volume: VolumeId, name: str) -> Tree:
+        """Return the record of a complete snapshot."""
+        return (await self._disk.read(volume)).require_snapshot(name)
 
     async def delete_snapshot(self, volume: VolumeId, name: str) -> None:
         """Delete a snapshot, complete or not. If it is being read, its files are removed later."""
@@ -323,35 +334,51 @@ class VolumeStore:
 
     # Replication
 
-    async def take_sync_snapshot(self, ref: VolumeRef, replica_nodes: Collection[NodeId]) -> float:
-        """Take the snapshot that `send_replica` sends, prune those that no replica needs, and return its time."""
-        async with self._lock(ref.id, TreeKind.SYNC):
-            return await self._replicator.take_snapshot(ref, replica_nodes)
+    async def take_sync_snapshots(
+        self, group: Mapping[VolumeRef, Collection[NodeId]], replica_node: NodeId, freeze: Freeze = run_unfrozen
+    ) -> str:
+        """Snapshot a group at one instant for `send_replica`, and return the snapshots' name.
+
+        `group` has the replica nodes of each volume.
+        """
+        async with self._lock_all(group, TreeKind.SYNC):
+            return await self._replicator.take_snapshots(group, replica_node, self._excluding_merges(group, freeze))
 
     async def send_replica(
-        self, ref: VolumeRef, channel: Channel, replica_node: NodeId, *, progress: Progress = ignore_progress
-    ) -> float:
-        """Send the newest sync snapshot to `receive_replica`, and return its time once the replica counts it."""
+        self, ref: VolumeRef, channel: Channel, replica_node: NodeId, name: str, *, progress: Progress = ignore_progress
+    ) -> None:
+        """Send a sync snapshot to `receive_replica`, and return once the replica counts it."""
         async with open_link(channel, self._stall_timeout_s) as link:
-            return await self._replicator.send(ref, link, replica_node, progress)
+            await self._replicator.send(ref, link, replica_node, name, progress)
 
-    async def receive_replica(self, ref: VolumeRef, channel: Channel, *, progress: Progress = ignore_progress) -> float:
-        """Receive a sync snapshot from the primary of `ref`'s epoch, and return its time.
+    async def receive_replica(
+        self, ref: VolumeRef, channel: Channel, group: Sequence[VolumeId] = (), *, progress: Progress = ignore_progress
+    ) -> str:
+        """Receive a sync snapshot from the primary of `ref`'s epoch, and return its name.
 
-        A former primary must be sealed first. Its data is kept as the snapshot `diverged-epoch-N`.
+        The newest snapshot that all volumes of `group` have is kept. A former primary must be sealed first. Its data is
+        kept as the snapshot `diverged-epoch-N`.
         """
+        common = await self.find_common_snapshot(ref.id, group)
         async with open_link(channel, self._stall_timeout_s) as link:
-            return await self._replicator.receive(ref, link, progress)
+            return await self._replicator.receive(ref, link, common.name if common else "", progress)
 
-    async def stage_replica(self, volume: VolumeId, operation: str) -> None:
-        """Fill an incoming copy from the newest complete replica, so that a promotion fails before it is committed."""
+    async def find_common_snapshot(self, volume: VolumeId, group: Sequence[VolumeId]) -> SyncSnapshot | None:
+        """Return a volume's newest sync snapshot that this node's replicas of a group have too."""
+        others = [await self.find_copy(member) for member in group if member != volume]
+        return find_common_snapshot(await self.find_copy(volume), others)
+
+    async def stage_replica(self, volume: VolumeId, operation: str, group: Sequence[VolumeId] = ()) -> None:
+        """Fill an incoming copy from a group's newest common snapshot, so that a promotion fails before its commit."""
         async with self._fill_incoming(volume, operation) as tree:
-            marker = await self._disk.read(volume)
-            if tree and marker.role is not CopyRole.REPLICA:
-                raise CopyMissing(f"this node has no complete replica of volume {marker.name}")
-            if tree:
-                with self._disk.using(source := marker.sync_snapshots[-1]):
-                    await self._copy(volume, source, tree, True, ignore_progress)
+            if tree is None:
+                return
+            common, marker = await self.find_common_snapshot(volume, group), await self._disk.read(volume)
+            source = next((held for held in marker.sync_snapshots if common and held.name == common.name), None)
+            if source is None or marker.role is not CopyRole.REPLICA:
+                raise CopyMissing(f"this node has no complete replica of volume {marker.name} and its group")
+            with self._disk.using(source):
+                await self._copy(volume, source, tree, True, ignore_progress)
 
     async def discard_sync_snapshots(self, volume: VolumeId) -> None:
         """Delete a replica that is no longer needed, or the snapshots that a primary kept for its replicas."""
@@ -399,6 +426,23 @@ class VolumeStore:
                 job.close_input()
                 yield job
 
+    async def compute_manifest(
+        self, ref: VolumeRef, exclusions: Sequence[str] = (), *, snapshot: str | None = None, operation: str = ""
+    ) -> Manifest:
+        """Summarize a snapshot, or the incoming copy of an operation. This reads all files."""
+        marker = await self._disk.read(ref.id)
+        tree = marker.require_snapshot(snapshot) if snapshot else marker.require_incoming(operation)
+        with self._disk.using(tree):
+            await self._disk.require_files(ref.id, tree)
+            request = {"tree": self._disk.locate(ref.id, tree), "exclusions": list(exclusions)}
+            return Manifest.model_validate_json(await self._helper.run("manifest", timeout_s=JOB_TIMEOUT_S, **request))
+
+    async def restore_holes(self, volume: VolumeId, operation: str) -> None:
+        """Make the large files of an incoming copy sparse, where they have blocks of zeros."""
+        async with self._fill_incoming(volume, operation) as tree:
+            if tree:
+                await self._helper.run("restore-holes", timeout_s=JOB_TIMEOUT_S, tree=self._disk.locate(volume, tree))
+
     @asynccontextmanager
     async def fill_directory(self, volume: VolumeId, operation: str) -> AsyncIterator[Path]:
         """Empty an incoming copy and yield its directory, for a container to fill. Call `finish_incoming` next."""
@@ -409,6 +453,28 @@ class VolumeStore:
 
     def _lock(self, *key: str) -> asyncio.Lock:
         return self._locks.setdefault(key, asyncio.Lock())
+
+    @asynccontextmanager
+    async def _lock_all(self, refs: Iterable[VolumeRef], kind: TreeKind) -> AsyncIterator[None]:
+        async with AsyncExitStack() as locks:
+            for volume in sorted(ref.id for ref in refs):
+                await locks.enter_async_context(self._lock(volume, kind))
+            yield
+
+    def _excluding_merges(self, refs: Collection[VolumeRef], freeze: Freeze) -> Freeze:
+        """Return a freeze that also keeps deploys from delivering files."""
+
+        async def run(work: Work, limit_s: float) -> None:
+            async with self._lock_all(refs, TreeKind.DATA):
+                await freeze(work, limit_s)
+
+        return run
+
+    async def _admit(self, volume: VolumeId, tree: Tree | None, total_bytes: int) -> None:
+        """Raise `NotEnoughSpace` unless a partly filled tree can grow to a size."""
+        if tree:
+            needed_bytes = total_bytes - await self._disk.measure(volume, tree)
+            await self._disk.require_space(needed_bytes, is_btrfs=tree.is_btrfs)
 
     @asynccontextmanager
     async def _read(self, ref: VolumeRef, snapshot: str | None) -> AsyncIterator[Tree]:
@@ -453,19 +519,20 @@ class VolumeStore:
         async def receive(channel: Channel) -> None:
             async with open_link(channel, self._stall_timeout_s) as link:
                 name = self._disk.locate(volume, tree)
-                await receive_tree(link, self._helper, name, lambda: self._complete(volume, tree), ignore_progress)
+                admit, complete = partial(self._admit, volume, tree), partial(self._complete, volume, tree)
+                await receive_tree(link, self._helper, name, admit, complete, ignore_progress)
 
         await self._disk.create_files(volume, tree)
         await connect(send, receive)
 
-    async def _retire(self, ref: VolumeRef, *, keeps_data: bool) -> None:
+    async def _retire(self, ref: VolumeRef, *, keeps_data: bool, set_id: str = "") -> None:
         def retire(marker: Marker) -> Marker:
             data = marker.find(TreeKind.DATA)
             if data is None or marker.epoch >= ref.epoch:
                 return marker
             marker = marker.changed(role=CopyRole.STALE)
             if keeps_data:
-                return marker.with_snapshot_of(data, f"diverged-epoch-{marker.epoch}", time.time())
+                return marker.with_snapshot_of(data, f"diverged-epoch-{marker.epoch}", time.time(), set_id)
             return marker.without(data)
 
         await self._disk.update(ref.id, retire)
@@ -488,9 +555,10 @@ def _describe(marker: Marker) -> Copy:
         epoch=marker.epoch,
         volume_class=VolumeClass.REPLICATED if is_btrfs else VolumeClass.LOCAL,
         has_data=marker.find(TreeKind.DATA) is not None,
-        synced_at=marker.sync_snapshots[-1].created_at if marker.sync_snapshots else 0.0,
+        sync_snapshots=tuple(SyncSnapshot(tree.name, tree.epoch, tree.created_at) for tree in marker.sync_snapshots),
         snapshots=tuple(
-            SnapshotInfo(name=tree.name, created_at=tree.created_at, epoch=tree.epoch) for tree in snapshots
+            SnapshotInfo(name=tree.name, created_at=tree.created_at, epoch=tree.epoch, set_id=tree.set_id)
+            for tree in snapshots
         ),
         partial_snapshots=tuple(
             tree.name for tree in marker.trees if tree.kind is TreeKind.SNAPSHOT and not tree.is_complete

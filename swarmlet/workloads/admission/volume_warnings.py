@@ -22,9 +22,7 @@ def volume_warnings(before: ClusterState, stack: str, transaction: Transaction) 
     ids = [ServiceId(key.removeprefix(SERVICES)) for key in written if key.startswith(f"{SERVICES}{stack}.")]
     if not ids:
         return []
-    after = before.copy()
-    for key, value in written.items():
-        _ = after.delete(key, after.revision) if value is None else after.put(key, value, after.revision)
+    after = before.after(transaction)
     old, new = ({id_: state.services[id_].value for id_ in ids if id_ in state.services} for state in (before, after))
     added = [service for id_, service in new.items() if id_ not in old]
     warnings: list[str] = []

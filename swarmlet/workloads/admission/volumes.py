@@ -182,10 +182,19 @@ def _find_volume_problems(
     if changed := next((volume for volume in existing if volume.driver_options != mount.driver_options), None):
         remedy = f"restore them, write another volume name, or delete it with 'swarmlet volume rm {changed.name}'"
         yield "volume-changed", f"the volume {changed.name} was created with other 'driver_opts': {remedy}"
+    deployed = (other for stored in state.services.values() for other in stored.value.spec.template.mounts)
+    if not existing and any(_has_other_engine_options(other, mount) for other in deployed):
+        yield "volume-changed", f"the volume {mount.source} is in use with other 'driver_opts': write another name"
     options = spec.volume_options.get(mount.source)
     foreign = (volume for volume in existing if volume.stack != stack and options not in (None, volume.options))
     if owned := next(foreign, None):
         yield "volume-conflict", f"the volume {owned.name} has its settings from another stack: remove its 'x-swarmlet'"
+
+
+def _has_other_engine_options(deployed: Mount, mount: Mount) -> bool:
+    """Return whether Podman has made a volume of the same name, which the cluster does not record, differently."""
+    is_in_memory = deployed.kind is MountKind.VOLUME and deployed.volume_class is None
+    return is_in_memory and deployed.source == mount.source and deployed.driver_options != mount.driver_options
 
 
 def check_other_stacks_writers(review: AdmissionReview) -> Iterator[AdmissionRefusal]:

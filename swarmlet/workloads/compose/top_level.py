@@ -17,11 +17,12 @@ from dataclasses import replace
 from typing import Any
 
 from swarmlet.errors import quote_for_message
+from swarmlet.model.backups import BackupPolicy
 from swarmlet.model.secrets import EXTERNAL_NAME_PATTERN, OWNER_SEPARATOR, VALUE_BYTES_MAX, SecretKind, secret_id
 from swarmlet.model.spec import default_network_name
 from swarmlet.model.volume_claims import SLOT_PLACEHOLDER
 from swarmlet.model.volumes import VOLUME_COPIES_MAX, VolumeOptions
-from swarmlet.workloads.compose.backups import BackupFields
+from swarmlet.workloads.compose.backups import BackupFields, read_backup
 from swarmlet.workloads.compose.ipam import Ipam
 from swarmlet.workloads.compose.keys import (
     EMPTY,
@@ -132,13 +133,18 @@ class VolumeExtensionFields(ConvertibleMapping[VolumeOptions]):
     """How often changes are sent to the other copies. Default: 5s."""
     max_lag_s = key(duration, _DEFAULT_VOLUME_OPTIONS.max_lag_s, name="max_lag")
     """Fail over automatically only if at most this period of writes is lost. Default: 30s."""
-    backup = key(BackupFields.read, None)
-    """[Back up the volume](../guides/backups.md) on a schedule. `{}` uses the defaults."""
+    declared_backup = key(read_backup, None, name="backup", below=BackupFields)
+    """[Back up the volume](../guides/backups.md) on a schedule, together with the other volumes of its services. `{}`
+    uses the defaults. `false` leaves it out of the backups of those other volumes.
+    """
+
+    def to_value(self) -> VolumeOptions:
+        """Build the volume's settings."""
+        policy = self.declared_backup if isinstance(self.declared_backup, BackupPolicy) else None
+        return self.build_model(VolumeOptions, backup=policy, is_left_out_of_backups=self.declared_backup is False)
 
     def check(self) -> None:
         """Warn about replication settings that have no effect or prevent automatic failover."""
-        if self.replicas == 1 and self.backup and self.backup.method == "snapshot":
-            self.report_error("backup", "only a replicated volume has snapshots, write 'replicas: 2' or another method")
         if self.replicas == 1:
             for name in ("sync_interval", "max_lag"):
                 self.warn(name, "has no effect on a volume with one copy, write 'replicas: 2'")

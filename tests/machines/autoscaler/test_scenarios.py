@@ -11,7 +11,7 @@ from swarmlet.machines.autoscaler.demand import Demand
 from swarmlet.machines.autoscaler.effects import CREATE_START_S
 from swarmlet.machines.providers.interface import CREATE_TIMEOUT_MAX_S
 from swarmlet.model.authority import JoinToken
-from swarmlet.model.backups import VOLUME_BACKUPS, Backup, BackupMethod, VolumeBackups
+from swarmlet.model.backups import VOLUME_BACKUPS, Backup, BackupMethod, Manifest, VolumeBackups
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId, StackName, VolumeId
 from swarmlet.model.machines import MachineState
@@ -402,8 +402,15 @@ def test_a_node_with_the_data_of_a_stopped_service_is_kept(mount: Mount, livenes
 
 
 def store_backup(world: World) -> None:
-    fields = {"method": BackupMethod.STOP, "volume_id": VolumeId("v"), "node": world.machines[0].node}
-    backup = Backup(id="0" * 8, created_at=0, size_bytes=1, repository="default", **fields)
+    fields = {"method": BackupMethod.FILES, "volume_id": VolumeId("v"), "node": world.machines[0].node}
+    backup = Backup(
+        id="0" * 8,
+        set_id="set",
+        created_at=0,
+        manifest=Manifest(digest="", file_count=1, size_bytes=1),
+        repository="default",
+        **fields,
+    )
     record = VolumeBackups(name="db_data", stack=StackName("db"), created_at=0, backups=(backup,))
     assert world.commit(build_write(record, None))
 

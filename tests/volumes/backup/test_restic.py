@@ -19,7 +19,7 @@ from swarmlet.volumes.backup.node_repository import FileCall, apply_file_call
 from swarmlet.volumes.backup.repositories import find_state, save_state
 from swarmlet.volumes.backup.restic import open_restic
 
-DATABASE = Database(template=TaskTemplate(image="db"), target="/data")
+DATABASE = Database(template=TaskTemplate(image="db"), target="/data", policy=BackupPolicy())
 ID = "ab" * 32
 
 
@@ -111,7 +111,7 @@ def test_a_node_stores_no_file_outside_a_repository(tmp_path: Path, repository: 
 
 def test_a_node_lists_a_file_only_once_it_is_whole(tmp_path: Path) -> None:
     def call(action: str, file: str, **fields: object) -> object:
-        return apply_file_call(tmp_path, FileCall(action, "default", "cluster", file, **fields))
+        return apply_file_call(tmp_path / "default", FileCall(action, "default", "cluster", file, **fields))
 
     call("create", "")
     call("write", f"index/{ID}", content=b"half")

@@ -6,12 +6,9 @@ import pytest
 
 from swarmlet.model.backups import (
     NODES_URL,
-    Backup,
     BackupMethod,
     BackupPolicy,
     BackupRepository,
-    BackupRun,
-    RestoreTest,
     Retention,
     VolumeBackups,
 )
@@ -20,61 +17,32 @@ from swarmlet.model.machines import Machine, MachineOffer, MachineState
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volume_claims import blocking_operation
-from swarmlet.model.volumes import VolumeOptions
-from swarmlet.monitoring.alerts.core.cluster_rules import AlertContext, check_backups
 from swarmlet.volumes.backup.core.access import STATE_PATH, derive_password, may_access, volume_path
 from swarmlet.volumes.backup.core.methods import choose_method
 from swarmlet.volumes.backup.core.records import build_restore_release, records_of
 from swarmlet.volumes.backup.core.recovery import build_pending_restore, plan_cluster_restore
 from swarmlet.volumes.backup.core.requests import build_backup_restore, build_repository_removal
+from swarmlet.volumes.backup.core.results import RunResult, build_result
 from swarmlet.volumes.backup.core.retention import select_expired, select_expired_backups
-from swarmlet.volumes.backup.core.scheduler import RETRIES, RETRY_DELAY_S, RunResult, build_result, plan_backups
+from swarmlet.volumes.backup.core.scheduler import RETRIES, RETRY_DELAY_S
 from swarmlet.volumes.core.requests import build_cancel, build_move, build_snapshot
 from swarmlet.workloads.admission import Refused
+from tests.volumes.backup.support import (
+    DATA,
+    DAY_S,
+    HOOK,
+    A,
+    B,
+    C,
+    a_backup,
+    alerts,
+    change_service,
+    cluster_with,
+    lead,
+    report,
+    start_run,
+)
 from tests.volumes.core.simulation import Simulation
-
-A, B, C = map(NodeId, "abc")
-DATA, DAY_S = "data0", 86_400
-HOOK = BackupPolicy(method=BackupMethod.HOOK, dump="cat rows", load="cat >rows")
-
-
-def cluster_with(policy: BackupPolicy, replicas: int = 1) -> Simulation:
-    sim = Simulation(1, replicas=(replicas,), is_scripted=True)
-    sim.settle()
-    repository = BackupRepository(name="default", url=NODES_URL, access=Ciphertext(by=DataKeyId("key"), text=""))
-    sim.commit(build_write(repository, None))
-    sim.commit(sim.state.volumes[DATA].build_update(options=VolumeOptions(replicas=replicas, backup=policy)))
-    lead(sim)
-    return sim
-
-
-def lead(sim: Simulation, after_s: float = 0.0) -> VolumeBackups:
-    """Let time pass for the scheduler alone, and apply its decisions."""
-    sim.now += after_s
-    while transaction := plan_backups(sim.situation).transaction:
-        assert sim.commit(transaction)
-    return records_of(sim.state)[DATA].value
-
-
-def start_run(sim: Simulation) -> BackupRun:
-    run = lead(sim, plan_backups(sim.situation).wake_at - sim.now).run
-    assert run is not None
-    return run
-
-
-def report(sim: Simulation, run: BackupRun, *, error: str = "", test_error: str = "") -> None:
-    fields = {"created_at": sim.now, "method": run.method, "size_bytes": 1, "volume_id": run.volume_id}
-    backup = Backup(id=run.id, repository=run.repository, node=run.repository_node, **fields)
-    test = RestoreTest(backup=run.id, finished_at=sim.now, error=test_error) if run.is_tested else None
-    listed = (*records_of(sim.state)[DATA].value.backups, backup)
-    result = RunResult(volume=DATA, run=run.id, error=error, backups=None if error else listed, test=test)
-    transaction = build_result(sim.state, run.node, result, sim.now)
-    assert transaction is not None
-    assert sim.commit(transaction)
-
-
-def alerts(sim: Simulation) -> list[str]:
-    return [each.key.rule for each in check_backups(AlertContext(sim.state, sim.observed, A, sim.now, frozenset()))]
 
 
 def test_a_backup_starts_on_schedule_and_goes_to_another_node_each_time() -> None:
@@ -101,12 +69,12 @@ def test_a_backup_avoids_the_nodes_of_pools(permanent: NodeId) -> None:
     assert start_run(sim).repository_node == permanent
 
 
-def test_a_stopped_service_backup_waits_for_its_snapshot() -> None:
+def test_a_backup_of_files_waits_for_its_snapshot() -> None:
     sim = cluster_with(BackupPolicy(schedule="*/5 * * * * *"))
 
     run = start_run(sim)
 
-    assert run.method is BackupMethod.STOP
+    assert run.method is BackupMethod.FILES
     assert sim.state.volume_operations[run.operation].value.snapshot == run.snapshot
     assert not may_access(sim.state, A, "default", volume_path(lead(sim)), writes=True)
     sim.settle()
@@ -115,32 +83,32 @@ def test_a_stopped_service_backup_waits_for_its_snapshot() -> None:
 
 
 @pytest.mark.parametrize(
-    ("image", "target", "replicas", "method"),
+    ("image", "replicas", "method"),
     [
-        ("docker.io/library/postgres:17@sha256:ab", "/var/lib/postgresql/data/", 1, "postgres"),
-        ("registry:5000/mariadb", "/var/lib/mysql", 1, "mysql"),
-        ("postgres", "/var/log", 1, "stop"),
-        ("postgres-exporter", "/var/lib/postgresql/data", 1, "stop"),
-        ("redis", "/data", 2, "snapshot"),
+        ("docker.io/library/postgres:17@sha256:ab", (1,), "postgres"),
+        ("registry:5000/mariadb", (1,), "mysql"),
+        ("postgres", (1, 1), "files"),
+        ("postgres", (2,), "files"),
+        ("postgres-exporter", (1,), "files"),
+        ("redis", (1,), "files"),
     ],
 )
-def test_the_automatic_method_never_copies_live_files(image: str, target: str, replicas: int, method: str) -> None:
-    sim = cluster_with(BackupPolicy(), replicas)
-    (stored,) = sim.state.services.values()
-    spec = stored.value.spec
-    mounts = (spec.template.mounts[0].model_copy(update={"target": target}),)
-    template = spec.template.model_copy(update={"image": image, "mounts": mounts})
-    sim.commit(stored.build_update(spec=spec.model_copy(update={"template": template})))
+def test_a_dump_is_chosen_only_for_a_database_on_one_local_volume(
+    image: str, replicas: tuple[int], method: str
+) -> None:
+    sim = cluster_with(BackupPolicy(), *replicas)
+    change_service(sim, image=image)
+    sim.settle()
 
-    assert choose_method(sim.state, sim.volume()) == method
+    assert start_run(sim).method == method
 
 
 def test_the_files_of_a_stopped_database_are_copied_instead_of_dumped() -> None:
     sim = cluster_with(BackupPolicy(method=BackupMethod.POSTGRES))
-    (stored,) = sim.state.services.values()
-    sim.commit(stored.build_update(is_stopped=True))
+    for stored in list(sim.state.tasks.values()):
+        sim.commit(stored.build_delete())
 
-    assert choose_method(sim.state, sim.volume()) is BackupMethod.STOP
+    assert choose_method(sim.state, sim.volume(), [sim.volume()], avoids_dump=False) is BackupMethod.FILES
 
 
 def test_failures_alert_are_retried_a_few_times_and_end_as_overdue() -> None:
@@ -169,13 +137,13 @@ def test_a_failed_test_restore_alerts_until_one_passes() -> None:
 def test_a_run_ends_when_its_volume_changes_and_its_late_result_is_ignored() -> None:
     sim = cluster_with(HOOK)
     run = start_run(sim)
-    assert build_result(sim.state, B, RunResult(volume=DATA, run=run.id, backups=()), sim.now) is None
+    assert build_result(sim.state, B, RunResult(run=run.id), sim.now) is None
 
     sim.request(lambda situation: build_move(situation, DATA, C))
     sim.settle()
 
     assert "moved, restored or removed" in lead(sim).error
-    assert build_result(sim.state, A, RunResult(volume=DATA, run=run.id, backups=()), sim.now) is None
+    assert build_result(sim.state, A, RunResult(run=run.id), sim.now) is None
 
 
 def test_a_worker_opens_only_the_repository_of_its_present_run_or_restore() -> None:
@@ -198,15 +166,15 @@ def test_a_restored_cluster_restores_only_the_backups_that_it_can_reach() -> Non
     sim = cluster_with(HOOK)
     report(sim, run := start_run(sim))
 
-    assert plan_cluster_restore(sim.state, "default", C, ()).backups == {DATA: ""}
-    restore = plan_cluster_restore(sim.state, "default", C, {volume_path(lead(sim))})
+    assert plan_cluster_restore(sim.state, [lead(sim)], "default", C, ()).backups == {DATA: ""}
+    restore = plan_cluster_restore(sim.state, [lead(sim)], "default", C, {volume_path(lead(sim))})
     sim.commit(restore.transaction)
 
     record = lead(sim)
     assert (restore.backups, record.backups[0].node) == ({DATA: run.id}, C)
     source = sim.state.volume_operations[record.restore_operation].value.restore_from
     assert source is not None
-    assert source.name == run.id
+    assert source.names == {DATA: run.id}
     assert record.newest_of(VolumeId("another")) is None
 
 
@@ -236,8 +204,7 @@ def test_a_run_that_a_restore_interrupts_has_failed() -> None:
 
 def test_a_volume_owns_the_backups_of_the_volumes_that_it_was_restored_from() -> None:
     first, second, third, unrelated = map(VolumeId, ("first", "second", "third", "unrelated"))
-    fields = {"created_at": 1, "method": "stop", "size_bytes": 1, "repository": "default"}
-    backups = tuple(Backup(id=f"{n:08}", volume_id=id_, **fields) for n, id_ in enumerate((first, second, unrelated)))
+    backups = tuple(a_backup(id_, day) for day, id_ in enumerate((first, second, unrelated)))
     record = VolumeBackups(name=DATA, stack="shop", created_at=0, backups=backups)
 
     for backup, volume in ((backups[0], second), (backups[0], third)):
@@ -274,10 +241,10 @@ def test_backups_and_tests_resume_after_a_clock_that_was_ahead_is_corrected() ->
     report(sim, run)
     assert lead(sim).run is None
     source = build_backup_restore(sim.situation, DATA, "latest").operation.restore_from
-    assert source is not None and source.name == run.id
+    assert source is not None and source.names == {DATA: run.id}
 
 
-@pytest.mark.parametrize("change", [{"volume_id": "former"}, {"method": BackupMethod.STOP}, {"repository": "nas"}])
+@pytest.mark.parametrize("change", [{"volume_id": "former"}, {"method": BackupMethod.FILES}, {"repository": "nas"}])
 def test_the_first_backup_of_a_new_volume_method_or_repository_is_tested(change: dict[str, object]) -> None:
     """longhorn#545: a new volume inherited the backup status of a deleted one with its name."""
     sim = cluster_with(HOOK)
@@ -306,8 +273,7 @@ def test_a_user_s_snapshot_cannot_have_a_name_that_nodes_delete(name: str) -> No
 def test_only_past_backups_expire_and_only_under_a_policy(
     days: tuple[int, ...], keep: Retention | None, expired_days: list[int]
 ) -> None:
-    fields = {"method": "stop", "size_bytes": 1, "repository": "default", "volume_id": "v"}
-    backups = [Backup(id=f"{day:08}", created_at=day * DAY_S, **fields) for day in days]
+    backups = [a_backup("v", day) for day in days]
     record = VolumeBackups(name=DATA, stack="shop", created_at=0)
 
     expired = select_expired_backups(record, backups, backups[-1], keep)
@@ -315,20 +281,15 @@ def test_only_past_backups_expire_and_only_under_a_policy(
     assert [int(backup.id) for backup in expired] == expired_days
 
 
-def backup_of(volume_id: str, day: int) -> Backup:
-    fields = {"method": "stop", "size_bytes": 1, "repository": "default"}
-    return Backup(id=f"{day:08}", created_at=day * DAY_S, volume_id=volume_id, **fields)
-
-
 @pytest.mark.parametrize(("has_own", "day"), [(True, 1), (False, 2)])
 def test_latest_is_a_removed_namesake_s_backup_only_if_the_volume_has_none(has_own: bool, day: int) -> None:
     sim = cluster_with(HOOK)
-    backups = (backup_of(sim.volume().id if has_own else "removed", 1), backup_of("removed", 2))
+    backups = (a_backup(sim.volume().id if has_own else "removed", 1), a_backup("removed", 2))
     sim.commit(records_of(sim.state)[DATA].build_update(backups=backups))
 
     source = build_backup_restore(sim.situation, DATA, "latest").operation.restore_from
 
-    assert source is not None and int(source.name) == day
+    assert source is not None and int(source.names[DATA]) == day
 
 
 def test_a_stack_that_reuses_a_name_neither_erases_nor_gets_the_former_stack_s_backups() -> None:
@@ -350,10 +311,8 @@ def test_a_stack_that_reuses_a_name_neither_erases_nor_gets_the_former_stack_s_b
 
 def test_an_archived_backup_creates_its_volume_again_once_the_name_is_free() -> None:
     sim = cluster_with(HOOK)
-    sim.commit(
-        build_write(VolumeBackups(name="v@shop", stack="shop", created_at=0, backups=(backup_of("a", 1),)), None)
-    )
-    sim.commit(build_write(VolumeBackups(name="v", stack="bank", created_at=0, backups=(backup_of("b", 2),)), None))
+    sim.commit(build_write(VolumeBackups(name="v@shop", stack="shop", created_at=0, backups=(a_backup("a", 1),)), None))
+    sim.commit(build_write(VolumeBackups(name="v", stack="bank", created_at=0, backups=(a_backup("b", 2),)), None))
 
     restore = build_backup_restore(sim.situation, "v@shop", "latest")
 
@@ -369,10 +328,8 @@ def test_the_last_backup_that_passed_a_test_restore_does_not_expire() -> None:
         report(sim, start_run(sim))
     record, keep = lead(sim), Retention(last=1, daily=0, weekly=0, monthly=0)
     _tested, untested, new = record.backups
-    only_read = RestoreTest(backup=new.id, finished_at=sim.now, is_read_only=True)
 
-    for known in (record, record.model_copy(update={"last_test": only_read})):
-        assert select_expired_backups(known, record.backups, new, keep) == [untested]
+    assert select_expired_backups(record, record.backups, new, keep) == [untested]
 
 
 def half_restored_stack() -> Simulation:
@@ -381,11 +338,11 @@ def half_restored_stack() -> Simulation:
     sim.settle()
     repository = BackupRepository(name="default", url=NODES_URL, access=Ciphertext(by=DataKeyId("key"), text=""))
     sim.commit(build_write(repository, None))
-    for name in sim.names:
-        backup = backup_of(sim.volume(name).id, 1)
+    for day, name in enumerate(sim.names):  # two sets, as for volumes of different services
+        backup = a_backup(sim.volume(name).id, day)
         sim.commit(build_write(VolumeBackups(name=name, stack="shop", created_at=0, backups=(backup,)), None))
         sim.commit(build_pending_restore(sim.state, name, backup))
-    sim.restored_files[lead(sim).restore_operation] = (-1,)
+    sim.restored_files[lead(sim).restore_operation, sim.volume().id] = (-1,)
     assert not build_restore_release(sim.state, StackName("shop")).operations
     sim.commit(build_cancel(sim.situation, sim.volume("data1").operation))
     sim.step(60)

@@ -1,5 +1,6 @@
 """A simulated host: the real `CopyPlanner`s on a modelled disk, with containers that write once a second."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -9,9 +10,10 @@ from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import blocking_operation, volume_problem
-from swarmlet.model.volumes import CopyReport, CopyRole, RestoreSourceKind, VolumeClass
+from swarmlet.model.volumes import CopyReport, CopyRole, RestoreSourceKind, Volume, VolumeClass, VolumeRef
 from swarmlet.volumes.core.assignments import Assignment, Assignments, may_fetch_data, may_fetch_snapshot
-from swarmlet.volumes.core.copy_planner import Action, ActionKind, CopyFacts, CopyPlanner
+from swarmlet.volumes.core.copy_planner import Action, ActionKind, CopyFacts, CopyPlanner, find_replicated_group
+from swarmlet.volumes.storage.copies import SyncSnapshot, find_common_snapshot
 from swarmlet.volumes.storage.errors import StorageError
 from tests.volumes.core.modelled_disk import Files, ModelledCopy
 
@@ -33,9 +35,10 @@ class RunningAction:
     assignment: Assignment
     started_at: float
     ends_at: float
-    files: Files = ()
+    files: dict[VolumeRef, Files] = field(default_factory=dict)
     """What the action read when it began, so that later writes are missing from its result."""
     taken_at: float = 0.0
+    name: str = ""
     peer: "Host | None" = None
 
 
@@ -133,11 +136,18 @@ class Host:
 
     # Copies
 
+    def find_common_snapshot(self, id_: VolumeId, group: Sequence[Volume]) -> SyncSnapshot | None:
+        return find_common_snapshot(self.copy(id_).describe(), (self.copy(member.id).describe() for member in group))
+
+    def _read_facts(self, id_: VolumeId, assignment: Assignment) -> CopyFacts:
+        copy, promotable = self.copy(id_).describe(), self.find_common_snapshot(id_, assignment.group)
+        return CopyFacts(assignment, copy, self.is_mounted(id_), promotable, self.is_mounted(id_) and self.sim.is_ready)
+
     def _work_on(self, id_: VolumeId, assignment: Assignment) -> None:
         agent, now = self.agent, self.sim.now
         planner = agent.planners.get(id_) or agent.planners.setdefault(id_, CopyPlanner())
         for _ in range(self.sim.rng.choice((1, 4, 4))):
-            facts = CopyFacts(assignment, self.copy(id_).describe(), self.is_mounted(id_))
+            facts = self._read_facts(id_, assignment)
             action, running = planner.plan(facts), agent.running.pop(id_, None)
             if action is None:
                 break
@@ -155,7 +165,7 @@ class Host:
             else:
                 planner.record_success(action, running.started_at)
             self.sim.check_primaries()
-        facts = CopyFacts(assignment, self.copy(id_).describe(), self.is_mounted(id_))
+        facts = self._read_facts(id_, assignment)
         if report := planner.report(facts, now):
             agent.reports[id_] = report
         else:
@@ -170,20 +180,25 @@ class Host:
         source = operation.restore_from if operation else None
         if action.kind in (ActionKind.REPLICATE, ActionKind.COPY):
             running.peer = peer = self._connect(volume.node)
-            if not may_fetch_data(peer.known_state, peer.node, self.node, volume.ref, is_final=action.is_final):
-                raise StorageError("refused")
-            running.files, running.taken_at = peer.copy(id_).read(volume.epoch), sim.now + peer.clock_offset_s
+            group = find_replicated_group(assignment) if action.kind is ActionKind.REPLICATE else [volume]
+            for ref in (member.ref for member in sorted(group, key=lambda member: not self.copy(member.id).replicas)):
+                if not may_fetch_data(peer.known_state, peer.node, self.node, ref, is_final=action.is_final):
+                    raise StorageError("refused")
+                running.files[ref] = peer.copy(ref.id).read(ref.epoch)
+            running.taken_at, running.name = sim.now + peer.clock_offset_s, str(sim.next_id())
         elif action.kind is ActionKind.SNAPSHOT and operation:
-            running.files = self.copy(id_).read(volume.epoch)
-            self.copy(id_).partial_snapshots.add(operation.snapshot)
+            for ref in operation.volumes:
+                running.files[ref] = self.copy(ref.id).read(ref.epoch)
+                self.copy(ref.id).snapshots.pop(operation.snapshot, None)
+                self.copy(ref.id).partial_snapshots.add(operation.snapshot)
         elif source and source.kind is RestoreSourceKind.SNAPSHOT:
-            running.peer = peer = self._connect(source.node)
-            is_allowed = may_fetch_snapshot(peer.known_state, peer.node, self.node, volume.ref, source.name)
-            if not is_allowed or source.name not in peer.copy(id_).snapshots:
+            running.peer, name = (peer := self._connect(source.node)), source.names[volume.name]
+            is_allowed = may_fetch_snapshot(peer.known_state, peer.node, self.node, volume.ref, name)
+            if not is_allowed or name not in peer.copy(id_).snapshots:
                 raise StorageError("no such snapshot")
-            running.files = peer.copy(id_).snapshots[source.name]
+            running.files[volume.ref] = peer.copy(id_).snapshots[name]
         elif source and operation:
-            running.files = sim.restored_files[operation.id]
+            running.files[volume.ref] = sim.restored_files[operation.id, id_]
         is_rsync = action.kind is ActionKind.COPY and volume.volume_class is VolumeClass.LOCAL
         if operation and (is_rsync or action.kind is ActionKind.FILL):
             self.copy(id_).begin_incoming(operation.next_ref(volume.ref).epoch, operation.id)
@@ -237,22 +252,29 @@ class Host:
         assert volume is not None
         if sim.now < self.full_until:
             raise StorageError("No space left on device")
-        if running.peer and (self._connect(running.peer.node).flaky_until > sim.now):
-            raise StorageError("the stream was cut")
         is_btrfs = volume.volume_class is VolumeClass.REPLICATED
-        if action.kind is ActionKind.REPLICATE or (action.kind is ActionKind.COPY and is_btrfs):
-            copy.receive_replica(volume.epoch, running.files, running.taken_at)
+        is_replica = action.kind is ActionKind.REPLICATE or (action.kind is ActionKind.COPY and is_btrfs)
+        for ref, files in running.files.items():
+            # A cut may come between two volumes of a group.
+            if running.peer and self._connect(running.peer.node).flaky_until > sim.now and sim.rng.random() < 0.6:
+                raise StorageError("the stream was cut")
+            if is_replica:
+                keep = self.find_common_snapshot(ref.id, running.assignment.group)
+                self.copy(ref.id).receive_replica(SyncSnapshot(running.name, ref.epoch, running.taken_at), files, keep)
         if operation is None or action.kind is ActionKind.REPLICATE:
             return
-        if action.kind is ActionKind.STAGE_REPLICA or (action.kind is ActionKind.COPY and is_btrfs and action.is_final):
+        if action.kind is ActionKind.STAGE_REPLICA or (is_replica and action.is_final):
             if volume.name in operation.adopted:
                 raise StorageError("the copy is gone")
-            copy.stage_replica(operation.next_ref(volume.ref).epoch, operation.id)
-        elif action.kind is ActionKind.SNAPSHOT and action.is_final:
-            copy.partial_snapshots.discard(operation.snapshot)
-            copy.snapshots[operation.snapshot] = running.files
+            source = self.find_common_snapshot(volume.id, () if is_replica else running.assignment.group)
+            copy.stage_replica(operation.next_ref(volume.ref).epoch, operation.id, source)
+        elif action.kind is ActionKind.SNAPSHOT:
+            for ref, files in running.files.items():
+                taken = self.copy(ref.id)
+                taken.partial_snapshots.discard(operation.snapshot)
+                taken.snapshots[operation.snapshot], taken.snapshot_sets[operation.snapshot] = files, operation.id
         elif action.kind is ActionKind.FILL or action.is_final:
             if copy.incoming is None:
                 raise StorageError("the incoming copy is gone")
-            copy.complete_incoming(running.files)
-            sim.restored_files[operation.id] = running.files
+            copy.complete_incoming(running.files[volume.ref])
+            sim.restored_files[operation.id, volume.id] = running.files[volume.ref]

@@ -7,6 +7,7 @@ random requests. Faults strike at random, and also right after a step of an oper
 Invariants:
 - The committed primary holds every acknowledged write, except those in a reported loss window.
 - A task never mounts empty or stale data, and never writes after its volume has been given to another node.
+- A failover promotes the volumes of a group as they were at one instant.
 - An automatic failover reports a window within `max_lag_s`.
 - Once the faults stop, every operation ends, the service runs, replicas are current, and leftovers are gone.
 """
@@ -38,6 +39,7 @@ from swarmlet.model.volumes import (
     VolumeClass,
     VolumeOperation,
     VolumeOptions,
+    VolumeRef,
 )
 from swarmlet.volumes.core import requests
 from swarmlet.volumes.core.cluster import has_role, is_missing
@@ -59,7 +61,7 @@ SPARE = "spare"
 SETTINGS = ControllerSettings(agent_grace_s=20)
 ADDRESS = Address("10.0.0.1", 8421)
 FACTS = NodeFacts(name="node", version="0", runtime="fake", cpus=4, memory_bytes=1 << 32)
-BACKUP = RestoreSource(kind=RestoreSourceKind.BACKUP, name="latest")
+BACKUP = RestoreSource(kind=RestoreSourceKind.BACKUP)
 FAULTS = ("power", "power", "kill", "kill", "cut", "cut", "full", "mute", "lag", "flaky", "elect", "blackout", "wipe")
 
 
@@ -76,11 +78,14 @@ class Simulation:
         self.log: list[str] = []
         self.seen: Counter[str] = Counter()
         self.problems: list[str] = []
-        replicas = replicas or self.rng.choice(((1,), (1, 1), (2,), (2,), (2, 2), (3,), (3, 2), (2, 1)))
+        replicas = replicas or self.rng.choice(((1,), (1, 1), (2,), (2,), (2, 2), (2, 2, 2), (3,), (3, 2), (2, 1)))
         self.names = [f"data{index}" for index in range(len(replicas))]
         self.hosts = {node: Host(self, node) for node in map(NodeId, "abcd"[: 3 + (is_scripted or seed % 2)])}
         self.observed = ObservedState()
-        self.restored_files: dict[str, Files] = {}
+        self.restored_files: dict[tuple[str, VolumeId], Files] = {}
+        self.is_ready = True
+        """Whether a running container has finished its start."""
+        self._written_to: dict[int, set[VolumeRef]] = {}
         self._ids = count(1)
         self._required: dict[VolumeId, dict[int, float]] = {}
         """The writes that each volume must hold, and their true times."""
@@ -118,7 +123,7 @@ class Simulation:
             for name in self.names if recovers else ():
                 if is_missing(self.situation, self.volume(name)) and self.rng.random() < 0.2:
                     self.request(lambda now, name=name: requests.build_promote(now, name))  # type: ignore[misc]
-                    self.request(lambda now, name=name: requests.build_restore(now, name, BACKUP))  # type: ignore[misc]
+                    self.request(lambda now, name=name: requests.build_restore(now, [self.volume(name)], BACKUP))  # type: ignore[misc]
             if recovers and len({self.volume(name).node for name in self.names}) > 1:
                 self.request(lambda now: requests.build_move(now, self.names[-1], self.volume().node))
         raise Violation(f"not settled: {unsettled}")
@@ -133,6 +138,9 @@ class Simulation:
                 self._elect()
             if self.has_leader:
                 self._lead()
+
+    def next_id(self) -> int:
+        return next(self._ids)
 
     def volume(self, name: str = "data0") -> Volume:
         return self.state.volumes[name].value
@@ -262,7 +270,7 @@ class Simulation:
     def request(self, build: Callable[[ReconcileInput], NewOperation]) -> VolumeOperation | None:
         with suppress(Refused):
             new = build(self.situation)
-            self.restored_files[new.operation.id] = (next(self._ids),)
+            self.restored_files |= {(new.operation.id, ref.id): (next(self._ids),) for ref in new.operation.volumes}
             if self.has_leader and self.commit(new.transaction):
                 return new.operation
         return None
@@ -283,6 +291,7 @@ class Simulation:
                 node=NodeId("a"),
                 created_at=START - 60,
                 is_provisioned=True,
+                is_initialized=True,
                 options=VolumeOptions(replicas=copies),
             )
             copy = self.hosts[volume.node].copy(volume.id)
@@ -310,13 +319,13 @@ class Simulation:
         name, node = rng.choice(self.names), rng.choice(list(self.hosts))
         reports = (seen.volumes.get(self.volume(name).id) for seen in self.observed.nodes.values())
         snapshot = rng.choice([info.name for report in reports if report for info in report.snapshots] or ["none"])
-        from_snapshot = RestoreSource(kind=RestoreSourceKind.SNAPSHOT, name=snapshot)
+        group = requests.find_group_volumes(self.state, self.volume(name))
         builders: list[Callable[[ReconcileInput], NewOperation]] = [
             *[lambda now: requests.build_move(now, name, node)] * 3,
             *[lambda now: requests.build_promote(now, name)] * 2,
             lambda now: requests.build_snapshot(now, self.names, f"snapshot{next(self._ids)}"),
-            lambda now: requests.build_restore(now, name, BACKUP),
-            lambda now: requests.build_restore(now, name, from_snapshot),
+            lambda now: requests.build_restore(now, rng.choice(([self.volume(name)], group)), BACKUP),
+            lambda now: requests.build_snapshot_restore(now, name, snapshot),
             lambda now: requests.build_create(now, SPARE, STACK, options=VolumeOptions(replicas=rng.choice((1, 2)))),
             lambda now: requests.build_delete(now, rng.choice((SPARE, SPARE, name))),
         ]
@@ -375,7 +384,7 @@ class Simulation:
         for ref in operation.volumes:
             loss = self.volume(ref.name).last_loss
             if operation.kind is OperationKind.RESTORE:
-                self._required[ref.id] = dict.fromkeys(self.restored_files[operation.id], self.now)
+                self._required[ref.id] = dict.fromkeys(self.restored_files[operation.id, ref.id], self.now)
             elif operation.kind is OperationKind.FAILOVER and loss:
                 offset_s = loss.until - self._true_times[loss.until]
                 since, until = loss.since - offset_s - 1e-6, loss.until - offset_s + 1e-6
@@ -386,9 +395,17 @@ class Simulation:
                 held = self._find_primary_files(self.volume(ref.name)) or ()
                 required = self._required[ref.id].items()
                 self._required[ref.id] = {id_: at for id_, at in required if id_ in held or not since <= at <= until}
+        if operation.kind is OperationKind.FAILOVER:
+            self._check_one_instant([ref for ref in operation.volumes if ref.name not in operation.adopted])
         if operation.kind is OperationKind.RESTORE or operation.is_forced:
             is_lost = self.state.nodes[operation.source].value.status is not NodeStatus.UP
             self._vouched_for |= self._unleased_tasks(operation.source) if is_lost else set()
+
+    def _check_one_instant(self, refs: list[VolumeRef]) -> None:
+        shared = {write for write, written in self._written_to.items() if written.issuperset(refs)}
+        promoted = [self._find_primary_files(self.volume(ref.name)) for ref in refs]
+        if len({frozenset(shared.intersection(files)) for files in promoted if files is not None}) > 1:
+            raise Violation("a failover has promoted a state that never existed")
 
     def _unleased_tasks(self, node: NodeId) -> set[TaskId]:
         host = self.hosts[node]
@@ -397,10 +414,12 @@ class Simulation:
         return {task.id for task in tasks if not task.template.needs_lease}
 
     def write(self, host: Host, task: Task) -> None:
+        write = next(self._ids)  # like a commit, which touches the data and the log
         for ref in task.volumes.values():
-            copy, write = host.copy(ref.id), next(self._ids)
+            copy = host.copy(ref.id)
             if copy.data is not None and copy.epoch == ref.epoch:
                 copy.data += (write,)
+                self._written_to.setdefault(write, set()).add(ref)
             if self.volume(ref.name).ref == ref:
                 self._required[ref.id][write] = self.now
             elif task.id not in self._vouched_for:
@@ -451,7 +470,7 @@ class Simulation:
                 volume_ = self.volume(id_) if id_ in self.names else None
                 is_primary, is_replica = volume_ and volume_.node == host.node, volume_ and volume_.replica_nodes
                 is_outdated = volume_ and (
-                    (copy.data is not None and not is_primary) or (copy.synced_at and not is_replica)
+                    (copy.data is not None and not is_primary) or (copy.replicas and not is_replica)
                 )
                 if is_outdated or copy.incoming or copy.partial_snapshots or (id_ in self._deleted and copy.describe()):
                     return f"{host.node} has leftovers of {id_}"

@@ -7,15 +7,18 @@ import pytest
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.objects import Drain
 from swarmlet.model.observed import ZONE_LABEL
+from swarmlet.model.service.placement import Constraint, Placement
 from swarmlet.model.transaction import build_write
+from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import CopyRole, OperationKind, OperationStep, VolumeClass, VolumeOperation, VolumeOptions
 from swarmlet.volumes.core import requests
 from swarmlet.volumes.core.assignments import may_fetch_data
+from swarmlet.volumes.core.health import FaultKind, find_faults
 from swarmlet.volumes.core.maintenance import FINISHED_KEPT_S, MOVES_MAX, REBUILD_AFTER_S
 from swarmlet.volumes.core.operations import NewOperation
 from swarmlet.workloads.admission import Refused
 from swarmlet.workloads.controllers.outcome import ReconcileInput
-from tests.volumes.core.simulation import BACKUP, SPARE, STACK, Simulation
+from tests.volumes.core.simulation import BACKUP, SERVICE, SPARE, STACK, Simulation
 
 A, B, C, D = map(NodeId, "abcd")
 DATA, ID = "data0", VolumeId("data0")
@@ -271,7 +274,7 @@ def test_deleting_a_host_path_or_a_volume_on_a_removed_node_only_forgets_it(chan
         (lambda now: requests.build_move(now, DATA, A), "it is already on a"),
         (lambda now: requests.build_move(now, DATA, D), "d is cordoned"),
         (lambda now: requests.build_promote(now, DATA), "its primary a is up"),
-        (lambda now: requests.build_restore(now, DATA, BACKUP, node=B), "which is not lost"),
+        (lambda now: requests.build_restore(now, [now.state.volumes[DATA].value], BACKUP, node=B), "which is not lost"),
         (lambda now: requests.build_snapshot(now, [DATA], "a/b"), "a snapshot's name"),
     ],
 )
@@ -317,3 +320,50 @@ def test_only_replicas_and_the_target_of_a_move_may_fetch_data() -> None:
     assert (allowed(is_final=False), allowed(is_final=True)) == ([B, C], [])
     run_until(sim, lambda: sim.operations[0].step is OperationStep.FINALIZING)
     assert allowed(is_final=True) == [C]
+
+
+def test_a_volume_is_not_replicated_until_its_service_has_started() -> None:
+    sim = Simulation(1, replicas=(2,), is_scripted=True)
+    sim.is_ready = False
+    sim.commit(sim.state.volumes[DATA].build_update(is_initialized=False))
+
+    sim.step(30)
+
+    assert not any(copy.replicas for host in sim.hosts.values() for copy in host.disk.values())
+    sim.is_ready = True
+    sim.settle()
+
+
+def test_a_replica_leaves_a_node_that_the_constraints_exclude_even_if_there_is_no_other() -> None:
+    sim = Simulation(1, replicas=(2,), is_scripted=True)
+    sim.settle()
+    (holder,), stored = sim.volume().replica_nodes, sim.state.services[SERVICE]
+    placement = Placement(constraints=(Constraint(attribute="node.hostname", value="a"),))
+
+    sim.commit(stored.build_update(spec=stored.value.spec.model_copy(update={"placement": placement})))
+    sim.step(30)
+
+    assert sim.volume().replica_nodes == () and not sim.hosts[holder].copy(sim.volume().id).replicas
+    assert "has nodes for only 1 of its 2 copies" in sim.problems[0]
+
+
+@pytest.mark.parametrize(("replicas", "faults"), [((2, 2), []), ((2, 1), [FaultKind.CANNOT_FAIL_OVER])])
+def test_a_group_that_could_not_fail_over_is_reported_beforehand(replicas: tuple[int], faults: list[FaultKind]) -> None:
+    sim = Simulation(1, replicas=replicas, is_scripted=True)
+    sim.settle()
+
+    found = find_faults(sim.situation, sim.volume(), usage=VolumeUsage(sim.state))
+
+    assert [fault.kind for fault in found] == faults
+
+
+def test_the_snapshots_of_a_group_are_restored_together() -> None:
+    sim = Simulation(1, replicas=(1, 1), is_scripted=True)
+    sim.settle()
+    sim.request(lambda situation: requests.build_snapshot(situation, sim.names, "monday"))
+    sim.settle()
+    sim.step(5)
+
+    restore = requests.build_snapshot_restore(sim.situation, "data1", "monday").operation
+
+    assert sorted(ref.name for ref in restore.volumes) == sim.names

@@ -4,12 +4,15 @@ import pytest
 from msgspec.structs import replace
 
 from swarmlet.model.exclusive import NO_LEASES
+from swarmlet.model.ids import NodeId
 from swarmlet.model.volumes import Volume
 from swarmlet.volumes.core import copy_planner, progress
 from swarmlet.volumes.core.copy_planner import CopyFacts
+from swarmlet.volumes.storage.copies import find_common_snapshot
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.volumes.fencing import FencingStatus, check_fencing
 from tests.tiers import scaled
+from tests.volumes.core import modelled_host
 from tests.volumes.core.simulation import Simulation, Violation
 
 SEARCHED_SEEDS = range(300)
@@ -50,3 +53,16 @@ def test_a_loss_window_that_is_too_short_is_caught(monkeypatch: pytest.MonkeyPat
     with pytest.raises(Violation, match="lacks acknowledged writes"):
         for seed in SEARCHED_SEEDS:
             Simulation(seed).run()
+
+
+def test_a_failover_that_promotes_each_volume_s_own_newest_snapshot_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(modelled_host, "find_common_snapshot", lambda copy, _group: find_common_snapshot(copy, ()))
+
+    with pytest.raises(Violation, match="a state that never existed"):
+        for seed in SEARCHED_SEEDS:
+            simulation = Simulation(seed, replicas=(2, 2), is_scripted=True)
+            simulation.settle()
+            simulation.inject("flaky", NodeId("a"), 60)
+            simulation.step(12)
+            simulation.inject("power", NodeId("a"), 60)
+            simulation.step(60)

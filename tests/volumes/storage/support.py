@@ -90,10 +90,10 @@ async def replicate(
     reports, node = [0], NodeId(target.directory.name)
 
     async def send(channel: Channel) -> None:
-        await source.send_replica(ref, wrap(channel), node, progress=lambda copied, _: reports.append(copied))
+        await source.send_replica(ref, wrap(channel), node, name, progress=lambda copied, _: reports.append(copied))
 
-    taken_at = await source.take_sync_snapshot(ref, [node])
-    assert await connect(send, lambda channel: target.receive_replica(ref, channel)) == taken_at
+    name = await source.take_sync_snapshots({ref: [node]}, node)
+    assert await connect(send, lambda channel: target.receive_replica(ref, channel)) == name
     return reports[-1]
 
 

@@ -10,6 +10,7 @@ from swarmlet.model.volumes import Volume
 from swarmlet.volumes import copy_worker
 from swarmlet.volumes.actions import ActionRunner
 from swarmlet.volumes.core.assignments import Assignment
+from swarmlet.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.volumes.storage.store import VolumeStore
 from tests.volumes.storage.support import FIRST, ID, LOCAL, copy_of, create
 
@@ -22,7 +23,7 @@ async def test_an_export_s_snapshot_expires_without_cutting_its_download(
     rows = b"r" * (4 << 20)
     ((await store.mount_path(FIRST)) / "rows").write_bytes(rows)
     for name in ("for-export-1", "export-20260301"):
-        await store.take_snapshot(FIRST, name)
+        await store.take_snapshots([FIRST], SnapshotRequest(name))
     download = store.export_tar(FIRST, "for-export-1")
     first = await anext(download)
     volume = Volume(name=FIRST.name, id=ID, stack="shop", node="a", created_at=0, is_provisioned=True)

@@ -9,6 +9,7 @@ import pytest
 from swarmlet.model.ids import NodeId
 from swarmlet.model.volumes import CopyRole, VolumeRef
 from swarmlet.volumes.storage.errors import CopyMissing, StorageError
+from swarmlet.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.volumes.storage.store import VolumeStore
 from tests.volumes.storage.conftest import open_store
 from tests.volumes.storage.support import (
@@ -71,7 +72,7 @@ async def test_failover_and_failback_are_incremental_and_keep_divergent_data(
         await replicate(store, other)
     await store.seal(SECOND)
     for _ in range(3):
-        await other.take_sync_snapshot(SECOND, [NodeId("node1")])
+        await other.take_sync_snapshots({SECOND: [NodeId("node1")]}, NodeId("node1"))
     assert await replicate(other, store, SECOND) < MIB
     assert (await read_snapshot(store, "diverged-epoch-1"))["rows"] == b"lost"
     await promote(store, THIRD)
@@ -99,7 +100,7 @@ async def test_longhorn_7425_interrupted_transfers_never_displace_the_complete_r
 ) -> None:
     path = await create(store, REPLICATED, rows=b"monday")
     await replicate(store, other)
-    synced_at = (await copy_of(other)).synced_at
+    held = (await copy_of(other)).sync_snapshots
     (path / "rows").write_bytes(os.urandom(4 * MIB))
 
     def kill(message: bytes) -> bytes:
@@ -111,7 +112,7 @@ async def test_longhorn_7425_interrupted_transfers_never_displace_the_complete_r
         with pytest.raises((StorageError, ConnectionError)):
             await replicate(store, other, wrap=wrap)
 
-    assert (await copy_of(other)).synced_at == synced_at and count_trees(other) <= 2
+    assert (await copy_of(other)).sync_snapshots == held and count_trees(other) <= 2
     assert await promote_and_read(other) == b"monday"
 
 
@@ -142,7 +143,7 @@ async def test_a_nested_subvolume_stops_replication_instead_of_being_omitted(
     (path / "inner/rows").touch()
     run("btrfs", "subvolume", "snapshot", "-r", path / "inner", path / "inner/frozen")
 
-    for refused in (replicate(store, other), store.take_snapshot(FIRST, "nightly")):
+    for refused in (replicate(store, other), store.take_snapshots([FIRST], SnapshotRequest("nightly"))):
         with pytest.raises(StorageError, match="'inner' is a nested btrfs subvolume"):
             await refused
 
@@ -200,7 +201,7 @@ async def test_a_volume_changes_class_and_restores_a_snapshot(store: VolumeStore
     for is_final in (False, True):
         await store.copy_to_incoming(FIRST, "move", is_final=is_final)
     await store.activate(SECOND)
-    await store.take_snapshot(SECOND, "nightly")
+    await store.take_snapshots([SECOND], SnapshotRequest("nightly"))
     (await store.mount_path(SECOND) / "hard").unlink()
 
     await store.begin_incoming(THIRD, REPLICATED, "restore")

@@ -8,6 +8,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer as Server
 
 from swarmlet.volumes.storage.jobs import Job
+from swarmlet.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.volumes.storage.store import VolumeStore
 from tests.volumes.storage.support import FIRST, ID, LOCAL, SECOND, create, describe, fill_with_every_kind_of_file, run
 
@@ -50,7 +51,7 @@ async def test_restic_reads_a_snapshot_and_fills_an_incoming_copy(
 ) -> None:
     fill_with_every_kind_of_file(path := await create(store))
     (path / "sparse").write_bytes(b"restic restores holes only since version 0.15")
-    await store.take_snapshot(FIRST, "backup")
+    await store.take_snapshots([FIRST], SnapshotRequest("backup"))
     async with store.run_restic(FIRST, ["backup", "--json", "/data"], repository, snapshot="backup") as job:
         await finish(job)
 

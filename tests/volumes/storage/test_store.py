@@ -15,6 +15,7 @@ from swarmlet._util.atomic_file import open_atomic_replacement
 from swarmlet.model.volumes import CopyRole
 from swarmlet.volumes.storage import disk
 from swarmlet.volumes.storage.errors import CopyMismatch, CopyMissing, StorageError
+from swarmlet.volumes.storage.snapshots import SnapshotRequest
 from swarmlet.volumes.storage.store import VolumeStore
 from tests.volumes.storage.support import (
     FIRST,
@@ -99,11 +100,9 @@ async def test_a_damaged_copy_is_missing_and_is_not_recreated(
 
 async def test_a_restore_keeps_the_replaced_data_as_a_snapshot(store: VolumeStore) -> None:
     path = await create(store, rows=b"monday")
-    await store.take_snapshot(FIRST, "nightly", is_final=False)
-    assert (await copy_of(store)).snapshots == ()
-    await store.take_snapshot(FIRST, "nightly")
+    await store.take_snapshots([FIRST], SnapshotRequest("nightly"))
     (path / "rows").write_bytes(b"tuesday")
-    await store.take_snapshot(FIRST, "nightly")
+    await store.take_snapshots([FIRST], SnapshotRequest("nightly"))
 
     await store.begin_incoming(SECOND, LOCAL, "restore")
     with pytest.raises(CopyMissing):
@@ -151,7 +150,7 @@ async def test_a_cut_archive_is_refused_and_leaves_nothing_in_the_next_attempt(s
 
 async def test_a_snapshot_that_is_deleted_during_its_export_is_exported_completely(store: VolumeStore) -> None:
     await create(store, **{f"file{number}": b"x" * 500_000 for number in range(8)})
-    await store.take_snapshot(FIRST, "export")
+    await store.take_snapshots([FIRST], SnapshotRequest("export"))
     chunks = store.export_tar(FIRST, "export")
     size_bytes = len(await anext(chunks))
 
@@ -188,7 +187,7 @@ async def test_every_step_can_be_repeated_after_a_crash_at_any_marker_write(
         pytest.fail("the step never finished")
 
     await repeat(lambda: import_archive(store, stream(make_archive(member("rows")))))
-    await repeat(lambda: store.take_snapshot(FIRST, "nightly"))
+    await repeat(lambda: store.take_snapshots([FIRST], SnapshotRequest("nightly")))
     await repeat(lambda: store.begin_incoming(SECOND, LOCAL, "restore"))
     await repeat(lambda: store.copy_to_incoming(FIRST, "restore", snapshot="nightly"))
     await repeat(lambda: store.activate(SECOND))

@@ -14,9 +14,10 @@ def test_a_policy_is_read_with_its_defaults() -> None:
     def policy(backup: str) -> BackupPolicy | None:
         return parse(a_file_with(backup)).spec.services["web"].volume_options["shop_data"].backup
 
-    assert policy("{}") == BackupPolicy()
-    assert policy("{schedule: '@hourly', method: redis, keep: {last: 24}, test_interval: 24h}") == BackupPolicy(
-        schedule="@hourly", method=BackupMethod.REDIS, keep=Retention(last=24), test_interval_s=86_400
+    assert policy("{}") == policy("true") == BackupPolicy()
+    assert policy("{exclude: ['*.log', /cache/]}") == BackupPolicy(exclusions=("*.log", "/cache"))
+    assert policy("{schedule: '@hourly', method: mysql, keep: {last: 24}, test_interval: 24h}") == BackupPolicy(
+        schedule="@hourly", method=BackupMethod.MYSQL, keep=Retention(last=24), test_interval_s=86_400
     )
 
 
@@ -24,7 +25,9 @@ def test_a_policy_is_read_with_its_defaults() -> None:
     ("backup", "keys", "message"),
     [
         ("{schedule: daily}", "", "not a valid schedule"),
-        ("{method: snapshot}", "", "only a replicated volume"),
+        ("{method: postgres, exclude: [cache]}", "", "does not apply to a dump"),
+        ("{exclude: ['cache/**']}", "", "not a valid pattern"),
+        (f"{{method: hook, load: cat, dump: {'x' * 5000}}}", "", "put it in a script"),
         ("{method: hook, dump: cat x}", "", "needs the commands"),
         ("{dump: cat x}", "", "only applies to a hook"),
         ("{repository: 's3:bucket'}", "", "not a repository's name"),
@@ -33,3 +36,9 @@ def test_a_policy_is_read_with_its_defaults() -> None:
 )
 def test_a_policy_that_could_not_work_is_an_error(backup: str, keys: str, message: str) -> None:
     assert message in str(parse_error(a_file_with(backup, keys)))
+
+
+def test_a_volume_can_be_left_out_of_its_group_s_backups() -> None:
+    options = parse(a_file_with("false")).spec.services["web"].volume_options["shop_data"]
+
+    assert (options.backup, options.is_left_out_of_backups) == (None, True)

@@ -8,6 +8,7 @@ from swarmlet.api.schema.volume_backups import (
     BackupRestoreReply,
     BackupRestoreRequest,
     BackupRunRequest,
+    BackupTestRequest,
     PasswordView,
     RepositoryRequest,
     RepositoryView,
@@ -37,7 +38,7 @@ class VolumeBackupsApi(ResourceApi[ModeT]):
 
     @call
     def run(self, volume: str, wanted: BackupRunRequest) -> ApiCall[WriteReply]:
-        """Request a backup. It has ended once `get` shows a state other than `requested` and `running`."""
+        """Request a backup. It has ended once its state is none of `requested`, `running` and `testing`."""
         path = api_path("volume-backups", volume)
         return write_call("POST", path, WriteReply, wanted, shown_by="swarmlet volume backup ls")
 
@@ -46,6 +47,17 @@ class VolumeBackupsApi(ResourceApi[ModeT]):
         """Start to replace a volume's content with a backup."""
         path = api_path("volume-backups", volume, "restore")
         return write_call("POST", path, BackupRestoreReply, wanted, shown_by="swarmlet volume backup ls")
+
+    @call
+    def test(self, volume: str, backup: str) -> ApiCall[WriteReply]:
+        """Request a test restore of a backup. It has ended once the state is no longer `testing`."""
+        path, body = api_path("volume-backups", volume, "test"), BackupTestRequest(backup=backup)
+        return write_call("POST", path, WriteReply, body, shown_by="swarmlet volume backup ls")
+
+    @call
+    def remove(self, volume: str, backup: str) -> ApiCall[WriteReply]:
+        """Delete a backup with the rest of its set."""
+        return write_call("DELETE", api_path("volume-backups", volume, "backups", backup), WriteReply)
 
     @call
     def restore_stack(self, stack: str, wanted: StackRestoreRequest) -> ApiCall[StackRestoreReply]:
@@ -65,6 +77,11 @@ class VolumeBackupsApi(ResourceApi[ModeT]):
         return write_call("PUT", api_path("backup-repositories", name), WriteReply, wanted).with_timeout(
             REPOSITORY_TIMEOUT_S
         )
+
+    @call
+    def take_over_repository(self, name: str) -> ApiCall[WriteReply]:
+        """Let this cluster write to a read-only repository."""
+        return write_call("POST", api_path("backup-repositories", name, "take-over"), WriteReply)
 
     @call
     def export_password(self, name: str) -> ApiCall[PasswordView]:

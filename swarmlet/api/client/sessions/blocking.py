@@ -16,6 +16,7 @@ from swarmlet.api.client.calls import JSON_HEADERS, ApiRequest, api_path
 from swarmlet.api.client.sessions.connection import OpenSession
 from swarmlet.api.client.sessions.files import ArchiveExtractor, CopyReport, pack_archive
 from swarmlet.api.client.sessions.forwarding import PortForwarder
+from swarmlet.api.schema.volume_backups import BackupDownloadRequest
 from swarmlet.errors import ActionFailed, quote_for_message
 from swarmlet.images.building.core.messages import BuildRequest, BuiltImage
 from swarmlet.node.exec.frames import UPGRADE, SessionFailed
@@ -143,6 +144,11 @@ class SessionsApi:
     def download_volume(self, volume: str, snapshot: str, write: Callable[[bytes], object]) -> None:
         """Pass a volume's snapshot to `write` as a tar archive. Raises `SessionFailed` if the archive is cut."""
         with self._open(api_path("volumes", volume, "snapshots", snapshot, "download"), None) as session:
+            session.communicate((), write)
+
+    def download_backup(self, volume: str, chosen: BackupDownloadRequest, write: Callable[[bytes], object]) -> None:
+        """Pass the content of a volume's backup to `write`. Raises `SessionFailed` if it is cut."""
+        with self._open(api_path("volume-backups", volume, "download"), chosen) as session:
             session.communicate((), write)
 
     def build_image(

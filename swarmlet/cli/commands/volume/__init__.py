@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet.api.schema.volume_backups import BackupRestoreRequest
 from swarmlet.api.schema.volumes import VolumeCreateRequest, VolumeView
 from swarmlet.cli.arguments import build_validated_request
 from swarmlet.cli.commands.volume import backup, transfers
@@ -120,7 +121,7 @@ def remove(
     """Delete volumes that no service uses, with their replicas and snapshots. Backups are kept."""
     client = connect()
     if snapshot is not None:
-        confirm_data_loss([], f"Permanently delete the snapshot {snapshot} of {', '.join(names)}?", yes)
+        confirm_data_loss([], f"Permanently delete the snapshot {snapshot} of {', '.join(names)} and its group?", yes)
         replies = [client.volumes.remove_snapshot(name, snapshot) for name in names]
         print_result(replies, [f"{name}: snapshot {snapshot} removed" for name in names])
         return
@@ -176,10 +177,10 @@ def snapshot(
     detach: DetachOption = False,
     _dry_run: DryRunOption = False,
 ) -> None:
-    """Take a snapshot of a volume, on the volume's node.
+    """Take a snapshot of a volume and its services' other volumes, at one instant.
 
-    This is instant for a replicated volume. A local volume is copied, and its services stop briefly. See also 'volume
-    ls --snapshots' and 'volume rm --snapshot'.
+    This is instant for replicated volumes. A local volume is copied, and its services are frozen briefly. See also
+    'volume ls --snapshots' and 'volume rm --snapshot'.
     """
     client = connect()
     started = client.volumes.snapshot(volume, name)
@@ -193,23 +194,35 @@ def restore(
     backup_id: Annotated[
         str | None, typer.Option("--backup", metavar="ID", help="The backup to restore, or 'latest'.")
     ] = None,
+    name: Annotated[
+        str, typer.Option("--as", metavar="NAME", show_default=False, help="Restore the backup into a new volume.")
+    ] = "",
     node: NodeOption = "",
     detach: DetachOption = False,
     _dry_run: DryRunOption = False,
     yes: YesOption = False,
 ) -> None:
-    """Replace a volume's content with a snapshot or a backup. The replaced content is kept as another snapshot."""
+    """Restore a snapshot or a backup of a volume and its services' other volumes.
+
+    The replaced content is kept as another snapshot. With --as, nothing is replaced.
+    """
     if snapshot and backup_id:
         raise typer.BadParameter("pass --snapshot or --backup, not both")
+    if name and not backup_id:
+        raise typer.BadParameter("--as needs --backup")
     client = connect()
     if backup_id:
-        backup.restore_backup(client, volume, backup_id, node, detach=detach, yes=yes)
+        request = build_validated_request(BackupRestoreRequest, backup=backup_id, node=node, name=name)
+        backup.restore_backup(client, volume, request, detach=detach, yes=yes)
         return
     current = client.latest.volumes.get(volume)
     if not snapshot:
         known = ", ".join(each.name for each in current.snapshots) or "none"
         raise ActionFailed("NoSource", f"pass --backup ID or --snapshot NAME (the snapshots of {volume}: {known})")
-    confirm_data_loss([describe_replacement(current)], f"Restore the snapshot {snapshot}?", yes)
+    set_id = next((found.set_id for found in current.snapshots if found.name == snapshot), "")
+    others = client.latest.volumes.list(current.stack) if set_id else [current]
+    restored = [other for other in others if any(found.set_id == set_id for found in other.snapshots)] or [current]
+    confirm_data_loss(map(describe_replacement, restored), f"Restore the snapshot {snapshot}?", yes)
     started = client.volumes.restore(volume, snapshot, node)
     finish_operation(client, started, f"restored on {started.target}", detach=detach)
 

@@ -9,15 +9,19 @@ import typer
 from swarmlet.api.client import ApiClient
 from swarmlet.api.schema.volume_backups import (
     LATEST,
+    BackupDownloadRequest,
     BackupRestoreRequest,
     BackupRunRequest,
+    BackupView,
     RepositoryRequest,
     VolumeBackupsView,
 )
+from swarmlet.cli.archive_output import open_archive_output
+from swarmlet.cli.commands.volume.transfers import ExportResult
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
-from swarmlet.cli.output import ProgressPrinter, format_age, format_time, print_result
+from swarmlet.cli.output import ProgressPrinter, format_age, format_count, format_time, heartbeat, print_result
 from swarmlet.cli.repository_options import (
     CaFileOption,
     KnownHostsOption,
@@ -25,15 +29,22 @@ from swarmlet.cli.repository_options import (
     SshKeyOption,
     read_access,
 )
-from swarmlet.cli.volume_operations import confirm_data_loss, describe_replacement, finish_operation
+from swarmlet.cli.volume_operations import (
+    ByteCounter,
+    VolumeArgument,
+    confirm_data_loss,
+    describe_replacement,
+    finish_operation,
+)
 from swarmlet.cli.waiting import DetachOption, poll_until_timeout
 from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.model.quantities import format_size
 
-app = typer.Typer(name="backup", no_args_is_help=True, help="Back up volumes to another node, S3 or SFTP.")
+app = typer.Typer(name="backup", no_args_is_help=True, help="Back up volumes to another node or disk, S3 or SFTP.")
 repository_app = typer.Typer(name="repository", no_args_is_help=True, help="Manage the places that hold backups.")
 app.add_typer(repository_app)
 RepositoryArgument = Annotated[str, typer.Argument(metavar="NAME", help="The repository's name, such as default.")]
+BackupOption = Annotated[str, typer.Option("--backup", metavar="ID", help="The backup, or 'latest'.")]
 
 
 @app.command("ls")
@@ -51,85 +62,190 @@ def list_backups(
             last=lambda view: format_age(view.backups[-1].created_at) if view.backups else "never",
             backups=lambda view: len(view.backups),
             tested=_describe_test,
+            problem=lambda view: view.problem or _describe_uncovered(view),
         )
         return
     view = client.volume_backups.get(volume)
     show_table(
         view.backups,
-        "id created=created_at method size=size_bytes repository node volume=volume_id",
+        "id created=created_at method size=size_bytes repository node volume=volume_id warning",
         empty=f"volume {volume} has no backups yet",
         whole=view,
         created=lambda backup: format_time(backup.created_at),
         volume=lambda backup: backup.volume_id + (" (removed)" if backup.id in view.unrelated else ""),
         size=lambda backup: format_size(backup.size_bytes),
     )
-    if view.problem:
-        print(f"warning: {escape_unprintable(view.problem)}", file=sys.stderr)
+    _print_warnings(view.problem, _describe_uncovered(view))
+
+
+def _print_warnings(*warnings: str) -> None:
+    for warning in filter(None, warnings):
+        print(f"warning: {escape_unprintable(warning)}", file=sys.stderr)
+
+
+def _describe_uncovered(view: VolumeBackupsView) -> str:
+    return f"its backups do not include {', '.join(view.uncovered)}" if view.uncovered else ""
 
 
 def _describe_test(view: VolumeBackupsView) -> str:
     if (test := view.last_test) is None:
         return "never"
-    return format_age(test.finished_at) + (", FAILED" if test.error else ", read only" if test.is_read_only else "")
+    return format_age(test.finished_at) + (
+        ", FAILED" if test.error else "" if test.has_started_services else ", data only"
+    )
 
 
 @app.command("run")
 def run_backup(
-    volume: Annotated[str, typer.Argument(metavar="VOLUME", help="The volume's name.")],
+    volume: VolumeArgument,
     repository: Annotated[str, typer.Option(help="Use this repository instead of the policy's.")] = "",
     test: Annotated[bool, typer.Option("--test", help="Also restore the new backup as a test.")] = False,
     detach: DetachOption = False,
     _dry_run: DryRunOption = False,
 ) -> None:
-    """Back up a volume now.
+    """Back up a volume now, together with the other volumes of its services.
 
-    Unless it is replicated or holds a database that can be dumped, its services stop briefly.
+    Unless it holds a database that can be dumped, or is their only volume and replicated, they are frozen briefly.
     """
-    client, progress = connect(), ProgressPrinter()
+    client = connect()
     reply = client.volume_backups.run(volume, BackupRunRequest(repository=repository, is_tested=test))
     if detach:
         print_result(reply, f"{volume}: backup requested, see 'swarmlet volume backup ls'")
         return
+    view = _wait_until_idle(client, volume)
+    if view.error or not view.backups:
+        raise ActionFailed("BackupFailed", f"the backup of {volume} failed: {view.error or 'it was interrupted'}")
+    views = [view, *map(client.latest.volume_backups.get, view.group[1:])]
+    parts = {
+        member.volume: backup
+        for member in views
+        for backup in member.backups
+        if backup.set_id == view.backups[-1].set_id
+    }
+    for name, backup in parts.items():
+        if backup.warning:
+            raise ActionFailed("BackupFailed", f"backup {backup.id} of {name} is stored, but suspect: {backup.warning}")
+    _require_passed_test(view)
+    if view.dump_error:
+        print(f"its files were backed up in place of a dump: {escape_unprintable(view.dump_error)}", file=sys.stderr)
+    is_unsaved = view.cluster_state == "failed"
+    _print_warnings(
+        "the cluster state is not saved: see 'swarmlet status'" * is_unsaved, view.problem, _describe_uncovered(view)
+    )
+    print_result(view, [f"{name}: {_describe_backup(backup)}" for name, backup in parts.items()])
+
+
+def _describe_backup(backup: BackupView) -> str:
+    pause = f", frozen for {backup.pause_s:.1f} s" if backup.pause_s else ""
+    place = f"repository {backup.repository}" + (f" on {backup.node}" if backup.node else "")
+    return f"backup {backup.id} ({backup.method}, {format_size(backup.size_bytes)}{pause}) is in {place}"
+
+
+def _wait_until_idle(client: ApiClient, volume: str) -> VolumeBackupsView:
+    progress = ProgressPrinter()
     for view in poll_until_timeout(partial(client.latest.volume_backups.get, volume), None, progress):
-        if view.state in ("requested", "running", "restoring"):
+        if view.state in ("requested", "running", "testing", "restoring"):
             progress.update(f"{volume}: {view.state}")
         elif view.cluster_state == "saving":
             progress.update(f"{volume}: saving the cluster state")
         else:
             break
-    if view.error or not view.backups:
-        raise ActionFailed("BackupFailed", f"the backup of {volume} failed: {view.error or 'it was interrupted'}")
-    backup = view.backups[-1]
-    if view.last_test and view.last_test.error:
-        raise ActionFailed("BackupFailed", f"the test restore of backup {backup.id} failed: {view.last_test.error}")
-    if view.cluster_state == "failed":
-        risk = "the cluster state is not saved, so a restored cluster may lack this backup"
-        print(f"warning: {risk}: see 'swarmlet status'", file=sys.stderr)
-    place = f"repository {backup.repository}" + (f" on {backup.node}" if backup.node else "")
-    print_result(
-        view, f"{volume}: backup {backup.id} ({backup.method}, {format_size(backup.size_bytes)}) is in {place}"
-    )
+    return view
 
 
-def restore_backup(client: ApiClient, volume: str, backup_id: str, node: str, *, detach: bool, yes: bool) -> None:
+def _require_passed_test(view: VolumeBackupsView) -> None:
+    if (test := view.last_test) and test.error:
+        raise ActionFailed("BackupFailed", f"the test restore of backup {test.backup} failed: {test.error}")
+
+
+@app.command("test")
+def test_backup(
+    volume: VolumeArgument, backup: BackupOption = LATEST, detach: DetachOption = False, _dry_run: DryRunOption = False
+) -> None:
+    """Restore a backup into an isolated copy of its stack, and wait until the services that use it are healthy."""
+    client = connect()
+    chosen = _find_backup(client.latest.volume_backups.get(volume), backup)
+    reply = client.volume_backups.test(volume, chosen.id)
+    if detach:
+        print_result(reply, f"{volume}: test requested, see 'swarmlet volume backup ls'")
+        return
+    view = _wait_until_idle(client, volume)
+    _require_passed_test(view)
+    if view.last_test is None or view.last_test.backup != chosen.id:
+        raise ActionFailed("BackupFailed", f"the test of backup {chosen.id} gave way to that of a newer backup")
+    proof = "its services have started on it" if view.last_test.has_started_services else "no service was started"
+    print_result(view, f"{volume}: backup {chosen.id} matches its source, and {proof}")
+
+
+@app.command("download")
+def download_backup(
+    volume: VolumeArgument,
+    file: Annotated[str, typer.Argument(help="The file to write, or - for stdout.")],
+    backup: BackupOption = LATEST,
+    path: Annotated[str, typer.Option(show_default=False, help="Only this file or directory of the volume.")] = "",
+) -> None:
+    """Write a backup to a local file: a dump or a single file as it is, and a directory as a tar archive."""
+    client, received = connect(), ByteCounter(ProgressPrinter(), f"{volume}: received")
+    request = BackupDownloadRequest(backup=_find_backup(client.latest.volume_backups.get(volume), backup).id, path=path)
+    with open_archive_output(file) as output, heartbeat(f"receiving {volume}"):
+        client.sessions.download_backup(volume, request, lambda chunk: output.write(received.count(chunk)))
+    if file != "-":
+        result = ExportResult(volume=volume, file=file, size_bytes=received.total_bytes)
+        print_result(result, f"{volume}: wrote {format_size(result.size_bytes)} of backup {request.backup} to {file}")
+
+
+@app.command("rm")
+def remove_backups(
+    volume: VolumeArgument,
+    backups: Annotated[list[str], typer.Argument(metavar="ID...", help="The backups to delete.")],
+    _dry_run: DryRunOption = False,
+    yes: YesOption = False,
+) -> None:
+    """Delete backups of a volume, with those that its services' other volumes got at the same time."""
+    client = connect()
+    view = client.latest.volume_backups.get(volume)
+    chosen = [_find_backup(view, backup) for backup in dict.fromkeys(backups)]
+    losses = [
+        f"backup {b.id} of {', '.join(view.group)}, from {format_time(b.created_at)}, will be deleted" for b in chosen
+    ]
+    confirm_data_loss(losses, f"Permanently delete {format_count(len(chosen), 'backup')}?", yes)
+    replies = [client.volume_backups.remove(volume, backup.id) for backup in chosen]
+    print_result(replies, [f"{volume}: backup {backup.id} removed" for backup in chosen])
+
+
+def _find_backup(view: VolumeBackupsView, backup_id: str) -> BackupView:
+    id_ = view.latest if backup_id == LATEST else backup_id
+    if (backup := next((backup for backup in view.backups if backup.id == id_), None)) is None:
+        remedy = f"see 'swarmlet volume backup ls {view.volume}'"
+        raise ActionFailed("NoBackup", f"{view.volume} has no backup {backup_id!r}: {remedy}")
+    return backup
+
+
+def restore_backup(client: ApiClient, volume: str, request: BackupRestoreRequest, *, detach: bool, yes: bool) -> None:
     """Confirm and restore one of a volume's backups, for `volume restore --backup`."""
     view = client.latest.volume_backups.get(volume)
-    matching = [backup for backup in view.backups if backup.id == (view.latest if backup_id == LATEST else backup_id)]
-    if not matching:
-        raise ActionFailed(
-            "NoBackup", f"{volume} has no backup {backup_id!r}: see 'swarmlet volume backup ls {volume}'"
-        )
-    backup = matching[-1]
+    backup = _find_backup(view, request.backup)
+    if not request.name:
+        confirm_data_loss(_describe_restore(client, view, backup), f"Restore the backup {backup.id}?", yes)
+    reply = client.volume_backups.restore(volume, request.model_copy(update={"backup": backup.id}))
+    started = client.latest.volumes.operation(reply.operation)
+    finish_operation(client, started, f"backup {backup.id} restored on {started.target}", detach=detach)
+
+
+def _describe_restore(client: ApiClient, view: VolumeBackupsView, backup: BackupView) -> list[str]:
+    volume = view.volume
     origin = f"{'the REMOVED ' if backup.id in view.unrelated else ''}volume {volume} (id {backup.volume_id})"
     lines = [f"Backup {backup.id} was taken at {format_time(backup.created_at)} from {origin} of stack {view.stack}."]
     if view.unrelated and backup.id not in view.unrelated:
         lines.append(f"A removed volume of this name has other backups: see 'swarmlet volume backup ls {volume}'.")
-    if view.state != "removed":
-        lines.append(describe_replacement(client.latest.volumes.get(volume)))
-    confirm_data_loss(lines, f"Restore the backup {backup.id}?", yes)
-    reply = client.volume_backups.restore(volume, BackupRestoreRequest(backup=backup.id, node=node))
-    started = client.latest.volumes.operation(reply.operation)
-    finish_operation(client, started, f"backup {backup.id} restored on {started.target}", detach=detach)
+    if backup.warning:
+        lines.append(f"It is suspect: {backup.warning}.")
+    for member in map(client.latest.volume_backups.get, view.group) if view.state != "removed" else ():
+        if any(other.set_id == backup.set_id for other in member.backups):
+            lines.append(describe_replacement(client.latest.volumes.get(member.volume)))
+        else:
+            lines.append(f"{member.volume} is not part of this backup, and keeps its present content.")
+    return lines
 
 
 @repository_app.command("ls")
@@ -138,8 +254,9 @@ def list_repositories() -> None:
     """List repositories."""
     show_table(
         connect().volume_backups.repositories(),
-        "name url password=is_password_exported saved=state_saved_at problem=state_error",
+        "name url access=is_read_only password=is_password_exported saved=state_saved_at problem=state_error",
         empty="no repository yet: the first backup creates 'default', on the cluster's nodes",
+        access=lambda view: "READ-ONLY" if view.is_read_only else "read-write",
         password=lambda view: "exported" if view.is_password_exported else "NOT EXPORTED",
         saved=lambda view: format_age(view.state_saved_at),
     )
@@ -148,7 +265,9 @@ def list_repositories() -> None:
 @repository_app.command("set")
 def set_repository(
     name: RepositoryArgument,
-    url: Annotated[str, typer.Argument(help="s3:HOST/BUCKET/PATH, sftp://USER@HOST:PORT//PATH, or nodes.")],
+    url: Annotated[
+        str, typer.Argument(help="s3:HOST/BUCKET/PATH, sftp://USER@HOST:PORT//PATH, a /PATH on the node, or nodes.")
+    ],
     password_file: PasswordFileOption = None,
     ca_file: CaFileOption = None,
     ssh_key: SshKeyOption = None,
@@ -161,11 +280,32 @@ def set_repository(
     you pass one.
     """
     access = read_access(url, password_file, ca_file, ssh_key, known_hosts)
-    reply = connect().volume_backups.set_repository(name, RepositoryRequest(access=access))
+    client = connect()
+    reply = client.volume_backups.set_repository(name, RepositoryRequest(access=access))
     print_result(reply, f"repository {name} is at {access.url}")
+    if any(view.name == name and view.is_read_only for view in client.latest.volume_backups.repositories()):
+        command = f"swarmlet volume backup repository take-over {name}"
+        _print_warnings(f"it holds another cluster's backups, so it is read-only until you run '{command}'")
+    if access.url.startswith(("s3:", "sftp:")):
+        print(
+            "every node that backs up a volume gets these credentials: enable versioning or snapshots there",
+            file=sys.stderr,
+        )
     if password_file is None:
         command = f"swarmlet volume backup repository password {name}"
         print(f"keep the output of '{command}' outside the cluster: a restore needs it", file=sys.stderr)
+
+
+@repository_app.command("take-over")
+def take_over_repository(name: RepositoryArgument, yes: YesOption = False, _dry_run: DryRunOption = False) -> None:
+    """Let this cluster write to a repository that it has only restored from.
+
+    Do this when it replaces the cluster that used the repository, and not in a drill: both would delete each other's
+    backups as expired.
+    """
+    risk = f"This cluster will write to {name} and delete expired backups there. No other cluster may still use it."
+    confirm_data_loss([risk], f"Take over the repository {name}?", yes)
+    print_result(connect().volume_backups.take_over_repository(name), f"this cluster now backs up to repository {name}")
 
 
 @repository_app.command("password")

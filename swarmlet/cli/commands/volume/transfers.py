@@ -131,8 +131,8 @@ def export_volume(
 ) -> None:
     """Write a volume's content to a tar file.
 
-    The content is read from a temporary snapshot, for which the services of a local volume stop briefly. The file
-    appears only once it is complete.
+    The content is read from a temporary snapshot, for which the services of a local volume are frozen briefly. The
+    file appears only once it is complete.
     """
     client, progress = connect(), ProgressPrinter()
     if DRY_RUN.get():

@@ -20,7 +20,7 @@ from swarmlet.monitoring.alerts.core.incidents import AlertCondition, AlertKey
 from swarmlet.network.certificates.core.hosts import select_certificates
 from swarmlet.network.certificates.core.planning import DAY_S
 from swarmlet.network.certificates.core.problems import EXPIRY_WARNING_S, format_utc_date
-from swarmlet.volumes.backup.core.records import find_problems
+from swarmlet.volumes.backup.core.problems import find_problems
 
 CLUSTER = "cluster"
 SHORT_HOLD_S, MEDIUM_HOLD_S, LONG_HOLD_S = 1.5, 4.5, 30.0

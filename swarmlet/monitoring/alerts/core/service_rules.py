@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from itertools import takewhile
 
 from swarmlet.model.alerts import AlertRule
+from swarmlet.model.ids import is_test_copy
 from swarmlet.model.objects import DesiredTaskState, NodeStatus, Service, Task
 from swarmlet.model.observed import Health, Phase, TaskStatus
 from swarmlet.model.revisions import NO_REVISION, PAUSED_MANUALLY, RevisionOutcome, RolloutState
@@ -28,7 +29,7 @@ STARTUP_GRACE_S = 120.0
 def evaluate_service_rules(facts: AlertContext) -> Iterator[AlertCondition]:
     """Evaluate the alert rules for all services and jobs."""
     for stored in facts.state.services.values():
-        if stored.value.is_stopped:
+        if stored.value.is_stopped or is_test_copy(stored.value.stack):
             continue
         rules = ServiceAlertRules(facts, stored.value)
         if stored.value.spec.job is not None:

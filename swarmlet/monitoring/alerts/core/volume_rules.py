@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from swarmlet.model.alerts import AlertRule
+from swarmlet.model.ids import is_test_copy
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import Volume
 from swarmlet.monitoring.alerts.core.cluster_rules import LONG_HOLD_S, SHORT_HOLD_S, AlertContext
@@ -18,14 +19,15 @@ LOSS_ALERT_S = 3600.0
 
 def evaluate_volume_rules(facts: AlertContext) -> Iterator[AlertCondition]:
     """Evaluate the alert rules for all volumes."""
-    situation, usage = ReconcileInput(facts.state, facts.observed, facts.now), None
-    for volume in (stored.value for stored in facts.state.volumes.values()):
-        for fault in find_faults(situation, volume):
-            if fault.kind is FaultKind.NODE_LOST:
-                usage = usage or VolumeUsage(facts.state)
-                if not usage.services_of(volume):
-                    continue  # it may have been left on a node that was switched off
-            yield from _build_conditions(facts, volume, fault)
+    if not facts.state.volumes:
+        return
+    situation = ReconcileInput(facts.state, facts.observed, facts.now, voters=facts.voters)
+    usage = VolumeUsage(facts.state)
+    for volume in (stored.value for stored in facts.state.volumes.values() if not is_test_copy(stored.value.stack)):
+        for fault in find_faults(situation, volume, usage=usage):
+            # An unused volume may have been left on a node that was switched off.
+            if fault.kind is not FaultKind.NODE_LOST or usage.services_of(volume):
+                yield from _build_conditions(facts, volume, fault)
 
 
 def _build_conditions(facts: AlertContext, volume: Volume, fault: VolumeFault) -> Iterator[AlertCondition]:
@@ -43,5 +45,7 @@ def _build_conditions(facts: AlertContext, volume: Volume, fault: VolumeFault) -
             yield build(AlertRule.VOLUME_DISK_FULL, SHORT_HOLD_S, is_critical=fault.kind is FaultKind.DISK_FULL)
         case FaultKind.UNDER_REPLICATED:
             yield build(AlertRule.VOLUME_UNDER_REPLICATED, REPLICATION_HOLD_S)
+        case FaultKind.CANNOT_FAIL_OVER:
+            yield build(AlertRule.VOLUME_UNDER_REPLICATED, REPLICATION_HOLD_S, dedup_key=fault.kind)
         case FaultKind.WRITES_LOST if volume.last_loss and facts.now - volume.last_loss.until < LOSS_ALERT_S:
             yield build(AlertRule.VOLUME_FAILOVER, 0.0, is_critical=True, dedup_key=f"{volume.last_loss.until:.0f}")

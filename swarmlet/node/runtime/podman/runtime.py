@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import TaskTemplate
-from swarmlet.node.runtime.cgroups import CgroupReader
+from swarmlet.node.runtime.cgroups import UNIFIED, CgroupReader
 from swarmlet.node.runtime.interface import (
     CLUSTER_LABEL,
     LOOPBACK,
@@ -414,6 +414,13 @@ class PodmanRuntime:
         if owner == container_id and (seen := self._observer.ledger.last_observation(container_id)):
             return await asyncio.to_thread(rootless.is_listening_in_namespace, seen.pid, target)
         return await asyncio.to_thread(is_listening, port, lambda pid: is_container_process(container_id, pid))
+
+    async def find_freezer_cgroup(self, container_id: ContainerId) -> Path | None:
+        """Return the cgroup that freezes a running container, without calling the engine."""
+        if (seen := self._observer.ledger.last_observation(container_id)) is None:
+            return None
+        folders = await asyncio.to_thread(self._cgroups.find_directories, seen.pid, seen.id)
+        return folders.get("freezer") or folders.get(UNIFIED)
 
     async def usage(self, *, with_io: bool = False) -> dict[TaskId, ContainerUsage]:
         """Read each running container's CPU and memory usage from its cgroup."""

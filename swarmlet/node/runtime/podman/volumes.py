@@ -9,7 +9,9 @@ only by the call that has just seen it unmounted. After a crash its record, whic
 """
 
 import asyncio
+import mmap
 import os
+import re
 import secrets
 import stat
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping
@@ -57,16 +59,17 @@ class EngineVolumes:
     async def ensure(self, mounts: Iterable[Mount]) -> None:
         """Create the missing named volumes. Raises `VolumeUnavailable` if one exists with other options."""
         for mount in (mount for mount in mounts if mount.kind is MountKind.VOLUME and mount.source):
+            options = _to_engine_options(mount.driver_options)
             if (existing := await self._engine.find_volume(mount.source)) is None:
                 is_disposable = mount.driver_options.get("type", "" if mount.driver_options else "tmpfs") == "tmpfs"
                 labels = {DISPOSABLE_LABEL: self._owner} if is_disposable else {}
                 try:
-                    await self._engine.create_volume(mount.source, mount.driver_options, labels)
+                    await self._engine.create_volume(mount.source, options, labels)
                 except EngineRefused:
                     # Another task may have created it concurrently.
                     if (existing := await self._engine.find_volume(mount.source)) is None:
                         raise
-            if existing and _device_of(existing.options) != _device_of(mount.driver_options):
+            if existing and _device_of(existing.options) != _device_of(options):
                 # The options are not quoted, because they may contain a password.
                 raise VolumeUnavailable(
                     f"Podman's volume {mount.source} on this node has other 'driver_opts': "
@@ -213,3 +216,15 @@ def _restore_access(directory: str, before: os.stat_result) -> None:
 def _device_of(options: Mapping[str, str]) -> tuple[str, str, frozenset[str]]:
     flags = (flag for flag in options.get("o", "").split(",") if flag and flag.partition("=")[0] not in ENGINE_OPTIONS)
     return options.get("type", ""), options.get("device", ""), frozenset(flags)
+
+
+def _to_engine_options(options: Mapping[str, str]) -> Mapping[str, str]:
+    """Give the size of a tmpfs in pages, because Podman 4 takes `size` for a project quota and refuses it."""
+
+    def count_pages(match: re.Match[str]) -> str:
+        size_bytes = int(match[1]) << 10 * " kmg".index(match[2].lower() or " ")
+        return f"nr_blocks={-(-size_bytes // mmap.PAGESIZE)}"
+
+    if options.get("type") != "tmpfs" or "o" not in options:
+        return options
+    return {**options, "o": re.sub(r"(?<![^,])size=(\d+)([kmgKMG]?)(?![^,])", count_pages, options["o"])}

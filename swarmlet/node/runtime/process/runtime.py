@@ -120,6 +120,10 @@ class ProcessRuntime:
     async def chown_to_user(self, directory: str, template: TaskTemplate) -> None:
         """Do nothing, since processes have no mounts."""
 
+    async def find_freezer_cgroup(self, container_id: ContainerId) -> Path | None:
+        """Return None, since processes have no volumes to freeze them for."""
+        return None
+
     async def remove_disposable_volumes(self, keep: Collection[str]) -> None:
         """Do nothing, since processes have no mounts."""
 

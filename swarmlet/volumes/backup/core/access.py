@@ -10,8 +10,7 @@ from swarmlet.model.backups import Backup, BackupRun, VolumeBackups
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.state import ClusterState
-from swarmlet.model.volumes import RestoreSourceKind
-from swarmlet.volumes.backup.core.records import records_of
+from swarmlet.volumes.backup.core.records import find_restores, records_of, repositories_of
 
 STATE_PATH = "cluster"
 """The restic repository of the cluster state. It has the main password."""
@@ -32,20 +31,26 @@ def find_assigned_run(record: VolumeBackups, node: NodeId) -> BackupRun | None:
     return record.run if record.run and record.run.node == node and not record.run.operation else None
 
 
-def find_assigned_restore(state: ClusterState, record: VolumeBackups, node: NodeId) -> Backup | None:
-    """Return the backup that an unfinished operation restores on a node."""
-    volume = state.volumes.get(record.name)
-    operation = state.operation_of(volume.value) if volume and volume.value.stack == record.stack else None
+def find_assigned_restore(state: ClusterState, volume: str, node: NodeId) -> tuple[VolumeBackups, Backup] | None:
+    """Return the backup that an unfinished operation restores into a volume on a node, with its record."""
+    stored = state.volumes.get(volume)
+    operation = state.operation_of(stored.value) if stored else None
     source = operation.restore_from if operation and operation.target == node else None
-    return record.find(source.name) if source and source.kind is RestoreSourceKind.BACKUP else None
+    record = records_of(state).get(source.records.get(volume, "")) if source else None
+    backup = record.value.find(source.names[volume]) if record and source else None
+    return (record.value, backup) if record and backup else None
 
 
 def may_access(state: ClusterState, node: NodeId, repository: str, path: str, *, writes: bool) -> bool:
     """Return whether a node may read or write the files of a restic repository that another node stores."""
+    stored = repositories_of(state).get(repository)
+    if stored is None or (writes and stored.value.is_read_only):
+        return False
     if state.role_of(node) is NodeRole.VOTER:
         return True  # it can decrypt the main password anyway
-    stored = records_of(state).get(path.rpartition("/")[2])
-    if stored is None or volume_path(stored.value) != path:
-        return False
-    run, backup = find_assigned_run(stored.value, node), find_assigned_restore(state, stored.value, node)
-    return bool((run and run.repository == repository) or (backup and backup.repository == repository and not writes))
+    for record in (found.value for found in records_of(state).values() if volume_path(found.value) == path):
+        run, restores = find_assigned_run(record, node), () if writes else find_restores(state, record)
+        restored = {backup.repository for operation, backup in restores if operation.target == node}
+        if (run and run.repository == repository) or repository in restored:
+            return True
+    return False

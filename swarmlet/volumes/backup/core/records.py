@@ -1,15 +1,16 @@
-"""Lookups and writes of the backup records, and the problems that they show."""
+"""Lookups and writes of the backup records."""
 
 from collections.abc import Iterator, Mapping
-from datetime import UTC, datetime
-from typing import NamedTuple
 
 from swarmlet.model.backups import (
     BACKUP_REPOSITORIES,
-    NODES_URL,
+    RESTORE_TESTS,
     VOLUME_BACKUPS,
+    Backup,
     BackupPolicy,
     BackupRepository,
+    RestoreTestRun,
+    RestoreTestStep,
     VolumeBackups,
 )
 from swarmlet.model.ids import NO_NODE, NodeId, StackName
@@ -17,31 +18,11 @@ from swarmlet.model.service.schedule import parse_schedule
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write
 from swarmlet.model.volume_claims import VolumeUsage
-from swarmlet.model.volumes import VOLUMES, Volume
+from swarmlet.model.volumes import VOLUMES, Volume, VolumeOperation
 from swarmlet.volumes.core.cluster import is_available
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
-OVERDUE_AFTER_S = 2 * 3600.0
-"""The time after its scheduled start within which a backup must succeed. It covers the retries."""
-IDLE = {"run": None, "request": None, "restore_operation": "", "restore_error": ""}
-
-
-class BackupProblem(NamedTuple):
-    """A reason not to rely on some backups."""
-
-    subject: str
-    """The name of the volume or repository."""
-    stack: str
-    message: str
-    next_command: str
-    is_overdue: bool = False
-
-    def __str__(self) -> str:
-        return f"{self.message}: see '{self.next_command}'"
-
-    def is_about(self, stack: str, volume: str) -> bool:
-        """Return whether the problem concerns a volume of a stack."""
-        return (self.stack, self.subject) == (stack, volume)
+IDLE = {"run": None, "request": None, "restore_operation": "", "restore_error": "", "is_pruning": False}
 
 
 def records_of(state: ClusterState) -> Mapping[str, Versioned[VolumeBackups]]:
@@ -52,6 +33,45 @@ def records_of(state: ClusterState) -> Mapping[str, Versioned[VolumeBackups]]:
 def repositories_of(state: ClusterState) -> Mapping[str, Versioned[BackupRepository]]:
     """Return the repositories by name."""
     return state.tables[BACKUP_REPOSITORIES].objects
+
+
+def tests_of(state: ClusterState) -> Mapping[str, Versioned[RestoreTestRun]]:
+    """Return the test restores by the name of their copy."""
+    return state.tables[RESTORE_TESTS].objects
+
+
+def find_set(state: ClusterState, stack: StackName, set_id: str) -> dict[str, Backup]:
+    """Return the backups of a set, by the name of their record."""
+    records = (stored.value for _, stored in sorted(records_of(state).items()) if stored.value.stack == stack)
+    return {record.name: backup for record in records if (backup := record.find_in_set(set_id))}
+
+
+def has_backups(state: ClusterState, repository: str) -> bool:
+    """Return whether a repository holds a recorded backup, or is getting one."""
+    records = (stored.value for stored in records_of(state).values())
+    return any(item.repository == repository for record in records for item in (*record.backups, record.run) if item)
+
+
+def is_being_tested(state: ClusterState, record: VolumeBackups) -> bool:
+    """Return whether one of a record's backups awaits the result of a test restore."""
+    tests = (stored.value for stored in tests_of(state).values() if stored.value.step is not RestoreTestStep.ENDED)
+    return any(test.stack == record.stack and record.find_in_set(test.set_id) for test in tests)
+
+
+def find_restores(state: ClusterState, record: VolumeBackups) -> Iterator[tuple[VolumeOperation, Backup]]:
+    """Yield the unfinished operations that read a record's backups, each with the backup."""
+    for operation in (stored.value for stored in state.volume_operations.values() if not stored.value.is_finished):
+        source = operation.restore_from
+        for volume, name in source.records.items() if source else ():
+            if source and name == record.name and (backup := record.find(source.names[volume])):
+                yield operation, backup
+
+
+def find_backups_in_use(state: ClusterState, record: VolumeBackups) -> set[str]:
+    """Return the ids of the backups that a restore or a test reads, or is about to."""
+    tested = (record.find_in_set(stored.value.set_id) for stored in tests_of(state).values())
+    restored = (backup for _, backup in find_restores(state, record))
+    return {backup.id for backup in (*tested, *restored) if backup} | {record.pending_restore}
 
 
 def record_of(state: ClusterState, volume: Volume) -> VolumeBackups | None:
@@ -107,46 +127,16 @@ def scheduled_volumes(state: ClusterState) -> list[tuple[Volume, BackupPolicy]]:
 
 def find_state_nodes(situation: ReconcileInput, repository: BackupRepository) -> list[NodeId]:
     """Return where a repository keeps the cluster state: beside its backups on each available node, or on no node."""
-    if repository.url != NODES_URL:
+    if not repository.is_on_nodes:
         return [NO_NODE]
     backups = (backup for stored in records_of(situation.state).values() for backup in stored.value.backups)
     holders = {backup.node for backup in backups if backup.repository == repository.name}
     return sorted(node for node in holders if is_available(situation, node))
 
 
-def find_problems(state: ClusterState, now: float) -> Iterator[BackupProblem]:
-    """Yield the failed and overdue backups, failed test restores, and failures to save the cluster state."""
-    for name, stored in sorted(records_of(state).items()):
-        record, test = stored.value, stored.value.last_test
-        holder = record.backups[-1].node if record.backups else NO_NODE
-        failures = {
-            "its newest backup is gone": "its node was removed" if holder and holder not in state.nodes else "",
-            "its last backup failed": record.error,
-            "its test restore failed": test.error if test else "",
-            "it could not be restored": record.restore_error,
-        }
-        if name in state.volumes and (found := [f"{what}: {why}" for what, why in failures.items() if why]):
-            message = f"volume {name}: {'; '.join(found)}"
-            yield BackupProblem(name, record.stack, message, f"swarmlet volume backup ls {name}")
-    for volume, policy in scheduled_volumes(state):
-        own = record_of(state, volume)
-        newest = own and own.newest_of(volume.id)
-        since = newest.created_at if newest else max(own.created_at if own else now, volume.created_at)
-        if now > next_scheduled(policy, max(since, own.restored_at if own else 0)) + OVERDUE_AFTER_S:
-            message = f"volume {volume.name} has had no backup since {datetime.fromtimestamp(since, UTC):%F %R} UTC"
-            yield BackupProblem(volume.name, volume.stack, message, f"swarmlet volume backup run {volume.name}", True)
-    for name, repository in sorted(repositories_of(state).items()):
-        if error := repository.value.state_error:
-            message = f"the cluster state could not be saved in backup repository {name}: {error}"
-            yield BackupProblem(name, "", message, "swarmlet volume backup repository ls")
-
-
-def describe_problems(state: ClusterState, now: float) -> list[str]:
-    """Return the lines for `swarmlet status`: all problems, and the passwords that exist only in the cluster."""
-    lines = [str(problem) for problem in find_problems(state, now)]
-    return lines + [
-        f"backup repository {name} is unreadable without its password if the cluster is lost: keep the output of "
-        f"'swarmlet volume backup repository password {name}' in a safe place"
-        for name, stored in sorted(repositories_of(state).items())
-        if not stored.value.is_password_exported
-    ]
+def build_state_outdated(state: ClusterState, name: str, now: float) -> Transaction:
+    """Have the leader save the cluster state in a repository whose list of backups has changed."""
+    stored = repositories_of(state).get(name)
+    if stored is None or stored.value.is_read_only:
+        return Transaction((), ())
+    return stored.build_update(state_outdated_at=stored.value.state_outdated_at or now)

@@ -4,16 +4,23 @@ A volume's record keeps naming its former node, so its services wait, and never 
 """
 
 import hashlib
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import NamedTuple
 
-from swarmlet.model.backups import BACKUPS_MAX, Backup, VolumeBackups
-from swarmlet.model.ids import NodeId, StackName, VolumeId
+from swarmlet.model.backups import BACKUPS_MAX, NODES_URL, Backup, RestoreTestStep, VolumeBackups
+from swarmlet.model.ids import NodeId, StackName, VolumeId, is_test_copy
 from swarmlet.model.state import ClusterState
-from swarmlet.model.transaction import Transaction, build_write
+from swarmlet.model.transaction import Transaction, build_write, merge_all
 from swarmlet.model.volumes import Volume
 from swarmlet.volumes.backup.core.access import volume_path
-from swarmlet.volumes.backup.core.records import IDLE, build_record_write, record_of, records_of
+from swarmlet.volumes.backup.core.records import (
+    IDLE,
+    build_record_write,
+    record_of,
+    records_of,
+    repositories_of,
+    tests_of,
+)
 from swarmlet.volumes.backup.core.requests import interrupt_run, refuse
 from swarmlet.volumes.core.requests import require_volume
 
@@ -27,61 +34,94 @@ class ClusterRestore(NamedTuple):
 
 
 def plan_cluster_restore(
-    state: ClusterState, repository: str, node: NodeId, local_paths: Container[str]
+    state: ClusterState, records: Iterable[VolumeBackups], repository: str, node: NodeId, local_paths: Container[str]
 ) -> ClusterRestore:
     """Mark every volume for a restore from its newest backup that the new cluster can reach.
 
     Args:
         state: The saved state, which becomes the new cluster's.
+        records: Its backup records, with the newer backups that the repository lists.
         repository: The repository that the state came from.
         node: The new cluster's first node.
         local_paths: The restic repositories of `repository` that this node holds, after a former node has stored them.
     """
     step = Transaction((), (), reason="restore the volumes from their backups")
-    chosen = {name: "" for name, volume in state.volumes.items() if volume.value.is_provisioned and volume.value.node}
-    for name, stored in records_of(state).items():
-        record, volume = stored.value, state.volumes.get(name)
+    volumes = (stored.value for stored in state.volumes.values() if not is_test_copy(stored.value.stack))
+    chosen = {volume.name: "" for volume in volumes if volume.is_provisioned and volume.node}
+    for record in records:
+        name, stored, volume = record.name, records_of(state)[record.name], state.volumes.get(record.name)
         is_here = volume_path(record) in local_paths
         holder = next((backup.node for backup in reversed(record.backups) if backup.repository == repository), "")
         backups = tuple(
             backup.model_copy(update={"node": node}) if backup.node else backup
             for backup in record.backups
+            if backup.id not in record.missing
             if not backup.node or (is_here and (backup.repository, backup.node) == (repository, holder))
         )
         newest = record.model_copy(update={"backups": backups}).newest_of(volume.value.id) if volume else None
         chosen |= {name: newest.id} if newest else {}
         pending = {"pending_restore": chosen.get(name, ""), "pending_epoch": volume.value.epoch if volume else 0}
-        step = step.merge(stored.build_update(**IDLE, backups=backups, **pending))
+        fields = {"backups": backups, "missing": (), "discarded": (), "check_error": ""}
+        step = step.merge(stored.build_update(**IDLE, **fields, **pending))
     return ClusterRestore(step, chosen)
 
 
-def find_stack_volumes(saved: ClusterState, stack: StackName, repository: str) -> Iterator[tuple[Volume, list[Backup]]]:
-    """Yield a saved stack's volumes that had data, each with its own backups in one repository."""
-    for _, stored in sorted(saved.volumes.items()):
+def build_restored_state(state: ClusterState) -> Transaction:
+    """Keep a restored cluster from writing where the original may still write, and end the original's test restores."""
+    shared = (stored for stored in repositories_of(state).values() if stored.value.url != NODES_URL)
+    steps = [stored.build_update(is_read_only=True, state_outdated_at=0.0) for stored in shared]
+    return merge_all(
+        [*steps, *(stored.build_update(step=RestoreTestStep.ENDED) for stored in tests_of(state).values())]
+    )
+
+
+def select_saved_records(
+    saved: ClusterState, stack: StackName, former_name: str, name: str, nodes: Container[NodeId]
+) -> list[VolumeBackups]:
+    """Return a saved stack's records, with the backups of one repository that are in reach, under its present name."""
+    records = []
+    for record in (stored.value for _, stored in sorted(records_of(saved).items()) if stored.value.stack == stack):
+        own = (backup for backup in record.backups if backup.repository == former_name)
+        backups = tuple(b.model_copy(update={"repository": name}) for b in own if not b.node or b.node in nodes)
+        records.append(record.model_copy(update={"backups": backups}))
+    return records
+
+
+def find_stack_volumes(
+    saved: ClusterState, stack: StackName, records: Iterable[VolumeBackups]
+) -> Iterator[tuple[Volume, list[Backup]]]:
+    """Yield a saved stack's volumes that had data, each with its own backups among those of the records."""
+    by_volume = {record.volume_name: record for record in records}
+    for name, stored in sorted(saved.volumes.items()):
         if stored.value.stack == stack and stored.value.is_provisioned:
-            record = record_of(saved, stored.value)
-            own = [backup for backup in record.backups if record.owner_of(backup) == stored.value.id] if record else []
-            yield stored.value, [backup for backup in own if backup.repository == repository]
+            record = by_volume.get(name) or VolumeBackups(name=name, stack=stack, created_at=0)
+            present = (backup for backup in record.backups if backup.id not in record.missing)
+            yield stored.value, [backup for backup in present if record.owner_of(backup) == stored.value.id]
 
 
 def build_volume_import(state: ClusterState, volume: Volume, backups: list[Backup], now: float) -> Transaction:
     """Record a saved volume, unless the cluster has it, and add its backups to the known ones. Raises `Refused`."""
-    name, existing = volume.name, state.volumes.get(volume.name)
-    if existing and existing.value.stack != volume.stack:
-        raise refuse(name, f"volume {name} now belongs to stack {existing.value.stack}: remove it first")
-    step = Transaction((), ())
-    if existing is None:
+    step = build_backups_import(state, volume, backups, now)
+    if volume.name not in state.volumes:
         fields: dict[str, object] = {"replica_nodes": (), "operation": "", "is_awaiting_restore": False}
         if any(ref.id == volume.id for each in state.volume_operations.values() for ref in each.value.volumes):
             # Nodes may still be deleting the copies with that id.
             fields["id"] = VolumeId(hashlib.sha256(f"{volume.id} {now!r}".encode()).hexdigest()[:16])
-        step = build_write(volume.model_copy(update=fields), None)
+        step = step.merge(build_write(volume.model_copy(update=fields), None))
+    return step
+
+
+def build_backups_import(state: ClusterState, volume: Volume, backups: list[Backup], now: float) -> Transaction:
+    """Add the backups of a saved volume to the known ones. Raises `Refused`."""
+    name, existing = volume.name, state.volumes.get(volume.name)
+    if existing and existing.value.stack != volume.stack:
+        raise refuse(name, f"volume {name} now belongs to stack {existing.value.stack}: remove it first")
     if not backups:
-        return step
+        return Transaction((), ())
     record = record_of(state, volume) or VolumeBackups(name=name, stack=volume.stack, created_at=now)
     known = {backup.id: backup for backup in (*backups, *record.backups)}
     merged = tuple(sorted(known.values(), key=lambda backup: backup.created_at)[-BACKUPS_MAX:])
-    return step.merge(build_record_write(state, record.model_copy(update={"backups": merged})))
+    return build_record_write(state, record.model_copy(update={"backups": merged}))
 
 
 def build_pending_restore(state: ClusterState, name: str, backup: Backup) -> Transaction:

@@ -3,7 +3,7 @@
 restic cannot apply it itself, because a volume's backups are in several restic repositories once it has moved.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
 
 from swarmlet.model.backups import Backup, Retention, VolumeBackups
@@ -21,6 +21,12 @@ def select_expired(times: Mapping[str, float], keep: Retention) -> set[str]:
     return times.keys() - kept
 
 
+def merge_retention(rules: Iterable[Retention]) -> Retention | None:
+    """Return the retention of a set, which keeps what any of its volumes' policies keeps; None without a policy."""
+    values = [dict(keep) for keep in rules]
+    return Retention(**{name: max(keep[name] for keep in values) for name in values[0]}) if values else None
+
+
 def select_expired_backups(
     record: VolumeBackups, backups: Collection[Backup], new: Backup, keep: Retention | None
 ) -> list[Backup]:
@@ -33,6 +39,5 @@ def select_expired_backups(
     own = (backup for backup in backups if record.owner_of(backup) == new.volume_id)
     times = {backup.id: backup.created_at for backup in own if backup.created_at <= new.created_at}
     expired = select_expired(times, keep) if keep else set()
-    tested = record.last_test.backup if record.last_test and not record.last_test.error else ""
-    expired -= {new.id, tested, record.proven_backup}
+    expired -= {new.id, record.proven_backup}
     return [backup for backup in backups if backup.id in expired]

@@ -11,7 +11,7 @@ import os
 import stat
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,8 +19,7 @@ from swarmlet.volumes.storage.helper.linux import sync_file_system
 
 CACHE_NAME = "hashes.json"
 BLOCK_BYTES = 128 * 1024
-CACHED_FILES_MAX = 250_000
-CACHED_FILE_BYTES_MIN = 32 * 1024
+CACHED_FILES_MAX = 2_000_000
 TIMESTAMP_RESOLUTION_NS = 1_100_000_000
 COPIED_ATTRIBUTES = ("user.", "security.capability", "system.posix_acl_")
 
@@ -34,17 +33,17 @@ def compute_digest(tree: Path, *, is_final: bool) -> str:
         _fill_cache(tree, cache)
         return ""
     digest, first_links = hashlib.sha256(), dict[tuple[int, int], bytes]()
-    for path, status in _walk(tree / "data", is_live=False):
-        fields: list[object] = [path, status.st_mode, _read_attributes(path)]
+    for path, status in walk_tree(tree / "data", is_live=False):
+        fields: list[object] = [path, status.st_mode]
         if os.geteuid() == 0:  # other users cannot preserve owners
             fields += [status.st_uid, status.st_gid]
         if stat.S_ISREG(status.st_mode):
-            fields += [status.st_size, cache.get(_cache_key(status)) or _hash_file(path)]
+            fields += [status.st_size, cache.get(_cache_key(status)) or _describe_file(path)]
             fields.append(first_links.setdefault((status.st_dev, status.st_ino), path) if status.st_nlink > 1 else path)
         elif stat.S_ISLNK(status.st_mode):
-            fields.append(os.readlink(path))  # noqa: PTH115 - Path would normalize the target
-        elif not stat.S_ISDIR(status.st_mode):
-            fields.append(status.st_rdev)
+            fields += [os.readlink(path), _read_attributes(path)]  # noqa: PTH115 - Path would normalize the target
+        else:
+            fields += [0 if stat.S_ISDIR(status.st_mode) else status.st_rdev, _read_attributes(path)]
         digest.update(repr(fields).encode())
     return digest.hexdigest()
 
@@ -53,25 +52,27 @@ def _fill_cache(tree: Path, earlier: dict[str, str]) -> None:
     settled_before_ns = time.time_ns() - TIMESTAMP_RESOLUTION_NS
     sync_file_system(tree)
     cache: dict[str, str] = {}
-    for path, status in _walk(tree / "data", is_live=True):
-        is_worth_it = stat.S_ISREG(status.st_mode) and status.st_size >= CACHED_FILE_BYTES_MIN
-        if is_worth_it and status.st_ctime_ns < settled_before_ns and len(cache) < CACHED_FILES_MAX:
+    for path, status in walk_tree(tree / "data", is_live=True):
+        if stat.S_ISREG(status.st_mode) and status.st_ctime_ns < settled_before_ns and len(cache) < CACHED_FILES_MAX:
             with suppress(OSError):
                 key = _cache_key(status)
-                cache[key] = earlier.get(key) or _hash_file(path, key)
+                cache[key] = earlier.get(key) or _describe_file(path, key)
     with suppress(OSError):  # the disk may be full; a partly written cache does not parse
         (tree / CACHE_NAME).write_text(json.dumps(cache))
 
 
-def _walk(root: Path, *, is_live: bool) -> Iterator[tuple[bytes, os.stat_result]]:
-    """Yield every entry in an order that depends only on the names."""
+def walk_tree(
+    root: Path, *, is_live: bool, is_included: Callable[[bytes], bool] = bool
+) -> Iterator[tuple[bytes, os.stat_result]]:
+    """Yield every included entry, in an order that depends only on the names."""
     pending = [os.fsencode(root)]
     while pending:
         path = pending.pop()
         try:
             status = os.lstat(path)
             if stat.S_ISDIR(status.st_mode):
-                pending += (path + b"/" + name for name in sorted(os.listdir(path)))  # noqa: PTH208 - names are bytes
+                children = (path + b"/" + name for name in sorted(os.listdir(path)))  # noqa: PTH208 - names are bytes
+                pending += filter(is_included, children)
         except OSError:
             if not is_live:
                 raise
@@ -83,7 +84,13 @@ def _cache_key(status: os.stat_result) -> str:
     return f"{status.st_dev}:{status.st_ino}:{status.st_ctime_ns}:{status.st_size}"
 
 
-def _hash_file(path: bytes, expected_key: str | None = None) -> str:
+def _describe_file(path: bytes, expected_key: str | None = None) -> str:
+    """Return the part of a regular file's description that is costly to read."""
+    return hash_file(path, expected_key) + "".join(map(repr, _read_attributes(path)))
+
+
+def hash_file(path: bytes, expected_key: str | None = None) -> str:
+    """Return a hash of a file's content. Raises `FileNotFoundError` unless it has the expected cache key."""
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
         if expected_key and expected_key != _cache_key(os.fstat(file.fileno())):
             raise FileNotFoundError(path)
@@ -91,7 +98,7 @@ def _hash_file(path: bytes, expected_key: str | None = None) -> str:
         digest = hashlib.sha256()
         while block := file.read(BLOCK_BYTES):
             digest.update(zlib.crc32(block).to_bytes(4))
-        return digest.hexdigest()
+        return digest.hexdigest()[:16]
 
 
 def _read_attributes(path: bytes) -> list[tuple[str, bytes]]:

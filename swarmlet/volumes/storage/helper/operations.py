@@ -1,6 +1,6 @@
 """The operations that the helper accepts. Each runs in its own process and gets the volumes directory first.
 
-A request names trees, never paths or program arguments; `restic.py` describes the one exception.
+A request names trees, never paths or program arguments; `restic.py` and `freezer.py` describe the exceptions.
 """
 
 import fcntl
@@ -14,8 +14,10 @@ from typing import Any
 
 from swarmlet.volumes.storage.helper import NAME_PATTERN, POOL_NAME, Refused
 from swarmlet.volumes.storage.helper.digest import compute_digest
+from swarmlet.volumes.storage.helper.freezer import hold_frozen, thaw
 from swarmlet.volumes.storage.helper.jail import CAP_SYS_ADMIN, CAP_SYS_CHROOT, DATA, FILE_CAPABILITIES, enter_jail
 from swarmlet.volumes.storage.helper.linux import execute, fork, is_btrfs, run, sync_file_system
+from swarmlet.volumes.storage.helper.manifest import compute_manifest, restore_holes
 from swarmlet.volumes.storage.helper.merge import Merge, Step
 from swarmlet.volumes.storage.helper.pool import mount_pool
 from swarmlet.volumes.storage.helper.restic import run_restic
@@ -85,6 +87,16 @@ def _digest(directory: Path, tree: str, is_final: bool, syncs: bool) -> str:
     if syncing and os.waitpid(syncing, 0)[1]:
         raise Refused("the copy could not be written to disk")
     return digest
+
+
+def _compute_manifest(directory: Path, tree: str, exclusions: list[str]) -> str:
+    _enter_tree(directory, tree, is_writable=False)
+    return json.dumps(compute_manifest(Path(DATA), exclusions))
+
+
+def _restore_holes(directory: Path, tree: str) -> None:
+    _enter_tree(directory, tree, is_writable=True)
+    restore_holes(Path(DATA))
 
 
 def _remove(directory: Path, tree: str) -> None:
@@ -226,6 +238,10 @@ OPERATIONS: dict[str, Callable[..., str | None]] = {
     "measure": _measure,
     "sync": _sync,
     "digest": _digest,
+    "manifest": _compute_manifest,
+    "restore-holes": _restore_holes,
+    "freeze": hold_frozen,
+    "thaw": thaw,
     "remove": _remove,
     "rsync-send": _send_with_rsync,
     "rsync-receive": _receive_with_rsync,

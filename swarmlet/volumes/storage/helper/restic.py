@@ -15,6 +15,8 @@ OPTIONS = {
     "--json",
     "--quiet",
     "--verify",
+    "--sparse",
+    "--exclude",
     "--no-lock",
     "--tag",
     "--host",

@@ -32,7 +32,7 @@ TARGET_CHARACTERS_MAX = 1024
 def build_volume(service: Service, claim: VolumeClaim, node: NodeId, now: float) -> Volume:
     """Return the record of a new volume for a claim, assigned to a node but not provisioned yet."""
     mount, volume_class = claim.mount, claim.mount.volume_class or VolumeClass.HOST  # None: a read-only host path
-    options = service.spec.volume_options.get(mount.source, VolumeOptions())
+    options = _declared_options(service, claim) or VolumeOptions()
     if volume_class is VolumeClass.LOCAL and options.replicas > 1:
         volume_class = VolumeClass.REPLICATED
     is_network = volume_class is VolumeClass.NETWORK
@@ -53,6 +53,19 @@ def build_volume(service: Service, claim: VolumeClaim, node: NodeId, now: float)
     )
 
 
+def _declared_options(service: Service, claim: VolumeClaim) -> VolumeOptions | None:
+    """Return the settings of a claim's volume. An anonymous one is replicated like its service's named volumes.
+
+    The data is often in the image's VOLUME rather than in the named volume, and could otherwise not fail over.
+    """
+    spec = service.spec
+    if not claim.is_anonymous:
+        return spec.volume_options.get(claim.mount.source)
+    leased = (spec.volume_options.get(mount.source) for mount in spec.template.mounts if mount.needs_lease)
+    strongest = max(filter(None, leased), key=lambda options: options.replicas, default=None)
+    return strongest and strongest.model_copy(update={"backup": None, "is_left_out_of_backups": False})
+
+
 def sync_volume_options(state: ClusterState, usage: VolumeUsage, written: Container[str]) -> Iterator[Transaction]:
     """Yield the steps that give volumes the settings that their users declare, skipping the keys in `written`."""
     declared: dict[str, VolumeOptions | None] = {}
@@ -62,8 +75,8 @@ def sync_volume_options(state: ClusterState, usage: VolumeUsage, written: Contai
         for claim in claims:
             if stored := state.volumes.get(claim.name):
                 claimed[claim.name].append(claim)
-            if stored and stored.value.stack == service.stack and not (claim.mount.is_external or claim.is_anonymous):
-                declared[claim.name] = declared.get(claim.name) or service.spec.volume_options.get(claim.mount.source)
+            if stored and stored.value.stack == service.stack and not claim.mount.is_external:
+                declared[claim.name] = declared.get(claim.name) or _declared_options(service, claim)
     for name, claims in claimed.items():
         stored, volume = state.volumes[name], state.volumes[name].value
         wanted = {

@@ -1,0 +1,65 @@
+"""The databases that swarmlet recognizes, in order to flush and dump them and to warn if they are unprotected."""
+
+import re
+import shlex
+from contextlib import suppress
+from enum import StrEnum
+from itertools import pairwise
+
+from swarmlet.model.spec import TaskTemplate
+
+
+class DatabaseKind(StrEnum):
+    """A family of database servers that have the same tools and files."""
+
+    POSTGRES = "postgres"
+    MYSQL = "mysql"
+    REDIS = "redis"
+    MONGODB = "mongodb"
+    RABBITMQ = "rabbitmq"
+
+
+_IMAGES = {
+    DatabaseKind.POSTGRES: ("postgres", "postgresql", "postgis", "pgvector", "timescaledb"),
+    DatabaseKind.MYSQL: ("mysql", "mariadb", "percona"),
+    DatabaseKind.REDIS: ("redis", "valkey", "redis-stack", "redis-stack-server"),
+    DatabaseKind.MONGODB: ("mongo", "mongodb"),
+    DatabaseKind.RABBITMQ: ("rabbitmq",),
+}
+_PROGRAMS = {
+    DatabaseKind.POSTGRES: ("postgres",),
+    DatabaseKind.MYSQL: ("mysqld", "mariadbd"),
+    DatabaseKind.REDIS: ("redis-server", "valkey-server"),
+    DatabaseKind.MONGODB: ("mongod",),
+    DatabaseKind.RABBITMQ: ("rabbitmq-server",),
+}
+
+
+def identify_image(image: str) -> DatabaseKind | None:
+    """Return the database that an image is named after."""
+    name = image.partition("@")[0].rpartition("/")[2].partition(":")[0]
+    return next((kind for kind, names in _IMAGES.items() if name in names), None)
+
+
+def identify_program(name: str) -> DatabaseKind | None:
+    """Return the database whose server process has a name."""
+    return next((kind for kind, names in _PROGRAMS.items() if name in names), None)
+
+
+def identify_server(template: TaskTemplate) -> DatabaseKind | None:
+    """Return the database that a decrypted template runs. Its image is also used for clients and cron jobs."""
+    kind, words = identify_image(template.image), list_command_words(template)
+    has_only_arguments = not words or words[0].startswith("-") or words[0].endswith(".conf")
+    is_named = any(identify_program(word.rpartition("/")[2]) for word in words)
+    return kind if has_only_arguments or is_named else None
+
+
+def list_command_words(template: TaskTemplate) -> list[str]:
+    """Return the words of a decrypted template's command. The script of `sh -c` is split, but not expanded."""
+    words = [*(template.entrypoint or ()), *(template.command or ())]
+    is_shell = bool(words) and words[0].endswith("sh")
+    script = next((later for flag, later in pairwise(words) if is_shell and re.fullmatch(r"-\w*c", flag)), "")
+    with suppress(ValueError):
+        words = shlex.split(script) or words
+    # Redis also takes an option and its value in one word.
+    return [part for word in words for part in (word.split(None, 1) if word.startswith("--") else [word])]

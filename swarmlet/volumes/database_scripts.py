@@ -1,0 +1,108 @@
+"""The shell scripts that flush a known database before a snapshot, and tell whether it has finished its start.
+
+They run in the database's own container, and take their settings from the variables of the official images and from
+the service's command.
+"""
+
+from swarmlet.model.databases import DatabaseKind, list_command_words
+from swarmlet.model.spec import TaskTemplate
+
+NOT_YET = 3
+"""The exit status of a server that is still starting. Any other means that it has started, or that nothing is known."""
+
+FUNCTIONS = r"""
+fail() { echo "$*" >&2; exit 1; }
+setting() {
+  for name; do
+    eval "value=\${$name:-} file=\${${name}_FILE:-}"
+    if [ -n "$value" ]; then printf %s "$value"; return; elif [ -n "$file" ]; then cat "$file"; return; fi
+  done
+}
+find_mount() {
+  mount=/ mount_type=
+  while read -r _ path type _; do
+    case "$1/" in "$path"/*) [ ${#path} -le ${#mount} ] || mount=$path mount_type=$type ;; esac
+  done </proc/mounts
+}
+"""
+POSTGRES = r"""
+PGUSER=$(setting POSTGRES_USER POSTGRESQL_USERNAME) PGPASSWORD=$(setting POSTGRES_PASSWORD POSTGRESQL_PASSWORD)
+port=$(sed -n 4p "${PGDATA:-}/postmaster.pid" 2>/dev/null || true)
+export PGUSER="${PGUSER:-postgres}" PGPASSWORD PGPORT="${port:-${PGPORT:-5432}}"
+sql() { psql -X -q -t -A -w -v ON_ERROR_STOP=1 -d postgres "$@"; }
+"""
+_CHECKS = r"""
+is_running() { grep -qsxE "$1" /proc/[0-9]*/comm; }
+is_listening() { grep -qsE "^ *[0-9]+: $1 [0:]+ 0A " /proc/net/tcp /proc/net/tcp6; }
+require_volume() {
+  find_mount "$1"
+  [ "$mount" != / ] && [ "$mount_type" != tmpfs ] || fail "its data is in $1, which is not on a volume"
+}
+"""
+# The arguments are the words of the service's command.
+_REDIS = r"""
+password=$(setting REDISCLI_AUTH REDIS_PASSWORD VALKEY_PASSWORD) port=6379 previous=
+option() {
+  sed -n "s/^[[:space:]]*$1[[:space:]][[:space:]]*//p" "$2" | tail -n 1 |
+    sed -e 's/[[:space:]]*$//' -e "s/^[\"']\(.*\)[\"']\$/\1/"
+}
+for word; do
+  case $previous in --requirepass) password=$word ;; --port) port=$word ;; esac
+  case $word in *.conf) [ ! -r "$word" ] || {
+    value=$(option requirepass "$word") && password=${value:-$password}
+    value=$(option port "$word") && port=${value:-$port}
+  } ;; esac
+  previous=$word
+done
+case $password in
+  '$(cat '*')') password=${password#'$(cat '} && password=$(cat "${password%')'}") ;;
+  '$'*) password=$(printenv "$(printf %s "$password" | tr -d '${}')" || printf %s "$password") ;;
+esac
+[ -z "$password" ] || export REDISCLI_AUTH="$password"
+program=$(command -v redis-cli || echo valkey-cli)
+cli() { "$program" -p "$port" "$@" 2>&1; }
+has() { cli info persistence | grep -q "^$1"; }
+"""
+# Redis may hold back writes to its append-only file for two seconds. It refuses BGSAVE beside another child process.
+_REDIS_FLUSH = r"""
+is_running '(redis|valkey)-server' || exit 0
+case $(cli ping) in *PONG*) ;; *LOADING*) exit 0 ;; *) fail "cannot log in to save it: $(cli ping)" ;; esac
+! cli info server | grep -q _mode:sentinel || exit 0
+directory=$(cli config get dir | sed -n 2p)
+case $directory in /*) require_volume "$directory" ;; esac
+if has aof_enabled:1; then
+  sleep 2
+  has aof_last_write_status:ok || fail "it cannot write its append-only file"
+  exit 0
+fi
+until reply=$(cli bgsave); [ "$reply" = "Background saving started" ]; do
+  case $reply in *"in progress"* | *"child process"*) sleep 1 ;; *) fail "cannot save it: $reply" ;; esac
+done
+while has rdb_bgsave_in_progress:1; do sleep 0.2; done
+has rdb_last_bgsave_status:ok || fail "BGSAVE has failed: see its log"
+"""
+# The files are consistent without it. It shortens the recovery, and writes commits that were not synchronous.
+_POSTGRES_FLUSH = r"""
+is_running postgres || exit 0
+[ ! -f "${PGDATA:-}/PG_VERSION" ] || require_volume "$PGDATA"
+sql -c CHECKPOINT >/dev/null 2>&1 || true
+"""
+FLUSH: dict[DatabaseKind | None, str] = {
+    DatabaseKind.POSTGRES: POSTGRES + _POSTGRES_FLUSH,
+    DatabaseKind.REDIS: _REDIS + _REDIS_FLUSH,
+}
+"""A script fails, with the reason as its output, if the volumes may lack writes that the server has acknowledged."""
+
+# While an official image initializes its volume, the temporary server does not listen on TCP, or only on loopback.
+HAS_STARTED: dict[DatabaseKind | None, str] = {
+    DatabaseKind.POSTGRES: POSTGRES + f"pg_isready -q -h 127.0.0.1; case $? in 1 | 2) exit {NOT_YET} ;; esac",
+    DatabaseKind.MYSQL: f"is_listening '[0-9A-F:]+' || exit {NOT_YET}",
+    DatabaseKind.REDIS: _REDIS + f"is_listening '[0-9A-F:]+' && ! cli ping | grep -q LOADING || exit {NOT_YET}",
+    DatabaseKind.MONGODB: f"is_listening '0+:[0-9A-F]+' || exit {NOT_YET}",
+    DatabaseKind.RABBITMQ: f"is_listening '[0-9A-F]+:162[78]' || exit {NOT_YET}",
+}
+
+
+def build_argv(script: str, template: TaskTemplate) -> tuple[str, ...]:
+    """Return the command that runs a script in a container of a decrypted template."""
+    return ("sh", "-c", FUNCTIONS + _CHECKS + script, "swarmlet", *list_command_words(template))

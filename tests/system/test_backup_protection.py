@@ -1,0 +1,240 @@
+"""Backups tell the truth about real databases, can be restored beside them, and do not hurt them."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab.cluster import Cluster, eventually
+from lab.ledger import DATA, PASSWORD
+from lab.volumes import boot, read_marker, volume_cluster, volumes_directory
+from lab.workspace import run
+from tests.system.databases import IDLE, WITHIN_S, Stack, a_stack, host_of, image_store, only_on, output
+from tests.system.recorded_writes import DATABASES, SECOND, read_rows, run_client
+
+pytestmark = pytest.mark.full
+
+POSTGRES, REDIS = DATABASES["postgres"], DATABASES["redis"]
+BACKED_UP: dict[str, Any] = {"x-swarmlet": {"backup": {}}}
+REPLICATED = {"x-swarmlet": {"replicas": 2, "sync_interval": "1s"}}
+SMALL_DISK = "size=4g"
+POWER_CUTS = 20
+
+
+@pytest.fixture(scope="module")
+def hosts() -> Iterator[Cluster]:
+    with volume_cluster(image_store()) as cluster:
+        last = cluster.agents[-1]
+        disk = volumes_directory(last)
+        disk.mkdir(mode=0o700)
+        cluster.workspace.record("mount", path=str(disk))
+        run("mount", "-t", "tmpfs", "-o", f"{SMALL_DISK},mode=0700", "tmpfs", str(disk))
+        last.host.power_off()  # a host copies the mount table when it boots
+        last.host.power_on()
+        cluster.start()
+        yield cluster
+
+
+@pytest.fixture
+def shop(hosts: Cluster, tmp_path: Path) -> Iterator[Stack]:
+    yield from a_stack(hosts, tmp_path)
+
+
+def backups_of(shop: Stack, volume: str = "data") -> dict[str, Any]:
+    return dict(shop.cluster.alive()[0].get(f"/v1/volume-backups/shop_{volume}"))
+
+
+def wait_for_first_backup(shop: Stack) -> dict[str, Any]:
+    def find() -> dict[str, Any] | None:
+        view = backups_of(shop)
+        return view if view["state"] in ("ok", "partial", "failed") and view["cluster_state"] == "saved" else None
+
+    return dict(eventually("the first backup has been tested", find, 3 * WITHIN_S, 0.5))
+
+
+def test_a_dump_follows_the_deploy_and_restores_beside_production_with_its_access_rules(shop: Stack) -> None:
+    web = IDLE | {"ports": ["6900:80"], "healthcheck": {"test": "true"}}
+    deployed = shop.deploy({"db": POSTGRES.service | {"volumes": [f"data:{DATA}"]}, "web": web}, data=BACKED_UP)
+    first = wait_for_first_backup(shop)
+    assert "no backup" not in output(deployed)
+    assert (first["state"], first["backups"][0]["method"], first["last_test"]["has_started_services"]) == (
+        "ok",
+        "postgres",
+        True,
+    )
+    run_client(shop, "db", POSTGRES, "write(1); cursor.execute(\"ALTER SYSTEM SET work_mem = '7MB'\")")
+    shop.shell("db", f"echo 'host all mallory all reject' >>{DATA}/pg_hba.conf")
+    shop.cli("volume", "backup", "run", "shop_data")
+    run_client(shop, "db", POSTGRES, "write(2)")
+
+    shop.cli("stack", "restore", "shop", "--as", "drill")
+    shop.cli("volume", "restore", "shop_data", "--backup", "latest", "--as", "shop_yesterday")
+    dump = shop.cli("volume", "backup", "download", "shop_data", "-").stdout
+
+    drill = Stack(shop.cluster, "drill", shop.directory)
+    assert (read_rows(drill, "db", POSTGRES), read_rows(shop, "db", POSTGRES)) == ({1}, {1, 2})
+    assert drill.shell("db", f"tail -n 1 {DATA}/pg_hba.conf; psql -U postgres -Atc 'SHOW work_mem'").split("\n") == [
+        "host all mallory all reject",
+        "7MB",
+    ]
+    address = shop.tasks()[0]["address"]
+    assert "no response" in drill.shell("db", f"pg_isready -t 2 -h {address} || true")
+    assert "accepting" in drill.shell("db", "pg_isready -h db")
+    assert not shop.cluster.agents[0].get("/v1/services/drill.web")["ports"]
+    assert "PostgreSQL database cluster dump complete" in dump
+    assert shop.volume("yesterday").inspect()["state"] == "ready"
+
+
+def test_files_replace_a_dump_that_would_omit_something(shop: Stack) -> None:
+    deployed = shop.deploy({"db": POSTGRES.service | {"volumes": [f"data:{DATA}"]}}, data={})
+    assert "the data of shop.db has no backup" in output(deployed)
+    run_client(shop, "db", POSTGRES, "write(1)")
+    shop.shell("db", f"echo key >{DATA}/server.key")
+
+    backup = output(shop.cli("volume", "backup", "run", "shop_data"))
+
+    assert "(files, " in backup and f"a dump would omit {DATA}/server.key" in backup
+    assert shop.cli("volume", "backup", "download", "shop_data", "-", "--path", "server.key").stdout == "key\n"
+
+
+def test_redis_is_flushed_with_the_password_in_its_configuration_file(shop: Stack) -> None:
+    (shop.directory / "redis.conf").write_text('requirepass "secret"\n')
+    mounts = ["data:/data", "./redis.conf:/etc/redis.conf:ro"]
+    deployed = shop.deploy({"db": REDIS.service | {"command": ["/etc/redis.conf"], "volumes": mounts}}, data=REPLICATED)
+    assert "without '--appendonly yes'" in output(deployed)
+    run_client(shop, "db", REDIS, "write(1)")
+    shop.cli("volume", "backup", "run", "shop_data")
+    run_client(shop, "db", REDIS, "write(2); connection.config_set('requirepass', 'unknown')")
+
+    suspect = shop.cli("volume", "backup", "run", "shop_data", check=False)
+
+    assert suspect.returncode == 1 and "it may lack data of shop.db (cannot log in" in output(suspect)
+    shop.cli("volume", "restore", "shop_data", "--backup", backups_of(shop)["backups"][-2]["id"], "--yes")
+    assert read_rows(shop, "db", REDIS) == {1}
+
+
+def test_a_backup_whose_volumes_do_not_fit_together_fails_its_test(shop: Stack) -> None:
+    service = POSTGRES.service | POSTGRES.with_second_volume | {"volumes": [f"data:{DATA}", f"second:{SECOND}"]}
+    shop.deploy({"db": service}, data={}, second={})
+    old_wal, wal = str(shop.directory / "old.tar"), str(shop.directory / "new.tar")
+    run_client(shop, "db", POSTGRES, "write(1)")
+    shop.cli("volume", "export", "shop_second", old_wal)
+    run_client(shop, "db", POSTGRES, "write(2); cursor.execute('SELECT pg_switch_wal()')")
+    shop.cli("stack", "stop", "shop")
+    shop.cli("volume", "export", "shop_second", wal)
+    shop.cli("volume", "import", "shop_second", old_wal, "--replace", "--yes")
+    shop.cli("volume", "backup", "run", "shop_data")
+    shop.cli("volume", "import", "shop_second", wal, "--replace", "--yes")
+    shop.cli("stack", "start", "shop")
+
+    failed = shop.cli("volume", "backup", "test", "shop_data", check=False)
+
+    assert failed.returncode == 1 and "db did not start on the restored data" in output(failed)
+    assert backups_of(shop, "second")["state"] == "failed"
+    assert read_rows(shop, "db", POSTGRES) == {1, 2}
+    agent = shop.cluster.agents[0]
+    eventually("the copy is removed", lambda: len(agent.get("/v1/volumes")["items"]) == 2, WITHIN_S, 0.5)
+
+
+def test_a_backup_does_not_interrupt_a_job(shop: Stack) -> None:
+    script = "echo start >>/data/log; until [ -e /data/done ]; do sleep 0.2; done"
+    job = IDLE | {"command": ["sh", "-c", script], "volumes": ["data:/data"], "deploy": {"mode": "replicated-job"}}
+    shop.deploy({"app": IDLE | {"volumes": ["data:/data"]}, "job": job}, "--detach", data={})
+    shop.shell("app", "test -e /data/log")
+
+    assert "frozen for" in output(shop.cli("volume", "backup", "run", "shop_data"))
+
+    assert shop.shell("app", "touch /data/done; cat /data/log") == "start"
+    shop.cluster.wait_converged("shop", WITHIN_S)
+
+
+def test_a_freeze_ends_when_the_agent_dies(shop: Stack) -> None:
+    shop.deploy({"app": IDLE | {"volumes": ["data:/data"]}}, data={})
+    shop.shell(
+        "app", "head -c 300m /dev/urandom >/data/large; (while echo >>/data/large; do sleep 0.1; done) >&- 2>&- &"
+    )
+    home = shop.volume().primary()
+    records = volumes_directory(home) / "frozen.cgroups"
+    shop.cli("volume", "snapshot", "shop_data", "--detach")
+    (record,) = eventually("the task is frozen", lambda: list(records.glob("*")), WITHIN_S, 0.002)
+
+    home.kill()
+
+    eventually("it is thawed", lambda: not record.exists(), WITHIN_S, 0.05)
+    container = record.name.rpartition("libpod-")[2].removesuffix(".scope")
+    assert run(*host_of(home).podman(), "exec", container, "echo", "alive").strip() == "alive"
+    home.start(shop.cluster.addresses)
+
+
+def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(shop: Stack) -> None:
+    ledger, home = shop.ledger(), shop.cluster.agents[-1]
+    disk, pinned = str(volumes_directory(home)), {"deploy": only_on(home)}
+    services = {"db": ledger.service(f"data:{DATA}") | pinned, "app": IDLE | {"volumes": ["files:/files"]} | pinned}
+    shop.deploy(services, data={}, files={})
+    (host_of(home).srv / "backups").mkdir()
+    shop.cli("volume", "backup", "repository", "set", "disk", "/srv/backups")
+    ledger.create()
+    shop.shell("app", "head -c 200m /dev/urandom >/files/large")
+
+    def measure_mib(column: str) -> int:
+        return int(run("df", "--block-size=1M", f"--output={column}", disk).split()[-1])
+
+    run("mount", "-o", f"remount,size={measure_mib('used') + 150}m", disk)
+    try:
+        with ledger.writing():
+            failed = shop.cli("volume", "backup", "run", "shop_files", "--repository", "disk", check=False)
+            assert failed.returncode == 1 and "are kept for the services" in output(failed)
+            assert measure_mib("avail") > 100
+    finally:
+        run("mount", "-o", f"remount,{SMALL_DISK}", disk)
+    ledger.verify()
+    assert "No space left" not in shop.cli("logs", "shop.db").stdout
+    assert "is in repository disk" in output(shop.cli("volume", "backup", "run", "shop_files", "--repository", "disk"))
+
+
+def test_a_database_is_not_replicated_until_it_has_initialized(shop: Stack) -> None:
+    (shop.directory / "wait.sql").write_text("\\! until [ -e /tmp/go ]; do sleep 0.2; done\n")
+    mounts = [f"data:{DATA}", "./wait.sql:/docker-entrypoint-initdb.d/wait.sql:ro"]
+    shop.deploy({"db": POSTGRES.service | {"volumes": mounts}}, data=REPLICATED)
+    volume = shop.volume()
+    eventually(
+        "the volume says what it waits for",
+        lambda: "once its services have started" in " ".join(volume.inspect()["problems"]),
+        WITHIN_S,
+    )
+    assert not any(read_marker(agent, volume.inspect()["id"]) for agent in volume.others())
+
+    shop.shell("db", "touch /tmp/go")
+
+    volume.wait_until_settled(replicas=1)
+
+
+def test_postgres_on_two_replicated_volumes_starts_after_every_power_cut(shop: Stack) -> None:
+    ledger, volume = shop.ledger(), shop.volume()
+    service = ledger.service(f"data:{DATA}", f"second:{SECOND}")
+    service["environment"]["POSTGRES_INITDB_WALDIR"] = f"{SECOND}/wal"
+    checkpoints = "while sleep 0.5; do psql -h db -U postgres -c CHECKPOINT; done >/dev/null 2>&1"
+    client = {
+        "image": "postgres:17",
+        "command": ["sh", "-c", checkpoints],
+        "environment": {"PGPASSWORD": PASSWORD, "PGCONNECT_TIMEOUT": "2"},
+        "stop_grace_period": "0s",
+        "deploy": {"mode": "global"},
+        "x-swarmlet": {"pin_to_data": False},
+    }
+    shop.deploy({"db": service, "checkpoints": client}, data=REPLICATED, second=REPLICATED)
+    ledger.create()
+
+    with ledger.writing():
+        for _ in range(POWER_CUTS):
+            for member in (volume, shop.volume("second")):
+                member.wait_until_settled(replicas=1)
+                member.wait_until_replicated()
+            primary = volume.primary()
+            primary.lose_host()
+            ledger.wait_for_commit()
+            ledger.verify(volume.loss_windows())
+            assert volume.primary() is not primary
+            boot(shop.cluster, primary)
+            shop.cluster.wait_formed(WITHIN_S)

@@ -1,0 +1,245 @@
+"""A backup covers a whole placement group, and every doubt about it is reported."""
+
+import pytest
+
+from swarmlet.model.backups import BackupMethod, BackupPolicy, BackupRequest, Retention, VolumeBackups
+from swarmlet.model.ids import NO_NODE, StackName, VolumeId
+from swarmlet.model.service.placement import Constraint, Placement
+from swarmlet.model.transaction import build_write
+from swarmlet.model.volumes import VolumeOptions
+from swarmlet.volumes.backup.core.access import may_access, volume_path
+from swarmlet.volumes.backup.core.listings import Location, merge_listings
+from swarmlet.volumes.backup.core.problems import STATE_OVERDUE_AFTER_S
+from swarmlet.volumes.backup.core.records import repositories_of
+from swarmlet.volumes.backup.core.requests import (
+    build_backup_removal,
+    build_backup_request,
+    build_backup_restore,
+    build_restore_as,
+)
+from swarmlet.volumes.backup.core.results import RunResult, build_result
+from swarmlet.volumes.core.requests import build_move
+from swarmlet.workloads.admission import Refused
+from tests.volumes.backup.support import (
+    DATA,
+    DAY_S,
+    HOOK,
+    OTHER,
+    A,
+    B,
+    C,
+    a_backup,
+    alerts,
+    change_service,
+    cluster_with,
+    finish_deploy,
+    lead,
+    problems,
+    record,
+    report,
+    start_run,
+)
+from tests.volumes.core.simulation import Simulation
+
+FILES = BackupPolicy(keep=Retention(last=1, daily=0, weekly=0, monthly=0))
+
+
+def constrain(sim: Simulation, constraint: Constraint) -> None:
+    change_service(sim, placement=Placement(constraints=(constraint,)))
+
+
+@pytest.mark.parametrize("replicas", [(1, 1), (2, 2), (2, 1)])
+def test_a_volume_without_a_policy_is_backed_up_and_restored_with_its_group(replicas: tuple[int, int]) -> None:
+    sim = cluster_with(FILES, *replicas)
+
+    run = start_run(sim)
+
+    assert [ref.name for ref in sim.state.volume_operations[run.operation].value.volumes] == [DATA, OTHER]
+    report(sim, run)
+    restore = build_backup_restore(sim.situation, OTHER, "latest").operation
+    assert sorted(ref.name for ref in restore.volumes) == [DATA, OTHER]
+
+
+def test_a_volume_that_is_left_out_is_not_backed_up() -> None:
+    sim = cluster_with(FILES, 1, 1)
+    sim.commit(sim.state.volumes[OTHER].build_update(options=VolumeOptions(is_left_out_of_backups=True)))
+
+    assert len(sim.state.volume_operations[start_run(sim).operation].value.volumes) == 1
+
+
+def test_a_result_without_every_volume_is_a_failure() -> None:
+    sim = cluster_with(FILES, 1, 1)
+    run = start_run(sim)
+    sim.settle()
+    lead(sim)
+
+    step = build_result(sim.state, A, RunResult(run=run.id, backups={DATA: a_backup("", 1, set_size=2)}), sim.now)
+
+    assert step is not None and sim.commit(step)
+    assert record(sim).backups == () and record(sim, OTHER).error
+
+
+def test_a_set_that_has_lost_a_part_is_not_restored_in_place() -> None:
+    sim = cluster_with(FILES, 1, 1)
+    report(sim, start_run(sim))
+    sim.commit(sim.state.tables["volume-backups/"].objects[OTHER].build_update(backups=()))
+
+    with pytest.raises(Refused, match="belongs with one of data1 that is gone"):
+        build_backup_restore(sim.situation, DATA, "latest")
+
+
+def test_sets_expire_and_are_removed_as_a_whole() -> None:
+    sim = cluster_with(FILES, 1, 1)
+    for _ in range(3):
+        report(sim, start_run(sim))
+    tested, newest = record(sim).backups
+
+    sim.commit(build_backup_removal(sim.state, OTHER, newest.id, sim.now))
+
+    for name in (DATA, OTHER):
+        assert ([backup.id for backup in record(sim, name).backups], len(record(sim, name).discarded)) == (
+            [tested.id],
+            2,
+        )
+
+
+def test_the_first_backup_follows_the_deploy_and_the_first_start() -> None:
+    sim = cluster_with(HOOK)
+    sim.commit(sim.state.volumes[DATA].build_update(is_initialized=False))
+    finish_deploy(sim)
+    assert lead(sim).run is None
+
+    sim.step(10)
+
+    run = lead(sim).run
+    assert run is not None and run.is_tested
+    report(sim, run)
+    assert lead(sim).run is None
+
+
+def test_a_new_volume_does_not_hide_the_backups_of_a_removed_namesake_at_once() -> None:
+    sim = cluster_with(HOOK)
+    sim.commit(sim.state.tables["volume-backups/"].objects[DATA].build_update(backups=(a_backup("removed", 1),)))
+    finish_deploy(sim)
+
+    assert lead(sim).run is None
+
+
+def test_a_move_onto_the_only_backups_is_reported_and_followed_by_another_backup() -> None:
+    sim = cluster_with(HOOK)
+    finish_deploy(sim)
+    report(sim, first := start_run(sim))
+
+    sim.request(lambda situation: build_move(situation, DATA, first.repository_node))
+    sim.settle()
+
+    assert "all its backups are on one disk" in problems(sim)
+    second = lead(sim).run
+    assert second is not None and second.repository_node != first.repository_node
+    report(sim, second)
+    assert problems(sim) == ""
+
+
+def test_constraints_bind_backups_and_restores_beside_the_volume() -> None:
+    sim = cluster_with(FILES)
+    constrain(sim, Constraint(attribute="node.hostname", value="b", equal=False))
+
+    report(sim, run := start_run(sim))
+
+    assert run.repository_node == C
+    with pytest.raises(Refused, match="excluded by constraints"):
+        build_restore_as(sim.situation, DATA, "latest", "shop_copy", B)
+    constrain(sim, Constraint(attribute="node.hostname", value="a"))
+    assert "placement constraints" in lead(sim, DAY_S).error
+
+
+@pytest.mark.parametrize(("sizes", "warning"), [((0,), "it is empty"), ((9 << 20, 1 << 20), "it has 1.0 MiB")])
+def test_an_empty_or_much_smaller_backup_is_a_problem_and_expires_nothing(sizes: tuple[int, ...], warning: str) -> None:
+    sim = cluster_with(FILES)
+    for size_bytes in (1, 1, *sizes):
+        report(sim, start_run(sim), size_bytes=size_bytes)
+
+    assert warning in problems(sim) and alerts(sim) == ["backup-failed"]
+    assert len(record(sim).backups) == 3
+
+
+def test_an_automatic_dump_that_fails_is_replaced_by_the_files_at_once() -> None:
+    sim = cluster_with(BackupPolicy())
+    change_service(sim, image="postgres:17")
+    sim.settle()
+    dump = start_run(sim)
+
+    report(sim, dump, error="password authentication failed")
+
+    files = lead(sim).run
+    assert files is not None and (dump.method, files.method) == (BackupMethod.POSTGRES, BackupMethod.FILES)
+    assert problems(sim) == ""
+
+
+def test_an_automatic_dump_that_fails_its_test_is_not_tried_again() -> None:
+    sim = cluster_with(BackupPolicy())
+    change_service(sim, image="postgres:17")
+    sim.settle()
+
+    report(sim, start_run(sim), test_error="extension is not available")
+
+    for _ in range(2):
+        report(sim, run := start_run(sim))
+        assert run.method is BackupMethod.FILES
+
+
+def test_an_explicit_dump_of_a_database_on_two_volumes_is_refused() -> None:
+    sim = cluster_with(BackupPolicy(method=BackupMethod.POSTGRES), 1, 1)
+
+    assert "remove 'backup.method'" in lead(sim, DAY_S).error
+
+
+def test_a_slow_run_of_one_stack_does_not_keep_another_waiting() -> None:
+    sim = cluster_with(HOOK)
+    start_run(sim)
+    bank = sim.volume().model_copy(update={"name": "bank", "id": VolumeId("bank"), "stack": StackName("bank")})
+    sim.commit(build_write(bank.model_copy(update={"options": VolumeOptions()}), None))
+
+    sim.commit(build_backup_request(sim.state, "bank", BackupRequest(), sim.now))
+
+    assert lead(sim).run and record(sim, "bank").run
+
+
+def test_a_read_only_repository_is_reported_and_never_written() -> None:
+    sim = cluster_with(HOOK)
+    report(sim, run := start_run(sim))
+    sim.commit(repositories_of(sim.state)["default"].build_update(is_read_only=True))
+
+    assert lead(sim, DAY_S).run is None and "is read-only" in problems(sim)
+    assert not may_access(sim.state, A, "default", volume_path(record(sim)), writes=True)
+    with pytest.raises(Refused, match="read-only"):
+        build_backup_request(sim.state, DATA, BackupRequest(), sim.now)
+    with pytest.raises(Refused, match="read-only"):
+        build_backup_removal(sim.state, DATA, run.id, sim.now)
+    build_backup_restore(sim.situation, DATA, "latest")
+
+
+def test_a_cluster_state_that_stays_unsaved_is_overdue() -> None:
+    sim = cluster_with(HOOK)
+    sim.commit(repositories_of(sim.state)["default"].build_update(state_outdated_at=sim.now))
+    assert alerts(sim) == []
+
+    sim.now += STATE_OVERDUE_AFTER_S + 1
+
+    assert alerts(sim) == ["backup-overdue"]
+
+
+def test_listings_mark_lost_backups_and_add_only_complete_sets() -> None:
+    lost, kept, whole, partial = (a_backup("v", day, set_size=2) for day in range(1, 5))
+    data, wal = (VolumeBackups(name=name, stack="shop", created_at=0, backups=(lost, kept)) for name in ("data", "wal"))
+    listings = {
+        Location("data", "default", NO_NODE): [kept, whole, partial],
+        Location("wal", "default", NO_NODE): [lost, kept, whole],
+    }
+
+    merged = merge_listings([data, wal], listings)
+
+    assert [(found.backups, found.missing) for found in merged] == [
+        ((lost, kept, whole), (lost.id,)),
+        ((lost, kept, whole), ()),
+    ]
