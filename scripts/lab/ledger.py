@@ -156,8 +156,7 @@ class Ledger:
         with contextlib.suppress(OSError):
             command = (process / "cmdline").read_bytes()
             if command.startswith(b"postgres") and self._server_name.encode() in command:
-                is_test_restore = "/test-restore-" in (process / "mountinfo").read_text()  # it has its own directory
-                return None if is_test_restore else str((process / "ns/pid").readlink())
+                return None if _belongs_to_restore(process) else str((process / "ns/pid").readlink())
         return None
 
     def _watch_servers(self, stop: threading.Event) -> None:
@@ -198,3 +197,10 @@ class Ledger:
         program = max(Path("/usr/lib/postgresql").glob("*/bin/psql"), default=Path("psql"))
         server = f"host={address} port={self.port} user=postgres password={PASSWORD} connect_timeout=2 sslmode=disable"
         return [str(program), "--no-psqlrc", "--no-align", "--tuples-only", "--quiet", "--set=ON_ERROR_STOP=1", server]
+
+
+def _belongs_to_restore(process: Path) -> bool:
+    """Return whether a process runs in the container of a test restore, or in one that loads a dump."""
+    while process.name != "0" and (process / "comm").read_text() != "conmon\n":
+        process = process.with_name((process / "stat").read_text().rpartition(")")[2].split()[1])
+    return b"swarmlet-restore-" in (process / "cmdline").read_bytes()

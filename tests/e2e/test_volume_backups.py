@@ -8,6 +8,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tarfile
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -16,12 +17,16 @@ import pytest
 from lab import backup_servers
 from lab.cluster import cluster, eventually
 from swarmlet.errors import SwarmletError
-from swarmlet.model.volumes import CopyRole, RestoreSource, RestoreSourceKind
+from swarmlet.model.backups import REPOSITORIES_DIR, Backup, BackupPolicy, VolumeBackups
+from swarmlet.model.volumes import CopyRole, RestoreSource, RestoreSourceKind, VolumeOptions
+from swarmlet.volumes.backup import upkeep
 from swarmlet.volumes.backup.calls import GRANT_RPC
+from swarmlet.volumes.backup.core.access import volume_path
 from swarmlet.volumes.backup.core.records import records_of, repositories_of
 from swarmlet.volumes.core import requests
 from swarmlet.volumes.core.cluster import is_lost
 from tests.e2e.test_volume_operations import NAME, STACK, Trio, archive_of, replicate, three_agents, until
+from tests.volumes.trees import write_tree
 
 pytestmark = pytest.mark.cluster
 PROGRAM = Path(sys.executable).with_name("swarmlet")
@@ -57,7 +62,7 @@ async def test_a_backup_on_another_node_is_restored_after_the_volume_s_node_is_l
     async with three_agents(tmp_path) as trio:
         await import_rows(trio, rows)
 
-        assert "MiB) is in repository default on node" in await cli(trio, "volume", "backup", "run", NAME)
+        assert "is in repository default on node" in await cli(trio, "volume", "backup", "run", NAME)
 
         record = records_of(trio.situation.state)[NAME].value
         assert record.backups[0].node != trio.node(0)
@@ -66,13 +71,105 @@ async def test_a_backup_on_another_node_is_restored_after_the_volume_s_node_is_l
         assert "repository password default" in " ".join(trio.agents[2].peer.problems())
         assert record.backups[0].id in await cli(trio, "volume", "inspect", NAME)
         await until("only the data is left", lambda: not trio.snapshots(0))
-        assert not list(trio.directory_of(0).glob("test-restore-*"))
+        await until("the test's copy is removed", lambda: list(trio.situation.state.volumes) == [NAME])
         with pytest.raises(SwarmletError, match="no backup or restore of that volume"):
             await trio.agents[0].cluster.network.call(trio.node(2), GRANT_RPC, NAME.encode(), 10)
 
         await trio.stop(0)
         await until("it is lost", lambda: is_lost(trio.situation, trio.node(0), 5))
         assert await restore_rows(trio, "latest", primary=1) == rows
+
+
+def record_of(trio: Trio) -> VolumeBackups:
+    return records_of(trio.situation.state)[NAME].value
+
+
+async def back_up(trio: Trio) -> Backup:
+    await cli(trio, "volume", "backup", "run", NAME)
+    return record_of(trio).backups[-1]
+
+
+async def set_policy(trio: Trio, policy: BackupPolicy) -> None:
+    step = trio.situation.state.volumes[NAME].build_update(options=VolumeOptions(backup=policy))
+    assert (await trio.agents[2].peer.consensus.submit(step)).succeeded
+    await until("it has been backed up", lambda: NAME in records_of(trio.situation.state) and record_of(trio).backups)
+
+
+def repository_of(trio: Trio, backup: Backup) -> Path:
+    (holder,) = (index for index in range(3) if trio.node(index) == backup.node)
+    return trio.directory_of(holder) / REPOSITORIES_DIR / "default" / volume_path(record_of(trio))
+
+
+@pytest.mark.full
+async def test_a_planted_empty_truncated_mismatched_or_damaged_backup_fails_its_test(tmp_path: Path) -> None:
+    rows, test = os.urandom(4096), ("volume", "backup", "test", NAME)
+    async with three_agents(tmp_path) as trio:
+        await import_rows(trio, rows[::-1])
+        mismatched = await back_up(trio)
+        (trio.data(0) / "rows").write_bytes(rows[:-1])
+        truncated = await back_up(trio)
+        (trio.data(0) / "rows").unlink()
+        empty = await back_up(trio)
+        (trio.data(0) / "rows").write_bytes(rows)
+        good = await back_up(trio)
+
+        for planted in (empty, truncated, mismatched, good):
+            backups = (good.model_copy(update={"id": planted.id}),)
+            step = records_of(trio.situation.state)[NAME].build_update(backups=backups)
+            assert (await trio.agents[2].peer.consensus.submit(step)).succeeded
+            result = await cli(trio, *test, f"--backup={planted.id}", fails=planted != good)
+            assert ("matches its source" if planted == good else "differs from its source") in result
+
+        for pack in repository_of(trio, good).glob("data/*/*"):
+            pack.chmod(0o600)
+            os.truncate(pack, pack.stat().st_size // 2)
+        assert "the test restore of backup" in await cli(trio, *test, fails=True)
+        assert "its test restore failed" in " ".join(trio.agents[2].peer.problems())
+
+
+@pytest.mark.full
+async def test_a_lost_backup_is_noticed_and_a_removed_one_is_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(upkeep, "RECHECK_S", 1.0)
+    monkeypatch.setattr(upkeep, "CHECK_INTERVAL_S", 5.0)
+    async with three_agents(tmp_path) as trio:
+        await import_rows(trio, b"monday")
+        kept, removed, lost = [await back_up(trio) for _ in range(3)]
+        snapshots = repository_of(trio, kept) / "snapshots"
+
+        await cli(trio, "volume", "backup", "rm", NAME, removed.id, "--yes")
+        await until("its data is deleted", lambda: not list(snapshots.glob(f"{removed.id}*")))
+        next(snapshots.glob(f"{lost.id}*")).unlink()
+
+        problem = f"the repository no longer has its backup {lost.id}"
+        await until("the loss is reported", lambda: problem in " ".join(trio.agents[2].peer.problems()))
+        assert f"backup {kept.id} restored" in await cli(trio, "volume", "restore", NAME, "--backup=latest", "--yes")
+
+
+@pytest.mark.full
+async def test_exclusions_are_left_out_and_holes_are_kept(tmp_path: Path) -> None:
+    files = {"cache/a": b"1", "app/cache/b": b"2", "app/debug.log": b"3", "app/x.log/c": b"4", "app/d": b"5"}
+    async with three_agents(tmp_path) as trio:
+        await import_rows(trio, b"monday")
+        write_tree(trio.data(0), files)
+        os.truncate(trio.data(0) / "rows", 64 << 20)
+        await set_policy(trio, BackupPolicy(schedule="@yearly", exclusions=("/cache", "*.log")))
+        await cli(trio, "volume", "backup", "test", NAME)
+
+        await cli(trio, "volume", "restore", NAME, "--backup=latest", "--yes")
+        await cli(trio, "volume", "backup", "download", NAME, str(tmp_path / "app.tar"), "--path=app")
+
+        await trio.wait_for_role(0, CopyRole.PRIMARY)
+        data = trio.data(0).resolve()
+        assert {str(path.relative_to(data)) for path in data.rglob("*") if path.is_file()} == {
+            "rows",
+            "app/cache/b",
+            "app/d",
+        }
+        assert (data / "rows").stat().st_blocks * 512 < 1 << 20
+        with tarfile.open(tmp_path / "app.tar") as archive:
+            assert sorted(Path(member.name).name for member in archive if member.isfile()) == ["b", "d"]
 
 
 @pytest.mark.full
@@ -167,10 +264,12 @@ volumes:
         repository, path = volumes / "_backups/default", f"volumes/shop/{NAME}"
         derived = hmac.new(password.read_bytes().strip(), path.encode(), hashlib.sha256).hexdigest()
         listing = ["restic", "--no-cache", "-r", str(repository / path), "snapshots", "--json"]
-        listed = subprocess.run(
-            listing, env={**os.environ, "RESTIC_PASSWORD": derived}, capture_output=True, check=True
-        )
-        assert [snapshot["short_id"] for snapshot in json.loads(listed.stdout)] == backups()
+
+        def list_snapshots() -> list[str]:
+            listed = subprocess.check_output([*listing, "--no-lock"], env={**os.environ, "RESTIC_PASSWORD": derived})
+            return [snapshot["short_id"] for snapshot in json.loads(listed)]
+
+        eventually("the expired backups are deleted", lambda: list_snapshots() == backups(), 180, 1)
 
         for agent in two.agents:
             agent.lose_host()
@@ -182,6 +281,7 @@ volumes:
         (restored,) = eventually("it is restored", lambda: list(volumes.glob("*/data/rows")), 180)
         assert restored.read_text() == "monday"
         assert voter.cli("secret", "reveal", "db").stdout == "hush"
+        assert "is read-only" in voter.cli("volume", "backup", "run", NAME, check=False).stderr
 
 
 @pytest.mark.full
@@ -190,7 +290,7 @@ async def test_a_replicated_volume_is_backed_up_from_a_snapshot_and_restored(tmp
     async with three_agents(tmp_path) as trio:
         await replicate(trio)
 
-        assert "(snapshot, " in await cli(trio, "volume", "backup", "run", NAME)
+        assert "(files, " in await cli(trio, "volume", "backup", "run", NAME)
         await cli(trio, "volume", "restore", NAME, "--backup=latest", "--yes")
 
         await trio.wait_for_role(0, CopyRole.PRIMARY)

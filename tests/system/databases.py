@@ -16,6 +16,7 @@ from lab.distribution import CantBeHad
 from lab.hosts import NamespaceHost
 from lab.ledger import DATA, Ledger
 from lab.volumes import Volume, boot
+from swarmlet.model.ids import is_test_copy
 
 WITHIN_S = 120.0
 IDLE = {"image": image.NAME, "pull_policy": "never", "command": ["sleep", "3600"], "stop_grace_period": "0s"}
@@ -119,7 +120,8 @@ def a_stack(cluster: Cluster, directory: Path) -> Iterator[Stack]:
         if node["cordoned"]:
             first.cli("node", "uncordon", node["name"])
     for stack in first.get("/v1/stacks")["items"]:
-        first.cli("stack", "rm", stack["name"], "--yes")
+        if not is_test_copy(stack["name"]):  # it is removed when its test has ended
+            first.cli("stack", "rm", stack["name"], "--yes")
 
     def is_empty() -> bool:
         names = [volume["name"] for volume in first.get("/v1/volumes")["items"]]

@@ -78,7 +78,8 @@ def test_a_dump_follows_the_deploy_and_restores_beside_production_with_its_acces
         "host all mallory all reject",
         "7MB",
     ]
-    address = shop.tasks()[0]["address"]
+    address = shop.shell("db", "hostname -i").split()[0]
+    assert "accepting" in shop.shell("db", f"pg_isready -h {address}")
     assert "no response" in drill.shell("db", f"pg_isready -t 2 -h {address} || true")
     assert "accepting" in drill.shell("db", "pg_isready -h db")
     assert not shop.cluster.agents[0].get("/v1/services/drill.web")["ports"]

@@ -182,7 +182,9 @@ async def main(step, directory, target_class):
     store = VolumeStore(Path(directory), pool_size_bytes=256 << 20, is_rootless_podman=not IS_ROOT)
     if step == "create":
         special = [member("device", tarfile.CHRTYPE, devmajor=8, devminor=1)] if IS_ROOT else []
-        await store.create(FIRST, LOCAL, stream(make_archive(member("tool", mode=0o4700, uid=999), *special)))
+        await store.begin_incoming(FIRST, LOCAL, "import")
+        await store.import_tar(ID, "import", stream(make_archive(member("tool", mode=0o4700, uid=999), *special)))
+        await store.activate(FIRST)
         await store.begin_incoming(SECOND, VolumeClass(target_class), "move")
         await store.copy_to_incoming(FIRST, "move")
         await store.activate(SECOND)

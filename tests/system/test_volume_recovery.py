@@ -12,7 +12,7 @@ from tests.system.databases import IDLE, WITHIN_S, Stack, image_store, output
 
 pytestmark = pytest.mark.full
 
-METHODS = {"local": "postgres", "replicated": "snapshot"}
+METHODS = {"local": "postgres", "replicated": "files"}
 """The backup method that each database gets by default."""
 
 
@@ -50,7 +50,7 @@ def interrupt_a_backup(shop: Stack, bucket: Path) -> None:
     shop.shell("files", "rm -f /data/large")
     eventually(
         "the interrupted backup has ended",
-        lambda: home.get("/v1/volume-backups/shop_files")["state"] not in ("requested", "running"),
+        lambda: home.get("/v1/volume-backups/shop_files")["state"] not in ("requested", "running", "testing"),
         WITHIN_S,
         0.2,
     )
@@ -97,3 +97,9 @@ def test_all_hosts_are_destroyed_and_restored_from_s3(tmp_path: Path, monkeypatc
         assert shop.shell("files", "cat /data/day") == "monday"
         shop.volume("replicated").wait_until_settled(replicas=1)
         assert new.stalls() == []
+
+        before = sorted((tmp_path / "s3").glob("**/snapshots/*"))
+        assert "is read-only" in output(shop.cli("volume", "backup", "run", "shop_files", check=False))
+        assert sorted((tmp_path / "s3").glob("**/snapshots/*")) == before
+        shop.cli("volume", "backup", "repository", "take-over", "default", "--yes")
+        shop.cli("volume", "backup", "run", "shop_files")

@@ -37,6 +37,8 @@ def _repository_name(node: Node) -> str:
 def _hook(node: Node) -> str:
     if len(string(node)) > HOOK_CHARACTERS_MAX:
         raise compose_error_at(node, f"is longer than {HOOK_CHARACTERS_MAX} characters: put it in a script")
+    if not string(node).strip():
+        raise compose_error_at(node, "is empty, write a shell command")
     return string(node)
 
 
@@ -98,7 +100,7 @@ class BackupFields(ConvertibleMapping[BackupPolicy]):
         if self.method != BackupMethod.HOOK:
             for name in ("dump", "load"):
                 self.report_error(name, "only applies to a hook, write 'method: hook' or remove this")
-        elif not (self.dump and self.load):
+        elif not all(self.has_key(name) for name in ("dump", "load")):
             self.report_error("method", "a hook needs the commands 'dump' and 'load', write both")
 
 

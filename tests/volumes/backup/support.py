@@ -52,6 +52,7 @@ def change_service(sim: Simulation, **fields: object) -> None:
     spec, of_template = stored.value.spec, fields.keys() & type(stored.value.spec.template).model_fields.keys()
     template = spec.template.model_copy(update={name: fields.pop(name) for name in of_template})
     sim.commit(stored.build_update(spec=spec.model_copy(update={"template": template, **fields})))
+    sim.step(20)  # for its task to be replaced
 
 
 def lead(sim: Simulation, after_s: float = 0.0) -> VolumeBackups:

@@ -37,7 +37,7 @@ services:
     networks: [proxy]
     depends_on: [db]
     x-swarmlet: {ingress: [{host: shop.example.com, port: 80}]}
-  report: {image: web, x-swarmlet: {schedule: "@daily"}, deploy: {mode: replicated-job}}
+  report: {image: web, x-swarmlet: {job: {schedule: "@daily"}}}
 secrets: {token: {external: true}}
 networks: {proxy: {external: true}}
 volumes:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmlet.model.backups import BackupMethod, BackupPolicy, RepositoryAccess
+from swarmlet.model.backups import BackupPolicy, BackupRun, RepositoryAccess
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.volumes.backup import dumps
 from swarmlet.volumes.backup.calls import Database
@@ -20,6 +20,7 @@ from swarmlet.volumes.backup.repositories import find_state, save_state
 from swarmlet.volumes.backup.restic import open_restic
 
 DATABASE = Database(template=TaskTemplate(image="db"), target="/data", policy=BackupPolicy())
+RUN = BackupRun(id="run", started_at=0, volume_id="v", epoch=1, node="a", repository="default", method="hook")
 ID = "ab" * 32
 
 
@@ -33,7 +34,7 @@ async def run_locally(command: dumps.Command, write: dumps.Write, *, dropped_byt
 
 def hook(script: str, dropped_bytes: int = 0) -> dumps.Producer:
     run = partial(run_locally, dropped_bytes=dropped_bytes)
-    return partial(dumps.dump, run, BackupMethod.HOOK, BackupPolicy(dump=script), DATABASE)
+    return partial(dumps.dump, run, RUN, DATABASE.model_copy(update={"policy": BackupPolicy(dump=script)}))
 
 
 def local_repository(directory: Path) -> RepositoryAccess:

@@ -98,7 +98,6 @@ def test_a_dump_is_chosen_only_for_a_database_on_one_local_volume(
 ) -> None:
     sim = cluster_with(BackupPolicy(), *replicas)
     change_service(sim, image=image)
-    sim.settle()
 
     assert start_run(sim).method == method
 

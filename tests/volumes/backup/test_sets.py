@@ -18,8 +18,10 @@ from swarmlet.volumes.backup.core.requests import (
     build_restore_as,
 )
 from swarmlet.volumes.backup.core.results import RunResult, build_result
+from swarmlet.volumes.backup.core.scheduler import plan_backups
 from swarmlet.volumes.core.requests import build_move
 from swarmlet.workloads.admission import Refused
+from swarmlet.workloads.controllers.outcome import ReconcileInput
 from tests.volumes.backup.support import (
     DATA,
     DAY_S,
@@ -64,7 +66,9 @@ def test_a_volume_that_is_left_out_is_not_backed_up() -> None:
     sim = cluster_with(FILES, 1, 1)
     sim.commit(sim.state.volumes[OTHER].build_update(options=VolumeOptions(is_left_out_of_backups=True)))
 
-    assert len(sim.state.volume_operations[start_run(sim).operation].value.volumes) == 1
+    run = start_run(sim)
+
+    assert [ref.name for ref in sim.state.volume_operations[run.operation].value.volumes] == [DATA]
 
 
 def test_a_result_without_every_volume_is_a_failure() -> None:
@@ -166,7 +170,6 @@ def test_an_empty_or_much_smaller_backup_is_a_problem_and_expires_nothing(sizes:
 def test_an_automatic_dump_that_fails_is_replaced_by_the_files_at_once() -> None:
     sim = cluster_with(BackupPolicy())
     change_service(sim, image="postgres:17")
-    sim.settle()
     dump = start_run(sim)
 
     report(sim, dump, error="password authentication failed")
@@ -179,7 +182,6 @@ def test_an_automatic_dump_that_fails_is_replaced_by_the_files_at_once() -> None
 def test_an_automatic_dump_that_fails_its_test_is_not_tried_again() -> None:
     sim = cluster_with(BackupPolicy())
     change_service(sim, image="postgres:17")
-    sim.settle()
 
     report(sim, start_run(sim), test_error="extension is not available")
 
@@ -198,11 +200,12 @@ def test_a_slow_run_of_one_stack_does_not_keep_another_waiting() -> None:
     sim = cluster_with(HOOK)
     start_run(sim)
     bank = sim.volume().model_copy(update={"name": "bank", "id": VolumeId("bank"), "stack": StackName("bank")})
-    sim.commit(build_write(bank.model_copy(update={"options": VolumeOptions()}), None))
+    state = sim.state.after(build_write(bank.model_copy(update={"options": VolumeOptions()}), None))
+    state = state.after(build_backup_request(state, "bank", BackupRequest(), sim.now))
 
-    sim.commit(build_backup_request(sim.state, "bank", BackupRequest(), sim.now))
+    (step,) = plan_backups(ReconcileInput(state, sim.observed, sim.now)).transactions
 
-    assert lead(sim).run and record(sim, "bank").run
+    assert step.reason == "back up volume bank (files)"
 
 
 def test_a_read_only_repository_is_reported_and_never_written() -> None:

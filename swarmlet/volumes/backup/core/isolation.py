@@ -136,7 +136,7 @@ class Isolation:
             hostname = replica_host_name(original.spec.name, replica.slot, node_name(self._state, replica.node))
         network = NetworkMode.BRIDGE if options.network is NetworkMode.HOST else options.network
         unprivileged = {"privileged": False, "devices": (), "host_namespaces": ()}
-        claimed = {claim.mount for claim in claims_of(self._state, original, replica.slot, replica.node)}
+        claimed = [claim.mount for claim in claims_of(self._state, original, replica.slot, replica.node)]
         mounts = (self._isolate_mount(mount, is_data=mount in claimed) for mount in template.mounts)
         ports = [ExposedPort(target=port.target, protocol=port.protocol) for port in template.ports]
         ports += [*(ExposedPort(target=port) for port in template.ingress_ports), *template.exposed_ports]
