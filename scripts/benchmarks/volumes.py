@@ -1,4 +1,4 @@
-"""Measure failovers, moves and the speed of volumes with PostgreSQL: `scripts/bench volumes`."""
+"""Measure failovers, backups, moves and the speed of volumes with PostgreSQL: `scripts/bench volumes`."""
 
 import argparse
 import json
@@ -23,23 +23,43 @@ from swarmlet.model.volumes import VolumeOptions
 
 FAILOVER_BAR_S, LOSS_BAR_S = 15.0, 10.0
 DOWNTIME_BAR_S, RSYNC_BAR, MEMORY_BAR_MB = 5.0, 1.5, 50.0
+BTRFS_PAUSE_BAR_S, DIRECTORY_PAUSE_BAR_S, MANY_FILES_DOWNTIME_BAR_S = 1.0, 3.0, 10.0
 SPEED_BAR = 0.9
 """As fast as plain Podman, within the noise of short runs."""
 ROWS_PER_MB = 977
 """Eight rows of 960 bytes fill a page."""
 SYNC_INTERVAL_S = VolumeOptions().sync_interval_s
+FILES_PER_DIRECTORY = 1000
 PGBENCH_S = 4
 SSH_PORT = 2222
 COPY_TIMEOUT_S = 600.0
 
 
 def start_database(made: Cluster, name: str, port: int, replicas: int) -> tuple[Ledger, Volume]:
+    """Deploy PostgreSQL with a second volume, so that its snapshots need a freeze also on btrfs."""
     ledger, volume = Ledger(made, port), Volume(made, f"{name}_data")
-    declared = {"data": {"x-swarmlet": {"replicas": replicas}}}
-    made.deploy(name, json.dumps({"services": {"db": ledger.service(f"data:{DATA}")}, "volumes": declared}))
+    settings = {"x-swarmlet": {"replicas": replicas}}
+    declared = {"data": settings, "files": settings}
+    made.deploy(
+        name, json.dumps({"services": {"db": ledger.service(f"data:{DATA}", "files:/files")}, "volumes": declared})
+    )
     ledger.create()
     volume.wait_until_settled(replicas - 1)
     return ledger, volume
+
+
+def measure_backups(ledger: Ledger, volume: Volume, rounds: int) -> list[float]:
+    """Return the longest wait for a commit during each backup."""
+    waits_s, agent = [], ledger.cluster.agents[0]
+    for _ in range(rounds):
+        with ledger.writing():
+            began_at = ledger.wait_for_commit()
+            agent.cli("volume", "backup", "run", volume.name, "--detach")
+            path = f"/v1/volume-backups/{volume.name}"
+            eventually("it is stored", lambda p=path: agent.get(p)["state"] in ("testing", "ok"), COPY_TIMEOUT_S, 0.5)
+            waits_s.append(ledger.longest_outage_s(began_at))
+        eventually("it is tested", lambda p=path: agent.get(p)["state"] == "ok", COPY_TIMEOUT_S, 0.5)
+    return waits_s
 
 
 def measure_failovers(made: Cluster, rounds: int) -> list[Row]:
@@ -57,10 +77,12 @@ def measure_failovers(made: Cluster, rounds: int) -> list[Row]:
             boot(made, primary)
             made.wait_formed(SETTLED_WITHIN_S)
             volume.wait_until_settled(replicas=1)
+    pauses_s = measure_backups(ledger, volume, rounds)
     made.agents[0].cli("stack", "rm", "replicated", "--volumes", "--yes")
     return [
         slowest_row("host failure, replicated PostgreSQL accepts writes", outages_s, FAILOVER_BAR_S),
         slowest_row("host failure, age of the oldest lost commit", losses_s, LOSS_BAR_S),
+        slowest_row("backup of two replicated volumes, pause", pauses_s, BTRFS_PAUSE_BAR_S),
     ]
 
 
@@ -124,6 +146,24 @@ def measure_moves(ledger: Ledger, volume: Volume, size_mb: int, rounds: int) -> 
     ]
 
 
+def measure_many_files(made: Cluster, file_count: int, rounds: int) -> Row:
+    ledger, volume = start_database(made, "many", 6003, replicas=1)
+    root = volumes_directory(volume.primary()) / Volume(made, "many_files").inspect()["id"] / "data"
+    for number in range(file_count):
+        directory = root / str(number // FILES_PER_DIRECTORY)
+        directory.mkdir(exist_ok=True)
+        (directory / str(number)).write_bytes(random.randbytes(1024))
+    outages_s = []
+    with ledger.writing():
+        for _ in range(rounds):
+            target, began_at = volume.others()[0], ledger.wait_for_commit()
+            made.agents[0].cli("volume", "move", volume.name, target.name, timeout_s=COPY_TIMEOUT_S)
+            ledger.wait_for_commit()
+            outages_s.append(ledger.longest_outage_s(began_at))
+            volume.wait_until_settled()
+    return slowest_row(f"move of {file_count:,} unchanged files, downtime", outages_s, MANY_FILES_DOWNTIME_BAR_S)
+
+
 def resident_mb(agent: Agent) -> float:
     assert agent.process is not None
     (resident_kib,) = re.findall(r"VmRSS:\s+(\d+)", Path(f"/proc/{agent.process.pid}/status").read_text())
@@ -158,11 +198,15 @@ def copy_with_rsync(volume: Volume, source: Agent, target: Agent, ssh: str) -> f
 def measure(made: Cluster, given: argparse.Namespace) -> list[Row]:
     rows = measure_failovers(made, given.rounds)
     ledger, volume = start_database(made, "local", 6002, replicas=1)
-    return [*rows, measure_speed(volume, given.rounds), *measure_moves(ledger, volume, given.megabytes, given.rounds)]
+    rows += [measure_speed(volume, given.rounds), *measure_moves(ledger, volume, given.megabytes, given.rounds)]
+    pauses_s = measure_backups(ledger, volume, given.rounds)
+    rows.append(slowest_row(f"backup of {given.megabytes} MB in a directory, pause", pauses_s, DIRECTORY_PAUSE_BAR_S))
+    made.agents[0].cli("stack", "rm", "local", "--volumes", "--yes")
+    return [*rows, measure_many_files(made, given.files, given.rounds)]
 
 
 def main() -> int:
-    given = options("volumes", __doc__, has_modes=False, rounds=3, megabytes=1000)
+    given = options("volumes", __doc__, has_modes=False, rounds=3, megabytes=1000, files=200_000)
     with volume_cluster(public_images.store()) as made:
         made.start()
         rows = measure(made, given)

@@ -127,7 +127,7 @@ export const toggleCordon = ({ id, name, cordoned }: api.NodeView): Action => ({
 export const backUp = ({ name, stack }: api.VolumeView): Action => ({
   label: "Back up",
   target: name,
-  description: "Take a backup now. Depending on the backup method, the volume's services stop briefly.",
+  description: "Back up this volume and its services' other volumes now. The services may be frozen briefly.",
   permission: "deploy",
   stack,
   build: () => ({

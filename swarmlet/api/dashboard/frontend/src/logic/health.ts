@@ -3,8 +3,8 @@ import type { NodeView, ServiceView, TaskView } from "../api/schema";
 
 const STATES = {
   bad: "failing,crash loop,failed,down,unhealthy,backoff,unavailable,missing,critical,high,firing,denied,refused,remove,expired,vulnerable",
-  warn: "degraded,suspect,paused,awaiting promotion,cordoned,drained,unknown,overdue,stale,warning,medium,unrated,aborted",
-  busy: "updating,rolling back,rolling,starting,pending,pulling,running,stopping,draining,requested,restoring,change",
+  warn: "degraded,suspect,paused,awaiting promotion,cordoned,drained,unknown,overdue,partial,stale,warning,medium,unrated,aborted",
+  busy: "updating,rolling back,rolling,starting,pending,pulling,running,stopping,draining,requested,testing,restoring,change",
   good: "healthy,ready,succeeded,ok,clean,valid,done,resolved,joined,add",
 };
 export type Tone = keyof typeof STATES | "neutral";

@@ -139,7 +139,9 @@ function Backups({ volume }: { volume: string }) {
         )
       }
     >
-      <Notice text={[view?.problem, view?.restore_error, view?.last_test?.error]} />
+      <Notice
+        text={[view?.problem, view?.uncovered.length ? `Its backups do not include ${view.uncovered.join(", ")}.` : ""]}
+      />
       <Loaded from={resource}>
         {() => (
           <Table<BackupView>
