@@ -194,7 +194,7 @@ def _backup_metrics(state: ClusterState) -> Iterator[Metric]:
     for (name,), record in records.items():
         failed[name, "backup"] = bool(record.error or ((last := newest[name,]) and last.warning))
         failed[name, "check"] = bool(record.check_error or record.missing)
-        failed[name, "test"] = bool(record.last_test and record.last_test.error)
+        failed[name, "test"] = bool((test := record.last_test_of(state.volumes[name].value.id)) and test.error)
     yield _gauges("swarmlet_backup_failed", "1 if the last backup, check or test restore failed", "volume step", failed)
 
 

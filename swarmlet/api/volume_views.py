@@ -5,9 +5,10 @@ from collections.abc import Sequence
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.schema import volumes as schema
-from swarmlet.api.schema.volume_backups import BackupView
+from swarmlet.api.schema.volume_backups import BackupView, RestoreTestView
 from swarmlet.errors import escape_unprintable
 from swarmlet.model.access import Principal
+from swarmlet.model.backups import Backup
 from swarmlet.model.ids import NodeId, is_test_copy
 from swarmlet.model.volumes import CopyReport, Volume, VolumeOperation
 from swarmlet.volumes.backup.core.problems import find_problems
@@ -51,7 +52,7 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
                 snapshots=_snapshot_views(snapshot, volume, reports),
                 operation=operation and operation_view(snapshot, operation),
                 last_loss=loss and {**loss.model_dump(), "former_node": snapshot.node_name(loss.former_node)},
-                last_backup=backup and BackupView.from_sources(backup, node=snapshot.node_name(backup.node)),
+                last_backup=backup and build_backup_view(snapshot, backup),
                 problems=[*map(str, faults), *of_backups],
             )
         )
@@ -115,3 +116,9 @@ def _snapshot_views(
         for info in report.snapshots
     )
     return sorted(views, key=lambda view: view.created_at)
+
+
+def build_backup_view(snapshot: ClusterSnapshot, backup: Backup) -> BackupView:
+    """Describe one backup of a volume."""
+    test = backup.test and RestoreTestView.from_sources(backup.test)
+    return BackupView.from_sources(backup, node=snapshot.node_name(backup.node), test=test)

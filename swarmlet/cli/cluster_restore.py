@@ -15,7 +15,7 @@ from swarmlet.cluster.recovery.recover import RecoveryRefused, restore_backup
 from swarmlet.images.backup import FileRestorer, build_cluster_restore, select_files
 from swarmlet.images.store import BlobStore
 from swarmlet.machines.install.config_file import PlannedConfig, default_config_path
-from swarmlet.model.backups import NODES_URL, REPOSITORIES_DIR, RepositoryAccess, VolumeBackups
+from swarmlet.model.backups import NODES_URL, REPOSITORIES_DIR, Backup, RepositoryAccess, VolumeBackups
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NO_NODE, NodeId
 from swarmlet.model.transaction import Transaction, merge_all
@@ -70,10 +70,10 @@ def restore_from_file(
 
 def restore_from_repository(
     config: Config, access: RepositoryAccess, state_id: str, *, other_cluster: bool, dry_run: bool
-) -> tuple[BackupHeader, dict[str, str]]:
+) -> tuple[BackupHeader, dict[str, Backup | None]]:
     """Restore the saved state into an empty data directory, and mark the volumes for a restore.
 
-    Returns the state's header, and for each volume with data the id of its backup, which is empty if it has none.
+    Returns the state's header, and for each volume with data its backup, if it has one.
     """
     is_remote, directory = access.url.startswith(("s3:", "sftp:")), Path(access.url).resolve()
     if directory.parent.name == REPOSITORIES_DIR and directory.parent.parent != config.volumes.dir.resolve():
@@ -88,7 +88,7 @@ def restore_from_repository(
         () if is_remote else {str(file.parent.relative_to(directory)) for file in directory.glob("volumes/*/*/config")}
     )
 
-    async def fetch_and_restore() -> tuple[BackupHeader, dict[str, str]]:
+    async def fetch_and_restore() -> tuple[BackupHeader, dict[str, Backup | None]]:
         async with (
             open_restic(locate(access, STATE_PATH)) as restic,
             fetch_state(restic, snapshot := await find_state(restic, snapshot_id=state_id)) as file,

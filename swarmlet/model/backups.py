@@ -142,6 +142,16 @@ class Manifest(FrozenModel):
     is_sparse: bool = False
 
 
+class RestoreTest(FrozenModel):
+    """The result of a test restore."""
+
+    backup: str = Field(max_length=64)
+    finished_at: float
+    error: str = Field(default="", max_length=ERROR_CHARACTERS_MAX)
+    has_started_services: bool = False
+    """Otherwise the data was only restored and compared."""
+
+
 class Backup(FrozenModel):
     """One complete backup of a volume."""
 
@@ -163,6 +173,12 @@ class Backup(FrozenModel):
     """For how long the services were frozen."""
     warning: str = Field(default="", max_length=ERROR_CHARACTERS_MAX)
     """Why it may not have the services' data, although it was stored."""
+    test: RestoreTest | None = None
+
+    @property
+    def doubt(self) -> str:
+        """Why it may not restore the services; empty if nothing is known against it."""
+        return self.warning or (f"its test restore failed: {self.test.error}" if self.test and self.test.error else "")
 
     @property
     def size_bytes(self) -> int:
@@ -198,6 +214,8 @@ class BackupRun(FrozenModel):
     operation: str = ""
     """The snapshot operation that the run still waits for."""
     is_tested: bool = False
+    is_requested: bool = False
+    """A user has asked for it, and thereby confirms a size that was reported as suspect."""
 
     @property
     def snapshot(self) -> str:
@@ -229,16 +247,6 @@ class RestoreTestRun(StoredModel, key=RESTORE_TESTS + "{name}"):
     """The services of the copy that must become healthy."""
 
 
-class RestoreTest(FrozenModel):
-    """The result of a test restore."""
-
-    backup: str = Field(max_length=64)
-    finished_at: float
-    error: str = Field(default="", max_length=ERROR_CHARACTERS_MAX)
-    has_started_services: bool = False
-    """Otherwise the data was only restored and compared."""
-
-
 class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
     """A volume's backups, and the outcome of the last attempt."""
 
@@ -257,13 +265,10 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
     finished_at: float = 0.0
     error: str = ""
     """Why the last attempt failed."""
-    last_test: RestoreTest | None = None
-    proven_backup: str = ""
-    """The last backup that passed a test restore."""
     dump_error: str = ""
     """Why the last automatic dump was replaced by a backup of the files."""
     has_unusable_dumps: bool = False
-    """An automatic dump has failed its test restore, so only the files are backed up from now on."""
+    """An automatic dump has failed its test restore, so the files are backed up for as long as that works."""
     missing: tuple[str, ...] = ()
     """The backups that their repository no longer had when it was last checked."""
     check_error: str = ""
@@ -299,10 +304,17 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
         """Return the id of the volume whose history a backup is part of."""
         return self.heirs.get(backup.volume_id, backup.volume_id)
 
+    def backups_of(self, volume: VolumeId) -> list[Backup]:
+        """Return the backups that the volume with an id still has, ignoring unrelated volumes of the same name."""
+        return [backup for backup in self.backups if backup.id not in self.missing and self.owner_of(backup) == volume]
+
     def newest_of(self, volume: VolumeId) -> Backup | None:
-        """Return the newest backup of the volume with an id, ignoring unrelated volumes of the same name."""
-        present = (backup for backup in reversed(self.backups) if backup.id not in self.missing)
-        return next((backup for backup in present if self.owner_of(backup) == volume), None)
+        """Return the newest backup of the volume with an id."""
+        return next(reversed(self.backups_of(volume)), None)
+
+    def last_test_of(self, volume: VolumeId) -> RestoreTest | None:
+        """Return the result for the newest tested backup of a volume. A later test of an older one does not count."""
+        return next((backup.test for backup in reversed(self.backups_of(volume)) if backup.test), None)
 
     def latest_for(self, volume: VolumeId | None) -> Backup | None:
         """Return the backup that `latest` means: the volume's newest, else the newest of a removed volume."""

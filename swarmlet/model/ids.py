@@ -75,9 +75,15 @@ class Address(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-TEST_COPY_PREFIX = "restore-test--"
+TEST_COPY_PREFIX, TEST_COPY_STEM_MAX = "restore-test--", 40
 
 
 def is_test_copy(stack: str) -> bool:
     """Return whether a stack is the temporary copy in which a backup is restored as a test."""
     return stack.startswith(TEST_COPY_PREFIX)
+
+
+def identify_original(stack: str) -> str:
+    """Return a key that a stack shares with its test copies: the part of its name that theirs contain."""
+    name = stack.removeprefix(TEST_COPY_PREFIX).rpartition("-")[0] if is_test_copy(stack) else stack
+    return name[:TEST_COPY_STEM_MAX]

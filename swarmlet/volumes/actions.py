@@ -9,7 +9,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from swarmlet._util.channel import run_with_background
-from swarmlet.model.ids import StackName, VolumeId
+from swarmlet.model.ids import StackName, VolumeId, identify_original
 from swarmlet.model.volumes import CopyRole, RestoreSourceKind, Volume, VolumeClass, VolumeOperation, VolumeRef
 from swarmlet.volumes.calls import FETCH_DATA, FETCH_REPLICA, VolumeCalls
 from swarmlet.volumes.core.assignments import Assignment
@@ -45,7 +45,7 @@ class ActionRunner:
     def __init__(self, store: VolumeStore, calls: VolumeCalls) -> None:
         self._store, self._calls = store, calls
         self._bulk_transfers = asyncio.Semaphore(BULK_TRANSFERS_MAX)
-        self._stack_transfers: WeakValueDictionary[StackName, asyncio.Semaphore] = WeakValueDictionary()
+        self._stack_transfers: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self.restore_backup: BackupRestorer = _refuse_backup
         self.writers: Writers
         """Set it before the first action."""
@@ -74,12 +74,12 @@ class ActionRunner:
             case ActionKind.DISCARD_SYNC_SNAPSHOTS:
                 await store.discard_sync_snapshots(volume.id)
             case _:
-                async with self._claim_slot(volume.stack) if _is_bulk(action, operation) else nullcontext():
+                async with self._claim_slot(volume.stack) if _is_bulk(action, volume, operation) else nullcontext():
                     await self._transfer(action, assignment, progress)
 
     @asynccontextmanager
     async def _claim_slot(self, stack: StackName) -> AsyncIterator[None]:
-        own = self._stack_transfers.setdefault(stack, asyncio.Semaphore(STACK_BULK_TRANSFERS_MAX))
+        own = self._stack_transfers.setdefault(identify_original(stack), asyncio.Semaphore(STACK_BULK_TRANSFERS_MAX))
         async with own, self._bulk_transfers:
             yield
 
@@ -191,10 +191,12 @@ def _is_replica(copy: Copy | None) -> bool:
     return copy is not None and copy.role is CopyRole.REPLICA
 
 
-def _is_bulk(action: Action, operation: VolumeOperation | None) -> bool:
+def _is_bulk(action: Action, volume: Volume, operation: VolumeOperation | None) -> bool:
     if action.kind is ActionKind.FILL and operation and operation.restore_from:
         return operation.restore_from.kind in (RestoreSourceKind.SNAPSHOT, RestoreSourceKind.BACKUP)
-    return action.kind in (ActionKind.COPY, ActionKind.SNAPSHOT) and not action.is_final
+    if action.kind is ActionKind.SNAPSHOT:
+        return volume.volume_class is not VolumeClass.REPLICATED
+    return action.kind is ActionKind.COPY and not action.is_final
 
 
 async def _repeat(run_pass: Callable[[], Awaitable[None]], action: Action) -> None:

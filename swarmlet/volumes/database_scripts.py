@@ -64,17 +64,21 @@ cli() { "$program" -p "$port" "$@" 2>&1; }
 has() { cli info persistence | grep -q "^$1"; }
 """
 # Redis may hold back writes to its append-only file for two seconds. It refuses BGSAVE beside another child process.
+# It also refuses all writes after a save has failed, so none is tried on a nearly full disk.
 _REDIS_FLUSH = r"""
 is_running '(redis|valkey)-server' || exit 0
 case $(cli ping) in *PONG*) ;; *LOADING*) exit 0 ;; *) fail "cannot log in to save it: $(cli ping)" ;; esac
 ! cli info server | grep -q _mode:sentinel || exit 0
 directory=$(cli config get dir | sed -n 2p)
-case $directory in /*) require_volume "$directory" ;; esac
+case $directory in /*) require_volume "$directory" ;; *) directory= ;; esac
 if has aof_enabled:1; then
   sleep 2
   has aof_last_write_status:ok || fail "it cannot write its append-only file"
   exit 0
 fi
+set -- $(df -Pk "${directory:-.}" 2>/dev/null | tail -n 1)
+needed=$(cli info memory | sed -n 's/^used_memory:\([0-9]*\).*/\1/p')
+[ -z "${4:-}" ] || [ "$4" -gt $((${needed:-0} / 1024 + 32768)) ] || fail "its disk has no room to save it"
 until reply=$(cli bgsave); [ "$reply" = "Background saving started" ]; do
   case $reply in *"in progress"* | *"child process"*) sleep 1 ;; *) fail "cannot save it: $reply" ;; esac
 done

@@ -66,8 +66,7 @@ async def test_a_backup_on_another_node_is_restored_after_the_volume_s_node_is_l
 
         record = records_of(trio.situation.state)[NAME].value
         assert record.backups[0].node != trio.node(0)
-        assert record.last_test is not None
-        assert (record.last_test.backup, record.last_test.error) == (record.backups[0].id, "")
+        assert record.backups[0].test is not None and not record.backups[0].doubt
         assert "repository password default" in " ".join(trio.agents[2].peer.problems())
         assert record.backups[0].id in await cli(trio, "volume", "inspect", NAME)
         await until("only the data is left", lambda: not trio.snapshots(0))

@@ -22,6 +22,7 @@ with open("{ACKNOWLEDGED}", "a", buffering=1) as record:
             break
         time.sleep(0.05)
 """
+REDO_LOG = rf"[mysqld]\ninnodb_log_group_home_dir={SECOND}\ninnodb_log_file_size=8M\n"
 READER = "print(*read())"
 
 
@@ -60,12 +61,10 @@ def read():
         "/var/lib/mysql",
         "/var/lib/mariadb",
         {
-            "entrypoint": ["sh", "-c", f'chown mysql {SECOND} && exec start-mariadb "$$@"', "-"],
-            "command": [
-                "mariadbd",
-                "--innodb-log-file-size=8M",
-                f"--innodb-data-home-dir={SECOND}",
-                f"--innodb-log-group-home-dir={SECOND}",
+            "entrypoint": [
+                "sh",
+                "-c",
+                f"chown mysql {SECOND} && printf '{REDO_LOG}' >/etc/my.cnf && exec start-mariadb mariadbd",
             ],
         },
         """

@@ -11,7 +11,7 @@ Repeating it after a failure is safe. Under another name, an isolated copy is de
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial, reduce
 from pathlib import Path
 from typing import NamedTuple
@@ -45,6 +45,7 @@ from swarmlet.volumes.backup.core.recovery import (
     build_backups_import,
     build_pending_restore,
     build_volume_import,
+    describe_doubt,
     find_stack_volumes,
     select_saved_records,
 )
@@ -122,7 +123,7 @@ async def restore_stack(request: web.Request, wanted: StackRestoreRequest) -> St
         saved_at=found.saved_at,
         volumes={name: backup.id for name, backup in deployment.backups.items()},
         revisions=reply.revisions,
-        warnings=[*_warn_about_missing_backups(found), *deployment.images.warnings],
+        warnings=[*_warn_about_backups(found), *deployment.images.warnings],
     )
 
 
@@ -156,13 +157,16 @@ async def _restore_copy(
         operations=[operation.id for operation in restores],
         volumes={k: v for found in restores if found.restore_from for k, v in found.restore_from.names.items()},
         revisions={id_: stored.value.revision for id_, stored in services_of_stack(state, name).items()},
-        warnings=_warn_about_missing_backups(saved),
+        warnings=list(_warn_about_backups(saved)),
     )
 
 
-def _warn_about_missing_backups(saved: SavedStack) -> list[str]:
-    missing = (volume.name for volume, backups in saved.volumes if volume.node and not backups)
-    return [f"volume {name} has no backup in this repository: see 'swarmlet volume inspect {name}'" for name in missing]
+def _warn_about_backups(saved: SavedStack) -> Iterator[str]:
+    for volume, backups in saved.volumes:
+        if backups and (doubt := describe_doubt(volume.name, backups[-1])):
+            yield doubt
+        elif volume.node and not backups and not volume.options.is_left_out_of_backups:
+            yield f"volume {volume.name} has no backup in this repository: see 'swarmlet volume inspect {volume.name}'"
 
 
 async def _fetch_saved_stack(request: web.Request, stack: StackName, wanted: StackRestoreRequest) -> SavedStack:

@@ -39,7 +39,6 @@ from swarmlet.api.schema.volume_backups import (
     BackupRestoreRequest,
     BackupRunRequest,
     BackupTestRequest,
-    BackupView,
     PasswordView,
     RepositoryRequest,
     RepositoryView,
@@ -49,6 +48,7 @@ from swarmlet.api.schema.volume_backups import (
     VolumeBackupsView,
 )
 from swarmlet.api.sessions.upgrade import check_upgrade
+from swarmlet.api.volume_views import build_backup_view
 from swarmlet.model.backups import (
     NODES_URL,
     REPOSITORY_NAME_PATTERN,
@@ -63,7 +63,14 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.volumes.backup.core.access import STATE_PATH
 from swarmlet.volumes.backup.core.methods import BackupFailed, find_members, list_uncovered_data
 from swarmlet.volumes.backup.core.problems import BackupProblem, find_problems
-from swarmlet.volumes.backup.core.records import has_backups, is_being_tested, record_of, records_of, repositories_of
+from swarmlet.volumes.backup.core.records import (
+    find_left_out,
+    has_backups,
+    is_being_tested,
+    record_of,
+    records_of,
+    repositories_of,
+)
 from swarmlet.volumes.backup.core.requests import (
     build_backup_removal,
     build_backup_request,
@@ -117,7 +124,9 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
     volume = stored.value if stored and stored.value.stack == record.stack else None
     own = [problem for problem in problems if problem.is_about(record.stack, record.name)]
     usage, newest = snapshot.volume_relations.usage, volume and record.newest_of(volume.id)
+    members = find_members(snapshot.state, volume, usage) if volume else []
     uncovered = list_uncovered_data(snapshot.state, usage, volume) if volume else []
+    uncovered += (member.name for member in (find_left_out(snapshot.state, newest, members) if newest else ()))
     states = {
         "restoring": record.pending_restore or record.restore_operation,
         "running": record.run,
@@ -130,6 +139,7 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
         "ok": newest,
     }
     latest = record.latest_for(volume.id if volume else None)
+    test = record.last_test_of(volume.id) if volume else latest and record.last_test_of(record.owner_of(latest))
     repository = repositories_of(snapshot.state).get(record.backups[-1].repository) if record.backups else None
     cluster_state = "saved"
     if repository and repository.value.state_outdated_at:
@@ -137,7 +147,7 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
     return VolumeBackupsView.from_sources(
         record,
         cluster_state=cluster_state,
-        group=[member.name for member in find_members(snapshot.state, volume, usage)] if volume else [record.name],
+        group=[member.name for member in members] or [record.name],
         uncovered=uncovered,
         latest=latest.id if latest else "",
         unrelated=[backup.id for backup in record.backups if volume and record.owner_of(backup) != volume.id],
@@ -145,8 +155,8 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
         schedule=volume.options.backup.schedule if volume and volume.options.backup else "",
         state=next((state for state, holds in states.items() if holds), "none"),
         problem="; ".join(problem.message for problem in own),
-        backups=[BackupView.from_sources(backup, node=snapshot.node_name(backup.node)) for backup in record.backups],
-        last_test=record.last_test and RestoreTestView.from_sources(record.last_test),
+        backups=[build_backup_view(snapshot, backup) for backup in record.backups],
+        last_test=test and RestoreTestView.from_sources(test),
     )
 
 

@@ -9,6 +9,16 @@ from swarmlet.model.ids import NAME_PATTERN
 DEFAULT_REPOSITORY, LATEST = "default", "latest"
 
 
+class RestoreTestView(ApiModel):
+    """The result of a test restore."""
+
+    backup: str
+    finished_at: float
+    error: str
+    has_started_services: bool
+    """Otherwise the data was only restored and compared with its manifest."""
+
+
 class BackupView(ApiModel):
     """One complete backup of a volume."""
 
@@ -28,16 +38,7 @@ class BackupView(ApiModel):
     """For how long the services were frozen."""
     warning: str
     """Why it may not have the services' data."""
-
-
-class RestoreTestView(ApiModel):
-    """The result of a test restore."""
-
-    backup: str
-    finished_at: float
-    error: str
-    has_started_services: bool
-    """Otherwise the data was only restored and compared with its manifest."""
+    test: RestoreTestView | None
 
 
 class VolumeBackupsView(ApiModel):
@@ -53,7 +54,7 @@ class VolumeBackupsView(ApiModel):
     group: list[str]
     """The volumes that are backed up and restored together with this one, including itself."""
     uncovered: list[str]
-    """The host paths and shares that its services also write to, which makes a backup `partial`."""
+    """The data of its services that the newest backup lacks, such as host paths. It makes the state `partial`."""
     dump_error: str
     """Why the files were backed up in place of a dump."""
     backups: list[BackupView]
@@ -67,6 +68,7 @@ class VolumeBackupsView(ApiModel):
     error: str
     """Why the last attempt failed."""
     last_test: RestoreTestView | None
+    """The result for the newest of its backups that has been tested."""
     restore_error: str
     """Why the last restore failed, or why a pending one cannot start yet."""
     cluster_state: str = "saved"

@@ -63,9 +63,8 @@ def derive_access(access: RepositoryAccess, record: VolumeBackups) -> Repository
 
 def format_backup_tag(backup: Backup) -> str:
     """Return the tag from which `list_backups` rebuilds a backup's record."""
-    return (
-        f"{RECORD}={urlsafe_b64encode(backup.model_dump_json(exclude={'id', 'repository', 'node'}).encode()).decode()}"
-    )
+    fields = backup.model_dump_json(exclude={"id", "repository", "node", "test"})
+    return f"{RECORD}={urlsafe_b64encode(fields.encode()).decode()}"
 
 
 async def list_backups(restic: Restic, repository: str, node: NodeId) -> list[Backup]:
@@ -74,7 +73,8 @@ async def list_backups(restic: Restic, repository: str, node: NodeId) -> list[Ba
     for snapshot in (snapshot for snapshot in await restic.list_snapshots() if COMPLETE in snapshot.tags):
         with suppress(ValueError, TypeError):  # somebody else's snapshot
             fields = json.loads(urlsafe_b64decode(snapshot.value_of(RECORD)))
-            backups.append(Backup.model_validate({**fields, "id": snapshot.id, "repository": repository, "node": node}))
+            untagged = {"id": snapshot.id, "repository": repository, "node": node, "test": None}
+            backups.append(Backup.model_validate({**fields, **untagged}))
     return backups
 
 
@@ -152,7 +152,8 @@ async def save_state(
     expired = (select_expired(times, Retention()) - set(newest_by_tag.values())) | incomplete
     needed = {snapshot.value_of(NEEDS_IMAGES) for snapshot in snapshots if snapshot.id not in expired} - {""}
     unneeded = {each.id for each in _select_images(snapshots, cluster) if each.value_of(HOLDS_IMAGES) not in needed}
-    await restic.forget(expired | unneeded)
+    if expired or unneeded:
+        await restic.forget(expired | unneeded)
 
 
 async def find_state(restic: Restic, stack: str = "", snapshot_id: str = "") -> Snapshot:

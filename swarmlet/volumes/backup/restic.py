@@ -155,9 +155,13 @@ class Restic:
         return b"--sparse" in await self.run("restore", "--help")
 
     async def forget(self, snapshots: Collection[str]) -> None:
-        """Delete snapshots and the data that only they refer to."""
+        """Delete snapshots, and all data that no snapshot refers to."""
         if snapshots:
-            await self.run("forget", "--quiet", "--prune", *sorted(snapshots), timeout_s=LONG_TIMEOUT_S)
+            await self.run("forget", "--quiet", *sorted(snapshots), timeout_s=LONG_TIMEOUT_S)
+        try:
+            await self.run("prune", "--quiet", timeout_s=LONG_TIMEOUT_S)
+        except BackupFailed:  # repacking needs room, which a full repository gets only this way
+            await self.run("prune", "--quiet", "--max-repack-size=0", timeout_s=LONG_TIMEOUT_S)
 
     async def run(self, *arguments: str, timeout_s: float = QUICK_TIMEOUT_S) -> bytes:
         """Run a command that takes no input, and return its output."""

@@ -24,7 +24,7 @@ from swarmlet.volumes.backup.core.isolation import CopiedVolume, Isolation, sele
 from swarmlet.volumes.backup.core.methods import BackupFailed, find_writers, policy_of
 from swarmlet.volumes.backup.core.records import find_set, record_of
 from swarmlet.volumes.backup.core.requests import check_readable, refuse
-from swarmlet.volumes.core.cluster import find_refusals, is_available
+from swarmlet.volumes.core.cluster import find_refusals, is_available, may_hold_data
 from swarmlet.volumes.core.operations import start_operation
 from swarmlet.volumes.core.requests import choose_node, new_volume
 from swarmlet.workloads.admission import AdmissionContext
@@ -140,6 +140,8 @@ class StackCopier:
         situation, volumes = self._situation, dict[str, tuple[str, Volume]]()
         for original, copy in mapping.items():
             check_readable(situation, original, request.backups[original])
+            if copy.name in volumes:
+                raise BackupFailed(f"volumes {original} and {volumes[copy.name][0]} would have one name in a copy")
             fields = {
                 "service": copy.service,
                 "target": copy.target,
@@ -163,10 +165,13 @@ class StackCopier:
         state, original = after.state, after.state.volumes.get(next(iter(members)))
         templates = [state.services[service].value.spec.template for service in group.services]
         has_host_files = any(mount.kind is MountKind.BIND for template in templates for mount in template.mounts)
-        # Without services, the copy has no constraints that could keep the data from a node.
-        is_tied = has_host_files or not templates or any("@" not in template.image for template in templates)
+        is_tied = has_host_files or any("@" not in template.image for template in templates)
         refusals, home = find_refusals(after, group), original.value.node if original else NO_NODE
-        is_usable = is_available(after, home) and not (templates and refusals[home])
+        # The copy may lack the services whose constraints keep the data from a node.
+        owners = VolumeUsage(state).group_of(volumes=members)
+        excluded = (node for node in refusals if not may_hold_data(after, owners, node))
+        refusals |= dict.fromkeys(excluded, "is excluded by the constraints of the original")
+        is_usable = is_available(after, home) and not refusals[home]
         return home if is_tied and is_usable else choose_node(after, list(members.values()), refusals, NO_NODE)
 
     def _describe_source(

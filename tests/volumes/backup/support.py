@@ -92,11 +92,16 @@ def report(sim: Simulation, run: BackupRun, *, error: str = "", test_error: str 
     result = RunResult(run=run.id, error=error, backups={} if error else backups, listed=listed)
     transaction = build_result(sim.state, run.node, result, sim.now)
     assert transaction is not None and sim.commit(transaction)
+    end_tests(sim, test_error)
+
+
+def end_tests(sim: Simulation, test_error: str = "") -> None:
+    """End all test restores, and have the cluster state saved."""
     for name in list(tests_of(sim.state)):
         sim.commit(tests_of(sim.state)[name].build_update(step=RestoreTestStep.STARTING))
         sim.commit(build_test_result(sim.situation, tests_of(sim.state)[name], test_error))
         sim.commit(tests_of(sim.state)[name].build_delete())
-    stored = sim.state.tables["backup-repositories/"].objects[run.repository]
+    stored = sim.state.tables["backup-repositories/"].objects["default"]
     sim.commit(stored.build_update(state_outdated_at=0.0))
 
 

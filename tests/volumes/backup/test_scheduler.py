@@ -165,12 +165,12 @@ def test_a_restored_cluster_restores_only_the_backups_that_it_can_reach() -> Non
     sim = cluster_with(HOOK)
     report(sim, run := start_run(sim))
 
-    assert plan_cluster_restore(sim.state, [lead(sim)], "default", C, ()).backups == {DATA: ""}
+    assert plan_cluster_restore(sim.state, [lead(sim)], "default", C, ()).backups == {DATA: None}
     restore = plan_cluster_restore(sim.state, [lead(sim)], "default", C, {volume_path(lead(sim))})
     sim.commit(restore.transaction)
 
     record = lead(sim)
-    assert (restore.backups, record.backups[0].node) == ({DATA: run.id}, C)
+    assert (restore.backups, record.backups[0].id, record.backups[0].node) == ({DATA: record.backups[0]}, run.id, C)
     source = sim.state.volume_operations[record.restore_operation].value.restore_from
     assert source is not None
     assert source.names == {DATA: run.id}

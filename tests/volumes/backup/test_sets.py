@@ -11,11 +11,13 @@ from swarmlet.volumes.backup.core.access import may_access, volume_path
 from swarmlet.volumes.backup.core.listings import Location, merge_listings
 from swarmlet.volumes.backup.core.problems import STATE_OVERDUE_AFTER_S
 from swarmlet.volumes.backup.core.records import repositories_of
+from swarmlet.volumes.backup.core.recovery import describe_doubt, find_stack_volumes
 from swarmlet.volumes.backup.core.requests import (
     build_backup_removal,
     build_backup_request,
     build_backup_restore,
     build_restore_as,
+    build_test_request,
 )
 from swarmlet.volumes.backup.core.results import RunResult, build_result
 from swarmlet.volumes.backup.core.scheduler import plan_backups
@@ -34,6 +36,7 @@ from tests.volumes.backup.support import (
     alerts,
     change_service,
     cluster_with,
+    end_tests,
     finish_deploy,
     lead,
     problems,
@@ -167,6 +170,55 @@ def test_an_empty_or_much_smaller_backup_is_a_problem_and_expires_nothing(sizes:
     assert len(record(sim).backups) == 3
 
 
+def test_a_smaller_size_stays_suspect_until_a_user_confirms_it() -> None:
+    sim = cluster_with(FILES)
+    for size_bytes in (9 << 20, 1, 1, 1):
+        report(sim, start_run(sim), size_bytes=size_bytes)
+    assert "it has 1 B" in problems(sim) and record(sim).backups[0].size_bytes == 9 << 20
+
+    sim.commit(build_backup_request(sim.state, DATA, BackupRequest(), sim.now))
+    report(sim, start_run(sim))
+
+    assert problems(sim) == ""
+
+
+def test_failing_tests_keep_the_earlier_backups_without_filling_the_repository() -> None:
+    sim = cluster_with(FILES)
+    for _ in range(7):  # until the next test is due
+        report(sim, start_run(sim))
+    earlier = record(sim).backups
+
+    for _ in range(6):
+        report(sim, start_run(sim), test_error="the disk is full")
+
+    assert record(sim).backups[0] == earlier[0] and len(record(sim).backups) <= len(earlier) + 1
+
+
+def test_a_passed_test_of_an_older_backup_does_not_hide_a_failed_one() -> None:
+    sim = cluster_with(HOOK.model_copy(update={"test_interval_s": 0}))
+    report(sim, older := start_run(sim))
+    report(sim, start_run(sim), test_error="pack is damaged")
+
+    sim.commit(build_test_request(sim.situation, DATA, older.id))
+    end_tests(sim)
+
+    assert "pack is damaged" in problems(sim)
+    assert "pack is damaged" in describe_doubt(DATA, record(sim).backups[-1])
+
+
+def test_a_set_that_has_lost_a_part_is_replaced_and_not_used_for_a_recovery() -> None:
+    sim = cluster_with(BackupPolicy(), 1, 1)
+    finish_deploy(sim)
+    report(sim, whole := start_run(sim))
+    report(sim, broken := start_run(sim))
+
+    sim.commit(sim.state.tables["volume-backups/"].objects[OTHER].build_update(missing=(broken.id,)))
+
+    found = find_stack_volumes(sim.state, sim.volume().stack, [record(sim), record(sim, OTHER)])
+    assert [backups[-1].id for _, backups in found] == [whole.id, whole.id]
+    assert lead(sim).run is not None
+
+
 def test_an_automatic_dump_that_fails_is_replaced_by_the_files_at_once() -> None:
     sim = cluster_with(BackupPolicy())
     change_service(sim, image="postgres:17")
@@ -188,6 +240,16 @@ def test_an_automatic_dump_that_fails_its_test_is_not_tried_again() -> None:
     for _ in range(2):
         report(sim, run := start_run(sim))
         assert run.method is BackupMethod.FILES
+
+
+def test_dumps_resume_if_the_files_cannot_be_backed_up() -> None:
+    sim = cluster_with(BackupPolicy())
+    change_service(sim, image="postgres:17")
+    report(sim, start_run(sim), test_error="the disk is full")
+
+    report(sim, start_run(sim), error="the disk is full")
+
+    assert start_run(sim).method is BackupMethod.POSTGRES
 
 
 def test_an_explicit_dump_of_a_database_on_two_volumes_is_refused() -> None:

@@ -47,6 +47,7 @@ def restore(
     Start the node's agent afterwards. From a repository, which needs --password-file, it then restores the volumes too.
     """
     from swarmlet.cli.cluster_restore import prepare_config, restore_from_file, restore_from_repository
+    from swarmlet.volumes.backup.core.recovery import describe_doubt
 
     with prepare_config(config, settings or [], dry_run=dry_run) as loaded:
         if password_file:
@@ -68,7 +69,9 @@ def restore(
         )
     for volume, backup in sorted(backups.items()):
         if backup:
-            print(f"volume {volume}: the running cluster restores backup {backup}")
+            print(f"volume {volume}: the running cluster restores backup {backup.id}")
+            if doubt := describe_doubt(volume, backup):
+                print(f"warning: {doubt}", file=sys.stderr)
         else:
             print(f"warning: volume {volume} has no backup, so its services wait for its data", file=sys.stderr)
     print("API tokens and client certificates are not restored: issue them again", file=sys.stderr)

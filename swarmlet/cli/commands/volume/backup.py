@@ -14,6 +14,7 @@ from swarmlet.api.schema.volume_backups import (
     BackupRunRequest,
     BackupView,
     RepositoryRequest,
+    RestoreTestView,
     VolumeBackupsView,
 )
 from swarmlet.cli.archive_output import open_archive_output
@@ -59,21 +60,22 @@ def list_backups(
             client.volume_backups.list(),
             "volume state last backups tested schedule problem | stack",
             empty="no volume has backups: declare 'x-swarmlet: {backup: {}}', or use 'swarmlet volume backup run'",
-            last=lambda view: format_age(view.backups[-1].created_at) if view.backups else "never",
+            last=_describe_newest,
             backups=lambda view: len(view.backups),
-            tested=_describe_test,
+            tested=lambda view: _describe_test(view.last_test),
             problem=lambda view: view.problem or _describe_uncovered(view),
         )
         return
     view = client.volume_backups.get(volume)
     show_table(
         view.backups,
-        "id created=created_at method size=size_bytes repository node volume=volume_id warning",
+        "id created=created_at method size=size_bytes repository node volume=volume_id tested=test warning",
         empty=f"volume {volume} has no backups yet",
         whole=view,
         created=lambda backup: format_time(backup.created_at),
         volume=lambda backup: backup.volume_id + (" (removed)" if backup.id in view.unrelated else ""),
         size=lambda backup: format_size(backup.size_bytes),
+        tested=lambda backup: _describe_test(backup.test),
     )
     _print_warnings(view.problem, _describe_uncovered(view))
 
@@ -87,8 +89,13 @@ def _describe_uncovered(view: VolumeBackupsView) -> str:
     return f"its backups do not include {', '.join(view.uncovered)}" if view.uncovered else ""
 
 
-def _describe_test(view: VolumeBackupsView) -> str:
-    if (test := view.last_test) is None:
+def _describe_newest(view: VolumeBackupsView) -> str:
+    own = [backup for backup in view.backups if backup.id not in view.unrelated]
+    return format_age(own[-1].created_at) if own else "never"
+
+
+def _describe_test(test: RestoreTestView | None) -> str:
+    if test is None:
         return "never"
     return format_age(test.finished_at) + (
         ", FAILED" if test.error else "" if test.has_started_services else ", data only"
@@ -125,7 +132,7 @@ def run_backup(
     for name, backup in parts.items():
         if backup.warning:
             raise ActionFailed("BackupFailed", f"backup {backup.id} of {name} is stored, but suspect: {backup.warning}")
-    _require_passed_test(view)
+    _require_passed_test(view.backups[-1].test)
     if view.dump_error:
         print(f"its files were backed up in place of a dump: {escape_unprintable(view.dump_error)}", file=sys.stderr)
     is_unsaved = view.cluster_state == "failed"
@@ -153,8 +160,8 @@ def _wait_until_idle(client: ApiClient, volume: str) -> VolumeBackupsView:
     return view
 
 
-def _require_passed_test(view: VolumeBackupsView) -> None:
-    if (test := view.last_test) and test.error:
+def _require_passed_test(test: RestoreTestView | None) -> None:
+    if test and test.error:
         raise ActionFailed("BackupFailed", f"the test restore of backup {test.backup} failed: {test.error}")
 
 
@@ -170,10 +177,10 @@ def test_backup(
         print_result(reply, f"{volume}: test requested, see 'swarmlet volume backup ls'")
         return
     view = _wait_until_idle(client, volume)
-    _require_passed_test(view)
-    if view.last_test is None or view.last_test.backup != chosen.id:
+    if (test := _find_backup(view, chosen.id).test) is None or test == chosen.test:
         raise ActionFailed("BackupFailed", f"the test of backup {chosen.id} gave way to that of a newer backup")
-    proof = "its services have started on it" if view.last_test.has_started_services else "no service was started"
+    _require_passed_test(test)
+    proof = "its services have started on it" if test.has_started_services else "no service was started"
     print_result(view, f"{volume}: backup {chosen.id} matches its source, and {proof}")
 
 
@@ -240,6 +247,8 @@ def _describe_restore(client: ApiClient, view: VolumeBackupsView, backup: Backup
         lines.append(f"A removed volume of this name has other backups: see 'swarmlet volume backup ls {volume}'.")
     if backup.warning:
         lines.append(f"It is suspect: {backup.warning}.")
+    if backup.test and backup.test.error:
+        lines.append(f"Its test restore failed: {backup.test.error}.")
     for member in map(client.latest.volume_backups.get, view.group) if view.state != "removed" else ():
         if any(other.set_id == backup.set_id for other in member.backups):
             lines.append(describe_replacement(client.latest.volumes.get(member.volume)))

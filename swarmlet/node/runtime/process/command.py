@@ -22,7 +22,8 @@ SCRATCH = "scratch"
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 _IGNORED_OPTIONS = frozenset(
-    {"init", "stop_signal", "logging", "annotations", "network", "host_namespaces", "stdin_open", "cpu_shares"}
+    {"init", "stop_signal", "logging", "annotations", "network", "host_namespaces", "stdin_open"}
+    | {"cpu_shares", "oom_score_adj"}
 )
 
 

@@ -4,6 +4,7 @@ The copy has its own volumes, networks and secrets, and one replica of each serv
 published ports, routes, schedules or backups, and none of the privileges with which it could reach the original.
 """
 
+import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
@@ -30,6 +31,10 @@ from swarmlet.volumes.core.cluster import node_name
 from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 
 KEPT_CAPABILITIES = DEFAULT_CAPABILITIES | {"IPC_LOCK", "SYS_NICE", "SYS_RESOURCE"}
+YIELDING = {"oom_score_adj": 1000, "cpu_shares": 256}
+"""If a node runs short, the copy gives way to production."""
+SOCKET_PATH_PATTERN = re.compile(r"^/tmp/?$|/run(/|$)|sock")
+"""A read-only mount does not keep a program from connecting to a socket, such as that of a database on the host."""
 KEPT_SYSTEM_PATHS = ("/etc/", "/usr/")
 """The others lead to sockets, devices and the host's processes."""
 
@@ -71,7 +76,8 @@ class Isolation:
     ) -> None:
         """`replicas` says which replica of a service the copy stands for, if not the first."""
         self._state, self._stack, self._name = state, stack, name
-        self._replicas = {replica.service: replica for replica in replicas}
+        lowest_last = sorted(replicas, key=lambda replica: replica.slot, reverse=True)
+        self._replicas = {replica.service: replica for replica in lowest_last}
 
     def rename(self, name: str) -> str:
         """Return the copy's name for a volume or network, as Compose would form it."""
@@ -141,7 +147,9 @@ class Isolation:
         ports = [ExposedPort(target=port.target, protocol=port.protocol) for port in template.ports]
         ports += [*(ExposedPort(target=port) for port in template.ingress_ports), *template.exposed_ports]
         fields = {
-            "options": options.model_copy(update={"hostname": hostname, "network": network, **unprivileged}),
+            "options": options.model_copy(
+                update={"hostname": hostname, "network": network, **unprivileged, **YIELDING}
+            ),
             "cap_add": tuple(name for name in template.cap_add if name in KEPT_CAPABILITIES),
             "mounts": tuple(filter(None, mounts)),
             "files": tuple(
@@ -165,11 +173,11 @@ class Isolation:
             seed = mount.seed and self.rename_secret(mount.seed)
             fields = {"source": self._rename_volume(mount), "seed": seed, "driver_options": {}}
             return mount.model_copy(update={**fields, "is_external": False, "needs_lease": False})
-        if mount.is_system_path:
-            is_harmless = mount.source.startswith(KEPT_SYSTEM_PATHS) and not mount.source.endswith(".sock")
-            return mount.model_copy(update={"read_only": True}) if is_harmless else None
-        if FILE_NAME_PATTERN.search(mount.source) or (mount.read_only and not is_data):
-            return mount.model_copy(update={"read_only": True})
+        is_file = FILE_NAME_PATTERN.search(mount.source)
+        if mount.is_system_path or is_file or (mount.read_only and not is_data):
+            may_be_socket = not is_file and any(map(SOCKET_PATH_PATTERN.search, (mount.source, mount.target)))
+            is_harmless = mount.source.startswith(KEPT_SYSTEM_PATHS) or not mount.is_system_path
+            return mount.model_copy(update={"read_only": True}) if is_harmless and not may_be_socket else None
         source = self.rename(f"host-{path_label(mount.source)}")
         return Mount(kind=MountKind.VOLUME, source=source, target=mount.target, read_only=mount.read_only)
 

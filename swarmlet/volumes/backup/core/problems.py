@@ -77,7 +77,7 @@ def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume)
         "its backups could not be checked": record.check_error,
         "its last backup failed": record.error,
         "its newest backup is suspect": newest.warning if newest else "",
-        "its test restore failed": record.last_test.error if record.last_test else "",
+        "its test restore failed": test.error if (test := record.last_test_of(volume.id)) else "",
         "its expired backups were not deleted": record.prune_error,
         "it could not be restored": record.restore_error,
     }

@@ -1,6 +1,6 @@
 """Lookups and writes of the backup records."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from swarmlet.model.backups import (
     BACKUP_REPOSITORIES,
@@ -44,6 +44,14 @@ def find_set(state: ClusterState, stack: StackName, set_id: str) -> dict[str, Ba
     """Return the backups of a set, by the name of their record."""
     records = (stored.value for _, stored in sorted(records_of(state).items()) if stored.value.stack == stack)
     return {record.name: backup for record in records if (backup := record.find_in_set(set_id))}
+
+
+def find_left_out(state: ClusterState, backup: Backup, members: Iterable[Volume]) -> Iterator[Volume]:
+    """Yield the volumes of a group that have no part in a backup's set, or have lost it."""
+    for member in members:
+        record = record_of(state, member)
+        if all(part.set_id != backup.set_id for part in (record.backups_of(member.id) if record else ())):
+            yield member
 
 
 def has_backups(state: ClusterState, repository: str) -> bool:

@@ -4,7 +4,7 @@ A volume's record keeps naming its former node, so its services wait, and never 
 """
 
 import hashlib
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterator, Sequence
 from typing import NamedTuple
 
 from swarmlet.model.backups import BACKUPS_MAX, NODES_URL, Backup, RestoreTestStep, VolumeBackups
@@ -29,12 +29,12 @@ class ClusterRestore(NamedTuple):
     """The changes to a saved state that make the new cluster restore its volumes."""
 
     transaction: Transaction
-    backups: dict[str, str]
-    """The id of the backup for each volume that had data on a node; empty if it has none."""
+    backups: dict[str, Backup | None]
+    """The backup for each volume that had data on a node, if it has one."""
 
 
 def plan_cluster_restore(
-    state: ClusterState, records: Iterable[VolumeBackups], repository: str, node: NodeId, local_paths: Container[str]
+    state: ClusterState, records: Sequence[VolumeBackups], repository: str, node: NodeId, local_paths: Container[str]
 ) -> ClusterRestore:
     """Mark every volume for a restore from its newest backup that the new cluster can reach.
 
@@ -47,7 +47,10 @@ def plan_cluster_restore(
     """
     step = Transaction((), (), reason="restore the volumes from their backups")
     volumes = (stored.value for stored in state.volumes.values() if not is_test_copy(stored.value.stack))
-    chosen = {volume.name: "" for volume in volumes if volume.is_provisioned and volume.node}
+    chosen: dict[str, Backup | None] = {
+        volume.name: None for volume in volumes if volume.is_provisioned and volume.node
+    }
+    broken = _find_broken_sets(records)
     for record in records:
         name, stored, volume = record.name, records_of(state)[record.name], state.volumes.get(record.name)
         is_here = volume_path(record) in local_paths
@@ -55,12 +58,12 @@ def plan_cluster_restore(
         backups = tuple(
             backup.model_copy(update={"node": node}) if backup.node else backup
             for backup in record.backups
-            if backup.id not in record.missing
+            if backup.set_id not in broken
             if not backup.node or (is_here and (backup.repository, backup.node) == (repository, holder))
         )
         newest = record.model_copy(update={"backups": backups}).newest_of(volume.value.id) if volume else None
-        chosen |= {name: newest.id} if newest else {}
-        pending = {"pending_restore": chosen.get(name, ""), "pending_epoch": volume.value.epoch if volume else 0}
+        chosen |= {name: newest} if newest else {}
+        pending = {"pending_restore": newest.id if newest else "", "pending_epoch": volume.value.epoch if volume else 0}
         fields = {"backups": backups, "missing": (), "discarded": (), "check_error": ""}
         step = step.merge(stored.build_update(**IDLE, **fields, **pending))
     return ClusterRestore(step, chosen)
@@ -88,15 +91,25 @@ def select_saved_records(
 
 
 def find_stack_volumes(
-    saved: ClusterState, stack: StackName, records: Iterable[VolumeBackups]
+    saved: ClusterState, stack: StackName, records: Sequence[VolumeBackups]
 ) -> Iterator[tuple[Volume, list[Backup]]]:
     """Yield a saved stack's volumes that had data, each with its own backups among those of the records."""
-    by_volume = {record.volume_name: record for record in records}
+    by_volume, broken = {record.volume_name: record for record in records}, _find_broken_sets(records)
     for name, stored in sorted(saved.volumes.items()):
         if stored.value.stack == stack and stored.value.is_provisioned:
             record = by_volume.get(name) or VolumeBackups(name=name, stack=stack, created_at=0)
-            present = (backup for backup in record.backups if backup.id not in record.missing)
-            yield stored.value, [backup for backup in present if record.owner_of(backup) == stored.value.id]
+            yield stored.value, [backup for backup in record.backups_of(stored.value.id) if backup.set_id not in broken]
+
+
+def describe_doubt(volume: str, backup: Backup) -> str:
+    """Return the warning for the restore of a backup that may be bad, or an empty string."""
+    remedy = f"check the data, and see 'swarmlet volume backup ls {volume}' for older backups"
+    return backup.doubt and f"the restored backup {backup.id} of {volume} is suspect ({backup.doubt}): {remedy}"
+
+
+def _find_broken_sets(records: Sequence[VolumeBackups]) -> set[str]:
+    """Return the sets that have lost a part. Their other parts would not fit the older backup of that volume."""
+    return {backup.set_id for record in records for backup in record.backups if backup.id in record.missing}
 
 
 def build_volume_import(state: ClusterState, volume: Volume, backups: list[Backup], now: float) -> Transaction:

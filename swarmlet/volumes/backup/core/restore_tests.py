@@ -19,14 +19,14 @@ from swarmlet.model.backups import (
     RestoreTestStep,
 )
 from swarmlet.model.databases import identify_image
-from swarmlet.model.ids import TEST_COPY_PREFIX, ServiceId, StackName, VolumeId
+from swarmlet.model.ids import TEST_COPY_PREFIX, ServiceId, StackName, VolumeId, identify_original
 from swarmlet.model.observed import Phase, TaskStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
 from swarmlet.model.volume_claims import find_initializing_volumes
 from swarmlet.model.volumes import VOLUMES, OperationKind, OperationStep, Volume
 from swarmlet.volumes.backup.core.methods import policy_of
-from swarmlet.volumes.backup.core.records import find_set, records_of, tests_of
+from swarmlet.volumes.backup.core.records import build_state_outdated, find_set, records_of, tests_of
 from swarmlet.volumes.core.requests import build_cancel, build_delete
 from swarmlet.workloads.admission import Refused
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -50,7 +50,7 @@ def build_test_start(
 ) -> Transaction:
     """Queue the test of a set. It replaces a test of the same volumes that has not begun, so that none pile up."""
     digest = hashlib.sha256(f"{set_id} {state.revision}".encode()).hexdigest()[:6]
-    name = StackName(f"{TEST_COPY_PREFIX}{stack[:40]}-{digest}")
+    name = StackName(f"{TEST_COPY_PREFIX}{identify_original(stack)}-{digest}")
     mode = RestoreTestMode.START if choose_test_mode(volumes) is RestoreTestMode.START else RestoreTestMode.FILES
     names = {volume.name for volume in volumes}
     pending = (stored for stored in tests_of(state).values() if stored.value.step is RestoreTestStep.PENDING)
@@ -90,19 +90,24 @@ def build_test_result(situation: ReconcileInput, stored: Versioned[RestoreTestRu
     """End a test, and record its result with each volume of the set."""
     state, test, error = situation.state, stored.value, escape_unprintable(error)[:ERROR_CHARACTERS_MAX]
     steps = [stored.build_update(step=RestoreTestStep.ENDED, step_since=situation.now)]
+    repositories: set[str] = set()
     for name, backup in find_set(state, test.stack, test.set_id).items():
         has_started = bool(test.services) and not error
         result = RestoreTest(backup=backup.id, finished_at=situation.now, error=error, has_started_services=has_started)
-        fields: dict[str, object] = {} if error else {"proven_backup": backup.id}
+        record, tested = records_of(state)[name], backup.model_copy(update={"test": result})
+        fields: dict[str, object] = {"backups": tuple(tested if b == backup else b for b in record.value.backups)}
         is_automatic = name in state.volumes and policy_of(state.volumes[name].value).method is BackupMethod.AUTO
         if error and is_automatic and backup.method.is_dump and test.step is not RestoreTestStep.PENDING:
-            request = BackupRequest(repository=backup.repository, is_tested=True)
+            request = BackupRequest(repository=backup.repository, is_tested=True, avoids_dump=True)
             fields |= {
                 "has_unusable_dumps": True,
                 "request": request,
                 "dump_error": f"its test restore failed: {error}",
             }
-        steps.append(records_of(state)[name].build_update(last_test=result, **fields))
+        steps.append(record.build_update(**fields))
+        repositories |= {backup.repository} if error else set()
+    # A restored cluster must know of the failure.
+    steps += (build_state_outdated(state, repository, situation.now) for repository in repositories)
     return merge_all(steps, f"test restore {test.name} {f'failed: {error}' if error else 'passed'}")
 
 

@@ -23,7 +23,7 @@ from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volume_claims import writes_to
 from swarmlet.volumes.backup.core.records import build_state_outdated, find_backups_in_use, records_of
 from swarmlet.volumes.backup.core.restore_tests import build_test_start
-from swarmlet.volumes.backup.core.retention import merge_retention, select_expired_backups
+from swarmlet.volumes.backup.core.retention import find_start_of_doubt, merge_retention, select_expired_backups
 
 SHRINK_FACTOR, SHRINK_BYTES_MIN = 3, 16 << 10
 """A backup is suspect if the previous one was this many times as large, unless that one was tiny too."""
@@ -71,7 +71,8 @@ def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: fl
 
 def build_run_failure(parts: Parts, now: float, error: str) -> Transaction:
     """End a run without a backup."""
-    return build_failure([stored for stored, _ in parts], now, error)
+    # A dump that could not be tested, for example on a full disk, is better than no backup.
+    return build_failure([stored for stored, _ in parts], now, error, has_unusable_dumps=False)
 
 
 def build_failure(records: Sequence[Versioned[VolumeBackups]], now: float, error: str, **fields: object) -> Transaction:
@@ -84,17 +85,15 @@ def _build_success(state: ClusterState, parts: Parts, result: RunResult, now: fl
     first, run = parts[0]
     backups = {stored.value.name: _bind(result.backups[stored.value.name], part) for stored, part in parts}
     empty = _find_empty(state, {backup.volume_id: backup.size_bytes for backup in backups.values()})
-    records = [_add_backup(stored.value, backups, result, empty) for stored, _ in parts]
+    records = [_add_backup(stored.value, part, backups, result, empty) for stored, part in parts]
     volumes = [state.volumes[record.name].value for record in records if record.name in state.volumes]
     keep = merge_retention(volume.options.backup.keep for volume in volumes if volume.options.backup)
-    # While there is doubt, the older backups may be the only good ones.
-    if any(record.backups[-1].warning or (record.last_test and record.last_test.error) for record in records):
-        keep = None
+    doubted_since = min(filter(None, map(find_start_of_doubt, records)), default=0.0)
     steps = [build_state_outdated(state, run.repository, now)]
     for (stored, part), record in zip(parts, records, strict=True):
         same_place = [backup for backup in record.backups if backup.repository == run.repository]
         in_use = find_backups_in_use(state, record)
-        expired = select_expired_backups(record, same_place, record.backups[-1], keep)
+        expired = select_expired_backups(record, same_place, record.backups[-1], keep, doubted_since)
         expired = [backup for backup in expired if backup.id not in in_use]
         fields = {
             "backups": tuple(backup for backup in record.backups if backup not in expired)[-BACKUPS_MAX:],
@@ -111,22 +110,27 @@ def _build_success(state: ClusterState, parts: Parts, result: RunResult, now: fl
 def _bind(backup: Backup, run: BackupRun) -> Backup:
     """Return a reported backup with the fields that the node does not get to choose."""
     fields = {"set_id": run.id, "created_at": run.started_at, "method": run.method, "volume_id": run.volume_id}
-    return backup.model_copy(update={**fields, "repository": run.repository, "node": run.repository_node})
+    return backup.model_copy(update={**fields, "repository": run.repository, "node": run.repository_node, "test": None})
 
 
 def _add_backup(
-    record: VolumeBackups, backups: Mapping[str, Backup], result: RunResult, empty: Mapping[VolumeId, ServiceId]
+    record: VolumeBackups,
+    run: BackupRun,
+    backups: Mapping[str, Backup],
+    result: RunResult,
+    empty: Mapping[VolumeId, ServiceId],
 ) -> VolumeBackups:
     """Return a record with its new backup, and without those that its repository no longer has."""
     new, listed = backups[record.name], result.listed.get(record.name, ())
     beside = (old for old in record.backups if (old.repository, old.node) == (new.repository, new.node))
     vanished = {old.id for old in beside if old.id not in listed}
-    previous, warnings = record.newest_of(new.volume_id), [new.warning] if new.warning else []
+    earlier = (old for old in reversed(record.backups_of(new.volume_id)) if run.is_requested or not old.warning)
+    previous, warnings = next(earlier, None), [new.warning] if new.warning else []
     if new.volume_id in empty:
         warnings.append(f"it is empty, although {empty[new.volume_id]} runs: check where that keeps its data")
     elif previous and previous.method is new.method and _has_shrunk(previous.size_bytes, new.size_bytes):
-        sizes = f"{format_size(new.size_bytes)}, and the one before {format_size(previous.size_bytes)}"
-        warnings.append(f"it has {sizes}: if that is right, back it up again")
+        sizes = f"{format_size(new.size_bytes)}, and an earlier one {format_size(previous.size_bytes)}"
+        warnings.append(f"it has {sizes}: if that is right, confirm it with 'swarmlet volume backup run'")
     if unnoticed := vanished.difference(record.missing):
         warnings.append(f"{len(unnoticed)} earlier backups had vanished from the repository")
     kept = (old for old in record.backups if old.id not in vanished and old.id not in record.missing)

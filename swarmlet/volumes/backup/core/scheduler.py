@@ -35,6 +35,7 @@ from swarmlet.volumes.backup.core.methods import (
 )
 from swarmlet.volumes.backup.core.records import (
     build_record_write,
+    find_left_out,
     is_being_tested,
     next_scheduled,
     record_of,
@@ -174,7 +175,8 @@ class _Pass:
         repository = repositories_of(self._state).get(policy.repository)
         is_beside = newest.node == volume.node and repository is not None and repository.value.url == NODES_URL
         is_beside &= newest.repository == policy.repository
-        has_grown = any(not self._record_of(member).backups for member in members)
+        left_out = ((self._record_of(member), member.id) for member in find_left_out(self._state, newest, members))
+        has_grown = any(other.newest_of(id_) or not other.backups for other, id_ in left_out)
         return (is_beside or has_grown) and self._has_settled(members)
 
     def _has_settled(self, members: Sequence[Volume]) -> bool:
@@ -216,6 +218,7 @@ class _Pass:
             repository_node=self._choose_node(repository.value, records[0], volume),
             method=methods[0],
             is_tested=request.is_tested or self._is_test_due(members, methods, repository.value.name),
+            is_requested=records[0].request is not None and not request.avoids_dump,
         )
         steps = []
         if copied := [member.name for member, method in zip(members, methods, strict=True) if not method.is_dump]:
@@ -266,7 +269,7 @@ class _Pass:
         interval_s = policy_of(members[0]).test_interval_s
         for member, method in zip(members, methods, strict=True):
             record = self._record_of(member)
-            test, newest = record.last_test, record.newest_of(member.id)
+            test, newest = record.last_test_of(member.id), record.newest_of(member.id)
             if newest is None or (newest.repository, newest.method) != (repository, method):
                 return True
             is_recent = test and not test.error and -CLOCK_SKEW_MAX_S <= self._now - test.finished_at < interval_s
