@@ -459,6 +459,30 @@ async def test_a_failing_command_probe_restarts_the_task() -> None:
         await node.until(lambda: node.status().ready)
 
 
+async def test_probes_that_fail_during_a_freeze_do_not_restart_the_task() -> None:
+    probes, exit_code = 0, 0
+
+    def execute(_task: object, _argv: object) -> ExecResult:
+        nonlocal probes
+        probes += 1
+        return ExecResult(exit_code, "")
+
+    check = HealthCheck(probe=CommandProbe(argv=("check",)), interval_s=0.02, retries=2, start_interval_s=0.01)
+    runtime = FakeRuntime(node_id=NODE)
+    runtime.exec_handler = execute
+    async with a_node(runtime) as node:
+        node.loop.set_desired_tasks([a_task(check=check)])
+        await node.until(lambda: T1 in node.loop.statuses() and node.status().ready)
+
+        with node.loop._runners[T1].frozen_time.running():
+            probes, exit_code = 0, 1
+            while probes < 5:  # noqa: ASYNC110 - an inconclusive probe publishes no status
+                await asyncio.sleep(0.01)
+            assert (node.status().ready, node.status().restarts) == (True, 0)
+
+        await node.until(lambda: node.status().restarts == 1)
+
+
 async def test_image_health_check_is_the_default_and_survives_adoption() -> None:
     asked: list[tuple[str, ...]] = []
 

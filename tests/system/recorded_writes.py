@@ -23,6 +23,7 @@ with open("{ACKNOWLEDGED}", "a", buffering=1) as record:
         time.sleep(0.05)
 """
 REDO_LOG = rf"[mysqld]\ninnodb_log_group_home_dir={SECOND}\ninnodb_log_file_size=8M\n"
+AS_RABBITMQ = "/usr/bin/setpriv --reuid=rabbitmq --regid=rabbitmq --init-groups"
 READER = "print(*read())"
 
 
@@ -120,11 +121,7 @@ def read():
         "/var/lib/rabbitmq",
         "/var/lib/rabbit",
         {
-            "entrypoint": [
-                *("sh", "-c"),
-                f'chown rabbitmq {SECOND} && exec setpriv --reuid=rabbitmq --regid=rabbitmq --init-groups "$$@"',
-                "-",
-            ],
+            "entrypoint": ["sh", "-c", f'chown rabbitmq {SECOND} && exec {AS_RABBITMQ} "$$@"', "-"],
             "command": ["rabbitmq-server"],
             "environment": {"RABBITMQ_QUORUM_DIR": f"{SECOND}/quorum"},
         },

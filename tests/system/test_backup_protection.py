@@ -172,7 +172,9 @@ def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(sho
     ledger, home = shop.ledger(), shop.cluster.agents[-1]
     disk, pinned = str(volumes_directory(home)), {"deploy": only_on(home)}
     services = {"db": ledger.service(f"data:{DATA}") | pinned, "app": IDLE | {"volumes": ["files:/files"]} | pinned}
-    shop.deploy(services, data={}, files={})
+    services["cache"] = REDIS.service | {"volumes": ["cache:/data"]} | pinned
+    shop.deploy(services, data={}, files={}, cache={})
+    run_client(shop, "cache", REDIS, "import os; [connection.set(n, os.urandom(1 << 20)) for n in range(160)]")
     (host_of(home).srv / "backups").mkdir()
     shop.cli("volume", "backup", "repository", "set", "disk", "/srv/backups")
     ledger.create()
@@ -187,6 +189,9 @@ def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(sho
             failed = shop.cli("volume", "backup", "run", "shop_files", "--repository", "disk", check=False)
             assert failed.returncode == 1 and "are kept for the services" in output(failed)
             assert measure_mib("avail") > 100
+            suspect = shop.cli("volume", "backup", "run", "shop_cache", "--repository", "disk", check=False)
+            assert suspect.returncode == 1 and "its disk has no room to save it" in output(suspect)
+            run_client(shop, "cache", REDIS, "write(1)")
     finally:
         run("mount", "-o", f"remount,{SMALL_DISK}", disk)
     ledger.verify()

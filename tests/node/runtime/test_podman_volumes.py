@@ -236,6 +236,15 @@ async def test_engine_volume_with_other_options_is_refused(podman: RuntimeHarnes
         await podman.runtime.create(spec("/opt"))
 
 
+async def test_engine_volume_in_memory_has_its_size(podman: RuntimeHarness) -> None:
+    options = {"type": "tmpfs", "device": "tmpfs", "o": "size=5m"}
+    mount = Mount(kind=MountKind.VOLUME, source="demo_sized", target="/data", driver_options=options)
+
+    (_, usage) = await run(podman, a_spec(podman, "df -Pk /data", mounts=(mount,)))
+
+    assert usage.split()[1] == "5120"
+
+
 async def test_missing_read_only_host_path_is_not_created(podman: RuntimeHarness, tmp_path: Path) -> None:
     mount = Mount(kind=MountKind.BIND, source=str(tmp_path / "html"), target="/html", read_only=True)
 

@@ -2,11 +2,14 @@
 
 import pytest
 
-from swarmlet.model.backups import BackupMethod, BackupPolicy, BackupRequest, Retention, VolumeBackups
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.model.backups import BackupMethod, BackupPolicy, BackupRequest, RestoreTestMode, Retention, VolumeBackups
 from swarmlet.model.ids import NO_NODE, StackName, VolumeId
+from swarmlet.model.secrets import Ciphertext, DataKeyId, StateKey
 from swarmlet.model.service.placement import Constraint, Placement
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volumes import VolumeOptions
+from swarmlet.volumes.backup.core import records
 from swarmlet.volumes.backup.core.access import may_access, volume_path
 from swarmlet.volumes.backup.core.listings import Location, merge_listings
 from swarmlet.volumes.backup.core.problems import STATE_OVERDUE_AFTER_S
@@ -21,8 +24,9 @@ from swarmlet.volumes.backup.core.requests import (
 )
 from swarmlet.volumes.backup.core.results import RunResult, build_result
 from swarmlet.volumes.backup.core.scheduler import plan_backups
+from swarmlet.volumes.backup.stack_copies import StackCopier
 from swarmlet.volumes.core.requests import build_move
-from swarmlet.workloads.admission import Refused
+from swarmlet.workloads.admission import AdmissionContext, Refused
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from tests.volumes.backup.support import (
     DATA,
@@ -158,6 +162,21 @@ def test_constraints_bind_backups_and_restores_beside_the_volume() -> None:
         build_restore_as(sim.situation, DATA, "latest", "shop_copy", B)
     constrain(sim, Constraint(attribute="node.hostname", value="a"))
     assert "placement constraints" in lead(sim, DAY_S).error
+
+
+def test_constraints_bind_a_test_restore_that_starts_no_service() -> None:
+    sim = cluster_with(BackupPolicy(test=RestoreTestMode.FILES))
+    constrain(sim, Constraint(attribute="node.hostname", value="b", equal=False))
+    report(sim, start_run(sim))
+    sim.commit(build_test_request(sim.situation, DATA, "latest"))
+    sim.inject("power", A, 600)
+    sim.step(60)
+    key = StateKey(id="key", secret=Ciphertext(by=DataKeyId("key"), text=""), first_encrypted_by=DataKeyId("key"))
+    copier = StackCopier(sim.situation, Vault(), key, AdmissionContext(is_test_restore=True))
+
+    after = sim.state.after(copier.build_test(*records.tests_of(sim.state).values()))
+
+    assert [stored.value.node for name, stored in after.volumes.items() if name != DATA] == [C]
 
 
 @pytest.mark.parametrize(("sizes", "warning"), [((0,), "it is empty"), ((9 << 20, 1 << 20), "it has 1.0 MiB")])

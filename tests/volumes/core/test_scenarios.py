@@ -357,6 +357,20 @@ def test_a_group_that_could_not_fail_over_is_reported_beforehand(replicas: tuple
     assert [fault.kind for fault in found] == faults
 
 
+def test_a_group_is_replicated_at_its_shortest_interval() -> None:
+    sim = Simulation(1, replicas=(2, 2), is_scripted=True)
+    sim.commit(
+        sim.state.volumes[DATA].build_update(options=VolumeOptions(replicas=2, sync_interval_s=300, max_lag_s=900))
+    )
+    sim.settle()
+    sim.step(100)
+
+    sim.inject("power", A, 600)
+    sim.step(90)
+
+    assert sim.volume().node != A
+
+
 def test_the_snapshots_of_a_group_are_restored_together() -> None:
     sim = Simulation(1, replicas=(1, 1), is_scripted=True)
     sim.settle()

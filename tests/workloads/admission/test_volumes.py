@@ -144,6 +144,13 @@ def test_external_volume_of_a_host_path_is_subject_to_the_policy() -> None:
         cluster.deploy(a_stack(MOUNT, data="{external: true}"))
 
 
+def test_driver_options_of_a_deployed_volume_in_memory_cannot_change() -> None:
+    cluster = running(a_stack(MOUNT, data="{driver_opts: {type: tmpfs, device: tmpfs, o: size=5m}}"))
+
+    with assert_refused("volume-changed"):
+        cluster.deploy(a_stack(MOUNT, data="{driver_opts: {type: tmpfs, device: tmpfs, o: size=9m}}"))
+
+
 def test_driver_options_of_an_existing_volume_cannot_change() -> None:
     cluster = running(a_stack(MOUNT, data="{driver_opts: {type: none, o: bind, device: /srv/a}}"))
 
