@@ -121,9 +121,8 @@ class CopyPlanner:
         if action.kind is ActionKind.REPLICATE and assignment.volume and self._fetched:
             epoch, requested_at = self._fetched
             group = (assignment.volume, *find_replicated_group(assignment))
-            return (
-                requested_at + min(member.options.sync_interval_s for member in group) if epoch == action.epoch else 0.0
-            )
+            interval_s = min(member.options.sync_interval_s for member in group)
+            return requested_at + interval_s if epoch == action.epoch else 0.0
         return 0.0
 
     def record_success(self, action: Action, started_at: float) -> None:

@@ -7,14 +7,11 @@ through a memory mapping, and files whose time was set back. A final pass theref
 (`helper/digest.py`). If they differ, rsync runs again without skipping anything, and they must then match.
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from functools import partial
 from typing import Any
 
 from pydantic import Field
 
-from swarmlet._util.channel import run_with_background
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.volumes.storage.errors import TransferFailed
 from swarmlet.volumes.storage.jobs import JOB_TIMEOUT_S, HelperClient
@@ -102,14 +99,10 @@ async def _run_pass(
         progress(copied_bytes, offer.total_bytes and max(offer.total_bytes, copied_bytes))
 
     for is_thorough in (False, True):
-        copy = run_rsync(link, helper, tree, count, is_sender, is_thorough=is_thorough)
+        await run_rsync(link, helper, tree, count, is_sender, is_thorough=is_thorough)
         # Before the final pass, this fills the cache of file hashes and flushes the bulk of the data.
-        digest = partial(read_digest, helper, tree, is_final=offer.is_final, syncs=not is_sender)
-        if is_sender and offer.is_final:
-            ours = await _read_during(link, digest(), copy)  # this source no longer changes
-        else:
-            await copy
-            ours = Digest(value=await link.keep_alive(digest()))
+        digest = read_digest(helper, tree, is_final=offer.is_final, syncs=not is_sender)
+        ours = Digest(value=await link.keep_alive(digest))
         await link.send(ours)
         if await link.receive(Digest) == ours or not offer.is_final:
             return
@@ -117,20 +110,6 @@ async def _run_pass(
         "the copy differs from its source: check that nothing writes to the volume, and that the target's file system "
         "supports its owners, ACLs and extended attributes"
     )
-
-
-async def _read_during(link: Link, digest: Coroutine[Any, Any, str], copy: Coroutine[Any, Any, None]) -> Digest:
-    """Compute a digest while a copy runs, and keep the link alive if it takes longer."""
-    result = asyncio.get_running_loop().create_future()
-
-    async def read() -> None:
-        result.set_result(await digest)
-
-    async def copy_and_wait() -> Digest:
-        await copy
-        return Digest(value=await link.keep_alive(asyncio.wait_for(result, JOB_TIMEOUT_S)))
-
-    return await run_with_background(copy_and_wait(), read())
 
 
 async def run_rsync(

@@ -291,10 +291,12 @@ def test_a_btrfs_snapshot_waits_for_the_writer_only_if_the_volume_is_locked(lock
     sim = cluster_with(2)
     sim.commit(requests.build_lock(sim.state, STACK, lock, ""))
 
+    (writer,) = sim.state.tasks
+
     done = finish(sim, sim.request(lambda now: requests.build_snapshot(now, [DATA], "last")))
 
     assert done.step is OperationStep.DONE
-    assert any("snapshot of data0: stopping" in line for line in sim.log) == waits
+    assert (writer not in sim.hosts[A].containers) == waits
 
 
 def test_a_volume_takes_one_operation_at_a_time_and_a_cancelled_one_changes_nothing() -> None:

@@ -127,7 +127,7 @@ async def test_lxd_12519_a_full_pool_stays_writable_and_keeps_its_replica(
         filler.write_bytes(bytes(256 * MIB))
     (path / "rows").write_bytes(os.urandom(16 * MIB))
 
-    with pytest.raises(StorageError, match="No space left"):
+    with pytest.raises(StorageError, match="kept for the services"):
         await replicate(store, other)
 
     assert await promote_and_read(other) == b"monday"

@@ -149,10 +149,10 @@ async def test_a_full_target_reports_it_and_a_full_source_can_be_moved(store: Vo
         path = await create(store)
         with pytest.raises(OSError, match="No space"):
             (path / "table").write_bytes(os.urandom(8 * MIB))
-        with pytest.raises(StorageError, match="No space left"):
+        with pytest.raises(StorageError, match="are needed, but"):
             await run_pass(store, other, is_final=False)
         await other.discard_incoming(ID, "move")
-        run("mount", "-o", "remount,size=16m", other.directory)
+        run("mount", "-o", "remount,size=48m", other.directory)
 
         await store.seal(FIRST)
         await run_pass(store, other, is_final=True)
