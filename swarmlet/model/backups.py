@@ -34,7 +34,7 @@ KEPT_MAX, BACKUPS_MAX = 100, 500
 """Backups per retention rule, and in one volume's record."""
 ERROR_CHARACTERS_MAX = 600
 HOOK_CHARACTERS_MAX = 4096
-EXCLUSIONS_MAX, EXCLUSION_PATTERN = 32, r"^(?!.*\*\*)/?[^/?\[\\$\n]{1,128}(/[^/?\[\\$\n]{1,128}){0,7}$"
+EXCLUSIONS_MAX, EXCLUSION_PATTERN = 32, r"^(?!.*\*\*|(.*/)?\.\.?(/|$))/?[^/?\[\\$\n]{1,128}(/[^/?\[\\$\n]{1,128}){0,7}$"
 
 
 class BackupMethod(StrEnum):

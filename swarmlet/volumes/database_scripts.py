@@ -41,16 +41,17 @@ require_volume() {
 """
 # The arguments are the words of the service's command.
 _REDIS = r"""
-password=$(setting REDISCLI_AUTH REDIS_PASSWORD VALKEY_PASSWORD) port=6379 previous=
+password=$(setting REDISCLI_AUTH REDIS_PASSWORD VALKEY_PASSWORD) port=6379 socket= previous=
 option() {
   sed -n "s/^[[:space:]]*$1[[:space:]][[:space:]]*//p" "$2" | tail -n 1 |
     sed -e 's/[[:space:]]*$//' -e "s/^[\"']\(.*\)[\"']\$/\1/"
 }
 for word; do
-  case $previous in --requirepass) password=$word ;; --port) port=$word ;; esac
+  case $previous in --requirepass) password=$word ;; --port) port=$word ;; --unixsocket) socket=$word ;; esac
   case $word in *.conf) [ ! -r "$word" ] || {
     value=$(option requirepass "$word") && password=${value:-$password}
     value=$(option port "$word") && port=${value:-$port}
+    value=$(option unixsocket "$word") && socket=${value:-$socket}
   } ;; esac
   previous=$word
 done
@@ -60,7 +61,7 @@ case $password in
 esac
 [ -z "$password" ] || export REDISCLI_AUTH="$password"
 program=$(command -v redis-cli || echo valkey-cli)
-cli() { "$program" -p "$port" "$@" 2>&1; }
+cli() { "$program" -p "$port" ${socket:+-s "$socket"} "$@" 2>&1; }
 has() { cli info persistence | grep -q "^$1"; }
 """
 # Redis may hold back writes to its append-only file for two seconds. It refuses BGSAVE beside another child process.
@@ -76,6 +77,8 @@ if has aof_enabled:1; then
   has aof_last_write_status:ok || fail "it cannot write its append-only file"
   exit 0
 fi
+# A cache is not saved, or it would return to that state at its next start.
+[ "$(cli config get save)" != save ] || exit 0
 set -- $(df -Pk "${directory:-.}" 2>/dev/null | tail -n 1)
 needed=$(cli info memory | sed -n 's/^used_memory:\([0-9]*\).*/\1/p')
 [ -z "${4:-}" ] || [ "$4" -gt $((${needed:-0} / 1024 + 32768)) ] || fail "its disk has no room to save it"
@@ -97,11 +100,14 @@ FLUSH: dict[DatabaseKind | None, str] = {
 }
 """A script fails, with the reason as its output, if the volumes may lack writes that the server has acknowledged."""
 
+_REDIS_HAS_STARTED = f"""
+case $(cli ping) in *PONG*) ;; *LOADING*) exit {NOT_YET} ;; *) is_listening '[0-9A-F:]+' || exit {NOT_YET} ;; esac
+"""
 # While an official image initializes its volume, the temporary server does not listen on TCP, or only on loopback.
 HAS_STARTED: dict[DatabaseKind | None, str] = {
     DatabaseKind.POSTGRES: POSTGRES + f"pg_isready -q -h 127.0.0.1; case $? in 1 | 2) exit {NOT_YET} ;; esac",
     DatabaseKind.MYSQL: f"is_listening '[0-9A-F:]+' || exit {NOT_YET}",
-    DatabaseKind.REDIS: _REDIS + f"is_listening '[0-9A-F:]+' && ! cli ping | grep -q LOADING || exit {NOT_YET}",
+    DatabaseKind.REDIS: _REDIS + _REDIS_HAS_STARTED,
     DatabaseKind.MONGODB: f"is_listening '0+:[0-9A-F]+' || exit {NOT_YET}",
     DatabaseKind.RABBITMQ: f"is_listening '[0-9A-F]+:162[78]' || exit {NOT_YET}",
 }

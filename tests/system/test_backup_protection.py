@@ -20,6 +20,13 @@ BACKED_UP: dict[str, Any] = {"x-swarmlet": {"backup": {}}}
 REPLICATED = {"x-swarmlet": {"replicas": 2, "sync_interval": "1s"}}
 SMALL_DISK = "size=4g"
 POWER_CUTS = 20
+UNLOADABLE = """
+CREATE TABLE allowed AS SELECT 1 AS n;
+CREATE FUNCTION is_allowed(k int) RETURNS bool AS 'BEGIN RETURN k IN (SELECT n FROM allowed); END' LANGUAGE plpgsql;
+CREATE TABLE checked (k int CHECK (is_allowed(k)));
+INSERT INTO checked VALUES (1)
+"""
+"""A dump is loaded with an empty search path, so the check cannot find its table."""
 
 
 @pytest.fixture(scope="module")
@@ -97,6 +104,38 @@ def test_files_replace_a_dump_that_would_omit_something(shop: Stack) -> None:
 
     assert "(files, " in backup and f"a dump would omit {DATA}/server.key" in backup
     assert shop.cli("volume", "backup", "download", "shop_data", "-", "--path", "server.key").stdout == "key\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "program", "cause"),
+    [
+        ("postgres", "cursor.execute('CREATE MATERIALIZED VIEW v AS SELECT random()')", "materialized view v"),
+        ("postgres", f"cursor.execute({UNLOADABLE!r})", "its test restore failed"),
+        ("mariadb", "sql('CREATE TABLE m (f FLOAT)')", "FLOAT column m.f"),
+    ],
+)
+def test_files_replace_a_dump_that_would_not_restore_the_same_data(
+    shop: Stack, name: str, program: str, cause: str
+) -> None:
+    database = DATABASES[name]
+    shop.deploy({"db": database.service | {"volumes": [f"data:{database.data}"]}}, data={})
+    run_client(shop, "db", database, program)
+
+    backup = output(shop.cli("volume", "backup", "run", "shop_data"))
+
+    assert "(files, " in backup and cause in backup
+
+
+def test_redis_is_flushed_through_its_socket_unless_it_is_only_a_cache(shop: Stack) -> None:
+    command = ["redis-server", "--port", "0", "--unixsocket", "/data/redis.sock"]
+    shop.deploy({"db": REDIS.service | {"command": command, "volumes": ["data:/data"]}}, data={})
+    shop.shell("db", "redis-cli -s /data/redis.sock set day monday")
+
+    shop.cli("volume", "backup", "run", "shop_data")
+    shop.shell("db", "rm /data/dump.rdb; redis-cli -s /data/redis.sock config set save ''")
+    shop.cli("volume", "snapshot", "shop_data")
+
+    assert shop.shell("db", "ls /data") == "redis.sock"
 
 
 def test_redis_is_flushed_with_the_password_in_its_configuration_file(shop: Stack) -> None:

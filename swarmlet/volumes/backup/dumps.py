@@ -92,6 +92,12 @@ if [ -n "$SWARMLET_IS_AUTOMATIC" ]; then
     UNION SELECT 'prepared transaction ' || gid FROM pg_prepared_xacts
     UNION SELECT 'database ' || datname FROM pg_database WHERE NOT datallowconn AND datname <> 'template0'")
   require_none "$omitted"
+  views="SELECT 'the rows of materialized view ' || matviewname FROM pg_matviews WHERE ispopulated"
+  databases=$(sql -c 'SELECT datname FROM pg_database WHERE datallowconn')
+  printf '%s\n' "$databases" | while IFS= read -r name; do
+    omitted=$(PGDATABASE=$name psql -X -t -A -w -c "$views" </dev/null) || exit
+    require_none "$omitted"
+  done || exit
 fi
 for name in {POSTGRES_FILES}; do
   if [ -f "$directory/$name" ]; then
@@ -137,7 +143,9 @@ if [ -n "$SWARMLET_IS_AUTOMATIC" ]; then
   require_no_other_files "${directory%/}"
   omitted=$(sql -e "SELECT CONCAT('the history or recent rows of ', table_name) FROM information_schema.tables
     WHERE table_schema NOT IN ('mysql', 'sys', 'performance_schema', 'information_schema')
-    AND table_type NOT IN ('VIEW', 'SEQUENCE') AND (table_type <> 'BASE TABLE' OR engine <> 'InnoDB')")
+    AND table_type NOT IN ('VIEW', 'SEQUENCE') AND (table_type <> 'BASE TABLE' OR engine <> 'InnoDB')
+    UNION SELECT CONCAT('digits of the FLOAT column ', table_name, '.', column_name) FROM information_schema.columns
+    WHERE table_schema NOT IN ('mysql', 'sys', 'performance_schema', 'information_schema') AND data_type = 'float'")
   require_none "$omitted"
 fi
 dump=$(command -v mariadb-dump || echo mysqldump)

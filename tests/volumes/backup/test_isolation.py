@@ -25,7 +25,7 @@ services:
     cap_add: [NET_ADMIN, IPC_LOCK]
     secrets: [token]
     volumes: [data:/data, outside:/outside, share:/share, /srv/logs:/logs, /srv/app.conf:/app.conf,
-              /var/run/docker.sock:/docker.sock:ro, /etc/localtime:/etc/localtime:ro, /srv/pg:/run/postgresql:ro]
+              /var/run/docker.sock:/docker.sock:ro, /etc/localtime:/etc/localtime:ro, /srv/pg:/pg:ro]
   queue:
     image: rabbitmq:4
     deploy: {replicas: 3}
@@ -70,7 +70,7 @@ def test_a_copy_has_no_way_in_or_out_and_no_schedule(copies: dict[str, ServiceSp
         assert spec.isolated and spec.replicas == 1 and spec.template.options.network == "bridge"
         assert not (spec.ingress or spec.template.ports or spec.volume_options or spec.template.options.privileged)
         assert spec.template.options.oom_score_adj == 1000
-    assert list(copies["web"].networks) == ["copy_proxy"]
+    assert list(copies["web"].networks) == ["copy_external-proxy"]
     assert copies["db"].template.cap_add == ("IPC_LOCK",)
 
 

@@ -261,6 +261,18 @@ def test_an_automatic_dump_that_fails_its_test_is_not_tried_again() -> None:
         assert run.method is BackupMethod.FILES
 
 
+def test_every_automatic_dump_is_tested_and_none_is_chosen_without_tests() -> None:
+    sim = cluster_with(BackupPolicy())
+    change_service(sim, image="postgres:17")
+    report(sim, start_run(sim))
+
+    report(sim, second := start_run(sim))
+
+    assert second.method is BackupMethod.POSTGRES and second.is_tested
+    sim.commit(sim.state.volumes[DATA].build_update(options=VolumeOptions(backup=BackupPolicy(test="none"))))
+    assert start_run(sim).method is BackupMethod.FILES
+
+
 def test_dumps_resume_if_the_files_cannot_be_backed_up() -> None:
     sim = cluster_with(BackupPolicy())
     change_service(sim, image="postgres:17")

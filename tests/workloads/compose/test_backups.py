@@ -15,7 +15,7 @@ def test_a_policy_is_read_with_its_defaults() -> None:
         return parse(a_file_with(backup)).spec.services["web"].volume_options["shop_data"].backup
 
     assert policy("{}") == policy("true") == BackupPolicy()
-    assert policy("{exclude: ['*.log', /cache/]}") == BackupPolicy(exclusions=("*.log", "/cache"))
+    assert policy("{exclude: ['*.log', /.cache/]}") == BackupPolicy(exclusions=("*.log", "/.cache"))
     assert policy("{schedule: '@hourly', method: mysql, keep: {last: 24}, test_interval: 24h}") == BackupPolicy(
         schedule="@hourly", method=BackupMethod.MYSQL, keep=Retention(last=24), test_interval_s=86_400
     )
@@ -27,6 +27,8 @@ def test_a_policy_is_read_with_its_defaults() -> None:
         ("{schedule: daily}", "", "not a valid schedule"),
         ("{method: postgres, exclude: [cache]}", "", "does not apply to a dump"),
         ("{exclude: ['cache/**']}", "", "not a valid pattern"),
+        ("{exclude: [./cache]}", "", "not a valid pattern"),
+        ("{exclude: [/a/..]}", "", "not a valid pattern"),
         (f"{{method: hook, load: cat, dump: {'x' * 5000}}}", "", "put it in a script"),
         ("{method: hook, dump: cat x}", "", "needs the commands"),
         ("{dump: cat x}", "", "only applies to a hook"),

@@ -4,7 +4,6 @@ The copy has its own volumes, networks and secrets, and one replica of each serv
 published ports, routes, schedules or backups, and none of the privileges with which it could reach the original.
 """
 
-import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
@@ -33,8 +32,6 @@ from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 KEPT_CAPABILITIES = DEFAULT_CAPABILITIES | {"IPC_LOCK", "SYS_NICE", "SYS_RESOURCE"}
 YIELDING = {"oom_score_adj": 1000, "cpu_shares": 256}
 """If a node runs short, the copy gives way to production."""
-SOCKET_PATH_PATTERN = re.compile(r"^/tmp/?$|/run(/|$)|sock")
-"""A read-only mount does not keep a program from connecting to a socket, such as that of a database on the host."""
 KEPT_SYSTEM_PATHS = ("/etc/", "/usr/")
 """The others lead to sockets, devices and the host's processes."""
 
@@ -81,7 +78,8 @@ class Isolation:
 
     def rename(self, name: str) -> str:
         """Return the copy's name for a volume or network, as Compose would form it."""
-        return f"{self._name}_{name.removeprefix(f'{self._stack}_')}".replace("~", "-")
+        key = name.removeprefix(f"{self._stack}_")
+        return f"{self._name}_{f'external-{name}' if key == name else key}".replace("~", "-")
 
     def rename_secret(self, name: str) -> str:
         """Return the name of the copy's own version of a secret, config or bundle."""
@@ -173,12 +171,12 @@ class Isolation:
             seed = mount.seed and self.rename_secret(mount.seed)
             fields = {"source": self._rename_volume(mount), "seed": seed, "driver_options": {}}
             return mount.model_copy(update={**fields, "is_external": False, "needs_lease": False})
-        is_file = FILE_NAME_PATTERN.search(mount.source)
-        if mount.is_system_path or is_file or (mount.read_only and not is_data):
-            may_be_socket = not is_file and any(map(SOCKET_PATH_PATTERN.search, (mount.source, mount.target)))
-            is_harmless = mount.source.startswith(KEPT_SYSTEM_PATHS) or not mount.is_system_path
-            return mount.model_copy(update={"read_only": True}) if is_harmless and not may_be_socket else None
-        source = self.rename(f"host-{path_label(mount.source)}")
+        is_system_file = mount.source.startswith(KEPT_SYSTEM_PATHS) and not mount.source.endswith(".sock")
+        if is_system_file if mount.is_system_path else FILE_NAME_PATTERN.search(mount.source):
+            return mount.model_copy(update={"read_only": True})
+        if mount.is_system_path or (mount.read_only and not is_data):
+            return None  # it may hold the socket of a database on the host, which works through a read-only mount
+        source = f"{self._name}_host-{path_label(mount.source)}"
         return Mount(kind=MountKind.VOLUME, source=source, target=mount.target, read_only=mount.read_only)
 
     def _rename_volume(self, mount: Mount) -> str:

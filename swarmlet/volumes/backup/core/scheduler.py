@@ -206,7 +206,8 @@ class _Pass:
     def _start(self, members: Sequence[Volume], fields: dict[str, object]) -> Transaction:
         state, volume, records = self._state, members[0], [self._record_of(member) for member in members]
         request, repository = records[0].request or BackupRequest(), self._require_repository(records[0], members)
-        avoids_dump = request.avoids_dump or records[0].has_unusable_dumps
+        is_untested = choose_test_mode(members) is RestoreTestMode.NONE
+        avoids_dump = request.avoids_dump or records[0].has_unusable_dumps or is_untested
         methods = [choose_method(state, member, members, avoids_dump=avoids_dump) for member in members]
         run = BackupRun(
             id=hashlib.sha256(f"{volume.id} {state.revision} {self._now!r}".encode()).hexdigest()[:8],
@@ -270,6 +271,8 @@ class _Pass:
         for member, method in zip(members, methods, strict=True):
             record = self._record_of(member)
             test, newest = record.last_test_of(member.id), record.newest_of(member.id)
+            if method.is_dump and policy_of(member).method is BackupMethod.AUTO:
+                return True  # any change to a schema can make a dump unloadable, which only a load reveals
             if newest is None or (newest.repository, newest.method) != (repository, method):
                 return True
             is_recent = test and not test.error and -CLOCK_SKEW_MAX_S <= self._now - test.finished_at < interval_s
