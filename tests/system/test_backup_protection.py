@@ -55,7 +55,11 @@ def backups_of(shop: Stack, volume: str = "data") -> dict[str, Any]:
 def wait_for_first_backup(shop: Stack) -> dict[str, Any]:
     def find() -> dict[str, Any] | None:
         view = backups_of(shop)
-        return view if view["state"] in ("ok", "partial", "failed") and view["cluster_state"] == "saved" else None
+        return (
+            view
+            if view["state"] in ("ok", "partial", "suspect", "failed") and view["cluster_state"] == "saved"
+            else None
+        )
 
     return dict(eventually("the first backup has been tested", find, 3 * WITHIN_S, 0.5))
 
@@ -175,6 +179,25 @@ def test_a_backup_whose_volumes_do_not_fit_together_fails_its_test(shop: Stack) 
     assert read_rows(shop, "db", POSTGRES) == {1, 2}
     agent = shop.cluster.agents[0]
     eventually("the copy is removed", lambda: len(agent.get("/v1/volumes")["items"]) == 2, WITHIN_S, 0.5)
+
+
+def test_a_stack_is_restored_from_its_own_repository_with_an_empty_cache(shop: Stack) -> None:
+    for agent in shop.cluster.agents:
+        (host_of(agent).srv / "usb").mkdir()
+    shop.cli("volume", "backup", "repository", "set", "usb", "/srv/usb")
+    app = IDLE | {"command": ["sh", "-c", "echo start | tee -a /data/log >>/cache/log; exec sleep 3600"]}
+    services = {"app": app | {"volumes": ["data:/data", "cache:/cache"]}}
+    volumes = {"data": {"x-swarmlet": {"backup": {"repository": "usb"}}}, "cache": {"x-swarmlet": {"backup": False}}}
+    shop.deploy(services, **volumes)
+    wait_for_first_backup(shop)
+    assert "kept" not in output(shop.cli("stack", "rm", "shop", "--volumes", "--dry-run"))
+    shop.remove("--volumes")
+    assert "starts EMPTY, but a removed one has backups" in output(shop.deploy(services, verb="plan", **volumes))
+
+    restored = output(shop.cli("stack", "restore", "shop", "--yes"))
+
+    assert "1 volume as of" in restored and "warning" not in restored
+    assert shop.shell("app", "wc -l </data/log; wc -l </cache/log").split() == ["2", "1"]
 
 
 def test_a_backup_does_not_interrupt_a_job(shop: Stack) -> None:

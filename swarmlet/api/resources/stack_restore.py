@@ -42,9 +42,11 @@ from swarmlet.volumes.backup.core.access import STATE_PATH
 from swarmlet.volumes.backup.core.methods import BackupFailed
 from swarmlet.volumes.backup.core.records import find_state_nodes
 from swarmlet.volumes.backup.core.recovery import (
+    add_known_backups,
     build_backups_import,
     build_pending_restore,
     build_volume_import,
+    choose_repository,
     describe_doubt,
     find_stack_volumes,
     select_saved_records,
@@ -121,6 +123,7 @@ async def restore_stack(request: web.Request, wanted: StackRestoreRequest) -> St
     return StackRestoreReply(
         revision=reply.revision,
         saved_at=found.saved_at,
+        data_at=_find_data_time(found),
         volumes={name: backup.id for name, backup in deployment.backups.items()},
         revisions=reply.revisions,
         warnings=[*_warn_about_backups(found), *deployment.images.warnings],
@@ -154,26 +157,38 @@ async def _restore_copy(
     return StackRestoreReply(
         revision=revision,
         saved_at=saved.saved_at,
+        data_at=_find_data_time(saved),
         operations=[operation.id for operation in restores],
         volumes={k: v for found in restores if found.restore_from for k, v in found.restore_from.names.items()},
         revisions={id_: stored.value.revision for id_, stored in services_of_stack(state, name).items()},
-        warnings=list(_warn_about_backups(saved)),
+        warnings=list(_warn_about_backups(saved, is_copy=True)),
     )
 
 
-def _warn_about_backups(saved: SavedStack) -> Iterator[str]:
+def _warn_about_backups(saved: SavedStack, *, is_copy: bool = False) -> Iterator[str]:
     for volume, backups in saved.volumes:
         if backups and (doubt := describe_doubt(volume.name, backups[-1])):
             yield doubt
-        elif volume.node and not backups and not volume.options.is_left_out_of_backups:
-            yield f"volume {volume.name} has no backup in this repository: see 'swarmlet volume inspect {volume.name}'"
+        elif volume.node and not backups:
+            policy = volume.options.backup
+            place = f" here (its policy names the repository {policy.repository})" if policy else ""
+            outcome = (
+                "is empty in the copy" if is_copy else f"keeps what it has: see 'swarmlet volume inspect {volume.name}'"
+            )
+            yield f"volume {volume.name} has no backup{place}, so it {outcome}"
+
+
+def _find_data_time(saved: SavedStack) -> float | None:
+    return min((backups[-1].created_at for _, backups in saved.volumes if backups), default=None)
 
 
 async def _fetch_saved_stack(request: web.Request, stack: StackName, wanted: StackRestoreRequest) -> SavedStack:
     """Load the newest saved state that has a stack, and restore the stack's images from it."""
     peer, network = request.app[PEER], request.app[NETWORK]
     situation = peer.take_snapshot().reconcile_input
-    repository = require_repository(situation.state, wanted.repository).value
+    repository = require_repository(
+        situation.state, wanted.repository or choose_repository(situation.state, stack)
+    ).value
     access = decrypt_access(situation.state, peer.vault, repository)
     open_on = partial(open_repository, network, repository.name, access, STATE_PATH)
     found, failure = [], BackupFailed(f"no available node has backups of repository {repository.name}")
@@ -200,6 +215,8 @@ async def _fetch_saved_stack(request: web.Request, stack: StackName, wanted: Sta
             [holder for _, holder in found],
             lambda record, holder: open_volume_repository(network, access, record, repository.name, holder),
         )
+    if not (wanted.state or wanted.repository):
+        records = [add_known_backups(situation.state, record) for record in records]
     return SavedStack(saved, saved_at, list(find_stack_volumes(saved.state, stack, records)))
 
 

@@ -127,6 +127,8 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
     members = find_members(snapshot.state, volume, usage) if volume else []
     uncovered = list_uncovered_data(snapshot.state, usage, volume) if volume else []
     uncovered += (member.name for member in (find_left_out(snapshot.state, newest, members) if newest else ()))
+    latest = record.latest_for(volume.id if volume else None)
+    test = record.last_test_of(volume.id) if volume else latest and record.last_test_of(record.owner_of(latest))
     states = {
         "restoring": record.pending_restore or record.restore_operation,
         "running": record.run,
@@ -134,12 +136,11 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
         "testing": is_being_tested(snapshot.state, record),
         "removed": volume is None,
         "overdue": any(problem.is_overdue for problem in own),
-        "failed": own,
+        "failed": own and (record.error or record.restore_error or (test and test.error)),
+        "suspect": own,
         "partial": newest and uncovered,
         "ok": newest,
     }
-    latest = record.latest_for(volume.id if volume else None)
-    test = record.last_test_of(volume.id) if volume else latest and record.last_test_of(record.owner_of(latest))
     repository = repositories_of(snapshot.state).get(record.backups[-1].repository) if record.backups else None
     cluster_state = "saved"
     if repository and repository.value.state_outdated_at:

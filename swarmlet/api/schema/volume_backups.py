@@ -6,7 +6,7 @@ from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.model.backups import RepositoryAccess
 from swarmlet.model.ids import NAME_PATTERN
 
-DEFAULT_REPOSITORY, LATEST = "default", "latest"
+LATEST = "latest"
 
 
 class RestoreTestView(ApiModel):
@@ -49,7 +49,9 @@ class VolumeBackupsView(ApiModel):
     schedule: str
     """Empty if the volume is backed up only on demand."""
     state: str
-    """`ok`, `partial`, `none`, `requested`, `running`, `testing`, `restoring`, `failed`, `overdue` or `removed`."""
+    """`ok`, `partial`, `suspect`, `failed`, `overdue`, `none`, `removed`; or `requested`, `running`, `testing` or
+    `restoring`.
+    """
     problem: str
     group: list[str]
     """The volumes that are backed up and restored together with this one, including itself."""
@@ -119,7 +121,8 @@ class BackupRestoreReply(ApiModel):
 class StackRestoreRequest(RequestModel):
     """A request to restore a stack's definition and volumes."""
 
-    repository: str = Field(default=DEFAULT_REPOSITORY, max_length=64)
+    repository: str = Field(default="", max_length=64)
+    """Read only this repository. Empty uses the newest backups that the cluster knows, or else `default`."""
     state: str = Field(default="", max_length=64)
     """The restic snapshot of the saved cluster state. Empty uses the newest one that has the stack."""
     name: str = Field(default="", pattern=f"^$|{NAME_PATTERN}")
@@ -132,6 +135,8 @@ class StackRestoreReply(ApiModel):
     revision: int
     saved_at: float
     """When the stack's definition was saved."""
+    data_at: float | None
+    """When the oldest of the restored backups was taken; null if there is none."""
     volumes: dict[str, str]
     """The backup that is being restored, by volume."""
     operations: list[str] = Field(default_factory=list)

@@ -13,7 +13,7 @@ import typer
 
 from swarmlet.api.schema import ApiModel
 from swarmlet.api.schema.kubernetes import ExportView
-from swarmlet.api.schema.volume_backups import DEFAULT_REPOSITORY, StackRestoreRequest
+from swarmlet.api.schema.volume_backups import StackRestoreRequest
 from swarmlet.api.schema.volumes import VolumeView
 from swarmlet.cli.arguments import build_validated_request, declare_timeout, translate_validation_errors
 from swarmlet.cli.completion import complete_names
@@ -38,7 +38,7 @@ from swarmlet.cli.kubernetes_options import (
 from swarmlet.cli.listing import listing_command, show_table
 from swarmlet.cli.migration.commands import migrate, unlock
 from swarmlet.cli.names import require_project
-from swarmlet.cli.options import DryRunOption, YesOption, confirm
+from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption, confirm
 from swarmlet.cli.output import (
     ProgressPrinter,
     format_age,
@@ -154,6 +154,9 @@ def remove(
         confirm_data_loss(map(describe_removal, doomed), question, yes)
     else:
         confirm(f"Remove the stack {stack} and stop all its tasks?", yes)
+    if doomed and DRY_RUN.get():  # the plan of the first step alone would say that the volumes are kept
+        print_result(doomed, f"dry run: {stack} would be removed, and then {format_count(len(doomed), 'volume')}")
+        return
     reply = client.stacks.remove(stack)
     if not detach:
         wait_removed(client, stack, timeout, ProgressPrinter())
@@ -330,7 +333,7 @@ def _export_compose_files(
 @app.command()
 def restore(
     stack: StackArgument,
-    repository: Annotated[str, typer.Option(help="The backup repository to read.")] = DEFAULT_REPOSITORY,
+    repository: Annotated[str, typer.Option(show_default=False, help="Read only this backup repository.")] = "",
     state: Annotated[str, typer.Option(metavar="ID", help="Use this saved state, not the newest.")] = "",
     name: Annotated[
         str, typer.Option("--as", metavar="NAME", show_default=False, help="Restore an isolated copy under this name.")
@@ -354,7 +357,12 @@ def restore(
     stack = name or stack
     for warning in reply.warnings:
         print(f"warning: {warning}", file=sys.stderr)
-    restored = f"as of {format_time(reply.saved_at)}, with {format_count(len(reply.volumes), 'volume')}"
+    data = (
+        f"{format_count(len(reply.volumes), 'volume')} as of {format_time(reply.data_at)}"
+        if reply.data_at
+        else "no volume"
+    )
+    restored = f"with its definition as of {format_time(reply.saved_at)} and {data}"
     if detach:
         print_result(reply, f"{stack}: being restored {restored}")
         return

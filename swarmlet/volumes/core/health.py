@@ -167,6 +167,10 @@ def _check_primary(situation: ReconcileInput, volume: Volume) -> Iterator[Volume
     if not volume.is_provisioned or volume.volume_class is VolumeClass.NETWORK:
         return
     name, node, is_member = volume.name, node_name(situation.state, volume.node), volume.node in situation.state.nodes
+    if volume.is_awaiting_restore and (absence_s(situation, volume.node) is not None or is_missing(situation, volume)):
+        advice = f"see 'swarmlet volume backup ls {name}'"
+        yield VolumeFault(FaultKind.DATA_MISSING, f"volume {name} has no data until its backup is restored", advice)
+        return
     steps = [f"restore it with 'swarmlet volume restore {name}'"] if volume.volume_class is not VolumeClass.HOST else []
     others = (live_report(situation, other, volume) for other in situation.state.nodes if other != volume.node)
     if any(report and (report.has_data or report.role is CopyRole.REPLICA) for report in others):

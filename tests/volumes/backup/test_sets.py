@@ -14,7 +14,7 @@ from swarmlet.volumes.backup.core.access import may_access, volume_path
 from swarmlet.volumes.backup.core.listings import Location, merge_listings
 from swarmlet.volumes.backup.core.problems import STATE_OVERDUE_AFTER_S
 from swarmlet.volumes.backup.core.records import repositories_of
-from swarmlet.volumes.backup.core.recovery import describe_doubt, find_stack_volumes
+from swarmlet.volumes.backup.core.recovery import describe_doubt, find_stack_volumes, plan_cluster_restore
 from swarmlet.volumes.backup.core.requests import (
     build_backup_removal,
     build_backup_request,
@@ -76,6 +76,8 @@ def test_a_volume_that_is_left_out_is_not_backed_up() -> None:
     run = start_run(sim)
 
     assert [ref.name for ref in sim.state.volume_operations[run.operation].value.volumes] == [DATA]
+    restore = plan_cluster_restore(sim.state, [record(sim)], "default", C, ())
+    assert list(restore.backups) == list(sim.state.after(restore.transaction).volumes) == [DATA]
 
 
 def test_a_result_without_every_volume_is_a_failure() -> None:

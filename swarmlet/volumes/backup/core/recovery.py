@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import Container, Iterator, Sequence
 from typing import NamedTuple
 
-from swarmlet.model.backups import BACKUPS_MAX, NODES_URL, Backup, RestoreTestStep, VolumeBackups
+from swarmlet.model.backups import BACKUPS_MAX, DEFAULT_REPOSITORY, NODES_URL, Backup, RestoreTestStep, VolumeBackups
 from swarmlet.model.ids import NodeId, StackName, VolumeId, is_test_copy
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write, merge_all
@@ -46,10 +46,12 @@ def plan_cluster_restore(
         local_paths: The restic repositories of `repository` that this node holds, after a former node has stored them.
     """
     step = Transaction((), (), reason="restore the volumes from their backups")
-    volumes = (stored.value for stored in state.volumes.values() if not is_test_copy(stored.value.stack))
-    chosen: dict[str, Backup | None] = {
-        volume.name: None for volume in volumes if volume.is_provisioned and volume.node
-    }
+    chosen: dict[str, Backup | None] = {}
+    for found in (stored for stored in state.volumes.values() if not is_test_copy(stored.value.stack)):
+        if found.value.options.is_left_out_of_backups:
+            step = step.merge(found.build_delete())  # its services get an empty one
+        elif found.value.is_provisioned and found.value.node:
+            chosen[found.value.name] = None
     broken = _find_broken_sets(records)
     for record in records:
         name, stored, volume = record.name, records_of(state)[record.name], state.volumes.get(record.name)
@@ -61,7 +63,11 @@ def plan_cluster_restore(
             if backup.set_id not in broken
             if not backup.node or (is_here and (backup.repository, backup.node) == (repository, holder))
         )
-        newest = record.model_copy(update={"backups": backups}).newest_of(volume.value.id) if volume else None
+        newest = (
+            record.model_copy(update={"backups": backups}).newest_of(volume.value.id)
+            if volume and name in chosen
+            else None
+        )
         chosen |= {name: newest} if newest else {}
         pending = {"pending_restore": newest.id if newest else "", "pending_epoch": volume.value.epoch if volume else 0}
         fields = {"backups": backups, "missing": (), "discarded": (), "check_error": ""}
@@ -90,13 +96,40 @@ def select_saved_records(
     return records
 
 
+def choose_repository(state: ClusterState, stack: StackName) -> str:
+    """Return the repository with a stack's newest backup, which also has the newest saved state that goes with it."""
+    backups = (
+        backup
+        for stored in records_of(state).values()
+        if stored.value.stack == stack
+        for backup in stored.value.backups
+    )
+    newest = max(backups, key=lambda backup: backup.created_at, default=None)
+    return newest.repository if newest else DEFAULT_REPOSITORY
+
+
+def add_known_backups(state: ClusterState, saved: VolumeBackups) -> VolumeBackups:
+    """Return a saved record with what this cluster knows: the backups in its other repositories, and the lost ones."""
+    stored = records_of(state).get(saved.name)
+    if stored is None or stored.value.stack != saved.stack:
+        return saved
+    backups = {backup.id: backup for backup in (*saved.backups, *stored.value.backups)}
+    lost = (*saved.missing, *stored.value.missing, *(backup.id for backup in stored.value.discarded))
+    ordered = sorted(backups.values(), key=lambda backup: backup.created_at)
+    return saved.model_copy(update={"backups": tuple(ordered), "missing": lost})
+
+
 def find_stack_volumes(
     saved: ClusterState, stack: StackName, records: Sequence[VolumeBackups]
 ) -> Iterator[tuple[Volume, list[Backup]]]:
-    """Yield a saved stack's volumes that had data, each with its own backups among those of the records."""
+    """Yield a saved stack's volumes that need their data, each with its own backups among those of the records."""
     by_volume, broken = {record.volume_name: record for record in records}, _find_broken_sets(records)
     for name, stored in sorted(saved.volumes.items()):
-        if stored.value.stack == stack and stored.value.is_provisioned:
+        if (
+            stored.value.stack == stack
+            and stored.value.is_provisioned
+            and not stored.value.options.is_left_out_of_backups
+        ):
             record = by_volume.get(name) or VolumeBackups(name=name, stack=stack, created_at=0)
             yield stored.value, [backup for backup in record.backups_of(stored.value.id) if backup.set_id not in broken]
 

@@ -190,9 +190,7 @@ def _describe_failure(situation: ReconcileInput, service: ServiceId, status: Tas
     summary = f"{service.partition('.')[2]} did not start on the restored data ({cause or 'it is still starting'})"
     if identify_image(situation.state.services[service].value.spec.template.image):
         return summary
-    return (
-        f"{summary}: if it needs the internet or its host's files, write 'test: files' in the backup policy"
-    )
+    return f"{summary}: if it needs the internet or its host's files, write 'test: files' in the backup policy"
 
 
 def _remove_copy(situation: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:

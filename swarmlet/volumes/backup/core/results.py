@@ -127,7 +127,7 @@ def _add_backup(
     earlier = (old for old in reversed(record.backups_of(new.volume_id)) if run.is_requested or not old.warning)
     previous, warnings = next(earlier, None), [new.warning] if new.warning else []
     if new.volume_id in empty:
-        warnings.append(f"it is empty, although {empty[new.volume_id]} runs: check where that keeps its data")
+        warnings.append(f"it is empty, although {empty[new.volume_id]} runs: if that has written any data, check where")
     elif previous and previous.method is new.method and _has_shrunk(previous.size_bytes, new.size_bytes):
         sizes = f"{format_size(new.size_bytes)}, and an earlier one {format_size(previous.size_bytes)}"
         warnings.append(f"it has {sizes}: if that is right, confirm it with 'swarmlet volume backup run'")

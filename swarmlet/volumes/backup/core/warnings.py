@@ -11,7 +11,7 @@ from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import PlacementGroup, Replica, VolumeClaim, VolumeUsage
 from swarmlet.model.volumes import VolumeClass, VolumeOptions
-from swarmlet.volumes.backup.core.records import repositories_of
+from swarmlet.volumes.backup.core.records import records_of, repositories_of
 from swarmlet.volumes.backup.core.scheduler import find_storage_nodes
 from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.outcome import ReconcileInput
@@ -26,7 +26,7 @@ def find_protection_warnings(
         id_ = service_id(stack, name)
         replica = next((replica for replica in usage.claims if replica.service == id_), Replica(id_, 1))
         group = _Group(after, usage, usage.group_of(replicas=[replica]))
-        warnings += (*group.check_failover(), *group.check_backups())
+        warnings += (*group.check_failover(), *group.check_backups(), *group.check_earlier_backups())
         kind = identify_server(spec.template) if spec.job is None and spec.pin_to_data else None
         is_decided = any(options.backup or options.is_left_out_of_backups for options in group.options.values())
         if kind and id_ not in before.services and not is_decided:
@@ -38,8 +38,8 @@ def find_protection_warnings(
             )
     if unprotected:
         warnings.append(
-            f"the data of {format_name_list(unprotected)} has no backup: give it a named volume with "
-            "'x-swarmlet: {backup: {}}', or 'backup: false' if it needs none"
+            f"the data of {format_name_list(unprotected)} has no backup: write 'x-swarmlet: {{backup: {{}}}}' under "
+            "its named volume, or 'backup: false' if it needs none"
         )
     return list(dict.fromkeys(warnings))
 
@@ -89,6 +89,16 @@ class _Group:
         for name, policy in policies.items():
             if problem := self._check_repository(name, policy.repository):
                 yield f"the volume {name} {problem}"
+
+    def check_earlier_backups(self) -> Iterator[str]:
+        state = self._situation.state
+        for name in (name for name in self.options if name not in state.volumes and name in records_of(state)):
+            record = records_of(state)[name].value
+            if record.backups and any(state.services[id_].value.stack == record.stack for id_ in self._group.services):
+                yield (
+                    f"the volume {name} starts EMPTY, but a removed one has backups: 'swarmlet volume restore {name} "
+                    "--backup latest' restores them until its first scheduled backup"
+                )
 
     def _check_repository(self, volume: str, name: str) -> str:
         state, stored = self._situation.state, repositories_of(self._situation.state).get(name)
