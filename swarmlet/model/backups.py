@@ -267,8 +267,8 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
     """Why the last attempt failed."""
     dump_error: str = ""
     """Why the last automatic dump was replaced by a backup of the files."""
-    has_unusable_dumps: bool = False
-    """An automatic dump has failed its test restore, so the files are backed up for as long as that works."""
+    unusable_dumps_of: VolumeId = VolumeId("")
+    """An automatic dump of this volume has failed its test, so its files are backed up for as long as that works."""
     missing: tuple[str, ...] = ()
     """The backups that their repository no longer had when it was last checked."""
     check_error: str = ""

@@ -234,7 +234,9 @@ def test_on_a_nearly_full_disk_a_backup_fails_and_the_database_keeps_writing(sho
     ledger, home = shop.ledger(), shop.cluster.agents[-1]
     disk, pinned = str(volumes_directory(home)), {"deploy": only_on(home)}
     services = {"db": ledger.service(f"data:{DATA}") | pinned, "app": IDLE | {"volumes": ["files:/files"]} | pinned}
-    services["cache"] = REDIS.service | {"volumes": ["cache:/data"]} | pinned
+    # Without CONFIG, a backup does not learn that this disk is a tmpfs, which it would report instead.
+    command = [*REDIS.service["command"], "--rename-command", "CONFIG", "HIDDEN"]
+    services["cache"] = REDIS.service | {"command": command, "volumes": ["cache:/data"]} | pinned
     shop.deploy(services, data={}, files={}, cache={})
     run_client(shop, "cache", REDIS, "import os; [connection.set(n, os.urandom(1 << 20)) for n in range(160)]")
     (host_of(home).srv / "backups").mkdir()

@@ -31,6 +31,7 @@ QUICK_TIMEOUT_S, LONG_TIMEOUT_S = 300.0, 12 * 3600.0
 STALL_TIMEOUT_S = 900.0
 CHUNK_BYTES, ERROR_BYTES_MAX, LISTING_BYTES_MAX = 256 << 10, 4096, 16 << 20
 LOCKS_INSPECTED_MAX = 20
+RETRY_NOTICE = "returned error, retrying after"
 MISSING_REPOSITORY = "Is there a repository at the following location?"
 SSH_OPTIONS = (
     "-F /dev/null -o BatchMode=yes -o StrictHostKeyChecking=yes -o IdentitiesOnly=yes -o ServerAliveInterval=15"
@@ -236,7 +237,8 @@ class Restic:
                     yield process, deadline
                     if status := await process.wait():
                         output = await errors
-                        words = (self._take_ssh_errors() + output).decode(errors="replace").split()
+                        lines = (self._take_ssh_errors() + output).decode(errors="replace").splitlines()
+                        words = " ".join([line for line in lines if RETRY_NOTICE not in line] or lines).split()
                         cause = " ".join(words) or f"exit status {status}"
                         kind = RepositoryNotFound if MISSING_REPOSITORY in cause else BackupFailed
                         raise kind(f"{command} failed: {escape_unprintable(self._redact(cause))}")

@@ -6,7 +6,7 @@ starts again if the agent restarts.
 
 import asyncio
 import hashlib
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -45,6 +45,7 @@ from swarmlet.volumes.storage.rsync import Progress
 from swarmlet.volumes.storage.store import VolumeStore
 
 CALL_TIMEOUT_S, RETRY_PAUSE_S, GRANT_ATTEMPTS = 10.0, 2.0, 5
+FAILED_RESTORES_MAX = 64
 LOADED_SIZE_FACTOR = 2
 """A low estimate of a database's size with its indexes and logs, relative to its dump."""
 UNKNOWN_ID = "00000000"
@@ -73,7 +74,7 @@ class BackupWorker:
     ) -> None:
         """`refresh` is called after a volume's snapshot has been deleted."""
         self._consensus, self._network, self._store, self._containers = consensus, network, store, containers
-        self._refresh = refresh
+        self._refresh, self._failed_restores = refresh, deque[str](maxlen=FAILED_RESTORES_MAX)
         self.counters = Counter[str]()
 
     async def run(self) -> None:
@@ -102,10 +103,17 @@ class BackupWorker:
         record, backup = found
         progress(0, backup.size_bytes)
         async with self._open(ref.name, record, backup.repository, backup.node) as (restic, grant):
-            if grant.database:
-                await self._load_dump(restic, backup, grant.database, ref, operation.id)
-            else:
-                await self._restore_files(restic, backup, ref, operation.id)
+            try:
+                if grant.database:
+                    await self._load_dump(restic, backup, grant.database, ref, operation.id)
+                else:
+                    await self._restore_files(restic, backup, ref, operation.id)
+            except SwarmletError as error:
+                # Each attempt starts over, so more than two are made only while the repository is out of reach.
+                if operation.id in self._failed_restores and await _is_reachable(restic):
+                    raise PermanentError(str(error)) from error
+                self._failed_restores.append(operation.id)
+                raise
         if not grant.database and operation.restore_from and operation.restore_from.is_compared:
             _compare(await self._store.compute_manifest(ref, operation=operation.id), backup)
 
@@ -286,10 +294,17 @@ class _StreamManifest:
         return count_and_write
 
 
+async def _is_reachable(restic: Restic) -> bool:
+    try:
+        await restic.list_snapshots()
+    except BackupFailed:
+        return False
+    return True
+
+
 def _compare(found: Manifest, backup: Backup) -> None:
     """Raise `PermanentError` unless restored data has the manifest that was taken from its source."""
     if found.digest != (expected := backup.manifest).digest:
-        raise PermanentError(
-            f"backup {backup.id} differs from its source: it has {found.file_count:,} files with {found.size_bytes:,} "
-            f"bytes, and the source had {expected.file_count:,} with {expected.size_bytes:,}"
-        )
+        counts = [f"{side.file_count:,} files with {side.size_bytes:,} bytes" for side in (found, expected)]
+        detail = "in contents, names, links or attributes" if counts[0] == counts[1] else " instead of ".join(counts)
+        raise PermanentError(f"backup {backup.id} differs from its source ({detail})")

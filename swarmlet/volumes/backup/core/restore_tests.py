@@ -100,7 +100,7 @@ def build_test_result(situation: ReconcileInput, stored: Versioned[RestoreTestRu
         if error and is_automatic and backup.method.is_dump and test.step is not RestoreTestStep.PENDING:
             request = BackupRequest(repository=backup.repository, is_tested=True, avoids_dump=True)
             fields |= {
-                "has_unusable_dumps": True,
+                "unusable_dumps_of": record.value.owner_of(backup),
                 "request": request,
                 "dump_error": f"its test restore failed: {error}",
             }

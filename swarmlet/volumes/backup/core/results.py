@@ -72,7 +72,7 @@ def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: fl
 def build_run_failure(parts: Parts, now: float, error: str) -> Transaction:
     """End a run without a backup."""
     # A dump that could not be tested, for example on a full disk, is better than no backup.
-    return build_failure([stored for stored, _ in parts], now, error, has_unusable_dumps=False)
+    return build_failure([stored for stored, _ in parts], now, error, unusable_dumps_of="")
 
 
 def build_failure(records: Sequence[Versioned[VolumeBackups]], now: float, error: str, **fields: object) -> Transaction:
@@ -90,7 +90,7 @@ def _build_success(state: ClusterState, parts: Parts, result: RunResult, now: fl
     keep = merge_retention(volume.options.backup.keep for volume in volumes if volume.options.backup)
     doubted_since = min(filter(None, map(find_start_of_doubt, records)), default=0.0)
     steps = [build_state_outdated(state, run.repository, now)]
-    for (stored, part), record in zip(parts, records, strict=True):
+    for (stored, _), record in zip(parts, records, strict=True):
         same_place = [backup for backup in record.backups if backup.repository == run.repository]
         in_use = find_backups_in_use(state, record)
         expired = select_expired_backups(record, same_place, record.backups[-1], keep, doubted_since)
@@ -99,7 +99,6 @@ def _build_success(state: ClusterState, parts: Parts, result: RunResult, now: fl
             "backups": tuple(backup for backup in record.backups if backup not in expired)[-BACKUPS_MAX:],
             "discarded": (*record.discarded, *expired)[-BACKUPS_MAX:],
             "missing": (),
-            "dump_error": "" if part.method.is_dump else record.dump_error,
         }
         steps.append(stored.build_update(run=None, finished_at=now, error="", restore_error="", **fields))
     if run.is_tested:

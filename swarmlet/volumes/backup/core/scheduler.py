@@ -206,9 +206,10 @@ class _Pass:
     def _start(self, members: Sequence[Volume], fields: dict[str, object]) -> Transaction:
         state, volume, records = self._state, members[0], [self._record_of(member) for member in members]
         request, repository = records[0].request or BackupRequest(), self._require_repository(records[0], members)
-        is_untested = choose_test_mode(members) is RestoreTestMode.NONE
-        avoids_dump = request.avoids_dump or records[0].has_unusable_dumps or is_untested
+        has_dump_failed = request.avoids_dump or records[0].unusable_dumps_of == volume.id
+        avoids_dump = has_dump_failed or choose_test_mode(members) is RestoreTestMode.NONE
         methods = [choose_method(state, member, members, avoids_dump=avoids_dump) for member in members]
+        fields = fields if has_dump_failed else {**fields, "dump_error": ""}
         run = BackupRun(
             id=hashlib.sha256(f"{volume.id} {state.revision} {self._now!r}".encode()).hexdigest()[:8],
             started_at=self._now,
