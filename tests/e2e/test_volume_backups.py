@@ -91,7 +91,6 @@ async def back_up(trio: Trio) -> Backup:
 async def set_policy(trio: Trio, policy: BackupPolicy) -> None:
     step = trio.situation.state.volumes[NAME].build_update(options=VolumeOptions(backup=policy))
     assert (await trio.agents[2].peer.consensus.submit(step)).succeeded
-    await until("it has been backed up", lambda: NAME in records_of(trio.situation.state) and record_of(trio).backups)
 
 
 def repository_of(trio: Trio, backup: Backup) -> Path:
@@ -154,7 +153,7 @@ async def test_exclusions_are_left_out_and_holes_are_kept(tmp_path: Path) -> Non
         write_tree(trio.data(0), files)
         os.truncate(trio.data(0) / "rows", 64 << 20)
         await set_policy(trio, BackupPolicy(schedule="@yearly", exclusions=("/cache", "*.log")))
-        await cli(trio, "volume", "backup", "test", NAME)
+        assert not (await back_up(trio)).doubt
 
         await cli(trio, "volume", "restore", NAME, "--backup=latest", "--yes")
         await cli(trio, "volume", "backup", "download", NAME, str(tmp_path / "app.tar"), "--path=app")

@@ -46,6 +46,10 @@ def hosts() -> Iterator[Cluster]:
 @pytest.fixture
 def shop(hosts: Cluster, tmp_path: Path) -> Iterator[Stack]:
     yield from a_stack(hosts, tmp_path)
+    # The backups of a removed volume would postpone the first backup of the next one.
+    for view in hosts.agents[0].get("/v1/volume-backups")["items"]:
+        for backup in view["backups"]:
+            hosts.agents[0].cli("volume", "backup", "rm", view["volume"], backup["id"], "--yes", check=False)
 
 
 def backups_of(shop: Stack, volume: str = "data") -> dict[str, Any]:
