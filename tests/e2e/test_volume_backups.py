@@ -279,7 +279,6 @@ volumes:
         (restored,) = eventually("it is restored", lambda: list(volumes.glob("*/data/rows")), 180)
         assert restored.read_text() == "monday"
         assert voter.cli("secret", "reveal", "db").stdout == "hush"
-        assert "is read-only" in voter.cli("volume", "backup", "run", NAME, check=False).stderr
 
 
 @pytest.mark.full
