@@ -12,6 +12,7 @@ import typer
 from typer.testing import CliRunner
 
 from swarmlet.api.client.calls import DRY_RUN_PREFIX
+from swarmlet.api.schema.volume_backups import BackupView, VolumeBackupsView
 from swarmlet.cli import main
 from swarmlet.cli.options import CONTEXT, confirm
 from swarmlet.cli.shared_options import WITHOUT_CONTEXT, WITHOUT_OUTPUT
@@ -51,6 +52,7 @@ WITHOUT_DRY_RUN = {
         "auth logout",
         "cluster backup save",
         "image save",
+        "volume backup download",
     },
 }
 DESTROYING = {
@@ -62,6 +64,7 @@ DESTROYING = {
     "stack unlock": "",
     "volume import": "--replace",
     "volume restore": "--snapshot x",
+    "volume backup repository take-over": "",
 }
 """The destructive commands, with the options that make them destructive. See also tests/e2e for `volume promote`."""
 LISTING_LOST_DATA = {
@@ -69,6 +72,7 @@ LISTING_LOST_DATA = {
     "node rm",
     "node forget",
     "volume rm",
+    "volume backup rm",
     "volume prune",
     "volume import",
     "volume restore",
@@ -78,6 +82,9 @@ VOLUME = NODE | {"stack": "x", "volume_class": "local", "state": "ready", "node"
 PLAN = {"changes": True, "settled": True, "services": [], "tasks": [], "other_stacks": [], "images": []}
 ANY_VIEW = VOLUME | {"ssh": "x", "revision": 1, "items": [VOLUME | {"is_prunable": True}]}
 """Passes for a node, a volume and a list of volumes."""
+BACKUP = dict.fromkeys(BackupView.model_fields, "1") | {"id": "x", "test": None}
+BACKUPS = dict.fromkeys(VolumeBackupsView.model_fields, "1") | {"backups": [BACKUP], "last_test": None}
+VIEWS = {"volume rm": ANY_VIEW | PLAN, "volume backup rm": BACKUPS | {"group": [], "uncovered": [], "unrelated": []}}
 
 
 def having(option: str) -> set[str]:
@@ -141,7 +148,7 @@ def test_every_command_that_changes_something_has_a_dry_run_or_a_reason() -> Non
 def test_destructive_command_prompts_before_changing_anything(
     name: str, answering: Callable[[str], int], raw_peer: Callable[..., RawPeer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    peer = raw_peer(an_http_response(200, json.dumps(ANY_VIEW | PLAN if name == "volume rm" else ANY_VIEW)))
+    peer = raw_peer(an_http_response(200, json.dumps(VIEWS.get(name, ANY_VIEW))))
     monkeypatch.setenv("SWARMLET_ADDR", peer.address)
     arguments = ["x" for each in COMMANDS[name].params if each.required]
     answering("\n")
