@@ -131,13 +131,14 @@ def test_each_method_backs_up_and_passes_its_test_restore(three_hosts: Cluster, 
 def test_a_dump_that_fails_halfway_is_no_backup(three_hosts: Cluster, url: str) -> None:
     agent = three_hosts.agents[0]
     shell(agent, "hooked", "rm /hooked/more")
+    before = agent.get("/v1/volume-backups/shop_hooked")["backups"]
 
     failed = agent.cli("volume", "backup", "run", "shop_hooked", check=False)
 
     assert failed.returncode == 1
     assert "the dump command exited with status 1: cat: /hooked/more: No such file" in failed.stderr
     view = agent.get("/v1/volume-backups/shop_hooked")
-    assert (view["state"], len(view["backups"])) == ("failed", 1)
+    assert (view["state"], view["backups"]) == ("failed", before)
     assert 'swarmlet_backup_failed{step="backup",volume="shop_hooked"} 1' in agent.get("/metrics")
 
 

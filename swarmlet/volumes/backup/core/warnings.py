@@ -84,7 +84,7 @@ class _Group:
         if policies and (targets := [claim.mount.target for claim in unmanaged]):
             yield (
                 f"the backups of {format_name_list(list(policies))} do NOT include {format_name_list(targets)}, which "
-                "its services also write to: swarmlet backs up neither host paths nor network shares"
+                "its services also write to: host paths and network shares are never backed up"
             )
         for name, policy in policies.items():
             if problem := self._check_repository(name, policy.repository):
