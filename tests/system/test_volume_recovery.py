@@ -47,7 +47,6 @@ def interrupt_a_backup(shop: Stack, bucket: Path) -> None:
     assert list(bucket.glob("**/shop_files/locks/*"))
     boot(cluster, home)
     cluster.wait_formed(WITHIN_S)
-    shop.shell("files", "rm -f /data/large")
     eventually(
         "the interrupted backup has ended",
         lambda: home.get("/v1/volume-backups/shop_files")["state"] not in ("requested", "running", "testing"),
