@@ -10,7 +10,12 @@ from swarmlet.cli.output import OutputFormat, set_output_format
 
 # By default, structlog prints to the current `sys.stdout`. While a command runs, that is the command's output, so an
 # in-process agent would log into it. pytest still captures the real descriptor.
-structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.__stderr__))
+# Its default tracebacks take so long to render that in-process agents on a busy machine miss their heartbeats.
+RENDERER = structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback)
+structlog.configure(
+    processors=[*structlog.get_config()["processors"][:-1], RENDERER],
+    logger_factory=structlog.PrintLoggerFactory(sys.__stderr__),
+)
 
 
 @pytest.fixture(autouse=True)

@@ -38,6 +38,7 @@ WITHOUT_EFFECT = {
     "TcpProbe.kind": "is constant",
     "Device.permissions": "the device is noted as inaccessible",
     "VolumeOptions.sync_interval_s": "replication is noted",
+    "VolumeOptions.is_left_out_of_backups": "an export makes no backups",
     "VolumeOptions.max_lag_s": "replication is noted",
 }
 REWRITE = {"pattern": "a", "replacement": "b"}
