@@ -123,6 +123,19 @@ async def test_a_container_without_a_lease_runs_nothing(podman: RuntimeHarness, 
     assert texts(await all_lines(podman.runtime, container_id)) == []
 
 
+@pytest.mark.engine
+async def test_a_guarded_task_runs_the_image_s_program_and_not_busybox_s(
+    podman: RuntimeHarness, podman_engine: PodmanService, tmp_path: Path
+) -> None:
+    program = "mkdir /own && printf '#!/bin/sh\\necho own $*\\n' >/own/sleep && chmod +x /own/sleep"
+    image = await asyncio.to_thread(podman_engine.build, "own-sleep", f"RUN {program}", "ENV PATH=/own:/bin")
+
+    container_id = await leased(podman, tmp_path, 60, "", image=image, entrypoint=("sleep",), command=("0",))
+
+    assert await ended(podman, container_id) == 0
+    assert texts(await all_lines(podman.runtime, container_id)) == ["own 0"]
+
+
 async def test_a_process_without_a_lease_is_not_started(processes: RuntimeHarness, tmp_path: Path) -> None:
     with pytest.raises(ContainerFailed, match="no lease"):
         await leased(processes, tmp_path, -1, "echo ran")

@@ -8,6 +8,7 @@ Every start of the container goes through the guard, which runs nothing without 
 - It checks the lease four times a second without forking, so a PID limit cannot block it. Pausing the container or
   suspending the host also stops the task.
 - It sleeps by reading its own anonymous pipe, that of an empty here-document. Tasks share nothing that they can write.
+- It looks the command up in the image's PATH itself, because busybox would prefer its own program of that name.
 - It forwards signals to the task and exits with the task's exit code.
 """
 
@@ -36,12 +37,21 @@ ended() {{
   line=${{line##*) }}
   [ "${{line%% *}}" = Z ]
 }}
+start() {{
+  case $1 in */*) exec "$@" ;; esac
+  IFS=: && set -f && _name=$1 && shift
+  for _directory in $PATH; do
+    [ -f "$_directory/$_name" ] && [ -x "$_directory/$_name" ] && exec -a "$_name" "$_directory/$_name" "$@"
+  done
+  echo "$_name: executable file not found in PATH" >&2
+  exit 127
+}}
 [ "$1" = -- ] && shift
 leased || exit {LEASE_EXPIRED_EXIT_CODE}
 exec 5<<END
 END
 exec 3<>/proc/self/fd/5 5<&- 4<&0
-"$@" <&4 3<&- 4<&- &
+start "$@" <&4 3<&- 4<&- &
 task=$!
 exec 4<&-
 for name in TERM INT HUP QUIT USR1 USR2 WINCH; do
