@@ -333,7 +333,7 @@ def test_after_all_hosts_lose_power_databases_return_by_themselves_with_every_co
 
 def test_a_full_pool_stays_writable_and_replication_resumes(shop: Stack) -> None:
     """https://github.com/canonical/lxd/issues/12519"""
-    service = IDLE | {"volumes": ["data:/data"], "deploy": only_on(shop.cluster.agents[0])}
+    service = IDLE | {"volumes": ["data:/data"], "deploy": only_on(shop.cluster.agents[-1], "!=")}
     shop.deploy({"app": service}, data={"x-swarmlet": {"replicas": 2, "sync_interval": "1s"}})
     volume = shop.volume()
     volume.wait_until_settled(replicas=1)

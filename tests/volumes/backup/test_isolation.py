@@ -120,6 +120,11 @@ def test_no_stack_pattern_grants_access_to_a_test_restore() -> None:
         ("image: app, volumes: [a:/a, b:/b]", "a: {x-swarmlet: {replicas: 2}}, b: {}", "CANNOT FAIL OVER"),
         ("image: app, volumes: [a:/a, b:/b:ro, /anonymous]", "a: {x-swarmlet: {replicas: 2}}, b: {}", ""),
         ("image: app, volumes: [a:/a, /srv/b:/b]", "a: {x-swarmlet: {backup: {}}}", "do NOT include /b"),
+        (
+            "image: app, volumes: [a:/a], deploy: {placement: {constraints: [node.hostname==a]}}",
+            "a: {x-swarmlet: {replicas: 2}}",
+            "NO REPLICA",
+        ),
         ("image: app, volumes: [a:/a]", "a: {x-swarmlet: {backup: {repository: nas}}}", "until you add"),
         (
             "image: app, volumes: [a:/a], deploy: {placement: {constraints: [node.hostname==a]}}",

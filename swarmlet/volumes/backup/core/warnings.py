@@ -77,6 +77,11 @@ class _Group:
                 f"the volume {format_name_list(self.replicated)} CANNOT FAIL OVER, because its services also write to "
                 f"{format_name_list(local)}: make that a named volume with 'replicas: 2', or mount it ':ro'"
             )
+        if self.replicated and len(find_storage_nodes(self._situation, self._group, NO_NODE)) < 2:
+            yield (
+                f"the volume {format_name_list(self.replicated)} gets NO REPLICA for now, because fewer than two nodes "
+                "are up and satisfy the placement constraints of its services"
+            )
 
     def check_backups(self) -> Iterator[str]:
         policies = {name: options.backup for name, options in self.options.items() if options.backup}
