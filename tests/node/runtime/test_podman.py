@@ -81,10 +81,11 @@ async def test_started_container_is_listed_while_other_starts_are_queued(
     containers = [await runtime.create(a_spec(podman)) for _ in range(10)]
 
     starts = [asyncio.create_task(runtime.start(container)) for container in containers]
-    await asyncio.wait(starts, return_when=asyncio.FIRST_COMPLETED)
+    done, _ = await asyncio.wait(starts, return_when=asyncio.FIRST_COMPLETED)
 
-    assert (await inspect_container(podman.runtime, containers[0])).state is ContainerState.RUNNING
-    assert not starts[-1].done()
+    started = containers[starts.index(done.pop())]  # their checks may finish in any order
+    assert (await inspect_container(podman.runtime, started)).state is ContainerState.RUNNING
+    assert not all(start.done() for start in starts)
     await asyncio.gather(*starts)
     await runtime.close()
 
