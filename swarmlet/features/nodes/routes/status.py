@@ -41,6 +41,7 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         return principal.can_read(stack) and not snapshot.state.is_copy(stack)
 
     revision, services = snapshot.state.revision, await service_views(snapshot, is_counted)
+    serving = [view for view in services if not view.mode.endswith("-job") and view.status != "succeeded"]
     nodes = [node for id_, node in snapshot.observed.nodes.items() if snapshot.is_member(id_)]
     others = [view for view in node_views(snapshot) if view.id != agent.node_id]
     node_problems = [f"{view.name}: {problem}" for view in others for problem in view.problems]
@@ -75,8 +76,8 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         nodes_alive=sum(1 for node in nodes if node.liveness is Liveness.ALIVE),
         nodes_total=len(nodes),
         services=len(services),
-        tasks_desired=sum(service.desired for service in services),
-        tasks_ready=sum(service.ready for service in services),
+        tasks_desired=sum(service.desired for service in serving),
+        tasks_ready=sum(service.ready for service in serving),
         feature_level=snapshot.state.active_feature_level,
         platforms=sorted({f"linux/{normalize_architecture(machine)}" for machine in machines if machine}),
         builders={platform: snapshot.node_name(node) for node, platform in builders},

@@ -74,6 +74,15 @@ async def test_scheduled_job_converges_immediately_and_shows_its_next_run(tmp_pa
     assert stack.state == "healthy"
 
 
+async def test_tasks_of_a_finished_job_are_not_counted_as_ready(tmp_path: Path) -> None:
+    async with a_single_node_agent(tmp_path) as agent, an_api(agent) as client:
+        await deploy(client, agent, ONCE)
+        await end_runs(agent)
+        status = StatusView.model_validate(await (await client.get("/v1/status")).json())
+
+    assert (status.services, status.tasks_ready, status.tasks_desired) == (1, 0, 0)
+
+
 async def test_schedule_problem_appears_in_the_status(tmp_path: Path) -> None:
     async with a_single_node_agent(tmp_path) as agent, an_api(agent) as client:
         await deploy(client, agent, NIGHTLY)

@@ -8,7 +8,7 @@ import { Card, Empty, Facts, Loaded, Notice, Page, Tabs } from "../components/la
 import { badgeColumn, Table, timeColumn, type Column } from "../components/Table";
 import { Link, Links, Usage } from "../components/values";
 import { formatBytes, formatCount, formatNumber } from "../logic/format";
-import { nodeHealth, urgencyOf } from "../logic/health";
+import { nodeHealth } from "../logic/health";
 import { Diagnosis } from "../panels/Diagnosis";
 import { Metrics } from "../panels/Metrics";
 import { Tasks } from "../panels/Tasks";
@@ -93,7 +93,7 @@ export function NodesPage() {
 export function NodeTable({ nodes }: { nodes: NodeView[] }) {
   return (
     <Table<NodeView>
-      rows={[...nodes].sort((a, b) => urgencyOf(nodeHealth(a)) - urgencyOf(nodeHealth(b)))}
+      rows={nodes}
       empty="No node has joined yet."
       columns={[
         {
