@@ -37,8 +37,6 @@ EXPECTED_SKIPS = (
     "temporary files are in memory here",
     "only root can read this checkout or its Python",
     "this machine is a node",
-    # Installing it would start a daemon that changes the host's firewall.
-    "Docker is not installed",
     # Behaviour that one runtime or one Podman version does not have.
     "processes have their host's network, all of them",
     "Podman 4 gives its host's names to all containers",

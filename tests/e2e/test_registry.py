@@ -13,7 +13,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from lab import conda_tools
+from lab import conda_tools, docker_engine
 from lab.cluster import Agent, Cluster, cluster, eventually
 from lab.workspace import run
 from swarmlet.cluster.pki.trust_file import load_trust_bundle
@@ -124,7 +124,7 @@ class Clients:
             if reason := conda_tools.why_unavailable(program):
                 pytest.skip(reason)
             program = str(conda_tools.install(program))
-        elif not shutil.which(program):
+        elif not shutil.which(program, path=self.environment["PATH"]):
             pytest.skip(f"{program} is not installed")
         return run(program, *map(str, argv), env=self.environment, timeout_s=180).strip()
 
@@ -195,19 +195,16 @@ def test_podman_pushes_over_tls_and_pulls_through_the_worker(clients: Clients) -
 
 @pytest.mark.full
 def test_docker_logs_in_pushes_and_pulls(lab: Cluster, clients: Clients) -> None:
-    if not shutil.which("dockerd"):
-        pytest.skip("Docker is not installed")
+    root, _ = docker_engine.install_programs()
+    path = clients.environment["PATH"] = f"{root}/usr/sbin:{root}/usr/bin:{os.environ['PATH']}"
     home, name = lab.workspace.path / "docker", f"{clients.voter}/shop/docker:1"
     home.mkdir()
     (home / "daemon.json").write_text("{}")
     clients.environment["DOCKER_HOST"] = f"unix://{home}/sock"
     paths = f"--data-root {home}/data --exec-root {home}/exec -p {home}/pid --config-file {home}/daemon.json"
     options = "--bridge none --iptables=false --ip6tables=false --ip-forward=false --storage-driver vfs"
-    daemon = lab.agents[0].host.start(
-        ["unshare", "-m", "dockerd", *paths.split(), *options.split(), "-H", f"unix://{home}/sock"],
-        "docker.log",
-        env={"PATH": os.environ["PATH"]},
-    )
+    script = f"{docker_engine.MOUNT_PRIVATE} && exec dockerd {paths} {options} -H unix://{home}/sock"
+    daemon = lab.agents[0].host.start(["unshare", "-m", "sh", "-c", script], "docker.log", env={"PATH": path})
     try:
         eventually("Docker listens", (home / "sock").exists, 60)
         image = clients.run("docker", "import", clients.root_archive, name)

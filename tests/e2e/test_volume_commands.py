@@ -197,6 +197,6 @@ def test_a_locked_replicated_volume_is_exported_and_unlocked(shell: Shell) -> No
     shell.made.agents[0].request("PUT", "/v1/stacks/shop/volume-lock", {"lock": "token"})
 
     assert rows_in(shell.run("volume export shop_data -").stdout) == (ROWS, OWNER)
-    assert [shell.volumes()["shop_data"][key] for key in ("volume_class", "state")] == ["btrfs", "locked"]
+    assert [shell.volumes()["shop_data"][key] for key in ("volume_class", "state")] == ["replicated", "locked"]
     shell.run("stack unlock shop --yes")
     eventually("it is ready again", lambda: shell.volumes()["shop_data"]["state"] == "ready", 60)

@@ -31,6 +31,7 @@ STORES = ("classic", "containerd")
 START_DEADLINE_S, COMMAND_TIMEOUT_S = 60.0, 300.0
 PRIVATE_DIRECTORIES = ("/run/docker", "/run/containerd", "/etc/docker", "/opt")
 """The engine writes here whatever its settings say."""
+MOUNT_PRIVATE = " && ".join(f"mkdir -p {path} && mount -t tmpfs tmpfs {path}" for path in PRIVATE_DIRECTORIES)
 
 
 def install_programs() -> tuple[Path, Path]:
@@ -89,8 +90,7 @@ class DockerEngine:
         (directory / "daemon.json").write_text(json.dumps(settings))
         for hierarchy in (CGROUPS, *CGROUPS.glob("*/")):  # cgroups v2, and v1
             workspace.record("cgroup", path=str(hierarchy / workspace.path.name))
-        mounts = " && ".join(f"mkdir -p {path} && mount -t tmpfs tmpfs {path}" for path in PRIVATE_DIRECTORIES)
-        script = f"{mounts} && exec dockerd --config-file {directory}/daemon.json"
+        script = f"{MOUNT_PRIVATE} && exec dockerd --config-file {directory}/daemon.json"
         daemon = self.host.start(["unshare", "-m", "sh", "-c", script], "docker.log", self.environment, engine=True)
         workspace.record("mount-namespace", pid=daemon.pid, start=start_time(daemon.pid))
 
