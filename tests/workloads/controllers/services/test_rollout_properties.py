@@ -195,9 +195,16 @@ class RolloutLife(InterruptedLeaders):
         if any(node.value.drain for node in cluster.state.nodes.values()):
             limit += spec.rollout.effective_update_policy(rollout.rollback).max_parallel_updates(expected)
         going_back = any(transaction.reason.endswith("is rolled back") for transaction in outcome.transactions)
-        assert going_back or len(cluster.running()) <= limit
-        assert len({task.slot for task in cluster.running()}) <= expected or going_back
+        counted = self.without_reserves()
+        assert going_back or len(counted) <= limit
+        assert len({task.slot for task in counted}) <= expected or going_back
         return bool(outcome.transactions)
+
+    def without_reserves(self) -> list[Task]:
+        """Return the tasks that should run, less those of wholly lost slots, which stay until the others serve."""
+        running, nodes = self.cluster.running(), self.cluster.nodes
+        reachable = {task.slot for task in running if nodes[task.node].liveness not in (Liveness.DEAD, Liveness.LEFT)}
+        return [task for task in running if task.slot in reachable]
 
     def stopping(self) -> set[int]:
         """Return the slots of stopping tasks that their nodes still report as present."""
@@ -317,6 +324,21 @@ def test_rollout_finishes_when_blue_green_is_turned_off_midway() -> None:
     assert rollout_of(life.cluster).state is RolloutState.DONE
     assert {task.template.image for task in life.cluster.ready()} == {"web:2"}
     life.teardown()
+
+
+def test_lost_surplus_task_is_given_up_only_when_the_remaining_one_serves() -> None:
+    life = RolloutLife()
+    life.start(2, a_policy(), MaxUnavailable(count=1))
+    kept, lost = sorted(life.cluster.running(), key=lambda task: task.slot)
+    life.scale(1)
+    life.change_liveness(lost.node, Liveness.DEAD)
+    life.cluster.publish(kept, Phase.STARTING)
+
+    life.decide()
+    assert {task.id for task in life.cluster.running()} == {kept.id, lost.id}
+
+    life.until_quiet()
+    assert [task.id for task in life.cluster.running()] == [kept.id]
 
 
 # A leader change after every transaction
