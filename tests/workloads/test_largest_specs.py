@@ -138,7 +138,8 @@ class Trial:
 
 def with_replicas(spec: ServiceSpec, size_bytes: int) -> ServiceSpec:
     """Return the service with as many replicas as fit into a size."""
-    replicas = size_bytes // max(measure_spec(spec), BYTES_PER_TASK)
+    replicated = spec.model_copy(update={"replicas": 2})  # a count other than the default adds to the size
+    replicas = size_bytes // max(measure_spec(replicated), BYTES_PER_TASK)
     autoscale = spec.autoscale and spec.autoscale.model_copy(
         update={"replicas_min": replicas, "replicas_max": replicas}
     )
