@@ -9,7 +9,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cached_property
+from functools import cache, cached_property
 
 from msgspec import Struct, field
 
@@ -61,6 +61,9 @@ class VolumeAssigner:
         self._view, self._reservations, self._pods = view, reservations, pods
         self._taken: set[str] = set()
         """The names and host paths of the unprovisioned volumes that this pass has given to a task."""
+        # All replicas of a service may share one group. Finding it anew for each would take quadratic time.
+        self._group_of = cache(view.volumes.usage.group_of)
+        self._host_paths = cache(self._find_host_paths)
 
     def needs_of(self, plan: Plan, vacancy: MissingTask) -> VolumeNeeds | None:
         """Return what a vacancy's volumes require, or None if it has to wait, in which case the plan reports why."""
@@ -71,7 +74,10 @@ class VolumeAssigner:
         claims = claims_of(state, service, slot, node, vacancy.service.spec.template)
         claims = [claim for claim in claims if not (plan.run_id and claim.is_anonymous)]
         local = [claim.name for claim in claims if is_node_local(state, claim)]
-        needs = VolumeNeeds(service, claims, view.volumes.usage.group_of(local, [replica]))
+        group = self._group_of(tuple(local))
+        if replica not in group.replicas:
+            group = self._group_of(tuple(local), (replica,))
+        needs = VolumeNeeds(service, claims, group)
         names = (*needs.group.volumes, *(claim.name for claim in claims))
         if not self._taken.isdisjoint(key for name in names for key in (name, name.partition("~node-")[0])):
             return None
@@ -173,7 +179,7 @@ class VolumeAssigner:
         )
         return {volume.node: f"has {volume.path} as the copy of another replica" for volume in copies}
 
-    def _host_paths(self, group: PlacementGroup) -> frozenset[str]:
+    def _find_host_paths(self, group: PlacementGroup) -> frozenset[str]:
         claims = (claim for replica in group.replicas for claim in self._view.volumes.usage.claims.get(replica, ()))
         return frozenset(claim.host_path for claim in claims if claim.host_path)
 
