@@ -54,6 +54,11 @@ def init_dependencies(service: ServiceSpec) -> list[str]:
     return [name for name, condition in service.depends_on.items() if condition is DependencyCondition.COMPLETED]
 
 
+def is_init_service(service: ServiceSpec) -> bool:
+    """Return whether others wait for a linked service to complete."""
+    return bool(service.template.linked_revisions.keys() - set(service.restarts_with))
+
+
 def find_dependency_cycle(depends_on: Mapping[str, Iterable[str]]) -> tuple[str, ...]:
     """Return a dependency cycle, or an empty tuple. The cycle starts and ends with its first-listed service."""
     try:

@@ -5,6 +5,8 @@
 - A task counts as healthy only after a check that ran no earlier than Docker would run it (`node.tasks.health`).
 - Each new revision waits again for init services and `restart: true` dependencies until it has its first task. It does
   not wait if the dependency is bound to another revision, as after a rollback.
+- It also waits for a dependency whose only task is being replaced stop-first, and so is about to be away. An init
+  service gets one attempt, so it waits for its dependencies before each run.
 - A failed init service blocks until a user acts. A failing optional dependency is not waited for.
 
 An init service is one that others depend on with `service_completed_successfully`:
@@ -24,7 +26,8 @@ from msgspec import Struct
 from swarmlet.model.ids import ServiceId, service_id
 from swarmlet.model.objects import DesiredTaskState, Service, StopCode
 from swarmlet.model.observed import Health, Phase
-from swarmlet.model.revision_links import declared_revision, init_dependencies
+from swarmlet.model.revision_links import declared_revision, init_dependencies, is_init_service
+from swarmlet.model.revisions import RolloutState
 from swarmlet.model.service.job import JobPolicy, JobRun, RunState
 from swarmlet.model.spec import DependencyCondition, ServiceMode
 from swarmlet.model.state import ClusterState
@@ -132,7 +135,9 @@ def _wait(view: ClusterView, service: Service, name: str, is_first: bool) -> Dep
     if dependency.is_skipped:
         return None
     # After a rollback, the failed init service of the newer release must not keep the older one from starting again.
-    is_unconditional = is_first and condition is not DependencyCondition.COMPLETED
+    is_server = condition is not DependencyCondition.COMPLETED
+    is_replaced = is_server and _is_being_replaced(view, dependency)
+    is_unconditional = is_replaced or (is_server and (is_first or is_init_service(service.spec)))
     if not is_unconditional and not _blocks_new_revision(service, dependency, condition):
         return None
     if dependency.spec.job is not None:
@@ -143,7 +148,7 @@ def _wait(view: ClusterView, service: Service, name: str, is_first: bool) -> Dep
         for record in view.tasks_of(dependency.id)
         if record.should_run
         and not record.is_retired(dependency)
-        and _counts_for_dependency(record, dependency, service)
+        and (record.task.revision == dependency.revision or (not is_replaced and _may_be_outdated(dependency, service)))
     ]
     if dependency.is_stopped and not (tasks and all(record.succeeded for record in tasks)):
         return None if optional else DependencyWait(f"{name}, which is stopped")
@@ -179,10 +184,18 @@ def _blocks_new_revision(service: Service, dependency: Service, condition: Depen
     return dependency.spec.name in service.spec.restarts_with and own == declared_revision(dependency.spec.template)
 
 
-def _counts_for_dependency(record: TaskRecord, dependency: Service, service: Service) -> bool:
-    """Return whether the task counts; init and `restart: true` dependencies need their current revision."""
-    if record.task.revision == dependency.revision:
-        return True
+def _is_being_replaced(view: ClusterView, service: Service) -> bool:
+    """Return whether a service has a single replica, and a stop-first update that has neither ended nor failed."""
+    spec, stored = service.spec, view.state.rollouts.get(service.id)
+    if spec.job or spec.mode is ServiceMode.GLOBAL or view.state.desired_replicas_of(service) != 1:
+        return False
+    if stored and stored.value.revision == service.revision and stored.value.state is not RolloutState.RUNNING:
+        return False
+    return view.requires_stop_first(service)
+
+
+def _may_be_outdated(dependency: Service, service: Service) -> bool:
+    """Return whether a dependency's earlier revisions count. Those of init and `restart: true` dependencies do not."""
     awaited = service.spec.depends_on[dependency.spec.name] is DependencyCondition.COMPLETED
     return not awaited and dependency.spec.name not in service.spec.restarts_with
 

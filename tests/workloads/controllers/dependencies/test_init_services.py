@@ -1,5 +1,6 @@
 """Init services: when they run, how dependents wait for them, and how their failures are handled."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -7,7 +8,7 @@ from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Health, Liveness, Phase
 from swarmlet.model.revision_links import declared_revision
-from swarmlet.model.service.rollout import FailureAction
+from swarmlet.model.service.rollout import FailureAction, RolloutPolicy
 from swarmlet.model.spec import DependencyCondition, RestartCondition, RestartPolicy, StackSpec
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.tiers import scaled
@@ -344,3 +345,33 @@ def test_no_new_revision_starts_before_its_init_run_succeeds(steps: list[tuple[s
         cluster.now += 1
     assert {task.template.image for task in cluster.running() if task.desired is DesiredTaskState.RUN} == {"web:4"}
     assert len(cluster.ready()) == 2
+
+
+def a_stack_with_database(app: str, database: str, *, is_migrated: bool) -> StackSpec:
+    stop_first = RolloutPolicy().with_stop_first_order()
+    services = dict(a_migrated_stack(app).services) if is_migrated else {"app": a_service(template=a_template(app))}
+    first = "migrate" if is_migrated else "app"
+    services[first] = services[first].model_copy(update={"depends_on": {"db": HEALTHY}})
+    return a_stack(*services.values(), a_service("db", template=a_template(database), rollout=stop_first))
+
+
+@pytest.mark.parametrize(("is_migrated", "database"), [(True, "db2"), (False, "db2"), (True, "db1")])
+def test_update_waits_for_a_database_that_is_away(is_migrated: bool, database: str) -> None:
+    cluster, dependent = FakeCluster.of("n1"), MIGRATE if is_migrated else APP
+    cluster.deploy(a_stack_with_database("1", "db1", is_migrated=is_migrated))
+    if is_migrated:
+        end_migration(cluster)
+    cluster.settle()
+    before = {task.id for task in cluster.tasks(dependent)}
+
+    cluster.deploy(a_stack_with_database("2", database, is_migrated=is_migrated))
+    for second in range(20):
+        if database == "db1" and second < 10:  # it restarts for another reason than the deploy
+            cluster.publish(cluster.running(DB)[0], Phase.STARTING)
+        cluster.reconcile()
+        if not any(task.template.image == f"web:{database}" for task in cluster.ready(DB)):
+            assert {task.id for task in cluster.tasks(dependent)} <= before
+        cluster.nodes_act()
+        cluster.now += 1
+
+    assert {task.id for task in cluster.running(dependent)} - before
