@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
+from posixpath import normpath
 
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NO_NODE, ServiceId
@@ -77,7 +78,12 @@ def _data_warnings(before: ClusterState, after: ClusterState, old: Service, new:
             if stored is None or not stored.value.is_provisioned:
                 continue
             fresh = [other for other in gets if not _has_data(after, other) and all(other.name != c.name for c in had)]
-            if any(other.name == claim.name for other in gets):
+            if targets := [other.mount.target for other in gets if other.name == claim.name]:
+                if not claim.mount.read_only and normpath(target) not in map(normpath, targets):
+                    yield (
+                        f"{new.id} now mounts the volume {claim.name} at {targets[0]}. If it still looks in {target}, "
+                        "it starts WITHOUT ITS DATA, which stays in the volume"
+                    )
                 for inner in (other for other in fresh if other.mount.target.startswith(f"{target}/")):
                     yield (
                         f"{new.id} gets a NEW VOLUME at {inner.mount.target}, which hides the files that the volume "

@@ -253,6 +253,13 @@ def test_anonymous_volume_imported_ahead_of_a_renamed_service_is_mounted() -> No
     assert (task.node, task.volumes) == ("n2", {"/data": imported.ref})
 
 
+@pytest.mark.parametrize("target", ["/date", "/data/inner"])
+def test_volume_that_moves_to_another_path_is_announced(target: str) -> None:
+    (warning,) = warnings_of(running(a_stack(MOUNT)), a_stack(f"volumes: ['data:{target}']"))
+
+    assert f"shop_data at {target}. If it still looks in /data, it starts WITHOUT ITS DATA" in warning
+
+
 def test_volume_that_hides_part_of_another_is_announced() -> None:
     (warning,) = warnings_of(running(a_stack(MOUNT)), a_stack("volumes: ['data:/data', 'spare:/data/wal']"))
 
