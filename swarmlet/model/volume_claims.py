@@ -111,7 +111,7 @@ def claims_of(
 
 def list_written_volumes(state: ClusterState, service: Service) -> set[str]:
     """Return the names of the cluster volumes that a service writes to: those of its first replica, or of each node."""
-    replicas = _replicas_of(state, service)
+    replicas = list_replicas(state, service)
     replicas = replicas if service.spec.mode is ServiceMode.GLOBAL else replicas[:1]
     claims = (claim for replica in replicas for claim in claims_of(state, service, replica.slot, replica.node))
     return {claim.name for claim in claims if not claim.mount.read_only}
@@ -178,7 +178,7 @@ class VolumeUsage:
             service, template = stored.value, stored.value.spec.template
             if template.pod and service.spec.job is None:
                 self._pods[service.stack, template.pod].append(id_)
-            for replica in _replicas_of(state, service) if template.mounts or id_ in with_anonymous_volumes else ():
+            for replica in list_replicas(state, service) if template.mounts or id_ in with_anonymous_volumes else ():
                 for claim in claims_of(state, service, replica.slot, replica.node):
                     self.claims.setdefault(replica, []).append(claim)
                     self._claimants[claim.name].append((replica, claim))
@@ -267,7 +267,8 @@ def unassigned_host_paths(state: ClusterState) -> frozenset[str]:
     )
 
 
-def _replicas_of(state: ClusterState, service: Service) -> list[Replica]:
+def list_replicas(state: ClusterState, service: Service) -> list[Replica]:
+    """Return the replicas that claim a service's volumes: at least one, and one per node for a global service."""
     if service.spec.mode is ServiceMode.GLOBAL:
         return [Replica(service.id, 0, node) for node in sorted(state.nodes)]
     spec = service.spec

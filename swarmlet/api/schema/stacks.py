@@ -78,7 +78,7 @@ class DeployRequest(RequestModel):
     starts: bool = True
     """False creates new services in the stopped state, and leaves stopped ones stopped."""
     snapshot: bool | None = None
-    """Whether all volumes get a snapshot first. By default those on btrfs do, if the deploy may convert data."""
+    """Whether all volumes get a snapshot first. By default btrfs and small databases do, before a migration."""
     digests: dict[str, Digest] = Field(default_factory=dict, max_length=1_000)
     """By service: the digest to use for its image, whatever its tag points to now."""
     based_on: int | None = None

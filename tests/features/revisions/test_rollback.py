@@ -10,14 +10,19 @@ from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
 from swarmlet.model.spec import DependencyCondition, ServiceSpec, TaskTemplate
 from swarmlet.model.stack_revisions import SPECS, StackRevision
-from swarmlet.model.volumes import VolumeOptions
+from swarmlet.model.volumes import OperationKind, OperationStep, VolumeClass, VolumeOptions
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy, build_scale, build_stack_removal
-from swarmlet.workloads.controllers.stacks.revisions import REVISIONS_MAX, SnapshotChoice
+from swarmlet.workloads.controllers.stacks.revisions import (
+    REVISIONS_MAX,
+    SMALL_VOLUME_BYTES,
+    SnapshotChoice,
+    list_small_volumes,
+)
 from swarmlet.workloads.controllers.stacks.rollback import build_rollback
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_stack
-from tests.workloads.controllers.volume_builders import VOLUME, report
+from tests.workloads.controllers.volume_builders import VOLUME, begin_move, finish_move, report
 
 STACK = StackName("web")
 
@@ -30,7 +35,9 @@ class Releases(FakeCluster):
         return ReconcileInput(self.state, self.observed, self.now)
 
     def release(self, *services: ServiceSpec, snapshots: SnapshotChoice = SnapshotChoice.NONE) -> None:
-        release = Release("ada", snapshots=snapshots)
+        release = Release(
+            "ada", snapshots=snapshots, small_volumes=list_small_volumes(self.state, self.observed, STACK)
+        )
         assert self.commit(build_deploy(self.state, a_stack(*services), self.now, release=release))
         self.run()
 
@@ -211,6 +218,41 @@ def test_deploy_starts_nothing_and_is_undone_if_its_snapshot_cannot_be_taken(clu
     assert cluster.outcomes()[2] == ("failed", 0) and "--no-snapshot" in cluster.history()[2].reason
     assert cluster.history()[3].rollback_to == 2 and not cluster.history()[3].notes
     assert not any(stored.value.hold for stored in cluster.state.services.values())
+
+
+@pytest.mark.parametrize(
+    ("image", "used_bytes", "is_saved"),
+    [("postgres:17", 1000, True), ("postgres:17", SMALL_VOLUME_BYTES + 1, False), ("postgres:17", None, False),
+     ("uploads:1", 1000, False)],
+)  # fmt: skip
+def test_small_database_on_a_plain_volume_is_saved_before_a_migration(
+    cluster: Releases, image: str, used_bytes: int | None, is_saved: bool
+) -> None:
+    cluster.release(*migrated("1"), service(image, has_volume=True))
+    report(cluster, "n1", role="primary", epoch=1, used_bytes=used_bytes)
+
+    cluster.release(*migrated("2"), service(image, has_volume=True), snapshots=SnapshotChoice.AUTO)
+
+    assert (bool(cluster.history()[1].snapshots), not cluster.count_tasks("migrate:2")) == (is_saved, is_saved)
+
+
+def test_migration_waits_for_the_conversion_to_btrfs_and_then_for_the_snapshot(cluster: Releases) -> None:
+    cluster.release(*migrated("1"), service("postgres:17", has_volume=True))
+    report(cluster, "n1", role="primary", epoch=1)
+    database = service("postgres:17", has_volume=True, volume_options={"web_data": VolumeOptions(btrfs=True)})
+
+    cluster.release(*migrated("2"), database, snapshots=SnapshotChoice.AUTO)
+    assert not cluster.state.volume_operations
+    begin_move(cluster, step=OperationStep.PREPARING)
+    cluster.now += 2 * SNAPSHOT_WAIT_S
+    cluster.run()
+    finish_move(cluster, "n1")
+    assert cluster.commit(cluster.state.volumes["web_data"].build_update(volume_class=VolumeClass.BTRFS))
+    report(cluster, "n1", role="primary", epoch=2)
+    cluster.run()
+
+    assert [stored.value.kind for stored in cluster.state.volume_operations.values()] == [OperationKind.SNAPSHOT]
+    assert not cluster.count_tasks("migrate:2")
 
 
 def test_history_is_bounded_shares_unchanged_specs_and_goes_with_its_stack(cluster: Releases) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 
 from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.features.volumes.core.health import describe_progress
-from swarmlet.features.volumes.core.operations import NewOperation, build_failure
+from swarmlet.features.volumes.core.operations import NewOperation, build_failure, find_failures
 from swarmlet.features.volumes.core.progress import Decisions, advance_jointly
 from swarmlet.features.volumes.core.requests import build_snapshot
 from swarmlet.model.ids import NodeId, StackName, is_rehearsal, stack_of
@@ -20,12 +20,13 @@ from swarmlet.model.revisions import REASON_CHARS_MAX, RevisionOutcome
 from swarmlet.model.stack_revisions import PendingStep, SnapshotRef, StackRevision
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
-from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX, OperationStep, VolumeOperation
+from swarmlet.model.volumes import REPLACED_SNAPSHOT_PREFIX, OperationKind, OperationStep, VolumeOperation
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks import rollback
 from swarmlet.workloads.controllers.stacks.commands import build_hold_release
-from swarmlet.workloads.controllers.stacks.revisions import Verdict, judge_revision
+from swarmlet.workloads.controllers.stacks.revisions import Verdict, judge_revision, list_services
+from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 
 POLL_S = 0.1
 """How often the nodes' reports are read while a revision is pending."""
@@ -135,15 +136,33 @@ def _start_snapshots(inputs: ReconcileInput, stored: Versioned[StackRevision]) -
     try:
         snapshots = list(_build_snapshots(inputs, stored.value))
     except AdmissionError as error:
-        is_overdue = inputs.now - max(stored.value.created_at, inputs.clock_jumped_at) > SNAPSHOT_WAIT_S
-        return _fail_snapshot(stored, str(error)) if is_overdue else None
+        waits_since = max(stored.value.created_at, inputs.clock_jumped_at, *_list_move_times(inputs, stored.value))
+        return _fail_snapshot(stored, str(error)) if inputs.now - waits_since > SNAPSHOT_WAIT_S else None
     record = stored.build_update(operations=tuple(snapshot.operation.id for snapshot in snapshots))
     reason = f"snapshot before revision {stored.value.number} of {stored.value.stack}"
     return merge_all([record, *(snapshot.transaction for snapshot in snapshots)], reason)
 
 
+def _list_move_times(inputs: ReconcileInput, revision: StackRevision) -> Iterator[float]:
+    """Yield until when the stack's volumes were last being moved or converted, which may take any time."""
+    for operation in (stored.value for stored in inputs.state.volume_operations.values()):
+        is_move = operation.kind is OperationKind.MOVE and operation.step is not OperationStep.FAILED
+        if is_move and operation.stack == revision.stack:
+            yield operation.step_since if operation.is_finished else inputs.now
+
+
+def _check_conversions(state: ClusterState, revision: StackRevision) -> None:
+    """Raise `AdmissionError` until the volumes are on btrfs as declared. Their restart would cut off a migration."""
+    pending = list_pending_conversions(state, list_services(state, revision.stack))
+    if name := min(pending & revision.snapshots.keys(), default=""):
+        failures = find_failures(state, OperationKind.MOVE, state.volumes[name].value)
+        cause = f": {failures[-1].error}" if failures else ""
+        raise rollback.refuse(revision.stack, f"has the volume {name}, which is not converted to btrfs yet{cause}")
+
+
 def _build_snapshots(inputs: ReconcileInput, revision: StackRevision) -> Iterator[NewOperation]:
     """Yield one operation for each node, so that a database and the files beside it are from the same instant."""
+    _check_conversions(inputs.state, revision)
     by_node = defaultdict[NodeId | None, list[str]](list)
     for name in revision.snapshots:
         stored = inputs.state.volumes.get(name)

@@ -123,5 +123,5 @@ def _find_group_point(
         point, node = earlier[-1]
         return [SavedVolume(volume, f"{POINT_SNAPSHOT_PREFIX}{point}", node, point) for volume in group]
     oldest = f"its oldest is from {format_time(complete[0][0], 'second')}" if complete else "it has none yet"
-    cause = f"{oldest}, and those from before a failover are on the former node"
+    cause = f"{oldest}. If it has failed over since, older ones are on its former node"
     raise refuse(stack, f"has no point in time of volume {first.name} at {format_time(at, 'second')}: {cause}")

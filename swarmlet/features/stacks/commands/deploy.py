@@ -53,7 +53,7 @@ def deploy(
         typer.Option(
             "--snapshot/--no-snapshot",
             show_default=False,
-            help="Snapshot all volumes first, or none. Default: those on btrfs, if the deploy may convert data.",
+            help="Snapshot all volumes first, or none. Default: btrfs and small databases, if data may change.",
         ),
     ] = None,
     rehearse: Annotated[

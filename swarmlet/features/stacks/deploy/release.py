@@ -10,20 +10,24 @@ from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
 from swarmlet.features.stacks.deploy.edits import require_edited_revision
 from swarmlet.model.access import CREDENTIALS, Principal
 from swarmlet.model.clones import CloneStep
-from swarmlet.model.databases import owns_file_format
 from swarmlet.model.frozen import decode
-from swarmlet.model.ids import StackName, is_rehearsal, service_id
+from swarmlet.model.ids import StackName, is_rehearsal
 from swarmlet.model.objects import STACKS
-from swarmlet.model.revision_links import init_dependencies
+from swarmlet.model.observed import ObservedState
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS, StateKey
 from swarmlet.model.spec import StackSpec
 from swarmlet.model.stack_revisions import STACK_REVISIONS, StackRevision
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
-from swarmlet.model.volume_claims import claims_of
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.controllers.stacks.commands import Release
-from swarmlet.workloads.controllers.stacks.revisions import SnapshotChoice, list_volume_groups, next_revision_number
+from swarmlet.workloads.controllers.stacks.revisions import (
+    SnapshotChoice,
+    find_endangered_databases,
+    list_small_volumes,
+    list_volume_groups,
+    next_revision_number,
+)
 from swarmlet.workloads.encryption.sources import ProjectInputs, decrypt_source, describe_source, encrypt_source
 from swarmlet.workloads.stack_isolation import Isolation, check_names_are_free
 
@@ -35,6 +39,7 @@ SNAPSHOT_CHOICES = {None: SnapshotChoice.AUTO, True: SnapshotChoice.ALL, False: 
 
 def describe_release(
     state: ClusterState,
+    observed: ObservedState,
     vault: Vault,
     key: StateKey | None,
     author: str,
@@ -57,7 +62,8 @@ def describe_release(
         with suppress(SecretUndecryptable):  # the same source must keep its form after the key has been rotated
             if current and current.value.source and decrypt_source(state, vault, stack, current.value.source) == source:
                 stored = current.value.source
-    return Release(author, stored, SNAPSHOT_CHOICES[request.snapshot], commit=request.commit)
+    small = list_small_volumes(state, observed, stack)
+    return Release(author, stored, SNAPSHOT_CHOICES[request.snapshot], commit=request.commit, small_volumes=small)
 
 
 def _describe_project(request: DeployRequest, parsed: "ParsedStack") -> ProjectInputs:
@@ -98,14 +104,9 @@ def warn_about_missing_snapshots(state: ClusterState, revision: StackRevision) -
         return
     unsaved = {volume.name for group in list_volume_groups(state, revision.stack) for volume in group}
     unsaved -= revision.snapshots.keys()
-    migrations = [name for spec in revision.services.values() for name in init_dependencies(spec)]
-    for name, spec in revision.services.items():
-        stored = state.services.get(service_id(revision.stack, name))
-        writers = [writer for writer in revision.data_writers if writer == name or writer in migrations]
-        is_database = owns_file_format(spec) and name not in migrations  # they often use the database's image
-        claims = claims_of(state, stored.value, 1) if stored and writers and is_database else []
-        if any(claim.name in unsaved for claim in claims):
-            cause = f"{writers[0]} may convert the data of {name}, and no snapshot is taken to undo that"
+    for database in find_endangered_databases(state, revision.stack, revision.services, revision.data_writers):
+        if database.volumes & unsaved:
+            cause = f"{database.writer} may convert the data of {database.name}, and no snapshot is taken to undo that"
             yield f"{cause}: pass --snapshot, or write 'x-swarmlet: {{btrfs: true}}' under its volumes"
 
 

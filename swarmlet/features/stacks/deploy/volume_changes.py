@@ -14,6 +14,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.volume_claims import VolumeClaim, VolumeUsage
 from swarmlet.model.volumes import MANAGED_CLASSES, VOLUMES, OperationKind, Volume, VolumeOperation
+from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 
 OPERATION_ACTIONS = {
     OperationKind.MOVE: "move",
@@ -45,6 +46,8 @@ class _Comparison:
         self._snapshot, self._before, self._after = snapshot, snapshot.state, after
         self._usage = VolumeUsage(after)
         self._claims = _index_claims(self._usage, services)
+        remaining = (after.services[id_].value for id_ in services if id_ in after.services)
+        self._conversions = list_pending_conversions(after, remaining)
         keys = [operation.key for operation in transaction.operations]
         self._nodes = {NodeId(key.removeprefix(NODES)) for key in keys if key.startswith(NODES)}
         self._names = {
@@ -100,7 +103,8 @@ class _Comparison:
         faults = (
             fault for fault in find_faults(self._snapshot.reconcile_input, volume) if fault.kind in UNAVAILABLE_KINDS
         )
-        return next(({"action": "wait", "reason": fault.advice} for fault in faults), {"action": "keep"})
+        action = "convert" if volume.name in self._conversions else "keep"
+        return next(({"action": "wait", "reason": fault.advice} for fault in faults), {"action": action})
 
     def _describe_operation(self, volume: Volume, operation: VolumeOperation) -> dict[str, Any]:
         is_conversion = operation.kind is OperationKind.MOVE and operation.source == operation.target

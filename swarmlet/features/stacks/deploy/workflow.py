@@ -217,7 +217,9 @@ class Deployment:
         spec, own_secrets = isolate_if_clone(state, self._agent.vault, spec)
         rotated = load_mounted_values(state, self._agent.vault, self._stack, self._kept)  # possibly since `load`
         spec, secret_writes = self._encrypt_secrets(state, spec, key, {**self._secrets, **rotated, **own_secrets})
-        release = describe_release(state, self._agent.vault, key, self._principal.name, self._request, self.parsed)
+        release = describe_release(
+            state, snapshot.observed, self._agent.vault, key, self._principal.name, self._request, self.parsed
+        )
         transaction = self.images.protect(state, spec, self._admit(state, spec, context, release), self.bundles.uploads)
         revision = find_revision_after(state, self._stack, transaction)
         self._stack_revision, self._awaits_snapshot = revision.number, bool(revision.pending)

@@ -66,6 +66,8 @@ class Release(Struct, frozen=True):
     holds: Mapping[str, str] = {}
     """The reasons for which services may not start yet, by name."""
     commit: str = ""
+    small_volumes: frozenset[str] = frozenset()
+    """The names of the volumes that may be copied without being asked to."""
 
 
 ANONYMOUS_RELEASE = Release()
@@ -175,8 +177,11 @@ def _describe_revision(
             changed[name] = service.revision
             inherited.append(name)
     writers = tuple(revisions.find_data_writers(state, after))
-    needs_snapshot = stack in state.stacks and (writers or release.snapshots is SnapshotChoice.ALL)
-    volumes = revisions.select_snapshot_volumes(state, stack, release.snapshots) if needs_snapshot else []
+    volumes = []
+    if stack in state.stacks and release.snapshots is SnapshotChoice.ALL:
+        volumes = [volume for group in revisions.list_volume_groups(state, stack) for volume in group]
+    elif stack in state.stacks and release.snapshots is SnapshotChoice.AUTO:
+        volumes = revisions.select_default_snapshots(state, stack, after.values(), writers, release.small_volumes)
     # The numbers start again if a stack is removed, while its volumes keep their snapshots.
     snapshot = f"{DEPLOY_SNAPSHOT_PREFIX}{number}-{state.revision}"
     return StackRevision(

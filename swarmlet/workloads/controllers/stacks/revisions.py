@@ -4,33 +4,39 @@ A revision is healthy once every service that it has changed has completed its r
 `REVISIONS_MAX` revisions are kept, and always the last healthy one.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from enum import StrEnum
 
 from msgspec import Struct
 
+from swarmlet.model.databases import owns_file_format
 from swarmlet.model.ids import ServiceId, StackName, service_id
 from swarmlet.model.objects import DesiredTaskState, Service, Stack
+from swarmlet.model.observed import ObservedState
 from swarmlet.model.revision_links import init_dependencies
 from swarmlet.model.revisions import REASON_CHARS_MAX, RevisionOutcome, RolloutState
 from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
+from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.stack_revisions import PendingStep, StackRevision
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
-from swarmlet.model.volume_claims import VolumeUsage, list_written_volumes
+from swarmlet.model.volume_claims import VolumeUsage, claims_of, list_written_volumes
 from swarmlet.model.volumes import MANAGED_CLASSES, Volume, VolumeClass
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.controllers.dependencies import job_run_awaited_by_deploy
+from swarmlet.workloads.controllers.volumes.provisioning import list_pending_conversions
 
 REVISIONS_MAX = 10
+SMALL_VOLUME_BYTES = 512 << 20
+"""A plain volume of this size is copied in seconds."""
 
 
 class SnapshotChoice(StrEnum):
     """Which volumes get a snapshot before a deploy."""
 
     AUTO = "auto"
-    """Those on btrfs, where it is instant, if the deploy may convert data."""
+    """If the deploy may convert data: those on btrfs, where it is instant, and those of a small database."""
     ALL = "all"
     NONE = "none"
 
@@ -41,6 +47,14 @@ class Verdict(Struct, frozen=True):
     outcome: RevisionOutcome
     reason: str = ""
     needs_rollback: bool = False
+
+
+class EndangeredDatabase(Struct, frozen=True):
+    """A database service, the service that may convert its data, and the names of its volumes."""
+
+    name: str
+    writer: str
+    volumes: set[str]
 
 
 def judge_revision(state: ClusterState, revision: StackRevision) -> Verdict:
@@ -139,12 +153,40 @@ def list_volume_groups(state: ClusterState, stack: StackName) -> list[list[Volum
     return list(groups.values())
 
 
-def select_snapshot_volumes(state: ClusterState, stack: StackName, choice: SnapshotChoice) -> list[Volume]:
-    """Return the volumes to snapshot. A part of a placement group would be of no use."""
-    groups = [] if choice is SnapshotChoice.NONE else list_volume_groups(state, stack)
-    if choice is SnapshotChoice.AUTO:
-        groups = [group for group in groups if all(volume.volume_class is VolumeClass.BTRFS for volume in group)]
-    return [volume for group in groups for volume in group]
+def find_endangered_databases(
+    state: ClusterState, stack: StackName, specs: Mapping[str, ServiceSpec], writers: Sequence[str]
+) -> Iterator[EndangeredDatabase]:
+    """Yield the running databases whose data one of a deploy's data writers may convert."""
+    migrations = {name for spec in specs.values() for name in init_dependencies(spec)}
+    for name, spec in specs.items() if writers else ():
+        stored = state.services.get(service_id(stack, name))
+        # Migrations often use the database's image.
+        is_database = owns_file_format(spec) and name not in migrations
+        writer = next((writer for writer in writers if writer == name or writer in migrations), "")
+        if stored and is_database and writer:
+            yield EndangeredDatabase(name, writer, {claim.name for claim in claims_of(state, stored.value, 1)})
+
+
+def list_small_volumes(state: ClusterState, observed: ObservedState, stack: StackName) -> frozenset[str]:
+    """Return the names of a stack's volumes that are known to be small."""
+    reports = {volume.name: observed.copy_report(volume.node, volume.id) for volume in state.volumes_of_stack(stack)}
+    sizes = {name: report.used_bytes for name, report in reports.items() if report}
+    return frozenset(name for name, size in sizes.items() if size is not None and size <= SMALL_VOLUME_BYTES)
+
+
+def select_default_snapshots(
+    state: ClusterState, stack: StackName, after: Collection[Service], writers: Sequence[str], small: frozenset[str]
+) -> list[Volume]:
+    """Return the volumes for `SnapshotChoice.AUTO`. A part of a placement group would be of no use."""
+    converted, specs = list_pending_conversions(state, after), {service.spec.name: service.spec for service in after}
+    databases = find_endangered_databases(state, stack, specs, writers)
+    endangered = {name for database in databases for name in database.volumes}
+    selected: list[Volume] = []
+    for group in list_volume_groups(state, stack) if writers else ():
+        plain = {volume.name for volume in group if volume.volume_class is not VolumeClass.BTRFS} - converted
+        if not plain or (plain <= small and any(volume.name in endangered for volume in group)):
+            selected += group
+    return selected
 
 
 def build_succession(state: ClusterState, revision: StackRevision, now: float) -> Transaction:

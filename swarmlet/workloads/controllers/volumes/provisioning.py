@@ -6,7 +6,7 @@ creates no container before that commit, so an unprovisioned volume holds no dat
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from posixpath import normpath
 
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, TaskId, VolumeId
@@ -18,7 +18,9 @@ from swarmlet.model.volume_claims import (
     VolumeUsage,
     anonymous_claim,
     blocking_operation,
+    claims_of,
     keeps_anonymous_volumes,
+    list_replicas,
     volume_problem,
 )
 from swarmlet.model.volumes import Delivery, Volume, VolumeClass, VolumeOptions
@@ -68,6 +70,20 @@ def _declared_options(service: Service, claim: VolumeClaim) -> VolumeOptions | N
     strongest = max(on_btrfs, key=lambda options: options.replicas, default=None)
     own = {"backup": None, "is_left_out_of_backups": False, "size_bytes": 0, "btrfs": True}
     return strongest and strongest.model_copy(update=own)
+
+
+def list_pending_conversions(state: ClusterState, services: Iterable[Service]) -> set[str]:
+    """Return the names of the plain volumes that their services, which need not be stored yet, declare as btrfs."""
+    names = set()
+    for service in (service for service in services if service.spec.volume_options):
+        replicas = list_replicas(state, service)
+        for claim in (claim for replica in replicas for claim in claims_of(state, service, replica.slot, replica.node)):
+            stored, options = state.volumes.get(claim.name), _declared_options(service, claim)
+            is_own = stored is not None and stored.value.stack == service.stack and not claim.mount.is_external
+            is_plain = stored is not None and stored.value.volume_class is VolumeClass.LOCAL
+            if is_own and is_plain and options and options.volume_class is VolumeClass.BTRFS:
+                names.add(claim.name)
+    return names
 
 
 def sync_volume_options(state: ClusterState, usage: VolumeUsage, written: Container[str]) -> Iterator[Transaction]:
