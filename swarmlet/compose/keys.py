@@ -205,6 +205,8 @@ class ComposeMapping:
         if key is None:
             if not (entry.key.startswith("x-") and self.extensible and not _EXTENSION_PATH.match(self.node.path)):
                 raise compose_error_at(entry, f"unknown key, {_unknown_key_hint(entry.key, self.keys)}")
+            if "x-swarmlet" in self.keys and _is_misspelt_extension(entry.key):
+                raise compose_error_at(entry, "would be ignored with all its settings, write 'x-swarmlet' instead")
             if entry.key == "x-swarmlet":
                 self.reading.warn(entry, "has no effect here, write it inside of a service or a top-level volume")
             return None
@@ -373,6 +375,11 @@ def _check_nested_keys(node: Node, parts: tuple[str, ...], reading: ParseContext
                 near = get_close_matches(entry.key.lower(), named, n=1)
                 message = f"unknown key, {_suggest_keys(near or sorted(named))}"
                 reading.report_error(entry, message)
+
+
+def _is_misspelt_extension(name: str) -> bool:
+    """Return whether another extension's name is one slip away from `x-swarmlet`, unlike `x-swarm`."""
+    return not name.startswith("x-swarmlet-") and bool(get_close_matches(name.lower(), ["x-swarmlet"], cutoff=0.85))
 
 
 def _unknown_key_hint(name: str, keys: MappingOf[str, ComposeKey[Any]]) -> str:

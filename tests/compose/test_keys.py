@@ -283,3 +283,16 @@ def test_repeated_warning_is_reported_once_with_a_count() -> None:
 
     assert (warning.place.line, warning.key_path) == (2, "services.s0.runtime")
     assert warning.message.endswith("(and 4 more places like this)")
+
+
+@pytest.mark.parametrize("name", ["x-swarmelt", "x-swarmet", "x-swarmlets", "x-Swarmlet"])
+@pytest.mark.parametrize(
+    "text", ["services: {web: {image: x, KEY: {}}}", "services: {web: {image: x}}\nvolumes: {data: {KEY: {}}}"]
+)
+def test_misspelt_extension_is_refused(name: str, text: str) -> None:
+    assert "write 'x-swarmlet' instead" in parse_error(text.replace("KEY", name)).message
+
+
+@pytest.mark.parametrize("name", ["x-swarm", "x-swarmlet-off", "x-podman"])
+def test_other_extension_is_ignored(name: str) -> None:
+    assert not parse(f"services: {{web: {{image: x, {name}: {{}}}}}}").warnings
