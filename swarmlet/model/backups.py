@@ -121,6 +121,8 @@ class BackupRepository(StoredModel, key=BACKUP_REPOSITORIES + "{name}"):
     url: str
     access: Ciphertext
     """An encoded `RepositoryAccess`."""
+    url_on_nodes: str = ""
+    """Its last URL that was on the nodes. Backups stay there when it moves to a server."""
     is_password_exported: bool = False
     """An administrator has supplied or read the password, so it may exist outside the cluster."""
     is_read_only: bool = False

@@ -80,6 +80,25 @@ async def test_a_backup_on_another_node_is_restored_after_the_volume_s_node_is_l
         assert await restore_rows(trio, "latest", primary=1) == rows
 
 
+@pytest.mark.full
+async def test_backups_on_nodes_stay_usable_when_their_repository_moves_to_a_bucket(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", backup_servers.ACCESS_KEY)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", backup_servers.SECRET_KEY)
+    with ExitStack() as servers:
+        bucket = await asyncio.to_thread(servers.enter_context, backup_servers.s3_server(tmp_path))
+        async with three_agents(tmp_path) as trio:
+            await import_rows(trio, b"monday")
+            on_node = await back_up(trio)
+
+            await cli(trio, "volume", "backup", "repository", "set", "default", bucket)
+
+            (trio.data(0) / "rows").write_bytes(b"tuesday")
+            assert "is not saved" not in await cli(trio, "volume", "backup", "run", NAME)
+            assert await restore_rows(trio, on_node.id, primary=0) == b"monday"
+
+
 def record_of(trio: Trio) -> VolumeBackups:
     return records_of(trio.inputs.state)[NAME].value
 

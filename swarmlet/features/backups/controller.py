@@ -158,6 +158,8 @@ class BackupController:
                     fields = {"state_error": str(error)[:ERROR_CHARACTERS_MAX], "state_failed_at": term.now()}
                 if current := repositories_of(self._state).get(repository.name):
                     outdated_at = 0.0 if current.revision == stored.revision else began  # by a backup meanwhile
+                    if fields and current.value.access != repository.access:
+                        continue  # the failure is that of its former settings
                     saved = {"state_outdated_at": outdated_at, "state_error": "", "state_saved_at": term.now()}
                     await term.commit(current.build_update(**(fields or saved)))
         return StepResult()

@@ -27,7 +27,10 @@ def build_repository(
     """Return the transaction that creates a repository or replaces its location and credentials."""
     data_key, encrypt = vault.prepare_encryption(state)
     stored = repositories_of(state).get(name)
-    fields = {"url": access.url, "access": encrypt(encode(access)), **flags}
+    # A failed save of the cluster state is repeated at once, since the new settings may be its remedy.
+    fields = {"url": access.url, "access": encrypt(encode(access)), "state_failed_at": 0.0, **flags}
+    if stored and stored.value.is_on_nodes:
+        fields["url_on_nodes"] = stored.value.url
     repository = BackupRepository.model_validate({**dict(stored.value if stored else {}), "name": name, **fields})
     return build_write(repository, stored, f"set backup repository {name} to {access.url}").merge(data_key)
 

@@ -54,7 +54,8 @@ class RepositoryServer:
             await self._consensus.read_barrier()
             if not self._is_allowed(caller, call):
                 raise BackupFailed("the calling node has no backup or restore that uses this repository")
-        url = repositories_of(self._consensus.replica.state)[call.repository].value.url
+        repository = repositories_of(self._consensus.replica.state)[call.repository].value
+        url = repository.url if repository.is_on_nodes else repository.url_on_nodes or repository.url
         directory = self._directory / call.repository if url == NODES_URL else Path(url)
         try:
             if url != NODES_URL and not (url.startswith("/") and await asyncio.to_thread(directory.is_dir)):

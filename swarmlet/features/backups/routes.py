@@ -76,6 +76,7 @@ REPOSITORIES_MAX = 16
 PASSWORD_CHARACTERS_MIN = 32
 """A worker could test guesses of the main password against its volume's, which is derived from it."""
 CHECK_TIMEOUT_S = 45.0
+URL_FORMS = f"s3:HOST/BUCKET, s3:http://HOST:PORT/BUCKET, sftp://USER@HOST//PATH, /PATH or {NODES_URL}"
 routes = Routes()
 
 
@@ -252,7 +253,7 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
     if not re.fullmatch(REPOSITORY_NAME_PATTERN, name):
         raise web.HTTPBadRequest(text="a repository's name has only lower-case letters, digits, - and _")
     if not re.fullmatch(REPOSITORY_URL_PATTERN, requested.url, re.ASCII):
-        raise web.HTTPBadRequest(text=f"the URL must be s3:HOST/BUCKET, sftp://USER@HOST//PATH, /PATH or {NODES_URL}")
+        raise web.HTTPBadRequest(text=f"the URL must be {URL_FORMS}")
     if 0 < len(requested.password) < PASSWORD_CHARACTERS_MIN:
         raise web.HTTPBadRequest(text=f"the password must have at least {PASSWORD_CHARACTERS_MIN} random characters")
     generated = new_password()
