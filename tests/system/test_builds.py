@@ -8,6 +8,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import tarfile
 from collections.abc import Callable, Iterator
@@ -320,6 +321,20 @@ def test_build_on_a_node_needs_its_own_permission(hosts_lab: Cluster, project: P
     assert f"lacks the permission 'deploy' in the stack '{project.stack}'" in project.build(status=1)
     use_token("builder", "deployer", "--stack", project.stack, "--allow", "build")
     project.build()
+
+
+def test_step_that_podman_kills_by_mistake_runs_again(project: Project) -> None:
+    project.write(f"RUN echo started {os.getpid()}; sleep 5")
+    argv = [SWARMLET, "image", "build", "--remote"]
+    with subprocess.Popen(argv, cwd=project.folder, env=project.environment, stderr=subprocess.PIPE) as process:
+        assert f"web | started {os.getpid()}\n".encode() in (process.stderr or ())
+        pid = int(run("pgrep", "--full", f"^/bin/sh -c echo started {os.getpid()};"))
+        while not Path(f"/proc/{pid}/cmdline").read_bytes().startswith(b"buildah-oci-runtime"):
+            pid = int(run("ps", "-o", "ppid=", str(pid)))
+        os.kill(pid, signal.SIGKILL)  # as the kernel does when Podman's thread ends
+        output = process.communicate()[1].decode()
+
+    assert process.returncode == 0 and "so it runs again" in output, output
 
 
 def test_interrupted_build_frees_the_node(project: Project) -> None:

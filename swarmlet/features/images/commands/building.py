@@ -8,7 +8,7 @@ the image, so that a change to a file that the Dockerfile does not use can still
 import os
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import cached_property, partial
 from pathlib import Path
@@ -42,6 +42,8 @@ from swarmlet.model.quantities import format_size
 from swarmlet.model.service.placement import split_platform
 
 SOURCE_TAG_PREFIX, SOURCE_TAG_DIGITS = "source-", 24
+KILLED_BY_PODMAN, KILLED_RETRIES_MAX = "while running runtime: signal: killed", 2
+"""Before 4.6, Podman's service kills a step if the thread that started it ends (containers/podman#17918)."""
 
 
 class StackBuilder:
@@ -254,7 +256,10 @@ class StackBuilder:
 
         dockerfile = context.render_dockerfile(platforms, replace, is_podman=True)
         options = {"node": node, "platform": platforms.target, "images": sorted(set(images)), "is_stored": is_stored}
-        return build_on_node(self._client, context, dockerfile, lambda line: show(mask(line)), **options)
+        return _retry_if_killed(
+            lambda watch: build_on_node(self._client, context, dockerfile, watch, **options),
+            lambda line: show(mask(line)),
+        )
 
     def _choose_node(self, platform: str) -> tuple[str, str]:
         """Return the platform and the name of the node that builds for a platform, natively if possible."""
@@ -315,6 +320,25 @@ def _name_service_in_errors(service: str) -> Iterator[None]:
     except OSError as error:
         problem = f"{error.filename}: {error.strerror}" if error.filename else str(error)
         raise ActionFailed("BuildFailed", f"{service} was not built: {problem}") from error
+
+
+def _retry_if_killed(build: Callable[[Show], BuiltImage], show: Show) -> BuiltImage:
+    was_killed = False
+
+    def watch(line: str) -> None:
+        nonlocal was_killed
+        was_killed |= KILLED_BY_PODMAN in line
+        show(line)
+
+    for _ in range(KILLED_RETRIES_MAX):
+        was_killed = False
+        try:
+            return build(watch)
+        except ActionFailed:
+            if not was_killed:
+                raise
+            show("Podman has killed this step by mistake, so it runs again")
+    return build(show)
 
 
 def _report(line: str) -> None:
