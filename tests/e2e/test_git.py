@@ -142,6 +142,14 @@ def test_a_push_deploys_and_only_changed_inputs_restart_tasks(shop: Shop) -> Non
     assert shop.count_events(invalid["commit"][:8]) == 1
 
 
+@pytest.mark.parametrize("token", [None, "wrong"])
+def test_a_repository_that_cannot_be_read_is_not_followed(shop: Shop, token: str | None) -> None:
+    with pytest.raises(ApiFailure, match=r"cannot be read: .* follow it with --token-stdin"):
+        shop.lab.alive()[0].request("PUT", "/v1/stacks/shop/git", {"options": {"url": shop.forge.url}, "token": token})
+
+    assert not shop.get("follows")["items"]
+
+
 def test_commits_deploy_in_order_through_leader_changes_force_pushes_and_replays(shop: Shop) -> None:
     pushed = [shop.start()]
     for round_ in range(4):

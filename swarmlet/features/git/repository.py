@@ -22,7 +22,7 @@ from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.helper.sandbox import PRIVATE, PYTHON
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.frozen import decode
-from swarmlet.model.git import GIT_KEYS, GitKeys, GitSource, PrivateGitKeys
+from swarmlet.model.git import GIT_KEYS, FollowOptions, GitKeys, GitSource, PrivateGitKeys
 from swarmlet.model.state import ClusterState
 
 RUNNER = "swarmlet.features.git.commands.runner"
@@ -31,6 +31,12 @@ SSH = (
     f"ssh -F none -i {PRIVATE}/ssh_key -o IdentitiesOnly=yes -o BatchMode=yes -o ConnectTimeout=10 "
     f"-o StrictHostKeyChecking=yes -o UserKnownHostsFile={PRIVATE}/known_hosts -o UpdateHostKeys=no"
 )
+REMEDIES = {
+    r"\(publickey": "add the deploy key from 'swarmlet stack git STACK'",
+    "certificate (verification failed|problem)": "for a private CA, follow it with --ca-file",
+    "could not read Username|Authentication failed": "follow it with --token-stdin and a token that may read it",
+}
+"""By git's error."""
 
 
 def generate_keys(stack: str) -> tuple[str, str, PrivateGitKeys]:
@@ -54,6 +60,15 @@ async def scan_host_keys(store: VolumeStore, remote: Remote) -> str:
     except GitFailed as error:
         raise GitFailed(f"the SSH keys of {remote.host} cannot be read ({error}): check the URL") from error
     return "".join(f"{line}\n" for line in sorted(re.findall(r"(?m)^[^#\s]+ \S+ [\w+/=]+$", output)))
+
+
+async def check_access(store: VolumeStore, options: FollowOptions, token: str) -> None:
+    """Raise `GitFailed` unless a repository can be read over HTTP. It may still be empty."""
+    command = ["git", "ls-remote", options.url, "HEAD"]
+    try:
+        await _run(store, command, *_configure_git(options, token), LISTING_TIMEOUT_S, OUTPUT_BYTES_MAX)
+    except GitFailed as error:
+        raise GitFailed(f"the repository cannot be read: {error}") from error
 
 
 class Repository(NamedTuple):
@@ -98,25 +113,31 @@ class Repository(NamedTuple):
         return RunResult.model_validate_json(last), "\n".join(map(escape_unprintable, lines))
 
     def _configure(self) -> tuple[dict[str, str], dict[str, str]]:
-        """Return git's environment and files. The credential store gives the token only to the repository's host."""
-        options, remote = self.source.options, Remote.parse(self.source.options.url)
-        login = f"{remote.user if remote.scheme != 'ssh' and remote.user else 'oauth2'}:{quote(self.token, safe='')}@"
-        files = {
-            "config": f"[credential]\nhelper = store --file={PRIVATE}/credentials\n",
-            "credentials": remote.origin.replace("://", f"://{login}") + "\n" if self.token else "",
-            "ssh_key": self.private.ssh_key,
-            "known_hosts": self.source.known_hosts,
-            "ca": options.ca,
-        }
-        environment = {
-            **{name: value for name, value in os.environ.items() if re.fullmatch("(https?|no)_proxy", name.lower())},
-            **({"GIT_SSL_CAINFO": f"{PRIVATE}/ca"} if options.ca else {}),
-            "GIT_ALLOW_PROTOCOL": f"https:ssh:{remote.scheme}",
-            "GIT_CONFIG_GLOBAL": f"{PRIVATE}/config",
-            "GIT_SSH_COMMAND": SSH,
-            "GIT_TERMINAL_PROMPT": "0",
-        }
-        return environment, files
+        return _configure_git(self.source.options, self.token, self.private.ssh_key, self.source.known_hosts)
+
+
+def _configure_git(
+    options: FollowOptions, token: str, ssh_key: str = "", known_hosts: str = ""
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Return git's environment and files. The credential store gives the token only to the repository's host."""
+    remote = Remote.parse(options.url)
+    login = f"{remote.user if remote.scheme != 'ssh' and remote.user else 'oauth2'}:{quote(token, safe='')}@"
+    files = {
+        "config": f"[credential]\nhelper = store --file={PRIVATE}/credentials\n",
+        "credentials": remote.origin.replace("://", f"://{login}") + "\n" if token else "",
+        "ssh_key": ssh_key,
+        "known_hosts": known_hosts,
+        "ca": options.ca,
+    }
+    environment = {
+        **{name: value for name, value in os.environ.items() if re.fullmatch("(https?|no)_proxy", name.lower())},
+        **({"GIT_SSL_CAINFO": f"{PRIVATE}/ca"} if options.ca else {}),
+        "GIT_ALLOW_PROTOCOL": f"https:ssh:{remote.scheme}",
+        "GIT_CONFIG_GLOBAL": f"{PRIVATE}/config",
+        "GIT_SSH_COMMAND": SSH,
+        "GIT_TERMINAL_PROMPT": "0",
+    }
+    return environment, files
 
 
 async def _run(
@@ -142,6 +163,6 @@ async def _run(
         raise GitFailed(f"it has not ended within {timeout_s:g} s") from None
     except (StorageError, OSError) as error:
         cause = str(error).removeprefix("sandbox failed: ").partition("; fatal: Could not read from remote")[0]
-        remedy = ": add the deploy key from 'swarmlet stack git STACK'" if "(publickey" in cause else ""
+        remedy = next((f": {remedy}" for pattern, remedy in REMEDIES.items() if re.search(pattern, cause)), "")
         raise GitFailed(cause[:SUMMARY_CHARACTERS_MAX].rstrip(".") + remedy) from error
     return output.decode(errors="replace")

@@ -25,7 +25,7 @@ from swarmlet.features.git.core.remotes import GitFailed, Remote
 from swarmlet.features.git.core.runs import build_cancellations, list_runs
 from swarmlet.features.git.endpoints import ApprovalRequest, FollowDetails, FollowReply, FollowRequest, FollowView
 from swarmlet.features.git.forge import detect_forge
-from swarmlet.features.git.repository import generate_keys, scan_host_keys
+from swarmlet.features.git.repository import check_access, generate_keys, scan_host_keys
 from swarmlet.features.volumes.component import VolumesComponent
 from swarmlet.model.access import Permission
 from swarmlet.model.frozen import decode, encode
@@ -230,13 +230,16 @@ async def _contact_server(call: Call[FollowRequest], stack: str) -> tuple[str, F
         known_hosts = stored.value.known_hosts
         if token is None and request.forge_url is None:
             token, forge = call.agent.vault.decrypt(call.state, stored.value.token).decode(), stored.value.forge
+    store = call.agent.get(VolumesComponent).store
+    if remote.scheme != "ssh":  # a deploy key can be added only once it is known
+        await check_access(store, request.options, token or "")
     if token and forge is None:
         forge = await detect_forge(Remote.parse(request.forge_url or request.options.url), token, request.options.ca)
     if forge is None and (request.options.previews or request.forge_url or (token and remote.scheme == "ssh")):
         cause = "no GitHub, GitLab or Gitea API accepts the token for that repository" if token else "there is no token"
         raise GitFailed(f"previews and commit statuses need the forge, but {cause}: see --token-stdin and --forge-url")
     if remote.scheme == "ssh" and not known_hosts:
-        known_hosts = await scan_host_keys(call.agent.get(VolumesComponent).store, remote)
+        known_hosts = await scan_host_keys(store, remote)
     return token or "", forge, known_hosts
 
 

@@ -164,9 +164,10 @@ def _format_setup(stack: str, url: str, reply: FollowReply) -> Iterator[str]:
         yield from ("The repository needs this deploy key, read-only:", f"  {reply.deploy_key}")
         yield "These keys of the server are trusted from now on. Compare them with those that it publishes:"
         yield from (f"  {key}" for key in reply.host_keys)
-    yield (
-        f"Commit statuses go to {reply.forge}." if reply.forge else "No commit statuses are posted: see --token-stdin."
-    )
+    if reply.forge:
+        yield f"Commit statuses go to {reply.forge}."
+    else:
+        yield "No commit statuses are posted: they need a token for the API of GitHub, GitLab or Gitea."
     yield f"To deploy without delay, add a webhook to https://VOTER:8420{reply.webhook_path}"
     yield f"  with the secret {reply.webhook_secret}"
     yield f"Encrypt SOPS files for {reply.age_recipient}"

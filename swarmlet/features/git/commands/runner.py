@@ -19,7 +19,7 @@ from swarmlet.cli.failures import FAILURE_STATUS, print_error
 from swarmlet.client import ApiClient, ApiError
 from swarmlet.client.errors import ConnectionLostError, NoAgentError, OutcomeUnknown
 from swarmlet.compose import CachingLookup, ComposeError, ComposeInputs, check_stack, parse_stack
-from swarmlet.errors import SwarmletError, escape_unprintable
+from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 from swarmlet.features.clones.commands.rehearsal import rehearse_deploy
 from swarmlet.features.git.commands import checkout
 from swarmlet.features.git.commands.checkout import ROOT, BranchMoved, CommitRejected, FetchFailed, require_inside
@@ -34,6 +34,7 @@ from swarmlet.model.git import GitRunState
 
 TRANSIENT_ERRORS = (FetchFailed, NoAgentError, ConnectionLostError, OutcomeUnknown)
 TRANSIENT_RULES = {"stack-state", "revision-pending", "unknown-image"}
+UNNAMED_FAILURE = "it has failed: see 'swarmlet stack git STACK'"
 
 
 def deploy_commit(request: RunRequest) -> RunResult:
@@ -94,13 +95,15 @@ def _read_project(client: ApiClient, request: RunRequest) -> ComposeInputs:
 
 def _describe_failure(error: SwarmletError) -> RunResult:
     """Return the result for an error. Its own text may quote secrets, so that goes only to the output."""
-    state, is_transient, summary = GitRunState.FAILED, isinstance(error, TRANSIENT_ERRORS), "it has failed"
+    state, is_transient, summary = GitRunState.FAILED, isinstance(error, TRANSIENT_ERRORS), UNNAMED_FAILURE
     if isinstance(error, BranchMoved):
         state, is_transient, summary = GitRunState.CANCELLED, True, str(error)
     elif isinstance(error, CommitRejected | FetchFailed):
         summary = str(error)
     elif isinstance(error, NotConverged):
         state, summary = GitRunState.WAITING if isinstance(error, PausedAtCanaryStep) else state, error.cause
+    elif isinstance(error, ActionFailed) and error.kind == "BuildFailed":
+        summary = "a build has failed: see 'swarmlet stack git STACK'"
     elif isinstance(error, ComposeError):
         summary = f"{error.place.filename}:{error.place.line} is invalid"
     elif isinstance(error, ApiError):
