@@ -25,7 +25,7 @@ RATE = 5
 class Guestbook(GuestbookProject):
     """The example with its volume on btrfs, and an init service that runs one SQL statement."""
 
-    def write(self, migration: str, column: str = "name") -> None:
+    def write(self, migration: str, column: str = "name", *, btrfs: bool = True) -> None:
         file, source = self.directory / "compose.yaml", self.directory / "app/app.py"
         compose = yaml.safe_load(file.read_text())
         compose["services"]["migrate"] = {
@@ -37,7 +37,7 @@ class Guestbook(GuestbookProject):
             "depends_on": {"db": {"condition": "service_healthy"}},
         }
         compose["services"]["app"]["depends_on"]["migrate"] = {"condition": "service_completed_successfully"}
-        compose["volumes"]["data"] = {"x-swarmlet": {"btrfs": True}}
+        compose["volumes"]["data"] = {"x-swarmlet": {"btrfs": btrfs}}
         file.write_text(yaml.safe_dump(compose))
         text = source.read_text().replace("SELECT title", "SELECT name").replace("guests (title)", "guests (name)")
         source.write_text(
@@ -149,3 +149,20 @@ def test_rows_are_recovered_after_drop_table(guestbook: Guestbook) -> None:
 
     assert guestbook.visit() == rows
     guestbook.wait_until_nothing_is_left()
+
+
+def test_plain_volume_is_saved_before_a_migration_also_in_the_deploy_that_converts_it(guestbook: Guestbook) -> None:
+    guestbook.cli("stack", "rm", "guestbook", "--volumes", "--yes")
+    guestbook.write(CREATE, btrfs=False)
+    guestbook.deploy()
+    guestbook.visit(name="Ada")
+
+    for btrfs in (False, True):
+        guestbook.write(f"DELETE FROM guests -- {btrfs}", btrfs=btrfs)
+        deployed = guestbook.cli("deploy", "guestbook", "--file", str(guestbook.directory / "compose.yaml"))
+        assert "no snapshot" not in output(deployed) and ("is copied to btrfs" in output(deployed)) == btrfs
+        assert guestbook.visit() == []
+
+        guestbook.cli("stack", "rollback", "guestbook", "--with-data", "--yes")
+
+        assert guestbook.visit() == ["Ada"]
