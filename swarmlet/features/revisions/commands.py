@@ -86,11 +86,17 @@ def source(
     stack: StackArgument,
     revision: Annotated[int | None, typer.Argument(min=1, help="The revision. Default: the current one.")] = None,
     reveal: Annotated[bool, typer.Option("--reveal", help="Also print values that look like credentials.")] = False,
+    file: Annotated[str | None, typer.Option("--file", "-f", metavar="NAME", help="Print only this file.")] = None,
 ) -> None:
     """Print the Compose files and variables that a revision was deployed from."""
     view = connect().call(GET_SOURCE, stack, query=SourceQuery(revision=revision, reveal=reveal))
-    files = _list_source_files(view)
-    print_result(view, (line for name, text in files.items() for line in (f"# {name}", *text.splitlines())))
+    if file is None:
+        files = _list_source_files(view)
+        print_result(view, (line for name, text in files.items() for line in (f"# {name}", *text.splitlines())))
+    elif file in view.files:
+        print_result(view.model_copy(update={"files": {file: view.files[file]}}), view.files[file].splitlines())
+    else:
+        raise typer.BadParameter(f"choose from {', '.join(view.files)}", param_hint="--file")
 
 
 @app.command()

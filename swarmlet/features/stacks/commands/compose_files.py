@@ -133,7 +133,8 @@ def read_compose_files(
     """Read Compose files, merged in this order, with the variables and files that they need.
 
     `profiles` default to `COMPOSE_PROFILES`. `stack` defaults to Compose's project name. `fetch_stored` returns a
-    stack's stored variables. It is called when the files first need a variable that the environment lacks.
+    stack's stored variables. It is called when the files first need a variable that the environment lacks. They
+    also stand in for a missing `.env` in `env_file`.
 
     Raises:
         UnreadableFile: If a required file cannot be read.
@@ -169,15 +170,24 @@ def read_compose_files(
     )
     stack = stack or variables.get(STACK_VARIABLE) or _project_name(given)
 
+    load_stored = cache(lambda: fetch_stored(stack))
+
+    def read_file(name: str, on_disk: Mapping[str, str] = given.files) -> str | None:
+        text = on_disk.get(name)
+        if text is None and os.path.normpath(name) == ".env":  # bare names take the values of the variables
+            return "".join(f"{variable}\n" for variable in sorted(load_stored())) or None
+        return text
+
     @cache
     def load_all() -> dict[str, str]:
-        stored = fetch_stored(stack)
+        stored = load_stored()
         for name in sorted((stored.keys() & variables.keys()) - environment.keys()):
             if stored[name] != variables[name]:
                 print(f"warning: the stored variable {name} overrides another value in .env", file=sys.stderr)
         return _load_project_variables(paths, {**stored, **environment})
 
-    given = replace(given, variables=CachingLookup(lambda name: environment.get(name) or load_all().get(name)))
+    all_variables = CachingLookup(lambda name: environment.get(name) or load_all().get(name))
+    given = replace(given, variables=all_variables, files=CachingLookup(read_file))
     if not is_name_enough:
         check_stack(stack, given)
     return ComposeProject(stack, given)

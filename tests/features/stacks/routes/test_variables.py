@@ -99,6 +99,19 @@ async def test_shell_overrides_stored_variables_which_override_dot_env(cluster: 
     assert output.count("overrides") == 1 and "the stored variable B overrides another value in .env" in output
 
 
+@pytest.mark.parametrize("env_file", [".env", "./.env", "[{path: .env, required: false}]"])
+async def test_stored_variables_stand_in_for_a_missing_dot_env(cluster: Cluster, env_file: str) -> None:
+    compose = f"name: shop\nservices: {{web: {{image: 'web:1', env_file: {env_file}}}}}\n"
+    await asyncio.to_thread(Path("compose.yaml").write_text, compose)
+    await cluster.run(f"stack env set shop A={VALUE} 'B=$x # y'")
+
+    await cluster.run("deploy --detach")
+
+    assert cluster.environment == {"A": VALUE, "B": "$x # y"}
+    assert VALUE not in await cluster.run("stack source shop --reveal")
+    assert await cluster.run("stack source shop --file compose.yaml") == compose
+
+
 async def test_project_keeps_its_declared_name_when_a_required_variable_is_only_stored(cluster: Cluster) -> None:
     compose = COMPOSE.replace('"web:1"', '"web:${A:?}", ports: ["${PORT:?}:80"]') + "include: ['${MORE:?}']\n"
     await asyncio.to_thread(Path("more.yaml").write_text, "services: {db: {image: 'db:1'}}")

@@ -145,6 +145,8 @@ export const restoreInPlace = (stack: string, at: number): Action => ({
   }),
 });
 
+const TAKES_EFFECT = "This takes effect with the next deploy. A stack that follows Git is deployed again at once.";
+
 const changeVariables = (stack: string, body: Partial<api.VariablesChange>, command: string) =>
   ({ method: "PATCH", path: pathOf(stack, "/env"), body, command: `swarmlet stack env ${command}` }) as const;
 
@@ -152,7 +154,7 @@ export const addVariable = (stack: string): Action => ({
   ...onStack(stack),
   label: "Add variable",
   target: `to ${stack}`,
-  description: "It is stored encrypted, and takes effect with the next deploy.",
+  description: `It is stored encrypted. ${TAKES_EFFECT}`,
   fields: [
     VARIABLE_NAME,
     { label: "Generate a random value", kind: "checkbox" },
@@ -175,7 +177,7 @@ export function changeVariable(stack: string, name: string, label: "Edit" | "Rem
     label,
     confirmLabel: isEdit ? "Save" : label,
     target: name,
-    description: `This takes effect with the next deploy.${isEdit ? "" : " The value cannot be recovered."}`,
+    description: `${TAKES_EFFECT}${isEdit ? "" : " The value cannot be recovered."}`,
     isDestructive: !isEdit,
     fields: isEdit ? [{ label: "Value", kind: "textarea", isOptional: true }] : [],
     async load() {

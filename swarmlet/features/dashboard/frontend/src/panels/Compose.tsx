@@ -7,6 +7,7 @@ import type { FollowView, SourceView, StackView } from "../api/schema";
 import { Command } from "../components/Command";
 import { Input } from "../components/Input";
 import { Card, Loaded, Notice } from "../components/layout";
+import { quote } from "../logic/format";
 import type { Remark } from "../logic/remarks";
 import { fillPath, pageUrl } from "../logic/urls";
 import { can } from "../state/cluster";
@@ -149,7 +150,9 @@ function Footnotes({ name, source }: { name: string; source?: SourceView }) {
       {source && (
         <>
           <p>A later deploy from a computer replaces your edits, unless they are copied there first:</p>
-          <Command text={`swarmlet stack source ${name}`} />
+          {source.compose_files.map((file) => (
+            <Command text={`swarmlet stack source ${name} --reveal --file ${quote(file)}`} />
+          ))}
         </>
       )}
       <small>Tab indents. Escape and then Tab leaves the editor.</small>
