@@ -324,7 +324,7 @@ def test_build_on_a_node_needs_its_own_permission(hosts_lab: Cluster, project: P
 
 
 def test_step_that_podman_kills_by_mistake_runs_again(project: Project) -> None:
-    project.write(f"RUN echo started {os.getpid()}; sleep 5")
+    project.write(f"RUN echo started {os.getpid()}; sleep 5; true")
     argv = [SWARMLET, "image", "build", "--remote"]
     with subprocess.Popen(argv, cwd=project.folder, env=project.environment, stderr=subprocess.PIPE) as process:
         assert f"web | started {os.getpid()}\n".encode() in (process.stderr or ())
