@@ -396,6 +396,16 @@ def test_a_pull_request_that_is_closed_during_its_deploy_leaves_nothing(shop: Sh
         eventually("it is gone", lambda: "shop-pr-1" not in str([shop.get(f"objects/{k}") for k in kinds]), WITHIN_S)
 
 
+def test_a_failed_preview_says_that_it_runs_other_code(shop: Shop) -> None:
+    shop.start(previews={})
+    commit = shop.push({"compose.yaml": "services: ["}, "topic1")
+    shop.forge.pull_requests = [describe_pull_request(shop.forge.api, 1, commit)]
+
+    shop.notify()
+
+    shop.wait_for_remark("its URL serves other code", "shop-pr-1")
+
+
 def test_an_invalid_list_of_pull_requests_is_a_problem_of_its_stack(shop: Shop) -> None:
     commit = shop.start(previews={})
     shop.forge.pull_requests = [describe_pull_request(shop.forge.api, 1, commit) | {"number": float("inf")}]

@@ -34,7 +34,6 @@ from swarmlet.model.git import GitRunState
 
 TRANSIENT_ERRORS = (FetchFailed, NoAgentError, ConnectionLostError, OutcomeUnknown)
 TRANSIENT_RULES = {"stack-state", "revision-pending", "unknown-image"}
-UNNAMED_FAILURE = "it has failed: see 'swarmlet stack git STACK'"
 
 
 def deploy_commit(request: RunRequest) -> RunResult:
@@ -95,7 +94,7 @@ def _read_project(client: ApiClient, request: RunRequest) -> ComposeInputs:
 
 def _describe_failure(error: SwarmletError) -> RunResult:
     """Return the result for an error. Its own text may quote secrets, so that goes only to the output."""
-    state, is_transient, summary = GitRunState.FAILED, isinstance(error, TRANSIENT_ERRORS), UNNAMED_FAILURE
+    state, is_transient, summary = GitRunState.FAILED, isinstance(error, TRANSIENT_ERRORS), "it has failed"
     if isinstance(error, BranchMoved):
         state, is_transient, summary = GitRunState.CANCELLED, True, str(error)
     elif isinstance(error, CommitRejected | FetchFailed):
@@ -103,7 +102,7 @@ def _describe_failure(error: SwarmletError) -> RunResult:
     elif isinstance(error, NotConverged):
         state, summary = GitRunState.WAITING if isinstance(error, PausedAtCanaryStep) else state, error.cause
     elif isinstance(error, ActionFailed) and error.kind == "BuildFailed":
-        summary = "a build has failed: see 'swarmlet stack git STACK'"
+        summary = "a build has failed"
     elif isinstance(error, ComposeError):
         summary = f"{error.place.filename}:{error.place.line} is invalid"
     elif isinstance(error, ApiError):
