@@ -50,7 +50,9 @@ def linked() -> Iterator[Cluster]:
 def wait_for_way(one: Agent, other: Agent, *ways: str, mtu: int | None = None) -> None:
     def is_so() -> bool:
         for own, peer in ((one, other), (other, one)):
-            (link,) = (link for link in own.get("/v1/status")["links"] if link["node"] == peer.name)
+            link = next((link for link in own.get("/v1/status")["links"] if link["node"] == peer.name), None)
+            if link is None:
+                raise NotYet(f"{peer.name} is not alive")
             if link["transport"] not in ways or mtu not in (None, link.get("mtu")):
                 raise NotYet(link)
         return True
