@@ -337,7 +337,7 @@ def assert_agreement(places: Places) -> int:
         wrong = {client: found for client, answer in requests.items() if (found := answer.result())}
         if wrong and time.monotonic() > until:
             shown = [f"{client.service or 'the host'} on {client.host}: {found}" for client, found in wrong.items()]
-            pytest.fail("\n".join(["Said and meant are two things:", *shown]))
+            pytest.fail("\n".join(["These calls got (actual, expected) responders:", *shown]))
     return len(clients) * len(calls)
 
 

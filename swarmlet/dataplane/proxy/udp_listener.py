@@ -70,5 +70,6 @@ class DatagramListener:
     def _may_call(self, origin: DatagramOrigin) -> bool:
         """Check a client against `allow_from`. The node itself is always allowed."""
         host = unmap_ipv4(origin.client[0])
+        # Over IPv6, the kernel also accepts packets from outside that claim to be from this host.
         is_own = ":" not in host and host == origin.destination_host
         return is_own or is_caller_allowed(self.route.callers, host, self._client_at(host))

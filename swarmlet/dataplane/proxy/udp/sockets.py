@@ -25,7 +25,7 @@ IP_PKTINFO = 8
 ANCILLARY_BYTES = socket.CMSG_SPACE(20)
 IPV4_INFO = slice(4, 8)
 """Position of the local address in `struct in_pktinfo`."""
-IPV6_ADDRESS = slice(0, 16)
+IPV6_ADDRESS, MAPPED_IPV4_ADDRESS = slice(0, 16), slice(12, 16)
 
 
 class DatagramOrigin(NamedTuple):
@@ -36,8 +36,9 @@ class DatagramOrigin(NamedTuple):
 
     @property
     def destination_host(self) -> str:
-        """The local address to which the datagram was sent. IPv4 only."""
-        return socket.inet_ntoa(self.asked[0][2][IPV4_INFO])
+        """The local address to which the datagram was sent. Only for IPv4 clients, also of a dual-stack socket."""
+        level, _, info = self.asked[0]
+        return socket.inet_ntoa(info[MAPPED_IPV4_ADDRESS if level == socket.IPPROTO_IPV6 else IPV4_INFO])
 
 
 def bind_udp_socket(listen: Address, *, leaves_ipv4_free: bool = False, is_shared: bool = False) -> socket.socket:
