@@ -255,7 +255,8 @@ class NamespaceHost(Host):
             yield
         finally:
             self.heal()
-            _signal_all(stopped, signal.SIGCONT)
+            # A host resumes all at once. Between two signals from here, other threads may hold the interpreter's lock.
+            run("kill", "-CONT", *map(str, sorted(stopped)), check=False)
 
     def drop(self, *filters: str) -> None:
         """Drop matching packets in both directions. Each filter is an nftables expression with `PEER` for the address.
