@@ -194,7 +194,9 @@ async def _add_bank(cluster: PopulatedCluster) -> None:
     for image in ("example.invalid/web:1", "example.invalid/web:2"):
         await cluster.send("PUT stacks/updated", {"compose": f"services: {{web: {{image: '{image}', scale: 0}}}}"})
     await cluster.send("POST stacks/updated/clones", {"name": "bank-copy"})
-    await cluster.send("PUT stacks/bank/git", {"options": {"url": "https://git.invalid/bank.git"}})
+    await cluster.send(
+        "PUT stacks/bank/git", {"options": {"url": "https://git.invalid/bank.git"}, "checks_access": False}
+    )
     for service_id, rollout_state in ROLLOUTS.items():
         service = state.services[service_id].value
         former = service.spec.model_copy(update={"template": service.spec.template.model_copy(update={"user": "1"})})

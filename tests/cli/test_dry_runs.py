@@ -27,7 +27,7 @@ SCENARIOS = {
     "stack restart": "bank.teller",
     "stack rollback": "updated --to 1",
     "stack clone": "updated copy",
-    "stack follow": "new https://git.invalid/new.git",
+    "stack follow": "new https://git.invalid/new.git --force",
     "stack unfollow": "bank",
     "stack pause": "bank",
     "stack resume": "bank",

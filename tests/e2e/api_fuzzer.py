@@ -86,7 +86,10 @@ KNOWN_GOOD: dict[str, dict[str, Any]] = {
     "PUT receivers/{receiver}": {"body": {"address": {"kind": "webhook", "url": "https://127.0.0.1:1/"}}},
     "POST volumes": {"body": {"name": "shop_new"}, "media_type": "application/json"},
     "POST stacks/{stack}/clones": {"body": {"name": "shop-copy"}, "media_type": "application/json"},
-    "PUT stacks/{stack}/git": {"body": {"options": {"url": "http://127.0.0.1:1/a"}}, "media_type": "application/json"},
+    "PUT stacks/{stack}/git": {
+        "body": {"options": {"url": "http://127.0.0.1:1/a"}, "checks_access": False},
+        "media_type": "application/json",
+    },
     "POST volume-imports": {"body": {"name": "shop_imported"}, "media_type": "application/json"},
     "PUT backup-repositories/{repository}": {"body": {"access": {"url": "nodes"}}},
     "POST volumes/{volume}/restore": {"body": {"snapshot": "a"}, "media_type": "application/json"},

@@ -124,7 +124,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
             "config create settings --file spare.yaml --stack shop",
             "volume create shop_data --stack shop",
             "stack env set shop --generate KEY",
-            "stack follow later http://127.0.0.1:1/later.git",
+            "stack follow later http://127.0.0.1:1/later.git --force",
             "stack pause later",
             "cluster backup save backup",
             f"context create lab unix://{agent.socket}",

@@ -48,7 +48,11 @@ LATE_REQUESTS = {
     "POST join-tokens": {},
     "POST silences": {"duration_s": 86_400, "reason": "a recording"},
     "PUT receivers/ops": {"address": {"kind": "webhook", "url": "https://127.0.0.1:1/"}},
-    "PUT stacks/wiki/git": {"options": {"url": "https://127.0.0.1:1/wiki.git"}, "token": "test-only"},
+    "PUT stacks/wiki/git": {
+        "options": {"url": "https://127.0.0.1:1/wiki.git"},
+        "token": "test-only",
+        "checks_access": False,
+    },
     "POST stacks/wiki/git/pause": None,
     "POST stacks/wiki/clones": {"name": "wiki-copy", "is_empty": True},
 }

@@ -19,6 +19,8 @@ class FollowRequest(RequestModel):
     """An access token, for HTTPS and for the forge's API. Null keeps the present one, if the server is the same."""
     forge_url: str | None = Field(default=None, max_length=1000)
     """The repository's web address. Default: derived from its URL."""
+    checks_access: bool = True
+    """False also accepts an HTTP repository that cannot be read now, such as one that does not exist yet."""
 
 
 class FollowReply(WriteReply):

@@ -230,16 +230,15 @@ async def _contact_server(call: Call[FollowRequest], stack: str) -> tuple[str, F
         known_hosts = stored.value.known_hosts
         if token is None and request.forge_url is None:
             token, forge = call.agent.vault.decrypt(call.state, stored.value.token).decode(), stored.value.forge
-    store = call.agent.get(VolumesComponent).store
-    if remote.scheme != "ssh":  # a deploy key can be added only once it is known
-        await check_access(store, request.options, token or "")
+    if request.checks_access and remote.scheme != "ssh":  # a deploy key can be added only once it is known
+        await check_access(call.agent.get(VolumesComponent).store, request.options, token or "")
     if token and forge is None:
         forge = await detect_forge(Remote.parse(request.forge_url or request.options.url), token, request.options.ca)
     if forge is None and (request.options.previews or request.forge_url or (token and remote.scheme == "ssh")):
         cause = "no GitHub, GitLab or Gitea API accepts the token for that repository" if token else "there is no token"
         raise GitFailed(f"previews and commit statuses need the forge, but {cause}: see --token-stdin and --forge-url")
     if remote.scheme == "ssh" and not known_hosts:
-        known_hosts = await scan_host_keys(store, remote)
+        known_hosts = await scan_host_keys(call.agent.get(VolumesComponent).store, remote)
     return token or "", forge, known_hosts
 
 

@@ -42,6 +42,7 @@ def follow(
         str | None, typer.Option(metavar="URL", help="The repository's web address, if URL does not imply it.")
     ] = None,
     ca_file: Annotated[Path | None, typer.Option(metavar="FILE", help="The server's private CA, in PEM.")] = None,
+    force: Annotated[bool, typer.Option("--force", help="Follow it even if it cannot be read now.")] = False,
     allow_builds: Annotated[
         bool, typer.Option("--allow-builds", help="Build images on a node. A build can become root there.")
     ] = False,
@@ -97,7 +98,9 @@ def follow(
         ca=ca_file and read_text(ca_file),
     )
     token = sys.stdin.read().strip() if token_stdin else None
-    request = build_validated_request(FollowRequest, options=options, token=token, forge_url=forge_url)
+    request = build_validated_request(
+        FollowRequest, options=options, token=token, forge_url=forge_url, checks_access=not force
+    )
     reply = connect().call(endpoints.FOLLOW, stack, body=request)
     if previews:
         exposed = f"the variables and secrets of {preview_data or stack}" + (", and its data" if preview_data else "")
