@@ -208,7 +208,8 @@ def test_unstartable_task_is_parked_while_the_old_tasks_keep_serving(three_hosts
         return [task for task in three_hosts.tasks(WEB) if "parked after 6 failures in a row" in task["message"]]
 
     task = eventually("it is parked", parked, 30)[0]
-    assert "status 127" in task["message"] and task["message"].endswith("for 1 min")
+    delay_s = int(task["message"].rpartition(", for ")[2].removesuffix(" s"))
+    assert "status 127" in task["message"] and delay_s == pytest.approx(60, rel=0.2)  # with jitter
     assert serving <= {task["id"] for task in three_hosts.tasks(WEB) if task["ready"]}
     three_hosts.agents[1].cli("service", "rollout", "abort", WEB)
     three_hosts.wait_converged("roll")
