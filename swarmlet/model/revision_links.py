@@ -55,7 +55,7 @@ def init_dependencies(service: ServiceSpec) -> list[str]:
 
 
 def is_init_service(service: ServiceSpec) -> bool:
-    """Return whether others wait for a linked service to complete."""
+    """Return whether other services wait for this one to complete. Its revisions must already be linked."""
     return bool(service.template.linked_revisions.keys() - set(service.restarts_with))
 
 

@@ -36,7 +36,7 @@ REMEDIES = {
     "certificate (verification failed|problem)": "for a private CA, follow it with --ca-file",
     "could not read Username|Authentication failed": "follow it with --token-stdin and a token that may read it",
 }
-"""By git's error."""
+"""The advice to append to an error of git, by a pattern that matches the error."""
 
 
 def generate_keys(stack: str) -> tuple[str, str, PrivateGitKeys]:

@@ -43,7 +43,7 @@ from swarmlet.model.service.placement import split_platform
 
 SOURCE_TAG_PREFIX, SOURCE_TAG_DIGITS = "source-", 24
 KILLED_BY_PODMAN, KILLED_RETRIES_MAX = "while running runtime: signal: killed", 2
-"""Before 4.6, Podman's service kills a step if the thread that started it ends (containers/podman#17918)."""
+"""Older Podman services kill a step if the thread that started it ends (containers/podman#17918)."""
 
 
 class StackBuilder:

@@ -36,7 +36,7 @@ class StatusView(ApiModel):
     nodes_total: int
     services: int
     tasks_desired: int
-    """Without the tasks of jobs and of services that have finished, as is `tasks_ready`."""
+    """This count and `tasks_ready` exclude jobs and services that have finished."""
     tasks_ready: int
     feature_level: int = 1
     """The feature level that all members support. It rises when the last member is upgraded."""

@@ -25,7 +25,7 @@ from swarmlet.model.frozen import FieldOf
 from swarmlet.model.ids import NodeId, service_id
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
-from swarmlet.model.revision_links import init_dependencies
+from swarmlet.model.revision_links import init_dependencies, is_init_service
 from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, Revision, RevisionOutcome, Rollout, RolloutState
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy, compute_max_surge
 from swarmlet.model.spec import CrashLoopAction
@@ -152,8 +152,7 @@ class RolloutProgress(Struct):
     def _may_fall_back(self) -> bool:
         """Return whether lost tasks may be replaced with the last healthy revision while the rollout is partial."""
         spec, target = self.service.value.spec, self._target()
-        is_init_service = bool(spec.template.linked_revisions.keys() - set(spec.restarts_with))
-        return not is_init_service and not (target and self._may_have_upgraded_files(target))
+        return not is_init_service(spec) and not (target and self._may_have_upgraded_files(target))
 
     def _may_have_upgraded_files(self, target: Revision) -> bool:
         observed = ObservedState({id_: node.observed for id_, node in self.view.nodes.items() if node.observed})

@@ -67,7 +67,7 @@ class Release(Struct, frozen=True):
     """The reasons for which services may not start yet, by name."""
     commit: str = ""
     small_volumes: frozenset[str] = frozenset()
-    """The names of the volumes that may be copied without being asked to."""
+    """The names of the volumes that are small enough for a default snapshot to copy."""
 
 
 ANONYMOUS_RELEASE = Release()
