@@ -23,6 +23,7 @@ from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.objects import Task
 from swarmlet.model.observed import Phase
 from swarmlet.node.loop import NodeReconciler
+from swarmlet.node.runtime.interface import Runtime
 from swarmlet.node.runtime.lease_files import LeaseFiles, boot_clock_s
 from swarmlet.workloads.controllers.services.lease_table import LeaseTable
 
@@ -37,9 +38,9 @@ class ExclusiveLeases:
     """Renews this node's leases for exclusive tasks and, on the leader, grants them."""
 
     def __init__(
-        self, consensus: Consensus, network: PeerNetwork, node_loop: NodeReconciler, files: LeaseFiles
+        self, consensus: Consensus, network: PeerNetwork, node_loop: NodeReconciler, runtime: Runtime, files: LeaseFiles
     ) -> None:
-        self._consensus, self._node_loop, self._files = consensus, node_loop, files
+        self._consensus, self._node_loop, self._runtime, self._files = consensus, node_loop, runtime, files
         self._book = LeaseTable()
         self.counters = {"renewals": 0, "renewals_failed": 0, "grants": 0}
         network.serve(RENEW_RPC, self._grant)
@@ -63,6 +64,7 @@ class ExclusiveLeases:
                 shortest_s = min((task.template.lease_s for task in tasks), default=LEASE_S)
                 due_at = time.monotonic() + shortest_s / RENEWALS_PER_LEASE
                 answered = await self._request_renewal(tasks) if tasks else True
+                self._runtime.move_fences()
                 swept = swept and not known - {task.id for task in tasks}
                 if answered and not swept:
                     swept = await self._remove_stale_leases()

@@ -27,22 +27,24 @@ def a_task(node: NodeId) -> Task:
     )  # fmt: skip
 
 
-def leases_of(node: Node, files: LeaseFiles) -> ExclusiveLeases:
-    loop = NodeReconciler(node.id, "a", FakeRuntime(node_id=node.id), lambda _task, _status: None)
-    return ExclusiveLeases(node.consensus, node.network, loop, files)
+def leases_of(node: Node, files: LeaseFiles, runtime: FakeRuntime | None = None) -> ExclusiveLeases:
+    runtime = runtime or FakeRuntime(node_id=node.id)
+    loop = NodeReconciler(node.id, "a", runtime, lambda _task, _status: None)
+    return ExclusiveLeases(node.consensus, node.network, loop, runtime, files)
 
 
 async def test_a_lease_is_granted_renewed_and_forgotten_with_its_task(tmp_path: Path) -> None:
     files = LeaseFiles(tmp_path / "leases")
     async with running_nodes(tmp_path, 1) as nodes:
         node = await nodes.led()
-        task, leases = a_task(node.id), leases_of(node, files)
+        runtime = FakeRuntime(node_id=node.id)
+        task, leases = a_task(node.id), leases_of(node, files, runtime)
         running = asyncio.create_task(leases.run())
         await node.consensus.submit(Transaction((), (put(SERVICE.key, SERVICE), put(task.key, task))))
 
         await until(lambda: files.read(task.id) > boot_clock_s())
-        first = files.read(task.id)
-        await until(lambda: files.read(task.id) > first)
+        first, fence_moves = files.read(task.id), runtime.fence_moves
+        await until(lambda: files.read(task.id) > first and runtime.fence_moves > fence_moves)
 
         await node.consensus.submit(Transaction((), (Delete(SERVICE.key), Delete(task.key))))
         await until(lambda: not files.directory_for(task.id).exists())

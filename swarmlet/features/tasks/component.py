@@ -155,7 +155,7 @@ class TasksComponent(AgentComponent):
             lambda: len(membership.members()),
             partial(membership.publish, USAGE_KEY),
         )
-        self.exclusive = ExclusiveLeases(consensus, network, self.loop, LeaseFiles(data.path / LEASES_DIR))
+        self.exclusive = ExclusiveLeases(consensus, network, self.loop, runtime, LeaseFiles(data.path / LEASES_DIR))
         self._host_ports = HostPortsLoop(
             (*range(config.address.port, config.address.port + 4), config.api.listen.port),
             lambda: allocated_tcp_ports(cluster.state, cluster.node_id, self._config.ingress.ports),

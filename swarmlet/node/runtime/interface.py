@@ -438,6 +438,12 @@ class Runtime(Protocol):
         Raises `FirewallRulesLost` if they cannot be restored.
         """
 
+    def move_fences(self) -> None:
+        """Make the kernel cut off each leased task's network when its stored lease ends. Does not block.
+
+        Call this after each renewal, and regularly while there is no lease.
+        """
+
     async def close(self) -> None:
         """Disconnect from the engine and end open streams. Containers keep running."""
 

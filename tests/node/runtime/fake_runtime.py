@@ -102,6 +102,7 @@ class FakeRuntime:
         """May raise `TimeoutError`."""
         self.foreign_ports: set[int] = set()
         """Host ports on which another program listens."""
+        self.fence_moves = 0
         self.network_cut = False
         """Whether the firewall rules for container traffic have been removed."""
         self.used: dict[TaskId, ContainerUsage] = {}
@@ -321,6 +322,9 @@ class FakeRuntime:
     async def repair_firewall_rules(self) -> bool:
         was_cut, self.network_cut = self.network_cut, False
         return was_cut
+
+    def move_fences(self) -> None:
+        self.fence_moves += 1
 
     async def close(self) -> None:
         self._closed = True

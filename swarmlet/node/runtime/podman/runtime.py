@@ -64,6 +64,7 @@ from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.errors import RUNTIME_NAME, EngineRefused
 from swarmlet.node.runtime.podman.execs import ExecRunner
 from swarmlet.node.runtime.podman.exit_reasons import ExitReasonTracker, parse_exec_failure
+from swarmlet.node.runtime.podman.fences import NetworkFences
 from swarmlet.node.runtime.podman.files import file_mounts
 from swarmlet.node.runtime.podman.guard import LeaseGuard
 from swarmlet.node.runtime.podman.image_checks import check_created_container
@@ -126,6 +127,7 @@ class PodmanRuntime:
         self._sessions: PodmanSessions | None = None
         self._leases = LeaseFiles(state_dir / LEASES_DIR)
         self._guard = LeaseGuard(state_dir / "guard", state_dir / LEASES_DIR)
+        self._fences = NetworkFences(self._leases, state_dir / "fences.json")
         self._pods = PodManager(self._engine, cluster, node_id)
         self._volumes = EngineVolumes(self._engine, f"{cluster}/{node_id}")
         self._directories = DirectorySetup(self._engine, f"{cluster}/{node_id}")
@@ -140,7 +142,7 @@ class PodmanRuntime:
             self._exit_reasons,
             self._is_ours,
             cluster,
-            self._dns_redirect.on_container_started,
+            self._on_container_started,
             WitnessedExits(state_dir / "exits"),
         )
         self._networks = BridgeNetworks(self._engine)
@@ -456,6 +458,14 @@ class PodmanRuntime:
         await self._ipv6.reconcile(seen for seen in self._observer.ledger.observations() if seen.running)
         return was_restored
 
+    def move_fences(self) -> None:
+        """Make the kernel cut off each leased task's network when its stored lease ends. Does not block."""
+        self._fences.update(self._observer.ledger.observations())
+
+    def _on_container_started(self, observation: ContainerObservation) -> None:
+        self._dns_redirect.on_container_started(observation)
+        self.move_fences()
+
     def _addresses(self) -> Collection[str]:
         """Return the IPs of running containers on Podman networks."""
         known = self._observer.ledger.observations()
@@ -470,6 +480,7 @@ class PodmanRuntime:
         await self._observer.close()
         self._dns_redirect.close()
         self._ipv6.close()
+        self._fences.close()
         await self._engine.close()
 
     def _is_ours(self, labels: Mapping[str, str]) -> bool:

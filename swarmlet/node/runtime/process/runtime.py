@@ -256,6 +256,9 @@ class ProcessRuntime:
         """Return False, since processes use the host network and need no firewall rules."""
         return False
 
+    def move_fences(self) -> None:
+        """Do nothing, since processes have no network of their own to cut off."""
+
     async def close(self) -> None:
         """Stop watching processes and end event streams. The processes keep running."""
         self._exits.close()
