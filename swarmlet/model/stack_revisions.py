@@ -50,6 +50,8 @@ class StackRevision(StoredModel, key=STACK_REVISIONS + "{stack}/{number}"):
     """Empty if the cluster has made it."""
     commit: str = ""
     """The Git commit of its files, if the deploy has named one."""
+    is_edit: bool = False
+    """Whether its files were edited in the cluster, so that the project's directory may lack the changes."""
     created_at: float
     applied_at: float = 0.0
     """When its services were allowed to start; 0 until then."""

@@ -403,7 +403,7 @@ def test_a_failed_preview_says_that_it_runs_other_code(shop: Shop) -> None:
 
     shop.notify()
 
-    shop.wait_for_remark("its URL serves other code", "shop-pr-1")
+    shop.wait_for_remark("its URL may serve other code", "shop-pr-1")
 
 
 def test_an_invalid_list_of_pull_requests_is_a_problem_of_its_stack(shop: Shop) -> None:

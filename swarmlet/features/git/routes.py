@@ -264,7 +264,7 @@ def _build_views(state: ClusterState, source: GitSource) -> Iterator[FollowView]
         if stack == source.stack:
             remarks = [source.paused, source.problem, *remarks, source.drift and f"differs from Git: {source.drift}"]
         elif run and run.state is GitRunState.FAILED and stack in state.stacks:
-            remarks.append("its URL serves other code than this commit")
+            remarks.append("its URL may serve other code than this commit")
         word = "paused" if source.paused else "failing" if source.problem else "waiting" if waiting else ""
         view = FollowView(
             stack=stack,

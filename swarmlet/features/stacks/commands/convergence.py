@@ -91,7 +91,8 @@ def wait_converged(
     reasons = "; ".join(
         _format_unconverged_reason(service) for service in services if service.state is not ServiceState.HEALTHY
     )
-    raise NotConverged(f"not healthy after {progress.elapsed_s:.0f} s: {reasons}", "the cluster is still retrying")
+    remedy = "the cluster is still retrying where a restart policy allows it"
+    raise NotConverged(f"not healthy after {progress.elapsed_s:.0f} s: {reasons}", remedy)
 
 
 def summarize_health(services: Sequence[ServiceView], progress: ProgressPrinter) -> str:

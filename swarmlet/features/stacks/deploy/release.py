@@ -63,7 +63,9 @@ def describe_release(
             if current and current.value.source and decrypt_source(state, vault, stack, current.value.source) == source:
                 stored = current.value.source
     small = list_small_volumes(state, observed, stack)
-    return Release(author, stored, SNAPSHOT_CHOICES[request.snapshot], commit=request.commit, small_volumes=small)
+    is_edit = bool(request.edits and current and (current.value.is_edit or stored != current.value.source))
+    choice = SNAPSHOT_CHOICES[request.snapshot]
+    return Release(author, stored, choice, commit=request.commit, is_edit=is_edit, small_volumes=small)
 
 
 def _describe_project(request: DeployRequest, parsed: "ParsedStack") -> ProjectInputs:
@@ -108,6 +110,14 @@ def warn_about_missing_snapshots(state: ClusterState, revision: StackRevision) -
         if database.volumes & unsaved:
             cause = f"{database.writer} may convert the data of {database.name}, and no snapshot is taken to undo that"
             yield f"{cause}: pass --snapshot, or write 'x-swarmlet: {{btrfs: true}}' under its volumes"
+
+
+def warn_about_replaced_edit(state: ClusterState, revision: StackRevision) -> Iterator[str]:
+    """Yield a warning if a revision from the project's directory succeeds one that was edited in the cluster."""
+    current = state.current_stack_revision(revision.stack)
+    if current is not None and (edited := current.value).is_edit and edited.number != revision.number:
+        cause = f"revision {edited.number} was edited in the cluster, and your files replace that edit"
+        yield f"{cause}: see 'swarmlet stack source {revision.stack} {edited.number}'"
 
 
 def isolate_if_clone(state: ClusterState, vault: Vault, spec: StackSpec) -> tuple[StackSpec, dict[str, SecretEnvelope]]:

@@ -43,6 +43,7 @@ from swarmlet.features.stacks.deploy.release import (
     isolate_if_clone,
     require_credential,
     warn_about_missing_snapshots,
+    warn_about_replaced_edit,
 )
 from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes
 from swarmlet.features.volumes.protection.records import build_restore_release
@@ -228,6 +229,8 @@ class Deployment:
         self.protection_warnings = self._find_protection_warnings(snapshot, transaction)
         if release.snapshots is SnapshotChoice.AUTO:
             self.protection_warnings += warn_about_missing_snapshots(state, revision)
+        if self._request is not None and not self._request.edits:
+            self.protection_warnings += warn_about_replaced_edit(state, revision)
         if state.volumes or any(service.template.mounts for service in spec.services.values()):
             self._before = snapshot
         return secret_writes.merge_into(transaction.merge(self._build_restore_changes(state)))

@@ -66,6 +66,7 @@ class Release(Struct, frozen=True):
     holds: Mapping[str, str] = {}
     """The reasons for which services may not start yet, by name."""
     commit: str = ""
+    is_edit: bool = False
     small_volumes: frozenset[str] = frozenset()
     """The names of the volumes that are small enough for a default snapshot to copy."""
 
@@ -104,8 +105,8 @@ def build_deploy(
             own = release.holds.get(service.spec.name, hold if is_new else "")
             after[id_] = service.model_copy(update={"hold": own})
         record = revisions.build_succession(state, revision, now)
-    elif release.source not in ("", current.value.source):
-        record = current.build_update(source=release.source)  # only comments or the layout differ
+    elif release.source and (release.source, release.is_edit) != (current.value.source, current.value.is_edit):
+        record = current.build_update(source=release.source, is_edit=release.is_edit)  # the services are the same
     else:
         record = Transaction((), ())
     changed = sum(id_ not in before or before[id_].value != service for id_, service in after.items())
@@ -191,6 +192,7 @@ def _describe_revision(
         source=release.source,
         author=release.author,
         commit=release.commit,
+        is_edit=release.is_edit,
         created_at=now,
         applied_at=0.0 if volumes else now,
         changed=changed,

@@ -112,6 +112,7 @@ def plan_rollback(
         source=target.source,
         author=author,
         commit=target.commit,
+        is_edit=target.is_edit,
         created_at=now,
         completed=() if is_data_older else target.completed,
         rollback_to=target.number,
