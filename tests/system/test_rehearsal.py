@@ -166,3 +166,16 @@ def test_plain_volume_is_saved_before_a_migration_also_in_the_deploy_that_conver
         guestbook.cli("stack", "rollback", "guestbook", "--with-data", "--yes")
 
         assert guestbook.visit() == ["Ada"]
+
+
+def test_deploy_that_only_converts_a_volume_waits_for_the_restart(guestbook: Guestbook) -> None:
+    guestbook.cli("stack", "rm", "guestbook", "--volumes", "--yes")
+    guestbook.write(CREATE, btrfs=False)
+    guestbook.deploy()
+    guestbook.write(CREATE)
+
+    guestbook.cli("deploy", "guestbook", "--file", str(guestbook.directory / "compose.yaml"))
+
+    agent = guestbook.cluster.alive()[0]
+    assert agent.get("/v1/volumes/guestbook_data")["volume_class"] == "btrfs"
+    assert agent.get("/v1/services/guestbook.db")["ready"] == 1

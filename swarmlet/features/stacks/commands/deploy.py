@@ -120,6 +120,10 @@ def send_deploy(client: ApiClient, stack: str, request: DeployRequest, timeout: 
     ):
         if reply.awaits_snapshot:
             wait_until_started(client, stack, reply.stack_revision, timeout, progress)
+        for name in (volume.name for volume in reply.volumes if volume.action == "convert"):
+            from swarmlet.features.volumes.commands.operations import wait_for_conversion
+
+            wait_for_conversion(client, name, timeout, progress)
         view = wait_converged(poll, timeout, progress, reply.revisions)
     changed = summarize_changes(reply, undelivered=report_deliveries(reply, view.deliveries))
     summary = f"{stack}: {summarize_health(view.services, progress)}, {changed}"

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -9,12 +10,13 @@ import typer
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.options import DRY_RUN, confirm, is_interactive
 from swarmlet.cli.output import ProgressPrinter, format_count, print_result
-from swarmlet.cli.waiting import poll_until_timeout
+from swarmlet.cli.waiting import STALL_TIMEOUT_S, poll_until_timeout
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 from swarmlet.features.nodes.endpoints import LIST_NODES
 from swarmlet.features.volumes.endpoints import (
     CANCEL_VOLUME_OPERATION,
+    GET_VOLUME,
     GET_VOLUME_OPERATION,
     LIST_VOLUMES,
     REMOVE_SNAPSHOT,
@@ -69,6 +71,21 @@ def wait_for_operation(
     if seen.step == "failed":
         raise ActionFailed("VolumeOperationFailed", f"the {seen.kind} of {names} failed: {seen.error}")
     return seen
+
+
+def wait_for_conversion(client: ApiClient, name: str, timeout_s: float | None, progress: ProgressPrinter) -> None:
+    """Wait until the leader has copied a plain volume to btrfs. Raises `ActionFailed` if that fails or stalls."""
+    cause, poll = "", partial(client.latest.call, GET_VOLUME, name)
+    for volume in poll_until_timeout(poll, timeout_s, progress, STALL_TIMEOUT_S):
+        if volume.volume_class != "local":
+            return
+        if (operation := volume.operation) is not None and operation.kind == "move":
+            if operation.step == "failed":
+                cause = f" ({operation.error})"
+                break
+            progress.update(f"{name}: {operation.progress}")
+    remedy = f"the cluster keeps trying: see 'swarmlet volume inspect {name}'"
+    raise ActionFailed("VolumeNotConverted", f"{name} is not on btrfs yet{cause}; {remedy}")
 
 
 def finish_operation(client: ApiClient, operation: VolumeOperationView, outcome: str, *, detach: bool = False) -> None:
