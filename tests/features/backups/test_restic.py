@@ -41,6 +41,8 @@ def hook(script: str, dropped_bytes: int = 0) -> dumps.Producer:
 
 
 def local_repository(directory: Path) -> RepositoryAccess:
+    if shutil.which("restic") is None:
+        pytest.skip("needs restic: apt-get install restic")
     return RepositoryAccess(url=str(directory / "repository"), password="correct horse")
 
 

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from lab import conda_tools
-from lab.registry import registry
 from lab.signing import FORGERIES, OTHER_KEY, Repository, public_pem, signature_of
 from swarmlet.features.images.catalog.queries import closure_of
 from swarmlet.features.images.services import ImageServices
@@ -25,7 +24,7 @@ from swarmlet.model.image_reference import ImageReference
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from tests.api.api_builders import TOKEN
-from tests.features.images.upstream.upstream_builders import Deployer
+from tests.features.images.upstream.upstream_builders import Deployer, registry
 
 SIGNER = "PUT /v1/policies/_cluster/signers/ci"
 

@@ -11,7 +11,7 @@ from aiohttp.test_utils import RawTestServer
 from typer.testing import CliRunner
 
 from lab.ports import a_free_port
-from lab.registry import INSECURE, PASSWORD, USERNAME, registry
+from lab.registry import INSECURE, PASSWORD, USERNAME
 from lab.signing import Repository, public_pem
 from swarmlet.features.images.catalog.changes import build_manifest_record
 from swarmlet.features.images.catalog.garbage import Retention, find_garbage
@@ -34,7 +34,7 @@ from swarmlet.node.runtime.interface import ImageUnavailable
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.stacks.commands import build_scale
 from tests.api.api_builders import TOKEN
-from tests.features.images.upstream.upstream_builders import Deployer
+from tests.features.images.upstream.upstream_builders import Deployer, registry
 
 PLAN = "PUT /v1/dry-run/stacks/shop"
 UNBUILT = f"swarmlet.internal/shop/web:latest@{UNBUILT_DIGEST}"

@@ -3,13 +3,14 @@
 import json
 import shutil
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from lab.registry import INSECURE, registry
+import lab.registry
+from lab.registry import INSECURE
 from lab.signing import Repository
 from swarmlet.model.objects import Node, NodeStatus
 from swarmlet.model.observed import FACTS_KEY, NodeFacts
@@ -20,10 +21,15 @@ from tests.api.access.access_builders import GuardedApi, a_guarded_api
 from tests.api.api_builders import NODE, TOKEN
 
 
-@pytest.fixture(scope="module")
-def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def registry(folder: Path, *, port: int = 0, needs_login: bool = False) -> AbstractContextManager[tuple[str, Path]]:
+    """Return `lab.registry.registry`, or skip the test: without root, `scripts/test` cannot install the program."""
     if shutil.which("docker-registry") is None:
         pytest.skip("needs a registry: apt-get install docker-registry")
+    return lab.registry.registry(folder, port=port, needs_login=needs_login)
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with registry(tmp_path_factory.mktemp("registry")) as (address, _):
         yield address
 
