@@ -5,6 +5,7 @@ The fast tier runs as an ordinary user, so a test marked `root` or in `tests/sys
 Tests outside the selected tiers are deselected, so a skip always means that the machine lacks something.
 """
 
+import ctypes.util
 import gc
 import math
 import os
@@ -13,7 +14,7 @@ import signal
 import tempfile
 from collections import Counter
 from collections.abc import Generator
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from pathlib import Path
 from typing import TypeVar
@@ -192,6 +193,17 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("root") and os.geteuid() != 0:
         pytest.skip("needs root")
+    for marker in item.iter_markers("needs"):
+        if not _is_installed(package := marker.args[0]):
+            pytest.skip(f"needs a Debian package: apt-get install {package}")
+
+
+@cache
+def _is_installed(package: str) -> bool:
+    """Return whether a package's program, or for `libNAME-N` its library, is available."""
+    if package.startswith("lib"):
+        return ctypes.util.find_library(package.removeprefix("lib").rpartition("-")[0]) is not None
+    return shutil.which(package.removesuffix("-static")) is not None
 
 
 @pytest.hookimpl(wrapper=True)

@@ -71,6 +71,7 @@ async def a_channel(echo: Echo) -> AsyncIterator[grpc.aio.Channel]:
         await echo.server.stop(None)
 
 
+@pytest.mark.needs("libnghttp2-14")
 async def test_grpc_calls_get_their_answers_trailers_and_errors() -> None:
     async with a_channel(Echo()) as channel:
         once, requests = channel.unary_unary("/Echo/Once"), [BIG, *(b"%d" % number for number in range(200))]
@@ -81,6 +82,7 @@ async def test_grpc_calls_get_their_answers_trailers_and_errors() -> None:
         assert (await failed.code(), await failed.details()) == (grpc.StatusCode.NOT_FOUND, "nothing there")
 
 
+@pytest.mark.needs("libnghttp2-14")
 async def test_grpc_streams_both_ways_until_its_client_cancels() -> None:
     echo = Echo()
     async with a_channel(echo) as channel:
@@ -94,6 +96,7 @@ async def test_grpc_streams_both_ways_until_its_client_cancels() -> None:
         await echo.ended.wait()
 
 
+@pytest.mark.needs("libnghttp2-14")
 async def test_a_grpc_stream_is_finished_by_a_task_that_stops_gracefully() -> None:
     echo = Echo()
     async with a_channel(echo) as channel:

@@ -50,6 +50,7 @@ from tests.dataplane.ingress.ingress_builders import (
 )
 from tests.network.network_builders import DEADLINE_S, until
 
+pytestmark = pytest.mark.needs("libnghttp2-14")
 GET, CANCEL, INITIAL_WINDOW = headers(a_header_block()), ErrorCodes.CANCEL.to_bytes(4), 4
 
 

@@ -12,6 +12,7 @@ from swarmlet.dataplane.ingress.http2.floods import INITIAL_CREDIT, FloodGuard
 from swarmlet.dataplane.ingress.http2.session import Http2Session
 from tests.dataplane.ingress.http2_client import GOAWAY, PING, PREFACE, SETTINGS, a_header_block, frame, headers
 
+pytestmark = pytest.mark.needs("libnghttp2-14")
 REQUEST = PREFACE + frame(SETTINGS) + headers(a_header_block())
 POISON_FREED_MEMORY = {
     "MALLOC_PERTURB_": "165",

@@ -41,11 +41,10 @@ def hook(script: str, dropped_bytes: int = 0) -> dumps.Producer:
 
 
 def local_repository(directory: Path) -> RepositoryAccess:
-    if shutil.which("restic") is None:
-        pytest.skip("needs restic: apt-get install restic")
     return RepositoryAccess(url=str(directory / "repository"), password="correct horse")
 
 
+@pytest.mark.needs("restic")
 async def test_a_dump_that_fails_or_is_cut_never_becomes_a_snapshot(tmp_path: Path) -> None:
     async with open_restic(local_repository(tmp_path)) as restic:
         await restic.prepare()
@@ -131,6 +130,7 @@ def test_a_node_lists_a_file_only_once_it_is_whole(tmp_path: Path) -> None:
     assert call("list", "index/") == [{"name": ID, "size": 8}]
 
 
+@pytest.mark.needs("restic")
 async def test_a_state_with_a_date_in_the_future_does_not_stay_the_newest(tmp_path: Path) -> None:
     (file := tmp_path / "state").write_text("old")
     async with open_restic(local_repository(tmp_path)) as restic:

@@ -219,6 +219,7 @@ def test_missing_static_busybox_error_has_an_install_hint(tmp_path: Path, monkey
         LeaseGuard(tmp_path / "guard", tmp_path / "leases").install()
 
 
+@pytest.mark.needs("busybox-static")
 def test_dynamically_linked_program_is_detected() -> None:
     assert is_dynamically_linked(Path("/bin/sh").resolve())
     assert not is_dynamically_linked(Path("/bin/busybox"))

@@ -68,6 +68,7 @@ async def test_a_hostile_archive_changes_nothing_outside(store: VolumeStore, out
     assert describe(outside) == before and await store.list_copies() == {}
 
 
+@pytest.mark.needs("rsync")
 async def test_a_link_from_an_earlier_pass_is_not_followed(
     store: VolumeStore, other: VolumeStore, outside: Path
 ) -> None:
@@ -84,6 +85,7 @@ async def test_a_link_from_an_earlier_pass_is_not_followed(
 
 
 @pytest.mark.parametrize("name", [b"../../../../", b"/tmp/planted", b"link/planted"])
+@pytest.mark.needs("rsync")
 async def test_a_sender_that_forges_file_names_writes_nothing_outside(
     store: VolumeStore, other: VolumeStore, outside: Path, name: bytes
 ) -> None:
@@ -101,6 +103,7 @@ async def test_a_sender_that_forges_file_names_writes_nothing_outside(
     assert any(forged) and describe(outside) == before
 
 
+@pytest.mark.needs("rsync")
 async def test_a_receiver_gets_links_but_not_their_targets(
     store: VolumeStore, other: VolumeStore, outside: Path
 ) -> None:

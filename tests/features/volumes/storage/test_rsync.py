@@ -28,6 +28,8 @@ from tests.features.volumes.storage.support import (
     unmount,
 )
 
+pytestmark = pytest.mark.needs("rsync")
+
 
 @pytest.mark.root
 async def test_a_move_preserves_every_kind_of_file_and_its_final_pass_sends_only_changes(

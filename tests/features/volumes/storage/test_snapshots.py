@@ -44,6 +44,7 @@ async def read_rows(store: VolumeStore, ref: VolumeRef) -> str:
 
 
 @pytest.mark.parametrize("volume_class", [LOCAL, pytest.param(REPLICATED, marks=ROOT)])
+@pytest.mark.needs("rsync")
 async def test_a_group_is_captured_as_it_is_during_the_freeze(store: VolumeStore, volume_class: VolumeClass) -> None:
     commit = await create_pair(store, volume_class)
 
@@ -57,6 +58,7 @@ async def test_a_group_is_captured_as_it_is_during_the_freeze(store: VolumeStore
     assert [await read_rows(store, ref) for ref in (FIRST, WAL)] == ["1", "1"]
 
 
+@pytest.mark.needs("rsync")
 async def test_a_freeze_that_ends_early_leaves_no_snapshot(store: VolumeStore) -> None:
     await create_pair(store, LOCAL)
 

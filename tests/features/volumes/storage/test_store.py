@@ -98,6 +98,7 @@ async def test_a_damaged_copy_is_missing_and_is_not_recreated(
     assert not (store.directory / ID).exists()
 
 
+@pytest.mark.needs("rsync")
 async def test_a_restore_keeps_the_replaced_data_as_a_snapshot(store: VolumeStore) -> None:
     path = await create(store, rows=b"monday")
     await store.take_snapshots([FIRST], SnapshotRequest("nightly"))
@@ -148,6 +149,7 @@ async def test_a_cut_archive_is_refused_and_leaves_nothing_in_the_next_attempt(s
     assert [path.name for path in (await store.mount_path(FIRST)).iterdir()] == ["three"]
 
 
+@pytest.mark.needs("rsync")
 async def test_a_snapshot_that_is_deleted_during_its_export_is_exported_completely(store: VolumeStore) -> None:
     await create(store, **{f"file{number}": b"x" * 500_000 for number in range(8)})
     await store.take_snapshots([FIRST], SnapshotRequest("export"))
@@ -160,6 +162,7 @@ async def test_a_snapshot_that_is_deleted_during_its_export_is_exported_complete
 
 
 @pytest.mark.parametrize("is_written", [False, True])
+@pytest.mark.needs("rsync")
 async def test_every_step_can_be_repeated_after_a_crash_at_any_marker_write(
     store: VolumeStore, monkeypatch: pytest.MonkeyPatch, is_written: bool
 ) -> None:

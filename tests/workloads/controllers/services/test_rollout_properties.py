@@ -186,25 +186,22 @@ class RolloutLife(InterruptedLeaders):
         if orders == {UpdateOrder.START_FIRST}:
             assert serving_slots(cluster) >= min(before, expected), "start-first costs nothing"
         created = {task.slot for task in cluster.running() if task.id not in running}
+        counted = self.without_reserves()
         if orders == {UpdateOrder.STOP_FIRST} and created:
             assert not created & stopping, "stop-first starts nothing beside another task"
-            assert len({task.slot for task in cluster.running()} | stopping) <= expected, (
-                "nor of more slots than wanted"
-            )
+            assert len({task.slot for task in counted} | stopping) <= expected, "nor of more slots than wanted"
         limit = expected + compute_max_surge(spec.rollout, expected, is_rollback=rollout.rollback)
         if any(node.value.drain for node in cluster.state.nodes.values()):
             limit += spec.rollout.effective_update_policy(rollout.rollback).max_parallel_updates(expected)
         going_back = any(transaction.reason.endswith("is rolled back") for transaction in outcome.transactions)
-        counted = self.without_reserves()
         assert going_back or len(counted) <= limit
         assert len({task.slot for task in counted}) <= expected or going_back
         return bool(outcome.transactions)
 
     def without_reserves(self) -> list[Task]:
-        """Return the tasks that should run, less those of wholly lost slots, which stay until the others serve."""
+        """Return the tasks that should run, less those on lost nodes, which stay until their replacements serve."""
         running, nodes = self.cluster.running(), self.cluster.nodes
-        reachable = {task.slot for task in running if nodes[task.node].liveness not in (Liveness.DEAD, Liveness.LEFT)}
-        return [task for task in running if task.slot in reachable]
+        return [task for task in running if nodes[task.node].liveness not in (Liveness.DEAD, Liveness.LEFT)]
 
     def stopping(self) -> set[int]:
         """Return the slots of stopping tasks that their nodes still report as present."""
