@@ -11,6 +11,7 @@ from pathlib import Path
 import structlog
 from msgspec import MsgspecError, msgpack
 
+from swarmlet._util import strict_paths
 from swarmlet._util.atomic_file import write_atomically
 from swarmlet.cluster.pki.node_key import KeyUnwrapError, NodeKey, wrap_for_node
 
@@ -26,7 +27,7 @@ class KeyCache:
         self._path, self._key, self._saving = path, key, asyncio.Lock()
         self.entries: Mapping[str, bytes] = {}
         try:
-            if path.exists():
+            if strict_paths.exists(path):
                 self.entries = msgpack.decode(key.unwrap(PURPOSE, path.read_bytes()), type=dict[str, bytes])
         except (OSError, KeyUnwrapError, MsgspecError) as error:
             log.warning("key_cache_ignored", file=str(path), error=str(error))

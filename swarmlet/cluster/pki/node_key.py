@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from swarmlet._util import strict_paths
 from swarmlet._util.atomic_file import write_atomically
 from swarmlet.errors import SwarmletError
 from swarmlet.model.identity import PublicKeys
@@ -63,7 +64,7 @@ class NodeKey:
         """Load the keys from a data directory, generating them if they are missing. Raises `BadNodeKey`."""
         path = data_dir / NODE_KEY_FILE
         try:
-            if not path.exists():
+            if not strict_paths.exists(path):
                 write_atomically(path, cls.generate()._encoded())
             if path.stat().st_mode & 0o077:
                 raise BadNodeKey(f"{path} is accessible to other users: chmod 600 {path}")

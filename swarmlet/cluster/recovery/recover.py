@@ -18,6 +18,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Protocol
 
+from swarmlet._util import strict_paths
 from swarmlet.cluster.identity.bootstrap import ClusterBootstrapper
 from swarmlet.cluster.pki.node_key import NodeKey, wrap_for_node
 from swarmlet.cluster.pki.roots import load_signing_ca
@@ -185,7 +186,7 @@ def discard_damaged_log(config: NodeLocation, confirmed: ConfirmCallback) -> Pat
     """
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         finish_log_archiving(directory.raft_log)
-        if not directory.raft_log.exists():
+        if not strict_paths.exists(directory.raft_log):
             raise _no_state_error(config)
         progress = last_known_progress(directory.raft_log)
         if progress is None:
@@ -274,7 +275,7 @@ def _check_restorable(config: NodeLocation) -> None:
     if check_owner(config.data_dir, config.cluster, config.name) is None:
         return
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
-        if directory.raft_log.exists():
+        if strict_paths.exists(directory.raft_log):
             with closing(LogDatabase.open(directory.raft_log)) as database:
                 _check_empty(config, database)
 
@@ -295,7 +296,7 @@ def recover_certificates(config: NodeLocation, now: float) -> float:
     `RecoveryRefused`, `CaOperationRefused` or an error from opening the data directory.
     """
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
-        if not directory.raft_log.exists():
+        if not strict_paths.exists(directory.raft_log):
             raise _no_state_error(config)
         with closing(LogDatabase.open(directory.raft_log)) as database:
             state = ClusterStateReplica(_replay_log(database.load())[0]).state

@@ -22,6 +22,7 @@ from typing import Any
 from aiohttp import web
 from msgspec import json
 
+from swarmlet._util import strict_paths
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
@@ -87,9 +88,10 @@ def apply_file_call(directory: Path, call: FileCall) -> FileValue:
         case "list":
             if kind == "locks":  # as every run does first
                 _remove_abandoned(root / "partial")
-            return [{"name": entry.name, "size": entry.stat().st_size} for entry in file.rglob("*") if entry.is_file()]
+            entries = filter(strict_paths.is_file, file.rglob("*"))
+            return [{"name": entry.name, "size": entry.stat().st_size} for entry in entries]
         case "stat":
-            return file.stat().st_size if file.exists() else None
+            return file.stat().st_size if strict_paths.exists(file) else None
         case "read":
             with file.open("rb") as opened:
                 return os.pread(opened.fileno(), min(call.length, CHUNK_BYTES), call.offset)
@@ -109,7 +111,7 @@ def apply_file_call(directory: Path, call: FileCall) -> FileValue:
 
 
 def _commit(partial: Path, file: Path, size_bytes: int) -> None:
-    if partial.stat().st_size != size_bytes or (file.name == "config" and file.exists()):
+    if partial.stat().st_size != size_bytes or (file.name == "config" and strict_paths.exists(file)):
         raise BackupFailed(f"{file.name} is incomplete or exists already")
     file.parent.mkdir(exist_ok=True)
     _sync(partial)

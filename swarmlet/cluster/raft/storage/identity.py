@@ -22,6 +22,7 @@ import structlog
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from swarmlet._util import strict_paths
 from swarmlet._util.atomic_file import sync_directory, write_atomically
 from swarmlet.cluster.raft.storage.errors import (
     DirectoryDamaged,
@@ -163,7 +164,7 @@ class DataDirectory:
     @property
     def has_run(self) -> bool:
         """Whether an agent has ever started with this directory."""
-        return (self.path / GENERATION_FILE).exists()
+        return strict_paths.exists(self.path / GENERATION_FILE)
 
     def next_generation(self) -> int:
         """Increment, persist and return the node's start counter, which begins at 1.
@@ -196,7 +197,7 @@ def _load_addresses(file: Path) -> dict[str, Address]:
 
 def _make_directory(path: Path) -> None:
     """Create the directory durably. An existing one keeps its mode, which may have been widened on purpose."""
-    missing = [folder for folder in (path, *path.parents) if not folder.exists()]
+    missing = [folder for folder in (path, *path.parents) if not strict_paths.exists(folder)]
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     for folder in missing:
         sync_directory(folder.parent)

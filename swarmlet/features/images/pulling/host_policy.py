@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from swarmlet._util import strict_paths
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.node.registries.errors import UpstreamError
 from swarmlet.node.registries.host_settings import SETTINGS_ERRORS, HostSettings
@@ -18,7 +19,7 @@ ACCEPT = "insecureAcceptAnything"
 def check_host_policy(image: ImageReference) -> None:
     """Raise `UpstreamError` if the host blocks or rejects an image, or wants to check its signatures. Blocks."""
     user_policy = Path.home() / ".config/containers/policy.json"
-    file = user_policy if user_policy.exists() else Path("/etc/containers/policy.json")
+    file = user_policy if strict_paths.exists(user_policy) else Path("/etc/containers/policy.json")
     try:
         HostSettings().list_locations(image)
         is_accepted = accepts_anything(json.loads(file.read_bytes()), image)

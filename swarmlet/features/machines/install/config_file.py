@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from swarmlet._util import strict_paths
 from swarmlet._util.atomic_file import write_atomically
 from swarmlet.model.ids import PEER_PORT, Address
 from swarmlet.node.config import Config, ConfigError
@@ -30,7 +31,7 @@ class PlannedConfig:
     def __init__(self, path: Path, settings: Sequence[str], cluster: str = "", join: Sequence[Address] = ()) -> None:
         """Build the configuration from `KEY=VALUE` settings without writing it. Raises `ConfigError`."""
         settings = _advertise_foreign_address(settings)
-        self._text = "" if path.exists() else _render_config(settings, cluster, join)
+        self._text = "" if strict_paths.exists(path) else _render_config(settings, cluster, join)
         self.config = Config.parse(ConfigFile(path, self._text)) if self._text else Config.load(path)
         if not self._text and dict(Config.load(path, settings)) != dict(self.config):
             raise ConfigError(path, "", "", "already exists and differs from the options: edit it, or delete it")

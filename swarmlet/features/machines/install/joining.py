@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 
+from swarmlet._util import strict_paths
 from swarmlet.cluster.identity.join_client import JoinClient
 from swarmlet.cluster.pki.authority import NodeCertificate, parse_node_certificate
 from swarmlet.cluster.pki.join_tokens import ParsedJoinToken
@@ -26,7 +27,8 @@ async def join_cluster(config: Config, token: ParsedJoinToken, addresses: Sequen
     """
     is_new = read_identity(config.data_dir) is None
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as data:
-        key, client, has_log = NodeKey.load_or_create(data.path), JoinClient(addresses, token), data.raft_log.exists()
+        key, client = NodeKey.load_or_create(data.path), JoinClient(addresses, token)
+        has_log = strict_paths.exists(data.raft_log)
         request = JoinRequest(
             node=data.node_id, name=config.name, keys=key.public, secret=token.secret, has_log=has_log
         )

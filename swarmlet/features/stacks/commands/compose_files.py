@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
+from swarmlet._util import strict_paths
 from swarmlet.api.schema.stacks import ComposeFileText, DeployRequest
 from swarmlet.cli.completion import complete_names
 from swarmlet.compose import (
@@ -109,7 +110,7 @@ def find_default_compose_files(environment: Mapping[str, str] = os.environ) -> l
     if listed := _listed_files(load_variables(Path(), environment)):
         return listed
     base, override = (
-        [Path(name) for name in names if Path(name).exists()] for names in (DEFAULT_FILES, OVERRIDE_FILES)
+        [Path(name) for name in names if strict_paths.exists(Path(name))] for names in (DEFAULT_FILES, OVERRIDE_FILES)
     )
     if not base:
         raise typer.BadParameter("there is no compose.yaml in this directory: specify a Compose file with -f")
@@ -154,7 +155,7 @@ def read_compose_files(
 
     def is_file(name: str) -> bool:
         with _wrap_read_errors(at(name)):
-            return at(name).is_file()
+            return strict_paths.is_file(at(name))
 
     project = ProjectPaths(folder)
     given = ComposeInputs(
@@ -207,7 +208,7 @@ def load_variables(folder: Path, environment: Mapping[str, str]) -> dict[str, st
     if not paths and environment.get("COMPOSE_DISABLE_ENV_FILE", "").lower() not in ("1", "t", "true"):
         dot_env = folder / ".env"
         with _wrap_read_errors(dot_env):
-            paths = [dot_env] if dot_env.exists() and not dot_env.is_dir() else []
+            paths = [dot_env] if strict_paths.exists(dot_env) and not strict_paths.is_dir(dot_env) else []
     values: dict[str, str] = {}
     for path in paths:
         values |= parse_env_file(read_text(path), str(path), environment, earlier=values)

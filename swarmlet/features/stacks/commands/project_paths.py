@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from swarmlet._util import strict_paths
 from swarmlet.errors import ActionFailed
 from swarmlet.features.volumes.storage.helper.merge import INCOMING
 from swarmlet.model import bundles
@@ -86,7 +87,7 @@ class ProjectPaths:
     def _read_file(self, request: BundleRequest, entry: Entry) -> bytes:
         """Return the content of a listed file. Raises `ActionFailed` unless it still matches its entry."""
         root = self._locate(request.path)
-        path = root / entry.path if root.is_dir() else root
+        path = root / entry.path if strict_paths.is_dir(root) else root
         try:
             with path.open("rb") as file:
                 content = file.read(entry.size_bytes)
@@ -126,9 +127,9 @@ class ProjectPaths:
         root = Path(os.path.realpath(self._locate(request.path)))
         entries, disk_bytes = list[Entry](), 0
         pending = [(root, "", False)]
-        if not root.is_dir():  # a file, or the missing parent of a volume
+        if not strict_paths.is_dir(root):  # a file, or the missing parent of a volume
             entries, disk_bytes = [Entry("", bundles.DIRECTORY, 0, 0o755, 0, 0, 0)], bundles.BLOCK_BYTES
-            pending = [(root, bundles.SINGLE_FILE, False)] if root.exists() else []
+            pending = [(root, bundles.SINGLE_FILE, False)] if strict_paths.exists(root) else []
         excluded = {os.path.relpath(inner, request.path) for inner in request.excluded}
         while pending:
             path, name, is_in_database = pending.pop()

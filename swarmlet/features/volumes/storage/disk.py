@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 import structlog
 from pydantic import ValidationError
 
+from swarmlet._util import strict_paths
 from swarmlet._util.atomic_file import open_atomic_replacement, sync_directory
 from swarmlet.features.volumes.storage.errors import CopyMissing, StorageError
 from swarmlet.features.volumes.storage.helper import NAME_PATTERN, POOL_NAME
@@ -184,7 +185,7 @@ class Disk:
 
     def _find_pool_device(self) -> int | None:
         pool = self.directory / POOL_NAME
-        return pool.stat().st_dev if pool.exists() else None
+        return pool.stat().st_dev if strict_paths.exists(pool) else None
 
     def _home(self, volume: VolumeId) -> Path:
         if not re.fullmatch(NAME_PATTERN, volume):
@@ -234,7 +235,7 @@ class Disk:
                 home.rmdir()
             sync_directory(self.directory)
             return
-        if not home.exists():
+        if not strict_paths.exists(home):
             self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.directory.chmod(0o700)
             home.mkdir(mode=0o700)
@@ -249,7 +250,7 @@ class Disk:
             _write_marker(home, marker)
         with suppress(OSError):
             self._link_data(marker)
-            if not reserve.exists() and _free_bytes(self.directory) > 4 * RESERVE_BYTES:
+            if not strict_paths.exists(reserve) and _free_bytes(self.directory) > 4 * RESERVE_BYTES:
                 reserve.write_bytes(os.urandom(RESERVE_BYTES))
 
     def _link_data(self, marker: Marker) -> None:
@@ -277,13 +278,15 @@ def _write_marker(home: Path, marker: Marker) -> None:
 
 def _list_names(directory: Path, pattern: str) -> list[str]:
     try:
-        return sorted(path.name for path in directory.iterdir() if re.fullmatch(pattern, path.name) and path.is_dir())
+        return sorted(
+            path.name for path in directory.iterdir() if re.fullmatch(pattern, path.name) and strict_paths.is_dir(path)
+        )
     except FileNotFoundError:
         return []
 
 
 def _create_directory(path: Path) -> None:
-    if not path.exists():
+    if not strict_paths.exists(path):
         path.parent.mkdir(mode=0o700, exist_ok=True)
         staging = path.with_name("data.new")
         staging.mkdir(exist_ok=True)

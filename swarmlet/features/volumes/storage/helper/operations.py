@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from swarmlet._util import strict_paths
 from swarmlet.features.volumes.storage.helper import NAME_PATTERN, POOL_NAME, Refused
 from swarmlet.features.volumes.storage.helper.digest import compute_digest
 from swarmlet.features.volumes.storage.helper.freezer import hold_frozen, thaw
@@ -108,14 +109,14 @@ def _restore_holes(directory: Path, tree: str) -> None:
 
 def _remove(directory: Path, tree: str) -> None:
     path = _resolve(directory, tree)
-    if path.exists():
+    if strict_paths.exists(path):
         _lock(path)
         _empty_tree(path)
         path.rmdir()
     if tree.startswith(POOL_NAME):
         with suppress(OSError):  # succeeds after the volume's last tree
             path.parent.rmdir()
-    elif path.parent.exists():
+    elif strict_paths.exists(path.parent):
         os.fsync(os.open(path.parent, os.O_RDONLY))  # a tree that reappeared without its marker would count as damage
 
 
@@ -196,7 +197,7 @@ def _prepare_subvolume(directory: Path, tree: str) -> Path:
     """Create and lock the directory of a tree in the pool, and return the path for its subvolume."""
     data = _resolve_data(directory, tree, must_be_btrfs=True)
     home = data.parent.parent
-    if not home.exists():
+    if not strict_paths.exists(home):
         # As a subvolume, it can be all that `btrfs receive` sees of the pool.
         run("btrfs", "subvolume", "create", home)
     data.parent.mkdir(exist_ok=True)
@@ -206,7 +207,7 @@ def _prepare_subvolume(directory: Path, tree: str) -> Path:
 
 def _create_subvolume(directory: Path, tree: str) -> None:
     data = _prepare_subvolume(directory, tree)
-    if not data.exists():
+    if not strict_paths.exists(data):
         os.umask(0o022)
         run("btrfs", "subvolume", "create", data)
     sync_file_system(data)

@@ -11,6 +11,7 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
+from swarmlet._util import strict_paths
 from swarmlet.features.volumes.storage.helper import IMAGE_NAME, POOL_NAME, Refused
 from swarmlet.features.volumes.storage.helper.linux import MS_NODEV, MS_NOSUID, bind, is_btrfs, run, sync_file_system
 
@@ -28,11 +29,11 @@ def mount_pool(directory: Path, size_bytes: int, may_create: bool) -> str:
         raise Refused("btrfs volumes need an agent that runs as root: remove 'replicas', 'btrfs' and 'size'")
     fcntl.flock(os.open(directory, os.O_RDONLY), fcntl.LOCK_EX)
     pool.mkdir(exist_ok=True)
-    if not image.exists() and is_btrfs(pool):
+    if not strict_paths.exists(image) and is_btrfs(pool):
         if not os.statvfs(pool).f_flag & os.ST_NODEV:
             bind(pool, pool, MS_NODEV | MS_NOSUID)
         return "mounted"
-    if not image.exists():
+    if not strict_paths.exists(image):
         if not may_create:
             return "absent"
         _create_image(image, size_bytes)
