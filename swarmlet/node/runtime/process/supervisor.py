@@ -227,7 +227,8 @@ class RotatingLog:
 
 def process_start_ticks(pid: int) -> int:
     """Return a process's start time in clock ticks, which disambiguates reused pids."""
-    return int(read_file(f"/proc/{pid}/stat").rpartition(")")[2].split()[19])
+    # Not /proc/PID/stat: qemu-user makes that file up for the process itself, with the start time of its parent.
+    return int(read_file(f"/proc/{pid}/task/{pid}/stat").rpartition(")")[2].split()[19])
 
 
 def signal_process_group(pid: int, number: int) -> None:
