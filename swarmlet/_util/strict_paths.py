@@ -1,4 +1,4 @@
-"""Tests of a path that raise `OSError` if the answer is unknown. All of them follow links and block.
+"""Path checks that raise `OSError` if the answer is unknown. All of them follow symlinks and block.
 
 Since Python 3.14, `Path.exists`, `is_file` and `is_dir` return False after any error, such as an I/O error or a denied
 permission. Use these instead wherever an absent file leads to creating, replacing or omitting data.

@@ -41,7 +41,7 @@ log = structlog.get_logger()
 
 
 class NetworkFences:
-    """Keeps the fence of each leased container at the end of its lease."""
+    """Keeps an nftables rule in each leased container that drops all packets once its lease has ended."""
 
     def __init__(self, leases: LeaseFiles, record: Path) -> None:
         """`record` lists the fenced containers, so that the next agent can move their fences while Podman is down."""
@@ -55,7 +55,7 @@ class NetworkFences:
         """The last problem logged, to avoid repeating it."""
 
     def update(self, observations: Iterable[ContainerObservation]) -> None:
-        """Move the fences to the stored leases. Does not block, and does nothing while an update is under way."""
+        """Set each fence's deadline from its stored lease. Does not block, and does nothing during another update."""
         if self._update is None or self._update.done():
             running = [seen for seen in observations if seen.running and seen.address not in ("", LOOPBACK)]
             self._update = self._thread.submit(self._reconcile, running)
@@ -91,7 +91,7 @@ class NetworkFences:
         try:
             return msgspec.json.decode(self._record.read_bytes(), type=list[ContainerObservation])
         except (OSError, msgspec.DecodeError):
-            return []  # Podman knows them too
+            return []  # the next observations from Podman replace the record
 
     def _write_record(self, fenced: Iterable[ContainerObservation]) -> None:
         # Without the environment, which may hold secrets.
@@ -105,7 +105,7 @@ def _render_rules(until_s: float) -> str:
 
     The fence closes up to two seconds later, so that a task that is killed in time can still close its connections.
     """
-    # The rule reads the kernel's wall clock. So does this, even if a library such as libfaketime shifts the agent's.
+    # The rule uses the kernel's wall clock, which differs from `time.time()` under a library such as libfaketime.
     booted_at = int(KERNEL_STATISTICS.read_text().partition("\nbtime ")[2].split()[0])
     ends_at = math.ceil(booted_at + until_s + KILL_S)
     return "".join(RULES.format(table=TABLE, hook=hook, ends_at=ends_at) for hook in ("input", "output"))

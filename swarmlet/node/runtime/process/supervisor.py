@@ -227,7 +227,7 @@ class RotatingLog:
 
 def process_start_ticks(pid: int) -> int:
     """Return a process's start time in clock ticks, which disambiguates reused pids."""
-    # Not /proc/PID/stat: qemu-user makes that file up for the process itself, with the start time of its parent.
+    # qemu-user emulates a process's own /proc/PID/stat, and reports the parent's start time there after a fork.
     return int(read_file(f"/proc/{pid}/task/{pid}/stat").rpartition(")")[2].split()[19])
 
 
