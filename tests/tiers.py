@@ -82,7 +82,7 @@ AREAS = {
     "sessions": "sessions",
     "stacks": "applications benchmarks ci_examples message_queue observation plan project_commands rollouts",
     "tasks": "run setup_command",
-    "volumes": "data volume_commands volume_faults volume_operations volume_safety volume_soak",
+    "volumes": "data host_paths volume_commands volume_faults volume_operations volume_safety volume_soak",
 }
 """The modules in `tests/e2e` and `tests/system` that test each core package or feature.
 

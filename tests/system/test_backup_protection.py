@@ -102,6 +102,23 @@ def test_a_dump_follows_the_deploy_and_restores_beside_production_with_its_acces
     assert shop.volume("yesterday").inspect()["state"] == "ready"
 
 
+def test_loading_a_dump_follows_no_link_in_a_host_path(shop: Stack) -> None:
+    directories = [host_of(agent).srv / "shop/conf" for agent in shop.cluster.agents]
+    for directory in directories:
+        directory.mkdir(parents=True)
+    shop.cli("policy", "allow-path", "shop", "/srv/shop")
+    mounts = [f"data:{DATA}", "/srv/shop/conf:/conf:ro"]
+    shop.deploy({"db": POSTGRES.service | {"volumes": mounts}}, data=BACKED_UP)
+    assert wait_for_first_backup(shop)["state"] == "ok"
+
+    for directory in directories:
+        directory.rmdir()
+        directory.symlink_to("/etc")
+    restored = shop.cli("volume", "restore", "shop_data", "--backup", "latest", "--as", "shop_copy", check=False)
+
+    assert "/srv/shop/conf is a symbolic link" in output(restored)
+
+
 def test_files_replace_a_dump_that_would_omit_something(shop: Stack) -> None:
     deployed = shop.deploy({"db": POSTGRES.service | {"volumes": [f"data:{DATA}"]}}, data={})
     assert "the data of shop.db has no backup" in output(deployed)

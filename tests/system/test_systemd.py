@@ -22,10 +22,11 @@ services:
     ports: ["PORT:8080"]
     configs: [greeting]
     secrets: [word]
-    volumes: [data:/data]
+    volumes: [data:/data, /tmp/files-PORT/uploads:/uploads, device:/device]
     x-swarmlet: {readiness: {tcp: {port: 8080}, interval: 1s}}
 volumes:
   data:
+  device: {driver_opts: {type: none, o: bind, device: /tmp/files-PORT/device}}
 configs:
   greeting: {content: "hello "}
 secrets:
@@ -97,6 +98,7 @@ def deploy_and_restart(host: SystemdHost, user: str, port: int, settings: str = 
     host.type(f"{systemctl} start podman.socket; podman --remote import /image.tar swarmlet-demo:latest", user)
     host.type(f"swarmlet init --set name=node1 {settings}", user)
     host.type("swarmlet policy set --vulnerabilities ignore", user)  # or it would download the database
+    host.type(f"mkdir -p /tmp/files-{port}/device; swarmlet policy allow-path shop /tmp/files-{port}", user)
     # Another import has another image id, so that Podman has to pull this one from the agent.
     pushed = "podman --remote import -c ENV=PUSHED=1 /image.tar web && podman --remote save web"
     host.type(f"{pushed} | swarmlet image push - shop/web:1 && podman --remote rmi web", user)
@@ -105,6 +107,8 @@ def deploy_and_restart(host: SystemdHost, user: str, port: int, settings: str = 
 
     assert eventually("the port answers", lambda: fetch_body(host.address, port), 30) == "hello world"
     assert host.type(SESSIONS, user) == "hello world" * 4
+    host.type(f"echo row | tee /tmp/files-{port}/uploads/file /tmp/files-{port}/device/file", "root")
+    assert host.type("swarmlet exec shop.web cat /uploads/file /device/file", user).split() == ["row", "row"]
     containers = host.type("podman --remote ps -q", user)
     host.type(f"{systemctl} restart swarmlet", user)
     eventually("it has its task again", lambda: " healthy" in host.type("swarmlet ps", user), 60, 0.5)

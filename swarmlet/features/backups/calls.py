@@ -8,6 +8,7 @@ from swarmlet.cluster.transport import EMPTY, Rpc, TrustLevel
 from swarmlet.features.backups.core.results import RunResult
 from swarmlet.model.backups import BackupPolicy, RepositoryAccess
 from swarmlet.model.frozen import FrozenModel
+from swarmlet.model.ids import ServiceId
 from swarmlet.model.spec import TaskTemplate
 
 Action = Literal["create", "list", "stat", "read", "write", "commit", "delete"]
@@ -17,6 +18,7 @@ FileValue = bool | int | bytes | list[dict[str, str | int]] | None
 class Database(FrozenModel):
     """The service that dumps and loads a volume."""
 
+    service: ServiceId
     template: TaskTemplate
     """Decrypted, and with the contents of its secrets and configs."""
     target: str

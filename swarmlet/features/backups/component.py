@@ -17,6 +17,7 @@ from swarmlet.features.images.services import ImageServices
 from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.bundle_cache import BundleCache
 from swarmlet.features.volumes.component import VolumesComponent
+from swarmlet.features.volumes.mounts.staging import HostPathStager
 from swarmlet.features.volumes.protection.problems import describe_problems
 from swarmlet.features.volumes.protection.records import records_of, repositories_of
 from swarmlet.features.volumes.storage.rsync import Progress
@@ -127,7 +128,12 @@ class BackupsComponent(AgentComponent):
 
         cluster, get = self._cluster, self._agent.get
         containers = DatabaseCommands(
-            cluster.node_id, lambda: cluster.state, get(NodeReconciler), get(NodeSessions), get(BundleCache)
+            cluster.node_id,
+            lambda: cluster.state,
+            get(NodeReconciler),
+            get(NodeSessions),
+            get(BundleCache),
+            get(HostPathStager),
         )
         return BackupWorker(cluster.consensus, cluster.network, self._store, containers, self._refresh)
 

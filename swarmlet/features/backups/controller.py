@@ -120,7 +120,8 @@ class BackupController:
                 raise BackupFailed(f"the {file.kind} {file.source} was removed, or the stack's access was revoked")
             content = b64encode(vault.load_envelope(state, value.value).decrypt()).decode()
             files.append(file.model_copy(update={"content_base64": content}))
-        return Database(template=template.model_copy(update={"files": tuple(files)}), target=target, policy=policy)
+        template = template.model_copy(update={"files": tuple(files)})
+        return Database(service=service.id, template=template, target=target, policy=policy)
 
     async def schedule(self) -> StepResult:
         """Start the runs that are due, and advance runs, restores and tests."""

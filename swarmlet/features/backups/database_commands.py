@@ -3,9 +3,11 @@
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from swarmlet._util.channel import Channel, run_with_background
 from swarmlet.errors import escape_unprintable
@@ -13,6 +15,7 @@ from swarmlet.features.backups.calls import Database
 from swarmlet.features.backups.dumps import Command, Producer, Write
 from swarmlet.features.sessions.node_sessions import NodeSessions
 from swarmlet.features.volumes.bundle_cache import BundleCache
+from swarmlet.features.volumes.mounts.staging import HostPathStager
 from swarmlet.model.ids import NodeId, ServiceId, TaskId, VolumeId
 from swarmlet.model.objects import Task
 from swarmlet.model.service.container import NetworkMode
@@ -42,9 +45,11 @@ class DatabaseCommands:
         tasks: NodeReconciler,
         sessions: NodeSessions,
         bundles: BundleCache,
+        stager: HostPathStager,
     ) -> None:
         self._node, self._state, self._tasks, self._sessions = node, state, tasks, sessions
         self._bundles = bundles
+        self._stager = stager
         self._files = SecretFiles(secrets_tmpfs_dir(NodeId(f"{node}-restores"), False), False)
         for leftover in self._files.tasks():
             self._files.remove(leftover)
@@ -76,7 +81,10 @@ class DatabaseCommands:
             self._files.link_bundles(owner, await self._bundles.unpack_all(template, indexes))
             files_dir = str(self._files.files_dir_for(owner))
             spec = ContainerSpec(TaskId(""), ServiceId(""), "", template, volume_dirs=mounts, files_dir=files_dir)
-            async with asyncio.timeout(LOAD_TIMEOUT_S), engine.run_temporary(spec) as container:
+            async with asyncio.timeout(LOAD_TIMEOUT_S), AsyncExitStack() as running:
+                async with self._stager.stage(owner, database.service, template.mounts) as staged_paths:
+                    temporary = engine.run_temporary(replace(spec, staged_paths=staged_paths))
+                    container = await running.enter_async_context(temporary)
                 await _Streams(_discard, redact).run("load", partial(engine.execute, container, request), produce)
         except TimeoutError:
             raise SessionFailed("the dump was not loaded in time") from None

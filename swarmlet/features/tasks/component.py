@@ -34,6 +34,7 @@ from swarmlet.features.volumes.component import VolumesComponent
 from swarmlet.features.volumes.mounts.mounter import VolumeMounter
 from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
 from swarmlet.features.volumes.mounts.seeds import SeedMerger
+from swarmlet.features.volumes.mounts.staging import HostPathStager
 from swarmlet.features.volumes.task_writers import VolumeWriters
 from swarmlet.model.evidence import TaskEvidence
 from swarmlet.model.ids import ServiceId, TaskId
@@ -103,6 +104,7 @@ class TasksComponent(AgentComponent):
         self._copies_changed = volumes.changed
         self._inherited: frozenset[TaskId] = frozenset()
         """The tasks that were assigned before this agent started."""
+        stager = agent.provide(HostPathStager(lambda: cluster.state, volumes.store, has_containers=has_containers))
         self._mounter = VolumeMounter(
             config.name,
             lambda: cluster.state,
@@ -111,6 +113,7 @@ class TasksComponent(AgentComponent):
             runtime,
             ProvisioningRpc(consensus, network),
             SeedMerger(lambda: cluster.state, volumes.store, bundles, secrets.keys.value_keys),
+            stager,
         )
         self.loop: NodeReconciler = NodeReconciler(
             cluster.node_id,

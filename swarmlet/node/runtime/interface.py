@@ -10,6 +10,7 @@ Every implementation follows these rules, which the contract tests check:
 - Every error is a `ContainerRuntimeError`. Every call except an image pull finishes in bounded time.
 """
 
+import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from enum import StrEnum
@@ -17,7 +18,8 @@ from pathlib import Path
 from typing import Literal, NamedTuple, NewType, Protocol
 
 import structlog
-from msgspec import Struct, field
+from msgspec import DecodeError, Struct, field
+from msgspec.json import decode
 
 from swarmlet.errors import SwarmletError
 from swarmlet.model.evidence import TaskGauges
@@ -36,6 +38,7 @@ TASK_LABEL = "io.swarmlet.task"
 SERVICE_LABEL = "io.swarmlet.service"
 DEVICES_LABEL = "io.swarmlet.devices"
 HEALTH_LABEL = "io.swarmlet.image-health-check"
+STAGED_PATHS_LABEL = "io.swarmlet.staged-paths"
 NAME_SERVER_LABEL = "io.swarmlet.name-server"
 
 LOOPBACK = "127.0.0.1"
@@ -91,6 +94,14 @@ class ContainerNetwork(Struct, frozen=True):
 ENGINE_DEFAULT_NETWORK = ContainerNetwork()
 
 
+class StagedPath(NamedTuple):
+    """A host path that the node has opened without following links."""
+
+    host_path: str
+    source: str
+    """Where the opened file or directory is mounted for the engine. It exists only during `create` and `start`."""
+
+
 class ContainerSpec(Struct, frozen=True):
     """Everything needed to create a task's container. The runtime adds the identity labels."""
 
@@ -115,6 +126,8 @@ class ContainerSpec(Struct, frozen=True):
 
     An empty one gets the image's files, owner and mode at its target.
     """
+    staged_paths: Mapping[str, StagedPath] = field(default_factory=dict)
+    """By target, what to mount in place of a bind mount's source or a volume's `device`."""
     files_dir: str = ""
     """Directory with the task's decrypted secrets and configs (`secret_files`), or empty."""
     replica_host_name: str = ""
@@ -385,8 +398,13 @@ class Runtime(Protocol):
     async def create(self, spec: ContainerSpec) -> ContainerId:
         """Create a container without starting it. Raises `ContainerFailed` if its name is taken."""
 
-    async def start(self, container_id: ContainerId) -> None:
-        """Start a created or exited container. Does nothing if it is running."""
+    async def start(self, container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
+        """Start a created or exited container. Does nothing if it is running.
+
+        Args:
+            staged_targets: The targets of the host paths that are staged now. A container that was created with others
+                is removed, and `NoSuchContainer` is raised.
+        """
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
         """Stop a container and wait for it to exit. Does nothing if it has exited.
@@ -461,6 +479,7 @@ def log_and_suppress_errors(event: str) -> Iterator[None]:
 
 def identity_labels(cluster: str, node: NodeId, spec: ContainerSpec) -> dict[str, str]:
     """Return a container's labels: the template's, the spec's, and those that identify its task and node."""
+    host_paths = {target: staged.host_path for target, staged in spec.staged_paths.items()}
     return {
         **spec.template.labels,
         **spec.labels,
@@ -471,7 +490,16 @@ def identity_labels(cluster: str, node: NodeId, spec: ContainerSpec) -> dict[str
         # Set even when empty, so that a service or image cannot forge them.
         DEVICES_LABEL: ",".join(spec.devices),
         HEALTH_LABEL: spec.image_check.model_dump_json(exclude_defaults=True) if spec.image_check else "",
+        STAGED_PATHS_LABEL: json.dumps(host_paths) if host_paths else "",
     }
+
+
+def staged_paths_from_labels(labels: Mapping[str, str]) -> dict[str, str]:
+    """Return the host paths that were staged when a container was created, by target. Empty if the label is invalid."""
+    try:
+        return decode(labels.get(STAGED_PATHS_LABEL) or "{}", type=dict[str, str])
+    except DecodeError:
+        return {}  # any container on the host can have the label
 
 
 def devices_from_labels(labels: Mapping[str, str]) -> tuple[str, ...]:

@@ -9,7 +9,8 @@ the state. Meanwhile the last status stays published, with the error as its mess
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Protocol, assert_never
 
 import structlog
@@ -34,6 +35,7 @@ from swarmlet.node.runtime.interface import (
     ContainerSpec,
     ImageUnavailable,
     Runtime,
+    StagedPath,
     log_and_suppress_errors,
 )
 from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
@@ -53,13 +55,16 @@ log = structlog.get_logger()
 
 
 class TaskVolumes(Protocol):
-    """The source of tasks' volumes (see `features.volumes.mounts`). Both methods raise `VolumeUnavailable`."""
+    """The source of tasks' volumes (see `features.volumes.mounts`). All methods raise `VolumeUnavailable`."""
 
     async def prepare(self, task: Task, spec: ContainerSpec, image_volumes: Collection[str]) -> ContainerSpec:
         """Check and provision the volumes of a container that is about to be created, and add them to its spec."""
 
     async def check(self, task: Task) -> object:
         """Check the volumes of a container that is about to be started."""
+
+    def stage_host_paths(self, task: Task) -> AbstractAsyncContextManager[Mapping[str, StagedPath]]:
+        """Stage a task's confined host paths while its container is created or started, and yield them by target."""
 
 
 class RunnerContext(Struct, frozen=True):
@@ -324,7 +329,8 @@ class TaskRunner:
                     await self._context.provide_files(self.task)
                     if self._context.volumes is not None:
                         await self._context.volumes.check(self.task)
-                await runtime.start(operation.container)
+                async with self._stage_host_paths(self.task) as staged_paths:
+                    await runtime.start(operation.container, staged_paths.keys())
             case events.StopContainer():
                 await runtime.stop(operation.container, operation.grace_s)
             case events.RemoveContainer():
@@ -366,7 +372,15 @@ class TaskRunner:
             spec = replace(spec, replica_host_name=name)
         if context.volumes is not None:
             spec = await context.volumes.prepare(task, spec, described.volumes)
-        return events.ContainerCreated(await context.devices.create(spec, task.devices), check)
+        async with self._stage_host_paths(task) as staged_paths:
+            spec = replace(spec, staged_paths=staged_paths)
+            container = await context.devices.create(spec, task.devices)
+        return events.ContainerCreated(container, check)
+
+    def _stage_host_paths(self, task: Task | None) -> AbstractAsyncContextManager[Mapping[str, StagedPath]]:
+        if task is None or self._context.volumes is None:
+            return nullcontext({})
+        return self._context.volumes.stage_host_paths(task)
 
     def _timeout_s(self, operation: events.OperationEffect) -> float | None:
         settings = self._context.settings

@@ -20,9 +20,12 @@ from swarmlet.features.backups.node_repository import FileCall, apply_file_call
 from swarmlet.features.backups.repositories import find_state, save_state
 from swarmlet.features.backups.restic import RESTIC_UID, open_restic
 from swarmlet.model.backups import BackupPolicy, BackupRun, RepositoryAccess
+from swarmlet.model.ids import ServiceId
 from swarmlet.model.spec import TaskTemplate
 
-DATABASE = Database(template=TaskTemplate(image="db"), target="/data", policy=BackupPolicy())
+DATABASE = Database(
+    service=ServiceId("shop.db"), template=TaskTemplate(image="db"), target="/data", policy=BackupPolicy()
+)
 RUN = BackupRun(id="run", started_at=0, volume_id="v", epoch=1, node="a", repository="default", method="hook")
 ID = "ab" * 32
 

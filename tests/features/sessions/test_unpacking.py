@@ -148,3 +148,17 @@ def test_archives_are_compatible_with_tarfile(tmp_path: Path, form: int, step: i
 
     with tarfile.open(fileobj=io.BytesIO(b"".join(pack_archive(tmp_path / "d", CopyReport())))) as archive:
         assert archive.getnames() == ["d", "d/l", f"d/{name}"] and archive.extractfile("d/l").read() == b"evil"
+
+
+def test_directory_that_becomes_a_link_during_an_upload_is_not_followed(tmp_path: Path) -> None:
+    for name in ("upload", "private"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "file").write_text(name)
+    archive = pack_archive(tmp_path / "upload", CopyReport())
+    next(archive)  # the directory's header
+
+    (tmp_path / "upload").rename(tmp_path / "moved")
+    (tmp_path / "upload").symlink_to(tmp_path / "private")
+
+    with pytest.raises(OSError, match="symbolic link"):
+        list(archive)

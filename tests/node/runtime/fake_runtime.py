@@ -220,7 +220,7 @@ class FakeRuntime:
         self._wake()
         return container_id
 
-    async def start(self, container_id: ContainerId) -> None:
+    async def start(self, container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
         container = self._find("start", container_id)
         if container.seen.state is ContainerState.RUNNING:
             return

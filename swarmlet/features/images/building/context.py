@@ -20,6 +20,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from swarmlet._util.no_follow import open_regular_file
 from swarmlet.compose import BuildSpec
 from swarmlet.errors import ActionFailed
 from swarmlet.features.images.building.core.dockerfile import adapt_to_podman
@@ -127,7 +128,7 @@ class BuildContext:
                 member = tarfile.TarInfo(name)
                 member.mode, member.mtime = stat.S_IMODE(status.st_mode), int(status.st_mtime)
                 if stat.S_ISREG(status.st_mode):
-                    with (self._root / name).open("rb") as file:
+                    with open_regular_file(self._root / name) as file:
                         member.size = os.fstat(file.fileno()).st_size
                         archive.addfile(member, file)
                         after = os.fstat(file.fileno())
@@ -165,6 +166,6 @@ class BuildContext:
             elif stat.S_ISLNK(status.st_mode):
                 yield name, _Entry(status, str(path.readlink()))
             elif stat.S_ISREG(status.st_mode):
-                with path.open("rb") as file:
+                with open_regular_file(path) as file:
                     digest = hashlib.file_digest(file, "sha256").hexdigest()
                 yield name, _Entry(status, digest)

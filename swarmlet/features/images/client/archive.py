@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, Any
 
+from swarmlet._util.no_follow import open_regular_file
 from swarmlet.errors import SwarmletError
 from swarmlet.model.image_reference import DIGEST_PATTERN
 from swarmlet.model.images import MANIFEST_BYTES_MAX
@@ -46,7 +47,7 @@ class ImageArchive:
             path = (self._path / name).resolve()
             if not (path.is_relative_to(self._path.resolve()) and path.is_file()):
                 raise KeyError(name)
-            with path.open("rb") as file:
+            with open_regular_file(path) as file:
                 yield file
             return
         with tarfile.open(self._path, "r:") as tar:

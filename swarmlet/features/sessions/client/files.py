@@ -19,6 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from swarmlet._util.no_follow import open_regular_file
 from swarmlet.api.schema import ApiModel
 from swarmlet.errors import quote_for_message
 from swarmlet.node.exec.archive import DEPTH_MAX, END_MARKER, BadArchive, TarEntry, TarStreamReader
@@ -66,7 +67,7 @@ def _pack_entry(file: Path, root: str, path: tuple[str, ...], report: CopyReport
         yield entry._replace(type=tarfile.SYMTYPE, link=str(file.readlink())).header(root)
     elif stat.S_ISREG(info.st_mode):
         entry, left_bytes = entry._replace(size_bytes=info.st_size), info.st_size
-        with file.open("rb", buffering=0) as opened:
+        with open_regular_file(file) as opened:
             yield entry.header(root)
             while left_bytes:
                 if not (data := opened.read(min(left_bytes, PAYLOAD_BYTES_MAX))):

@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet._util import strict_paths
+from swarmlet._util.no_follow import open_regular_file
 from swarmlet.errors import ActionFailed
 from swarmlet.features.volumes.storage.helper.merge import INCOMING
 from swarmlet.model import bundles
@@ -48,9 +49,9 @@ class ProjectPaths:
 
     def find_kind(self, relative: str) -> PathKind:
         """Return what is at a relative path."""
-        path = self._locate(relative)
-        real = Path(os.path.realpath(path))
-        if not (real.is_relative_to(self._folder) or real.is_relative_to(path)):
+        try:
+            path = self._resolve(relative)
+        except _CannotSend:
             return PathKind.OUTSIDE
         try:
             mode = path.stat().st_mode
@@ -86,12 +87,13 @@ class ProjectPaths:
 
     def _read_file(self, request: BundleRequest, entry: Entry) -> bytes:
         """Return the content of a listed file. Raises `ActionFailed` unless it still matches its entry."""
-        root = self._locate(request.path)
-        path = root / entry.path if strict_paths.is_dir(root) else root
+        path = self._locate(request.path)
         try:
-            with path.open("rb") as file:
+            root = self._resolve(request.path)
+            path = root / entry.path if strict_paths.is_dir(root) else root
+            with open_regular_file(path) as file:
                 content = file.read(entry.size_bytes)
-        except OSError:
+        except (OSError, _CannotSend):
             content = b""
         if bundles.FILE + hashlib.sha256(content).hexdigest() != entry.signature:
             raise ActionFailed("FileChanged", f"{path} changed while it was being sent: stop its writer, and try again")
@@ -123,8 +125,16 @@ class ProjectPaths:
     def _locate(self, relative: str) -> Path:
         return Path(os.path.normpath(self._folder / relative))
 
+    def _resolve(self, relative: str) -> Path:
+        """Return a path without links, so that its files can be opened without following any. Raises `_CannotSend`."""
+        path = self._locate(relative)
+        real_path = Path(os.path.realpath(path))
+        if not (real_path.is_relative_to(self._folder) or real_path.is_relative_to(path)):
+            raise _CannotSend("leads out of the project through a symbolic link")
+        return real_path
+
     def _list_entries(self, request: BundleRequest) -> list[Entry]:
-        root = Path(os.path.realpath(self._locate(request.path)))
+        root = self._resolve(request.path)
         entries, disk_bytes = list[Entry](), 0
         pending = [(root, "", False)]
         if not strict_paths.is_dir(root):  # a file, or the missing parent of a volume
@@ -151,7 +161,7 @@ class ProjectPaths:
                 names = {f"{name}/{child}".lstrip("/"): child for child in children if child != CACHE_DIRECTORY}
                 pending += [(path / names[inner], inner, is_database) for inner in names if inner not in excluded]
             elif entry.signature == bundles.FILE:
-                with path.open("rb") as file:
+                with open_regular_file(path) as file:
                     content = file.read(entry.size_bytes)
                 entry = replace(entry, signature=bundles.FILE + hashlib.sha256(content).hexdigest())
                 is_database |= _is_sqlite(path, content)

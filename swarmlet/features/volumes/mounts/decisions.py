@@ -7,14 +7,17 @@ restarts without the leader, and because only the node knows whether a container
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Task
+from swarmlet.model.policy import POLICIES, SecurityLevel
 from swarmlet.model.spec import Mount, MountKind, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import SLOT_PLACEHOLDER, blocking_operation, host_path_of, volume_problem
 from swarmlet.model.volumes import VOLUMES, Volume
 from swarmlet.node.active_containers import ActiveContainer
-
-"""The classes whose files are in the node's volume store."""
+from swarmlet.workloads.admission.policies.enforcement import effective_policy
+from swarmlet.workloads.admission.policies.host_paths import HOST_PATHS, bound_path_of, find_outermost_prefix
+from swarmlet.workloads.admission.policies.standards import breaks_host_paths_rule, is_clock_file
 
 
 class Obstacle(NamedTuple):
@@ -79,6 +82,40 @@ def resolve_mounts(template: TaskTemplate, slot: int, volumes: Mapping[str, Volu
     }
     declared = (Mount(kind=MountKind.VOLUME, target=target) for target in sorted(volumes.keys() - mounts.keys()))
     return (*mounts.values(), *declared)
+
+
+def select_confined_paths(state: ClusterState, service: ServiceId, mounts: Iterable[Mount]) -> dict[str, str]:
+    """Return the host paths in which no symbolic link may be followed, by the targets of their mounts.
+
+    Args:
+        mounts: The container's mounts, as `resolve_mounts` returns them.
+    """
+    confined_paths = {}
+    for mount in mounts:
+        path = bound_path_of(mount)
+        if path and _is_confined(state, service, mount, path):
+            confined_paths[mount.target] = path
+    return confined_paths
+
+
+def _is_confined(state: ClusterState, service: ServiceId, mount: Mount, path: str) -> bool:
+    if is_clock_file(mount):
+        return False  # /etc/localtime is a link
+    # Any stack may have planted a link in its own allowed path, for itself or for a more trusted stack.
+    for stored in state.tables[POLICIES].objects.values():
+        if find_outermost_prefix(stored.value.host_paths, path):
+            return True
+    # Revoking an allowed path leaves the links in it, and must not release a task that waits because of one.
+    return breaks_host_paths_rule(mount) and not _may_mount_any_path(state, service)
+
+
+def _may_mount_any_path(state: ClusterState, service: ServiceId) -> bool:
+    stack, _, service_name = service.partition(".")
+    policy = effective_policy(state, stack)
+    if policy.level is SecurityLevel.PRIVILEGED:
+        return True
+    exceptions = [exception for exception in policy.exceptions if exception.rule == HOST_PATHS]
+    return any(exception.service in ("", service_name) for exception in exceptions)
 
 
 def named_volumes_in_use(state: ClusterState, local_tasks: Iterable[Task]) -> frozenset[str]:

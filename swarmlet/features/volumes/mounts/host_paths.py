@@ -6,7 +6,6 @@ event loop's pool and does not delay the agent's exit. A path that does not resp
 
 import asyncio
 import os
-import stat
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -32,8 +31,6 @@ class PathState(Enum):
     EMPTY = auto()
     HAS_CONTENT = auto()
     """A directory with entries, another kind of file, or a path that the agent may not read."""
-    LINK = auto()
-    """A symbolic link. Only `read_link_state` reports it."""
     UNKNOWN = auto()
 
 
@@ -48,16 +45,6 @@ def read_path_state(path: str) -> PathState:
         return PathState.HAS_CONTENT if os.path.lexists(path) else PathState.MISSING
     except PermissionError:
         return PathState.HAS_CONTENT
-    except (OSError, ValueError):
-        return PathState.UNKNOWN
-
-
-def read_link_state(path: str) -> PathState:
-    """Return whether a path is a symbolic link, without following it. Blocks, possibly forever."""
-    try:
-        return PathState.LINK if stat.S_ISLNK(os.lstat(path).st_mode) else PathState.HAS_CONTENT
-    except (FileNotFoundError, NotADirectoryError):
-        return PathState.MISSING
     except (OSError, ValueError):
         return PathState.UNKNOWN
 

@@ -11,7 +11,7 @@ A start cannot race with the sealing of a copy. An operation seals only when eve
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
@@ -22,9 +22,10 @@ from msgspec.structs import replace
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.mounts import decisions
-from swarmlet.features.volumes.mounts.host_paths import HostPathProber, PathState, read_link_state
+from swarmlet.features.volumes.mounts.host_paths import HostPathProber, PathState
 from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
 from swarmlet.features.volumes.mounts.seeds import SeedMerger
+from swarmlet.features.volumes.mounts.staging import HostPathStager
 from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.ids import VolumeId
@@ -37,13 +38,12 @@ from swarmlet.node.runtime.interface import (
     ContainerSpec,
     ImageUnavailable,
     Runtime,
+    StagedPath,
     VolumeInUse,
     VolumeUnavailable,
     log_and_suppress_errors,
 )
 from swarmlet.node.runtime.podman.host_paths import create_mount_source
-from swarmlet.workloads.admission.policies.enforcement import effective_policy
-from swarmlet.workloads.admission.policies.host_paths import paths_that_must_not_be_links
 from swarmlet.workloads.controllers.volumes.provisioning import unregistered_targets
 from swarmlet.workloads.seeds import find_desired_seed
 
@@ -70,19 +70,20 @@ class VolumeMounter:
         runtime: Runtime,
         leader: ProvisioningRpc,
         seeds: SeedMerger,
+        stager: HostPathStager,
     ) -> None:
         self._node_name, self._state, self._node_loop = node_name, state, node_loop
         self._store, self._runtime, self._leader, self._seeds = store, runtime, leader, seeds
         self._merged: dict[VolumeId, tuple[int, Delivery]] = {}
         """The last merge into each volume since the agent started, with the volume's epoch."""
-        self.host_paths, self._links = HostPathProber(), HostPathProber(read_link_state)
+        self._stager = stager
+        self.host_paths = HostPathProber()
         self._mounted: set[str] = set()
         """The names of the volumes that have been in use since the last removal of disposable ones."""
         self._locks: WeakValueDictionary[VolumeId, asyncio.Lock] = WeakValueDictionary()
 
     async def prepare(self, task: Task, spec: ContainerSpec, image_volumes: Collection[str]) -> ContainerSpec:
         """Provision a task's new volumes, check all of them, and return the container's spec with their mounts."""
-        await self._refuse_links(task)  # before a directory is created through one
         for _ in range(PROVISIONING_STEPS_MAX + 1):
             task, volumes = self._check_state(task)
             is_registered = not unregistered_targets(self._state(), task, image_volumes)
@@ -101,7 +102,6 @@ class VolumeMounter:
     async def check(self, task: Task) -> dict[str, str]:
         """Check that a task's container may start now, and return the directories of its managed volumes by target."""
         task, volumes = self._check_state(task)
-        await self._refuse_links(task)
         directories = {}
         for target, volume in volumes.items():
             if not volume.is_provisioned:
@@ -116,6 +116,12 @@ class VolumeMounter:
                 raise VolumeUnavailable(f"{volume.path} is missing on {self._node_name}: {remedy}")
         self._check_state(task)  # the disk may have been slow
         return directories
+
+    def stage_host_paths(self, task: Task) -> AbstractAsyncContextManager[Mapping[str, StagedPath]]:
+        """Stage a task's confined host paths while its container is created or started, and yield them by target."""
+        task, volumes = self._check_state(task)
+        mounts = decisions.resolve_mounts(task.template, task.slot, volumes)
+        return self._stager.stage(task.id, task.service, mounts)
 
     async def remove_disposable_volumes(self, changed: ChangeSignal) -> None:
         """Delete the engine's disposable volumes once no service and no local task names them, until cancelled."""
@@ -199,21 +205,6 @@ class VolumeMounter:
             raise error_type(obstacle.message)
         return task, decisions.volumes_by_target(state, task)
 
-    async def _refuse_links(self, task: Task) -> None:
-        """Check that no symbolic link leads a host path out of the prefix that the stack's policy allows."""
-        if not task.template.mounts:
-            return
-        policy = effective_policy(self._state(), task.service.partition(".")[0])
-        for path in paths_that_must_not_be_links(policy, task.template.mounts, task.slot):
-            found = await self._links.probe(path)
-            if found is PathState.LINK:
-                remedy = "remove it, or mount the path that it points to"
-                raise VolumeUnavailable(
-                    f"{path} is a symbolic link on {self._node_name}, which the policy does not follow: {remedy}"
-                )
-            if found is PathState.UNKNOWN:
-                raise VolumeUnavailable(f"{path} does not respond on {self._node_name}: check its file system")
-
     async def _provision(
         self, task: Task, template: TaskTemplate, image_volumes: Collection[str], ids: Collection[VolumeId]
     ) -> None:
@@ -244,7 +235,8 @@ class VolumeMounter:
                 source = mounts[0].model_copy(update={"source": volume.path, "read_only": False})
                 if not source.may_create_source_directory:
                     raise VolumeUnavailable(f"{volume.path} does not exist on {self._node_name}: create it")
-                await asyncio.to_thread(create_mount_source, source)
+                is_confined = bool(decisions.select_confined_paths(self._state(), task.service, [source]))
+                await asyncio.to_thread(create_mount_source, source, follows_links=not is_confined)
         except (VolumeUnavailable, ImageUnavailable):
             raise
         except SwarmletError as error:

@@ -53,19 +53,13 @@ def container_payload(
         FORWARDS_LABEL: "",  # reset, or a service or image could claim any port of the node
         NAME_SERVER_LABEL: spec.network.name_server if template.options.network is NetworkMode.BRIDGE else "",
     }
-    volumes = [mount for mount in template.mounts if mount.kind is MountKind.VOLUME]
-    managed = [_managed_volume(mount, spec) for mount in volumes if mount.target in spec.volume_dirs]
     payload: dict[str, Any] = {
         "name": spec.name,
         "image": template.image,
         "env": {**template.environment, **spec.environment},
         "labels": {**identity_labels(cluster, node, spec), **own_labels},
-        "mounts": [
-            *(_mount(mount) for mount in template.mounts if mount.kind is not MountKind.VOLUME),
-            *managed,
-            *files,
-        ],
-        "volumes": [_volume(mount) for mount in volumes if mount.target not in spec.volume_dirs],
+        "mounts": [*_list_mounts(spec), *files],
+        "volumes": [_volume(mount) for mount in list_engine_volumes(spec)],
         "user": template.user,
         # Like Docker, add no entry to /etc/passwd.
         "manage_password": False,  # nosec B105
@@ -192,6 +186,37 @@ def endpoints_from_labels(address: str, labels: Mapping[str, str]) -> tuple[Endp
 def read_only_bind_mount(source: Path, target: str) -> dict[str, Any]:
     """Return the spec of a read-only bind mount."""
     return {"type": "bind", "source": str(source), "destination": target, "options": ["bind", "ro"]}
+
+
+def list_engine_volumes(spec: ContainerSpec) -> list[Mount]:
+    """Return a container's mounts of volumes that the engine manages. The node provides the others' directories."""
+    provided_targets = spec.volume_dirs.keys() | spec.staged_paths.keys()
+    volumes = [mount for mount in spec.template.mounts if mount.kind is MountKind.VOLUME]
+    return [mount for mount in volumes if mount.target not in provided_targets]
+
+
+def _list_mounts(spec: ContainerSpec) -> list[dict[str, Any]]:
+    """Return the specs of a container's mounts, apart from the engine's volumes and the files."""
+    mounts = []
+    for mount in spec.template.mounts:
+        if mount.target in spec.staged_paths:
+            mounts.append(_staged_mount(mount, spec.staged_paths[mount.target].source))
+        elif mount.kind is not MountKind.VOLUME:
+            mounts.append(_mount(mount))
+        elif mount.target in spec.volume_dirs:
+            mounts.append(_managed_volume(mount, spec))
+    return mounts
+
+
+def _staged_mount(mount: Mount, source: str) -> dict[str, Any]:
+    """Return a bind mount of a staged host path. One that stands for a volume has the flags of an engine volume."""
+    if mount.kind is MountKind.BIND:
+        return _mount(mount.model_copy(update={"source": source}))
+    flags = mount.driver_options["o"].split(",")
+    recursion = "rbind" if "rbind" in flags else "bind"
+    access = "ro" if mount.read_only or "ro" in flags else "rw"
+    options = [recursion, "nosuid", "nodev", access]
+    return {"type": "bind", "source": source, "destination": mount.target, "options": options}
 
 
 def _mount(mount: Mount) -> dict[str, Any]:

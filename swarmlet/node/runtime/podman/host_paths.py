@@ -4,13 +4,14 @@ Only the engine checks whether a path exists, because a hung file system would b
 """
 
 import errno
+import os
 from collections.abc import Iterable
-from pathlib import Path
 
 import structlog
 
+from swarmlet._util.no_follow import LinkFound, open_host_path
 from swarmlet.model.spec import Mount
-from swarmlet.node.runtime.interface import ContainerFailed, raise_if_resources_exhausted
+from swarmlet.node.runtime.interface import ContainerFailed, VolumeUnavailable, raise_if_resources_exhausted
 
 log = structlog.get_logger()
 
@@ -20,14 +21,30 @@ def find_missing_mount(mounts: Iterable[Mount], refusal: str) -> Mount | None:
     return next((mount for mount in mounts if f"statfs {mount.source}: no such file" in refusal), None)
 
 
-def create_mount_source(mount: Mount) -> None:
-    """Create a bind mount's source directory. Raises `ContainerFailed` and `HostResourcesExhausted`."""
-    source = Path(mount.source)
+def describe_missing_source(source: str, target: str) -> str:
+    """Return the message for a host path that does not exist and may not be created."""
+    return f"the source {source} of the bind mount on {target} does not exist on this node: create it"
+
+
+def describe_link(path: str) -> str:
+    """Return the message for a symbolic link in a confined host path."""
+    remedy = "remove it, or allow and mount the path that it points to"
+    return f"{path} is a symbolic link on this node, which a task could have created: {remedy}"
+
+
+def create_mount_source(mount: Mount, *, follows_links: bool = True) -> None:
+    """Create a bind mount's source directory.
+
+    Raises:
+        VolumeUnavailable: If the path has a symbolic link that may not be followed.
+        ContainerFailed: If the directory cannot be created.
+        HostResourcesExhausted: If the disk is full.
+    """
     try:
-        missing = [directory for directory in (source, *source.parents) if not directory.exists()]
-        for directory in reversed(missing):  # `parents=True` would recurse
-            directory.mkdir(exist_ok=True)
-            directory.chmod(0o755, follow_symlinks=False)  # override the agent's restrictive umask
+        path = os.path.realpath(mount.source) if follows_links else mount.source
+        os.close(open_host_path(path, creates_directories=True))
+    except LinkFound as link:
+        raise VolumeUnavailable(describe_link(link.filename)) from None
     except OSError as error:
         message = f"{mount.source}, to be mounted on {mount.target}, can't be created on this node: {error.strerror}"
         raise_if_resources_exhausted(message)

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.service.container import PullPolicy
-from swarmlet.model.spec import TaskTemplate
+from swarmlet.model.spec import MountKind, TaskTemplate
 from swarmlet.node.runtime.cgroups import UNIFIED, CgroupReader
 from swarmlet.node.runtime.interface import (
     CLUSTER_LABEL,
@@ -46,6 +46,7 @@ from swarmlet.node.runtime.interface import (
     devices_from_labels,
     health_check_from_labels,
     raise_if_resources_exhausted,
+    staged_paths_from_labels,
 )
 from swarmlet.node.runtime.lease_files import LEASES_DIR, LeaseFiles
 from swarmlet.node.runtime.listeners import is_listening
@@ -57,6 +58,7 @@ from swarmlet.node.runtime.podman.container_spec import (
     container_payload,
     dns_settings,
     endpoints_from_labels,
+    list_engine_volumes,
 )
 from swarmlet.node.runtime.podman.defaults import EngineHost, apply_container_defaults, list_unwanted_variables
 from swarmlet.node.runtime.podman.docker_dns import DockerDnsRedirect
@@ -228,11 +230,17 @@ class PodmanRuntime:
             if spec.template.options.extra_hosts:
                 extra_hosts = await self._networks.extra_hosts(spec.template.options, network)
                 payload["hostadd"] = [*extra_hosts, *payload.get("hostadd", ())]
-            await self._volumes.ensure(mount for mount in spec.template.mounts if mount.target not in spec.volume_dirs)
+            await self._volumes.ensure(list_engine_volumes(spec))
             template = spec.template.model_copy(update={"image": payload["image"]})
             for mount in spec.template.mounts:
                 if mount.target in spec.volume_dirs and mount.copies_from_image:
                     await self._directories.populate(spec.volume_dirs[mount.target], mount, template, host.limits)
+                # Docker also fills an empty `device`. The agent does not see what is staged for a rootless engine.
+                is_staged_volume = mount.kind is MountKind.VOLUME and mount.target in spec.staged_paths
+                if is_staged_volume and mount.copies_from_image and not host.is_rootless:
+                    await self._directories.populate(
+                        spec.staged_paths[mount.target].source, mount, template, host.limits
+                    )
             if spec.template.command == () and spec.template.entrypoint is None:
                 # The engine honours an empty command only if the entrypoint is given explicitly.
                 payload["entrypoint"] = list(described.entrypoint)
@@ -290,11 +298,15 @@ class PodmanRuntime:
             return False
         return self._is_ours(labels) and labels.get(TASK_LABEL) == task
 
-    async def start(self, container_id: ContainerId) -> None:
+    async def start(self, container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
         """Start a container, checking its image before the first run."""
         observation = self._observer.ledger.last_observation(container_id) or await self._observer.refresh(container_id)
         if observation.abandoned:
             # The engine believes it is running and will never start it again.
+            await self.remove(container_id)
+            raise NoSuchContainer(container_id)
+        if not observation.running and await self._read_staged_targets(container_id) != set(staged_targets):
+            # A policy has changed since its creation, and a container's mounts cannot be changed.
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
         try:
@@ -315,6 +327,10 @@ class PodmanRuntime:
             raise RuntimeUnavailable(
                 RUNTIME_NAME, f"the container started, but inspecting it failed: {unclear}"
             ) from None
+
+    async def _read_staged_targets(self, container_id: ContainerId) -> set[str]:
+        container = self._listing.known.get(container_id) or await self._engine.inspect_container(container_id)
+        return set(staged_paths_from_labels(container.labels))
 
     async def _prepare_ipv6(self, container_id: ContainerId) -> None:
         """Set up IPv6 before the program runs, since its first connection may need it."""
@@ -565,4 +581,4 @@ def _create_failure(spec: ContainerSpec, message: str) -> str:
     missed = host_paths.find_missing_mount(spec.template.mounts, message)
     if missed is None:
         return message
-    return f"the source {missed.source} of the bind mount on {missed.target} does not exist on this node: create it"
+    return host_paths.describe_missing_source(missed.source, missed.target)

@@ -22,6 +22,7 @@ from swarmlet.node.runtime.interface import (
     ContainerId,
     ContainerState,
     EventKind,
+    staged_paths_from_labels,
 )
 from swarmlet.node.runtime.podman.responses import ContainerInspection, ContainerRunState
 
@@ -111,7 +112,7 @@ def observation_from_inspection(
         command=inspected.command,
         environment=tuple(inspected.environment),
         log_path=inspected.log_path,
-        paths=(("/", inspected.static_dir), *((mount.destination, mount.source) for mount in inspected.mounts)),
+        paths=_list_host_paths(inspected),
         name_server=inspected.labels.get(NAME_SERVER_LABEL, ""),
         exit_reason=OUT_OF_MEMORY if run.oom_killed else reason,
     )
@@ -213,3 +214,11 @@ class ContainerStateCache:
             return before.running and at >= before.started_at
         # Its start event is written a few milliseconds after a container's recorded start.
         return not before.running or at - before.started_at > 1.0
+
+
+def _list_host_paths(inspected: ContainerInspection) -> tuple[tuple[str, str], ...]:
+    """Return a host path on the same disk as the container's root and as each of its mounts."""
+    paths = {"/": inspected.static_dir}
+    paths |= {mount.destination: mount.source for mount in inspected.mounts}
+    paths |= staged_paths_from_labels(inspected.labels)  # the engine's sources for these no longer exist
+    return tuple(paths.items())

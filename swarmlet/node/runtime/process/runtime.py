@@ -146,7 +146,7 @@ class ProcessRuntime:
         self._tracked[folder.id] = _TrackedContainer(folder, spec)
         return folder.id
 
-    async def start(self, container_id: ContainerId) -> None:
+    async def start(self, container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
         """Start the process. A start continues if its caller is cancelled, and the next caller waits for it."""
         held = self._find(container_id)
         if held.running:

@@ -9,10 +9,10 @@
 
 import shlex
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from swarmlet.model.backups import RESTORE_TESTS
 from swarmlet.model.ids import ServiceId, StackName, find_governing_stack
@@ -34,7 +34,6 @@ from swarmlet.workloads.admission.change import EMPTY_ADMISSION_CONTEXT, Admissi
 from swarmlet.workloads.admission.policies.cel_extra import NEEDS_CEL, missing_cel_message
 from swarmlet.workloads.admission.policies.host_paths import (
     HOST_PATHS,
-    bound_path_of,
     find_outermost_prefix,
     is_data_path,
 )
@@ -134,8 +133,6 @@ class PolicyChecker(Struct, frozen=True, dict=True):
 
     state: ClusterState
     context: AdmissionContext = EMPTY_ADMISSION_CONTEXT
-    proposed: Mapping[ServiceId, ServiceSpec] = field(default_factory=dict)
-    """The services of the change that is being checked."""
 
     def findings(self, id_: ServiceId, spec: ServiceSpec) -> Iterator[PolicyFinding]:
         """Yield a service's violations of built-in and CEL rules, including those with exceptions."""
@@ -200,23 +197,8 @@ class PolicyChecker(Struct, frozen=True, dict=True):
     def _outside_allowed_paths(self, policy: SecurityPolicy, found: Iterable[RuleViolation]) -> Iterator[RuleViolation]:
         """Drop the violations that the stack's host path prefixes allow (see `host_paths`)."""
         for violation in found:
-            path = violation.host_path
-            if not find_outermost_prefix(policy.host_paths, path):
+            if not find_outermost_prefix(policy.host_paths, violation.host_path):
                 yield violation
-            elif path not in policy.host_paths and (
-                outer := find_outermost_prefix(self._written_host_paths(policy.scope) - {path}, path)
-            ):
-                message = f"it mounts {path}, which a task that writes to {outer} could replace by a link to any path"
-                yield violation._replace(message=message)
-
-    def _written_host_paths(self, stack: str) -> set[str]:
-        """Return the host paths that the stack's tasks write now, or will write after the change."""
-        stored = {id_: stored.value for id_, stored in self.state.services.items() if stored.value.stack == stack}
-        templates = [spec.template for id_, spec in self.proposed.items() if id_.partition(".")[0] == stack]
-        templates += [service.spec.template for service in stored.values()]
-        templates += [task.value.template for id_ in stored for task in self.state.tasks_of(id_)]
-        mounts = (mount for template in templates for mount in template.mounts if not mount.read_only)
-        return set(map(bound_path_of, mounts)) - {""}
 
     def _borrowed_host_paths(self, spec: ServiceSpec) -> Iterator[RuleViolation]:
         """Flag volumes that another mount binds to a host path: the engine keeps a volume's original options."""
@@ -237,7 +219,7 @@ def check_security_policies(review: AdmissionReview) -> Iterator[AdmissionRefusa
     for key in sorted(policy_store_keys(review) & review.state.unreadable.keys()) if judged else ():
         message = f"a newer release wrote {key}: upgrade this node, or use another node"
         yield AdmissionRefusal("needs-upgrade", key, message, RefusalKind.CONFLICT)
-    checker = PolicyChecker(review.state, review.context, review.change.services)
+    checker = PolicyChecker(review.state, review.context)
     findings = (finding for id_, spec in judged.items() for finding in checker.findings(id_, spec))
     yield from build_refusals(findings, review.now)
 

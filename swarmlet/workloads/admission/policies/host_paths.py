@@ -3,19 +3,15 @@
 A prefix must not open anything outside it:
 
 - A path is compared by whole components, and one with `..` is never inside a prefix.
-- A task can create symbolic links in a directory that it writes. Nodes therefore refuse a path that has a link below
-  its prefix (`paths_that_must_not_be_links`).
-- A running task could create the link just after that check. A path inside another path that the stack writes is
-  therefore allowed only if the administrator has named it.
+- A task can create symbolic links in a directory that it writes, at any moment, so admission cannot rule them out. The
+  node opens such a path without following links, and mounts what it has opened (`features.volumes.mounts.staging`).
 """
 
 import re
 from collections.abc import Iterable
 from pathlib import PurePosixPath
 
-from swarmlet.model.policy import SecurityLevel, SecurityPolicy
 from swarmlet.model.spec import SYSTEM_PATH_PATTERN, Mount, MountKind
-from swarmlet.model.volume_claims import SLOT_PLACEHOLDER
 
 HOST_PATHS = "host-paths"
 CLOCK_FILES = frozenset({"/etc/localtime", "/etc/timezone"})
@@ -56,20 +52,3 @@ def find_outermost_prefix(prefixes: Iterable[str], path: str) -> str:
     return min(
         (prefix for prefix in prefixes if path and PurePosixPath(path).is_relative_to(prefix)), key=len, default=""
     )
-
-
-def paths_that_must_not_be_links(policy: SecurityPolicy, mounts: Iterable[Mount], slot: int) -> list[str]:
-    """Return the parts of a task's host paths that lie below an allowed prefix, outermost first."""
-    is_trusted = policy.level is SecurityLevel.PRIVILEGED or any(
-        exception.rule == HOST_PATHS for exception in policy.exceptions
-    )
-    found: set[str] = set()
-    for path in map(bound_path_of, mounts):
-        # Revoking a prefix must not release a task that is waiting because of a link.
-        prefix = find_outermost_prefix(policy.host_paths, path) or (
-            "/" if is_data_path(path) and not is_trusted else ""
-        )
-        if prefix:
-            parts = (PurePosixPath(path), *PurePosixPath(path).parents)
-            found.update(str(part) for part in parts if not PurePosixPath(prefix).is_relative_to(part))
-    return sorted(SLOT_PLACEHOLDER.sub(str(slot), path) for path in found)

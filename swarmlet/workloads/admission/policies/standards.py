@@ -122,11 +122,22 @@ def _raw_sockets(spec: ServiceSpec) -> Iterator[RuleViolation]:
         yield RuleViolation("cap_add", "with NET_RAW it could pose as another task; remove that from 'cap_add'")
 
 
+def is_clock_file(mount: Mount) -> bool:
+    """Return whether a mount only reads the host's time zone, which every policy allows."""
+    return mount.kind is MountKind.BIND and mount.read_only and mount.source in CLOCK_FILES
+
+
+def breaks_host_paths_rule(mount: Mount) -> bool:
+    """Return whether a mount needs an allowed path, or an exception from the rule `host-paths`."""
+    path = host_path_of(mount)
+    # An exception for the engine gives away all host paths anyway.
+    return path != "" and not is_clock_file(mount) and not _exposes_engine(path)
+
+
 def _host_paths(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for mount in spec.template.mounts:
-        is_clock = mount.kind is MountKind.BIND and mount.read_only and mount.source in CLOCK_FILES
-        # An exception for the engine gives away all host paths anyway.
-        if (path := host_path_of(mount)) and not is_clock and not _exposes_engine(path):
+        if breaks_host_paths_rule(mount):
+            path = host_path_of(mount)
             instead = "a named volume or a relative path" if mount.kind is MountKind.BIND else "no 'driver_opts'"
             instead = "':ro' after it" if mount.kind is MountKind.BIND and path in CLOCK_FILES else instead
             message = f"it mounts the host path {quote_for_message(path)}; write {instead}"

@@ -93,3 +93,14 @@ def test_missing_inputs_are_named(project: Path) -> None:
         read(project, context="nowhere")
     with pytest.raises(ActionFailed, match="npm is missing: set UNSET"):
         read(project, secrets={"npm": SecretSource(variable="UNSET")}).read_secrets()
+
+
+def test_directory_that_becomes_a_link_after_hashing_is_not_packed(project: Path, tmp_path: Path) -> None:
+    context = read(project)
+    (tmp_path / "private").mkdir()
+    (tmp_path / "private/keep").write_text("private")
+    shutil.rmtree(project / "logs")
+    (project / "logs").symlink_to(tmp_path / "private")
+
+    with pytest.raises(OSError, match="symbolic link"):
+        pack(context)

@@ -15,6 +15,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.mounts.mounter import VolumeMounter
 from swarmlet.features.volumes.mounts.provisioning import ProvisioningRpc
 from swarmlet.features.volumes.mounts.seeds import SeedMerger
+from swarmlet.features.volumes.mounts.staging import HostPathStager
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.ids import ServiceId, StackName, TaskId
@@ -107,7 +108,8 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
             node.consensus.replica,
         )
         seeds = cast("SeedMerger", None)  # tests/features/stacks/routes/test_project_paths.py sends files
-        mounter = VolumeMounter("alpha", lambda: replica.state, lambda: loop, store, runtime, rpc, seeds)
+        stager = HostPathStager(lambda: replica.state, store, has_containers=False)
+        mounter = VolumeMounter("alpha", lambda: replica.state, lambda: loop, store, runtime, rpc, seeds, stager)
         loop = NodeReconciler(node.id, "alpha", runtime, lambda *_: None, settings=SETTINGS, volumes=mounter)
 
         async def follow_assignments() -> None:

@@ -2,10 +2,8 @@
 
 import pytest
 
-from swarmlet.model.policy import CLUSTER_SCOPE, SecurityLevel, SecurityPolicy
-from swarmlet.model.spec import Mount, MountKind
+from swarmlet.model.policy import CLUSTER_SCOPE
 from swarmlet.workloads.admission.policies import commands
-from swarmlet.workloads.admission.policies.host_paths import paths_that_must_not_be_links
 from tests.workloads.controllers.controllers_builders import FakeCluster, assert_refused
 from tests.workloads.controllers.policy_builders import a_cluster_with_policies, parse_app, refusals_of
 
@@ -42,11 +40,8 @@ def test_prefix_does_not_allow_the_engine_socket() -> None:
     assert [*refusals_of(allowing("/run"), parse_app("volumes: ['/run/podman:/x']"))] == ["engine-socket"]
 
 
-def test_path_inside_a_written_path_must_be_named() -> None:
-    parsed = parse_app("volumes: ['/srv/web:/all', '/srv/web/db:/db']")
-
-    assert "could replace by a link" in refusals_of(allowing("/srv/web"), parsed)["host-paths"].message
-    allowing("/srv/web", "/srv/web/db").deploy(parsed.spec)
+def test_prefix_allows_a_path_inside_a_written_path() -> None:
+    allowing("/srv/web").deploy(parse_app("volumes: ['/srv/web:/all', '/srv/web/db:/db']").spec)
 
 
 @pytest.mark.parametrize(("scope", "path"), [("web", "/"), ("web", "srv"), ("web", "/srv/.."), (CLUSTER_SCOPE, "/srv")])
@@ -59,20 +54,3 @@ def test_invalid_prefix_is_refused(scope: str, path: str) -> None:
 def test_clock_files_are_allowed_read_only(path: str) -> None:
     allowing().deploy(parse_app(f"volumes: ['{path}:{path}:ro']").spec)
     assert "write ':ro'" in refusals_of(allowing(), parse_app(f"volumes: ['{path}:{path}']"))["host-paths"].message
-
-
-@pytest.mark.parametrize(
-    ("level", "prefixes", "expected"),
-    [
-        (SecurityLevel.BASELINE, ("/srv/web", "/srv/web/2/db"), ["/srv/web/2", "/srv/web/2/db"]),
-        (SecurityLevel.BASELINE, (), ["/srv", "/srv/web", "/srv/web/2", "/srv/web/2/db"]),
-        (SecurityLevel.PRIVILEGED, (), []),
-    ],
-)
-def test_nodes_check_for_links_below_the_prefix(
-    level: SecurityLevel, prefixes: tuple[str, ...], expected: list[str]
-) -> None:
-    policy = SecurityPolicy(scope="web", level=level, host_paths=prefixes)
-    mount = Mount(kind=MountKind.BIND, source="/srv/web/{{.Task.Slot}}/db", target="/db")
-
-    assert paths_that_must_not_be_links(policy, [mount], 2) == expected

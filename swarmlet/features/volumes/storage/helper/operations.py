@@ -1,6 +1,7 @@
 """The operations that the helper accepts. Each runs in its own process and gets the volumes directory first.
 
-A request names trees, never paths or program arguments; `restic`, `freezer` and `sandbox` are the exceptions.
+A request names trees, never paths or program arguments; `restic`, `freezer`, `sandbox` and `staging` are the
+exceptions.
 """
 
 import fcntl
@@ -29,6 +30,7 @@ from swarmlet.features.volumes.storage.helper.merge import Merge, Step
 from swarmlet.features.volumes.storage.helper.pool import mount_pool
 from swarmlet.features.volumes.storage.helper.restic import run_restic
 from swarmlet.features.volumes.storage.helper.sandbox import run_in_sandbox
+from swarmlet.features.volumes.storage.helper.staging import hold_staged
 
 SUBVOLUME_INODE = 256
 RSYNC_OPTIONS = (
@@ -272,6 +274,7 @@ OPERATIONS: dict[str, Callable[..., str | None]] = {
     "restic-backup": _back_up,
     "restic-restore": _restore,
     "sandbox": run_in_sandbox,
+    "stage": hold_staged,
     "mount-pool": mount_pool,
     "create-subvolume": _create_subvolume,
     "snapshot": _take_snapshot,
