@@ -7,11 +7,11 @@ openat2(2) with RESOLVE_NO_SYMLINKS does the same, but cannot name the link or c
 """
 
 import errno
+import io
 import os
 import stat
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
-from typing import BinaryIO
 
 NEW_DIRECTORY_MODE = 0o755
 _LOOK_UP = getattr(os, "O_PATH", os.O_RDONLY)
@@ -49,7 +49,7 @@ def open_host_path(path: str, *, creates_directories: bool = False) -> int:
     return descriptor
 
 
-def open_regular_file(real_path: Path) -> BinaryIO:
+def open_regular_file(real_path: Path) -> io.BufferedReader:
     """Open a file for reading that was found by a walk from a resolved directory.
 
     Raises:
