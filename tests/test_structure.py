@@ -1,5 +1,7 @@
 """The rules for the package's structure that the import contracts in `pyproject.toml` cannot express."""
 
+import ast
+import re
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -22,3 +24,22 @@ def test_every_folder_of_features_is_in_the_list_once() -> None:
     listed = [feature.load.__module__ for feature in FEATURES]
 
     assert sorted(listed) == sorted(f"swarmlet.features.{folder}.feature" for folder in folders)
+
+
+def test_only_the_redactor_has_patterns_for_credentials() -> None:
+    # A second redactor soon knows fewer forms than the first. These modules only parse values.
+    parsers = {"client/failover.py", "model/spec.py", "node/tasks/private_values.py"}
+    package = Path(features.__file__).parent.parent
+    sign_of_credentials = re.compile(r"(?i)pass(word|wd|\|)|bearer|://.*\[\^.*@")
+    modules = set()
+
+    for file in package.rglob("*.py"):
+        source = file.read_text()
+        if not re.search(r"\bre\.(compile|sub)\(", source):
+            continue
+        for node in ast.walk(ast.parse(source)):
+            is_pattern = isinstance(node, ast.Call) and ast.unparse(node.func) in ("re.compile", "re.sub")
+            if is_pattern and sign_of_credentials.search(ast.unparse(node.args[0])):
+                modules.add(str(file.relative_to(package)))
+
+    assert modules == {"model/redaction.py", *parsers}

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec import Struct
 
-from swarmlet._util.sensitive import HIDDEN
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.schema.services import (
     FieldChangeView,
@@ -25,6 +24,7 @@ from swarmlet.model.access import Permission, Principal
 from swarmlet.model.ids import ServiceId, service_id
 from swarmlet.model.objects import DesiredTaskState, NodeStatus, Service, Task
 from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, Phase, ServiceProblem
+from swarmlet.model.redaction import HIDDEN
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction

@@ -12,7 +12,6 @@ from dataclasses import replace
 
 import yaml
 
-from swarmlet._util.sensitive import SOUNDS_SECRET, URL_PASSWORD
 from swarmlet.compose.files.merging import holds_assignments
 from swarmlet.compose.normalization import assignments_to_mapping
 from swarmlet.compose.parse_context import ComposeInputs, ComposeSource
@@ -20,14 +19,12 @@ from swarmlet.compose.scalars import expect_mapping
 from swarmlet.compose.stack import ParsedStack, check_stack
 from swarmlet.compose.top_level import KEYS, child_key_pattern
 from swarmlet.compose.yaml_nodes import Node, Scalar, Sequence, YamlKind, is_null
+from swarmlet.model.redaction import SECRET_CHARS_MIN, SOUNDS_SECRET, Redactor
 
 HIDDEN = "${HIDDEN?use --reveal}"
 """Replaces a credential. It is a required variable, so that deploying the output fails instead of using it."""
-CREDENTIAL_CHARS_MIN = 4
-"""Shorter values are hidden under their own names, but not searched for in other values."""
 _MARK = "\0"
 """Stands for a credential until dollar signs are escaped. The parser accepts no value that contains it."""
-_PASSWORD_OPTION = re.compile(r"(?i)((?:pass|password|passwd|pwd|secret|token|api[_-]?key)=)[^\s,;&'\"]+")
 _NEEDS_NO_QUOTES = re.compile(r"(?i)(?!(true|false|null|y|yes|n|no|on|off)$)(\.*/|[a-z])[\w./:@=-]*")
 _STRING_TAG = "tag:yaml.org,2002:str"
 
@@ -80,8 +77,9 @@ def _credential_hider(parsed: ParsedStack) -> Callable[[str, str], str]:
     named = [*parsed.substituted]
     for name, spec in parsed.services.items():
         named += [*spec.template.environment.items(), *parsed.written[name].keys.reading.given.variables.items()]
-    values = {value for name, value in named if SOUNDS_SECRET.search(name) and len(value) >= CREDENTIAL_CHARS_MIN}
-    credentials = sorted((value for value in values if value.lower() not in ("true", "false")), key=len, reverse=True)
+    values = {value for name, value in named if SOUNDS_SECRET.search(name) and len(value) >= SECRET_CHARS_MIN}
+    credentials = [value for value in values if value.lower() not in ("true", "false")]
+    redactor = Redactor(credentials, placeholder=_MARK)
 
     def hide(text: str, pattern: str) -> str:
         # The keys that the user has named are the part of the pattern below the last declared key.
@@ -89,9 +87,8 @@ def _credential_hider(parsed: ParsedStack) -> Callable[[str, str], str]:
         name = pattern.removeprefix(declared).removeprefix(".")
         if text and (SOUNDS_SECRET.search(name) or declared.endswith(".basic_auth")):
             return _MARK
-        for credential in () if declared in ("name", "services.*.image") else credentials:
-            text = text.replace(credential, _MARK)
-        return _PASSWORD_OPTION.sub(rf"\1{_MARK}", URL_PASSWORD.sub(rf"\1{_MARK}@", text))
+        # These are public, so hiding a part of `postgres:16` would reveal that it is a password.
+        return text if declared in ("name", "services.*.image") else redactor.redact(text)
 
     return hide
 

@@ -49,7 +49,7 @@ from swarmlet.node.tasks.events import (
     RetryRequested,
     VolumesChanged,
 )
-from swarmlet.node.tasks.redaction import redact_message
+from swarmlet.node.tasks.private_values import redact_message
 from swarmlet.node.tasks.runner import RunnerContext, TaskRunner, TaskVolumes
 from swarmlet.node.tasks.state import LocalTaskState
 

@@ -92,6 +92,12 @@ def test_credentials_are_hidden_and_the_output_cannot_be_deployed(text: str) -> 
     assert "use --reveal" in str(check_stack("shop", compose_inputs(hidden)).errors)
 
 
+def test_a_key_that_is_the_user_of_a_url_is_hidden() -> None:
+    parsed = parse(a_file("environment: [DSN=https://hunter2@sentry.example/1]"))
+
+    assert "hunter2" not in render_stack(parsed, reveal=False)
+
+
 def test_contents_of_secrets_are_never_printed() -> None:
     parsed = parse(a_file("secrets: [s]", "secrets: {s: {environment: VALUE}}"), {"VALUE": "hunter2"})
 

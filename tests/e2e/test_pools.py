@@ -52,7 +52,7 @@ def test_pending_task_gets_a_node_up_to_the_cap_and_the_credential_stays_secret(
             return str(raised.value)
 
         assert "stores no release for new amd64 servers" in refuse()
-        assert "[hidden] is not a token" in refuse(credentials={CREDENTIAL: "a-revoked-token"})
+        assert "(hidden) is not a token" in refuse(credentials={CREDENTIAL: "a-revoked-token"})
         assert "exceeds max_count" in refuse(min_count=2)
         assert voter.get("/v1/node-pools")["items"] == []
 

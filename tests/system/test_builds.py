@@ -261,7 +261,7 @@ def test_secrets_reach_the_build_and_nothing_else(project: Project, ignored: str
     assert files["out"].split() == [b"%d" % len(value) for value in (FILE_SECRET, SHELL_SECRET, ARGUMENT)]
     copied = {name.removeprefix("c/") for name in files if name.startswith("c/")}
     assert copied == ({"app"} if ignored else {"app", "Dockerfile", "compose.yaml"})
-    assert output.count(" is ***\n") == 3
+    assert output.count(" is (hidden)\n") == 3
     stored = [path for path in project.agent.data_directory.rglob("*") if path.is_file()]
     logs = [path.read_bytes() for path in (*stored, *project.host.directory.glob("*.log"))]
     everything = b"".join((output.encode(), config, *files.values(), *logs))

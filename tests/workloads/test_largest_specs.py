@@ -29,7 +29,7 @@ from swarmlet.network.routing.relay_sources import AllowedRelaySources
 from swarmlet.network.routing.routes import RouteTable
 from swarmlet.node.runtime.interface import ContainerSpec
 from swarmlet.node.runtime.podman.container_spec import container_payload
-from swarmlet.node.tasks.redaction import redact_message
+from swarmlet.node.tasks.private_values import redact_message
 from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.admission.limits import check_stored_bytes
 from swarmlet.workloads.controllers.incremental import IncrementalReconciler

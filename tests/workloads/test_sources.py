@@ -14,6 +14,8 @@ from swarmlet.workloads.encryption.sources import describe_source
         "environment:\n      SECRET: two words hunter22",
         "environment:\n      PRIVATE_KEY: |\n        first line\n        hunter22",
         "environment: {URL: 'postgres://ada:hunter22@db/shop'}",
+        "environment: {DSN: 'https://hunter22@sentry.example/1'}",
+        "environment: {URL: 'postgres://ada:a/b@hunter22@db/shop'}",
         "environment: {PASSWORD: '${LOGIN}'}",
         "environment: {PASSWORD: '${UNSET:-hunter22}'}",
         "command: redis-server --requirepass hunter22",

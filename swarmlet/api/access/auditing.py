@@ -5,8 +5,6 @@ violated rules, but not the message, which may quote the request. The response t
 is on disk.
 """
 
-import re
-
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
@@ -18,13 +16,11 @@ from swarmlet.api.schema import PROBLEM_TYPE, REVISION_HEADER, Problem
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.audit.records import AuditOutcome
 from swarmlet.model.access import Permission, Principal
-from swarmlet.model.token_formats import API_TOKEN_PREFIX, JOIN_TOKEN_PREFIX
+from swarmlet.model.redaction import redact
 
 READ_METHODS = ("GET", "HEAD")
 DENIAL_STATUSES = (401, 403, 429)
 ALREADY_AUDITED = web.RequestKey("its handler has made the records", bool)
-TOKEN_LIKE = re.compile(f"(?:{API_TOKEN_PREFIX}|{JOIN_TOKEN_PREFIX}|eyJ)[^/]{{16,}}")
-"""Matches a token in a path, for redaction: users sometimes paste a token instead of its name."""
 
 
 def record_request(
@@ -37,9 +33,9 @@ def record_request(
     revision: int = 0,
     reason: str = "",
 ) -> None:
-    """Write an audit record for a request, redacting tokens in its path."""
+    """Write an audit record for a request, redacted: users sometimes paste a token or a URL instead of a name."""
     who = principal.name if principal else ""
-    audit.record(who, method, TOKEN_LIKE.sub("(token)", path), outcome, source, revision, reason)
+    audit.record(who, method, redact(path), outcome, source, revision, redact(reason))
 
 
 def _record_failure(

@@ -23,7 +23,7 @@ from swarmlet.node.exec.requests import ExecRequest
 from swarmlet.node.loop import NodeReconciler
 from swarmlet.node.runtime.interface import ContainerSpec
 from swarmlet.node.runtime.secret_files import SecretFiles, secrets_tmpfs_dir
-from swarmlet.node.tasks.redaction import SecretRedactor
+from swarmlet.node.tasks.private_values import TaskOutputFilter
 
 READY_TIMEOUT_S, READY_POLL_S = 120.0, 0.5
 LOAD_TIMEOUT_S = 12 * 3600.0
@@ -66,7 +66,7 @@ class DatabaseCommands:
         engine, template = await self._sessions.require_engine(), _isolate(database)
         owner = TaskId(secrets.token_hex(8))
         request = ExecRequest(command=command.argv, environment=command.environment, stdin=True)
-        redact = SecretRedactor(template.environment, [file.content for file in template.files if file.secret])
+        redact = TaskOutputFilter(template.environment, [file.content for file in template.files if file.secret])
         mounts = {database.target: str(directory)}
         indexes, pins = {file.value: file.content for file in template.files if file.path}, ExitStack()
         try:

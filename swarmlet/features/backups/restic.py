@@ -27,6 +27,7 @@ from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.dumps import Producer, Write
 from swarmlet.model.backups import RepositoryAccess
+from swarmlet.model.redaction import Redactor, list_credentials
 
 COMPLETE = "complete"
 QUICK_TIMEOUT_S, LONG_TIMEOUT_S = 300.0, 12 * 3600.0
@@ -185,11 +186,9 @@ class Restic:
             raise BackupFailed(self._redact(str(error))) from None
 
     def _redact(self, message: str) -> str:
-        url, access = self._access.url, self._access
-        token = url.partition("@")[0].rpartition(":")[2] if url.startswith("rest:") else ""
-        for secret in filter(None, (access.password, access.secret_key, token)):
-            message = message.replace(secret, "***")
-        return message
+        access = self._access
+        # The URL of a repository on a node has a token, which restic may also quote by itself.
+        return Redactor([access.password, access.secret_key, *list_credentials(access.url)]).redact(message)
 
     async def _list_locks(self) -> list[str]:
         return (await self.run("list", "locks", "--no-lock", "--quiet")).decode().split()

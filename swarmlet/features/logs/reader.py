@@ -17,7 +17,7 @@ from swarmlet.model.ids import stack_of
 from swarmlet.model.objects import Task
 from swarmlet.model.state import ClusterState
 from swarmlet.node.runtime.interface import ContainerId, ContainerState, LogLine, Runtime
-from swarmlet.node.tasks.redaction import SecretRedactor
+from swarmlet.node.tasks.private_values import TaskOutputFilter
 from swarmlet.node.tasks.state import LocalTaskState
 
 POLL_S, RETRY_S = 1.0, 5.0
@@ -57,7 +57,7 @@ class Batch(Struct, frozen=True):
 
     def encode(self) -> Iterator[Block]:
         """Yield a redacted block for each stack revision, and one for each gap."""
-        redactor, after = SecretRedactor(self.environment if self.lines else {}, self.secrets), self.after
+        redactor, after = TaskOutputFilter(self.environment if self.lines else {}, self.secrets), self.after
         for (number, gap), group in groupby(self.lines, self._classify):
             lines, source = list(group), replace(self.cursor.source, revision=number)
             times = [line.at for line in lines]

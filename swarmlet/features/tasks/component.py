@@ -53,7 +53,7 @@ from swarmlet.node.runtime.secret_files import SecretFiles, secrets_tmpfs_dir
 from swarmlet.node.settings import NodeSettings
 from swarmlet.node.task_calls import TaskRpc
 from swarmlet.node.tasks.events import Event
-from swarmlet.node.tasks.redaction import redact_message
+from swarmlet.node.tasks.private_values import redact_message
 from swarmlet.node.tasks.state import LocalTaskState
 from swarmlet.node.unenforced_policy import reject_isolated_service, unenforced_policy_problems
 from swarmlet.node.usage.loop import UsageLoop

@@ -23,6 +23,7 @@ from pydantic.fields import FieldInfo
 
 from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import CheckedModel
+from swarmlet.model.redaction import has_credentials
 from swarmlet.model.token_formats import JOIN_TOKEN_PREFIX
 from swarmlet.node.config.values import format_toml_value
 
@@ -34,8 +35,6 @@ SIZE_BYTES_MAX = 1024 * 1024
 """Size limit that rejects a wrong file (a disk image, a log) without reading all of it."""
 VALUE_SHOWN_MAX = 60
 """Maximum characters of a value in an error message, to keep the error on one line."""
-SECRET_VALUE = JOIN_TOKEN_PREFIX
-"""Marks values to redact: errors never show a join token, even under a misspelt key."""
 ON_COMMAND_LINE = Path("--set")
 """Placeholder file name for errors in command-line overrides."""
 MESSAGES = {
@@ -95,7 +94,9 @@ class ConfigFile(Struct, frozen=True):
 
     def error(self, key: str, value: str, message: str, fix: str = "") -> ConfigError:
         """Build an error for a dotted key, with its location. List items are written `key[0]`."""
-        value = "" if SECRET_VALUE in value or key == "join_token" else value
+        # A join token may be truncated, or stand under a misspelt key.
+        is_secret = key == "join_token" or JOIN_TOKEN_PREFIX in value or has_credentials(value)
+        value = "" if is_secret else value
         plain_key = re.sub(r"\[\d+\]", "", key)
         target = key_parts(plain_key)
         for setting in self.settings:

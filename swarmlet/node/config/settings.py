@@ -364,7 +364,7 @@ class AuditSettings(ConfigSection):
 
     A quarter is reserved for changes, so other records cannot evict them.
     """
-    sink: values.Url | None = Field(default=None, examples=["https://logs.example.org/swarmlet"])
+    sink: values.PublicHttpsUrl | None = Field(default=None, examples=["https://logs.example.org/swarmlet"])
     """URL to which this node posts audit records as JSON lines. Default: none."""
     sink_token_file: values.FilePath | None = Field(default=None, examples=["sink.token"])
     """A file with a bearer token for the sink."""

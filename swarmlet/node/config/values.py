@@ -15,6 +15,7 @@ from pydantic import AfterValidator, BeforeValidator, PlainValidator, Validation
 from swarmlet.model.ids import API_PORT, NAME_PATTERN, PEER_PORT, is_ip_address
 from swarmlet.model.observed import Address
 from swarmlet.model.quantities import BadQuantity, parse_duration_s, parse_size_bytes
+from swarmlet.model.redaction import has_credentials
 from swarmlet.model.service.container import CDI_NAME_PATTERN, DEVICE_ID_PATTERN
 from swarmlet.model.service.ingress import Port
 
@@ -195,8 +196,10 @@ def _check_url(value: str) -> str:
 
 
 def _check_public_url(value: str) -> str:
-    if not re.fullmatch(r"(https?://[^\s/@]+(/\S*)?)?", value) or len(value) > URL_LENGTH_MAX:
-        raise ValueError("must be an HTTP or HTTPS URL without a user or password, since every node stores it")
+    if not re.fullmatch(r"(https?://[^\s/@]+(/\S*)?)?", value) or len(value) > URL_LENGTH_MAX or has_credentials(value):
+        raise ValueError(
+            "must be an HTTP or HTTPS URL without a user or password or a token, since every node stores it"
+        )
     return value
 
 

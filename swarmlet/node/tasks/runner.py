@@ -40,8 +40,8 @@ from swarmlet.node.settings import MESSAGE_CHARS_MAX, NodeSettings
 from swarmlet.node.tasks import events
 from swarmlet.node.tasks.health import ProbeVerdict
 from swarmlet.node.tasks.machine import TaskStateMachine
+from swarmlet.node.tasks.private_values import redact_event
 from swarmlet.node.tasks.probes import run_probe
-from swarmlet.node.tasks.redaction import redact_event
 from swarmlet.node.tasks.state import LocalTaskState
 
 REDACTED_TEXTS_MAX = 8

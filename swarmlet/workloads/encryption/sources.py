@@ -8,10 +8,10 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 
 from pydantic import Field
 
-from swarmlet._util.sensitive import HIDDEN, SOUNDS_SECRET, URL_PASSWORD
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.bundles import Bundle, PathKind
 from swarmlet.model.frozen import FrozenModel, decode, encode
+from swarmlet.model.redaction import HIDDEN, SOUNDS_SECRET, Redactor, is_reference
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.model.stack_revisions import STACK_REVISIONS, StackRevision
@@ -22,17 +22,11 @@ SOURCE_BYTES_MAX = 256 << 10
 """After compression. Each of a stack's revisions has a source."""
 MASKED_TEXTS_MAX, MASKED_CHARACTERS_MIN = 500, 6
 """Beyond that many secrets, whole files are hidden. A shorter text is masked only behind a name that sounds secret."""
-_VALUE = re.compile(r""""[^"\n]*"|'[^'\n]*'|[^\s"',{}\[\]|>]+""")
-_ASSIGNMENT = re.compile(r"""(?<![\w.-])([\w.-]+)(?:["']: *|: +|["']?(?:=| = ))""")
-_OPTION = re.compile(r"""(?<![\w-])(--[\w-]+)["']?,? +""")
-_AUTHORIZATION = re.compile(r"""(?i)\b(bearer |authorization["']?[:=][ "'\[]{0,4}(?:basic|token) )[\w.~+/=-]{8,}""")
 _CONTENT = re.compile(
     r"""(?m)(?P<key>^(?P<indent> *)["']?content["']?: +|[{,] *["']?content["']?: +)"""
     r"""(?P<content>(?(indent).*(?:\n+(?P=indent) .*)*|(?:"(?:[^"\\]|\\.)*"|'[^']*'|[^,}]*)))"""
 )
 """The inline content of a config: with its more deeply indented lines, or within a flow mapping."""
-_PASSWORD_HASH = re.compile(r"(?<!\$)\$+(2[abxy]|apr1)\$[\w./$]+")
-_REFERENCE = re.compile(r"""["']?(\.\.\.|\$|\$\{?\w+\}?|/run/secrets/[^\s=]+?)["']?""")
 
 
 class ProjectInputs(FrozenModel):
@@ -64,30 +58,20 @@ class StackSource(FrozenModel):
 
     def mask(self) -> "StackSource":
         """Return a copy without the values that are, or look like, credentials."""
+        secrets = [text for text in self.secret_texts if len(text.strip()) >= MASKED_CHARACTERS_MIN]
+        redactor = Redactor(secrets, reads_settings=True, values_max=MASKED_TEXTS_MAX)
+
+        def mask_text(text: str) -> str:
+            return redactor.redact(_CONTENT.sub(rf"\g<key>{HIDDEN}", text)) if redactor.is_complete else HIDDEN
+
         contents = (match["content"] for text in self.files.values() for match in _CONTENT.finditer(text))
         in_contents = {name for content in contents for name in re.findall(r"\$\{?(\w+)", content)}
         variables = {
-            name: HIDDEN if SOUNDS_SECRET.search(name) or name in in_contents else self._mask_text(value)
+            name: HIDDEN if SOUNDS_SECRET.search(name) or name in in_contents else mask_text(value)
             for name, value in self.variables.items()
         }
-        files = {name: self._mask_text(text) for name, text in self.files.items()}
+        files = {name: mask_text(text) for name, text in self.files.items()}
         return StackSource(files=files, variables=variables, profiles=self.profiles)
-
-    def _mask_text(self, text: str) -> str:
-        return mask_text(_CONTENT.sub(rf"\g<key>{HIDDEN}", text), self.secret_texts)
-
-
-def mask_text(text: str, secret_texts: Iterable[str]) -> str:
-    """Return a text without the given secrets, and without values that look like credentials."""
-    # YAML indents or folds a value that has several lines.
-    lines = {line.strip() for secret in secret_texts for line in secret.splitlines()}
-    if len(lines) > MASKED_TEXTS_MAX:
-        return HIDDEN
-    for line in sorted(lines, key=len, reverse=True):
-        if len(line) >= MASKED_CHARACTERS_MIN:
-            text = text.replace(line, HIDDEN).replace(line.replace("$", "$$"), HIDDEN)
-    text = _mask_values(_OPTION, _mask_values(_ASSIGNMENT, _AUTHORIZATION.sub(rf"\1{HIDDEN}", text)))
-    return _PASSWORD_HASH.sub(HIDDEN, URL_PASSWORD.sub(rf"\1{HIDDEN}@", text))
 
 
 def describe_source(
@@ -102,7 +86,7 @@ def describe_source(
     variables = {name: value for name, value in variables.items() if value not in secrets or value in environments}
     lines = {line.strip() for text in files.values() for line in text.splitlines()}
     texts = {*_list_secret_texts(specs, lines), *(variables[name] for name in variables if SOUNDS_SECRET.search(name))}
-    texts = {text for text in texts if not _REFERENCE.fullmatch(text)}
+    texts = {text for text in texts if not is_reference(text)}
     return StackSource(
         files=dict(files), variables=variables, profiles=tuple(sorted(profiles)), secret_texts=tuple(sorted(texts))
     )
@@ -125,18 +109,6 @@ def decrypt_source(state: ClusterState, vault: Vault, stack: str, text: str) -> 
     """Return the source for its stored form. Raises `NoDataKey` or `SecretUndecryptable`."""
     packed = state_keys.decrypt(state, vault, STACK_REVISIONS + stack, b64decode(text))
     return decode(StackSource, zlib.decompress(packed))
-
-
-def _mask_values(pattern: re.Pattern[str], text: str) -> str:
-    """Mask the value after each name that sounds secret. Other values are searched too: they may hold assignments."""
-    parts, end = [], 0
-    for match in pattern.finditer(text):
-        if match.start() < end or not SOUNDS_SECRET.search(match[1]):
-            continue  # reading every value would take quadratic time for 'a=a=a=…'
-        if (value := _VALUE.match(text, match.end())) and not _REFERENCE.fullmatch(value[0]):
-            parts += [text[end : match.end()], HIDDEN]
-            end = value.end()
-    return "".join([*parts, text[end:]])
 
 
 def _list_secret_texts(specs: Iterable[ServiceSpec], lines: Container[str]) -> Iterator[str]:

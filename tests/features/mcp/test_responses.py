@@ -16,6 +16,7 @@ SECRET = "f3c1a9e07b52d846"
     [
         f"DB_PASSWORD={SECRET}",
         f"postgres://ada:{SECRET}@db/shop",
+        f"SENTRY_DSN: https://{SECRET}@sentry.example/1",
         f"--api-token {SECRET}",
         API_TOKEN_PREFIX + SECRET,
         f"Authorization: Bearer {SECRET}",

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from swarmlet.features.diagnosis.core.phrases import STACK_FRAME, classify_log_lines
 from swarmlet.model.evidence import OutputLine, RequestOutcomes
+from swarmlet.model.redaction import Redactor
 
 QUOTE_CHARS_MAX = 240
 _ERROR = re.compile(
@@ -21,10 +22,7 @@ _LEVEL = re.compile(r"(?i)\b(?:(warn|warning)|(info|notice|debug)|error|fatal|pa
 _COMPLAINT = re.compile(r"(?i)\b(can'?t|cannot|(could|does) not|unable|invalid|no such|not found|denied|too (many|l))")
 GIVING_UP = re.compile(r"(?i)\b(exit(ing|ed)|aborting|giving up|shut(ting)? down|failed to (boot|start)|haltserver)\b")
 """Matches a program's announcement that it exits, which usually follows the reason."""
-_CREDENTIAL = re.compile(
-    r"""(?i)(://[^/:@\s]{0,99}:(?=\S{1,200}@)|\b(?:bearer|authorization: basic|requirepass) """
-    r"""|(?:pass(?:word|wd)?|pwd|secret|token|api.?key)(?:=|["']: ?(?=["'])))(?!["']?\$\{)("[^"]*"|'[^']*'|[^\s&@]+)"""
-)
+_REDACTOR = Redactor(placeholder="${secret}")
 _CONNECTIVE = re.compile(r"The above exception|During handling of|Traceback \(")
 _NESTED_CAUSE = re.compile(r"\s+(\[cause\]:|Caused by:|--->) ")
 _INLINE_TRACE = re.compile(r"\\n(\\t| {2,8})(at |File )|Stack trace:")
@@ -59,7 +57,7 @@ def quote(text: str) -> str:
 
     The task's node has redacted the values that it knows. This also hides credentials from elsewhere, by their form.
     """
-    text, half = _CREDENTIAL.sub(r"\1${secret}", " ".join(text.split())), QUOTE_CHARS_MAX // 2
+    text, half = _REDACTOR.redact(" ".join(text.split())), QUOTE_CHARS_MAX // 2
     text = text.replace("«", "<").replace("»", ">")
     return f"«{text}»" if len(text) <= QUOTE_CHARS_MAX else f"«{text[:half]} … {text[-half:]}»"
 

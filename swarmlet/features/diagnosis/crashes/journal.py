@@ -12,7 +12,7 @@ from swarmlet.model.evidence import DiskSpace, MemorySample, ProbeResult, TaskGa
 from swarmlet.model.signals import SIGNAL_MAX, signal_name
 from swarmlet.node.runtime.cgroups import OUT_OF_MEMORY
 from swarmlet.node.tasks.events import ProbeFinished
-from swarmlet.node.tasks.redaction import SecretRedactor
+from swarmlet.node.tasks.private_values import TaskOutputFilter
 from swarmlet.node.tasks.restarts import SIGNAL_EXIT_BASE
 from swarmlet.node.tasks.state import RunOutcome
 
@@ -81,7 +81,7 @@ class TaskRunHistory:
         """Return the memory samples, oldest first."""
         return tuple(MemorySample(at=at, memory_bytes=size) for at, size in self._memory.copy())
 
-    def probe_results(self, mask: SecretRedactor) -> tuple[ProbeResult, ...]:
+    def probe_results(self, mask: TaskOutputFilter) -> tuple[ProbeResult, ...]:
         """Return the recent probe results, with secrets redacted."""
         return tuple(
             ProbeResult(
@@ -96,7 +96,7 @@ class TaskRunHistory:
             for result, at, count in self._probes.copy()  # copy, since this runs in a thread while probes are added
         )
 
-    def describe_termination(self, ended: RunOutcome, mask: SecretRedactor) -> TaskTermination:
+    def describe_termination(self, ended: RunOutcome, mask: TaskOutputFilter) -> TaskTermination:
         """Describe how the run ended: its cause, exit code and signal."""
         number = (ended.exit_code or 0) - SIGNAL_EXIT_BASE
         is_overdue = self.kill_at is not None and ended.at >= self.kill_at

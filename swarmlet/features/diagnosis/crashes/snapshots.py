@@ -34,7 +34,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.spec import MountKind
 from swarmlet.node.runtime.gauges import listening_ports
 from swarmlet.node.runtime.interface import ContainerId, LogLine, RunDiagnostics, Runtime
-from swarmlet.node.tasks.redaction import SecretRedactor, find_private_arguments
+from swarmlet.node.tasks.private_values import TaskOutputFilter, find_private_arguments
 from swarmlet.node.tasks.restarts import SIGNAL_EXIT_BASE
 from swarmlet.node.tasks.state import LocalTaskState, RunOutcome
 
@@ -54,7 +54,7 @@ class EvidenceSources(Struct, frozen=True):
     data_dir: str
     dependencies: Callable[[Task], tuple[DependencyState, ...]]
     secrets: Callable[[Task], list[bytes] | None]
-    """Returns the contents of a task's secrets for `SecretRedactor`."""
+    """Returns the contents of a task's secrets for `TaskOutputFilter`."""
     notes: Callable[[str, float], Awaitable[CallRecords | None]]
     """Returns the DNS lookups and refused connections of a task IP since a Unix time. None without a data plane."""
     disks: DiskMeter = field(default_factory=DiskMeter)
@@ -122,12 +122,14 @@ class TaskSnapshotCollector:
             )
         return await run_in_diagnostic_thread(self._snapshot)
 
-    def _mask(self) -> SecretRedactor:
+    def _mask(self) -> TaskOutputFilter:
         # the template's values may be encrypted
         actual = dict(assignment.partition("=")[::2] for assignment in self._vitals.environment)
         values = {name: actual.get(name, value) for name, value in self._task.template.environment.items()}
         template = self._task.template.model_copy(update={"entrypoint": self._vitals.command})
-        return SecretRedactor(values, self._secrets if actual or not values else None, find_private_arguments(template))
+        return TaskOutputFilter(
+            values, self._secrets if actual or not values else None, find_private_arguments(template)
+        )
 
     @property
     def _since(self) -> float:
@@ -166,7 +168,7 @@ class TaskSnapshotCollector:
         else:
             self._notes = notes
 
-    def _redacted_lines(self, mask: SecretRedactor) -> tuple[OutputLine, ...]:
+    def _redacted_lines(self, mask: TaskOutputFilter) -> tuple[OutputLine, ...]:
         lines = [line for line in self._lines if line.at >= self._since and (not self._end or line.at <= self._at)]
         if lines and not mask.is_complete:
             self._missing.append("log lines: the node could not redact secrets from them")
@@ -178,7 +180,7 @@ class TaskSnapshotCollector:
             if line.stream != "gap"
         )
 
-    def _with_sender(self, end: TaskTermination, mask: SecretRedactor) -> TaskTermination:
+    def _with_sender(self, end: TaskTermination, mask: TaskOutputFilter) -> TaskTermination:
         if end.by is not TerminationCause.SIGNAL or end.exit_code is None or self._vitals.ended is None:
             return end
         try:

@@ -8,7 +8,6 @@ import asyncio
 import glob
 from collections.abc import Iterable
 
-from swarmlet._util.sensitive import HIDDEN
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
@@ -24,6 +23,7 @@ from swarmlet.model.access import Permission, Principal
 from swarmlet.model.evidence import EvidenceQuery, TaskEvidence, TaskSnapshot, strip_terminal_escapes
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.observed import Liveness
+from swarmlet.model.redaction import HIDDEN
 
 LIMIT_MAX = 500
 CONCURRENT_NODES_MAX = 16

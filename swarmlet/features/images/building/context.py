@@ -22,11 +22,12 @@ from typing import IO, NamedTuple
 
 from swarmlet.compose import BuildSpec
 from swarmlet.errors import ActionFailed
+from swarmlet.features.images.building.core.arguments import create_build_redactor
 from swarmlet.features.images.building.core.dockerfile import adapt_to_podman
 from swarmlet.features.images.building.core.ignore import IgnoreRules
 from swarmlet.features.images.building.core.messages import PACKED_DOCKERFILE, PACKED_SECRET
-from swarmlet.features.images.building.core.redaction import Redactor
 from swarmlet.features.images.building.core.references import ImageReplacer, Platforms, Replace
+from swarmlet.model.redaction import Redactor
 
 IGNORE_FILES = (".containerignore", ".dockerignore")
 _LEFT_OUT = (PACKED_DOCKERFILE, f"{PACKED_DOCKERFILE}.dockerignore", *IGNORE_FILES)
@@ -96,8 +97,8 @@ class BuildContext:
         return secrets
 
     def redactor(self) -> Redactor:
-        """Return the masker for the build's output."""
-        return Redactor(self.args, self.read_secrets().values())
+        """Return the redactor for the build's output."""
+        return create_build_redactor(self.args, self.read_secrets().values())
 
     def render_dockerfile(self, platforms: Platforms, replace: Replace, *, is_podman: bool = False) -> str:
         """Return the Dockerfile for an engine, with its images replaced."""

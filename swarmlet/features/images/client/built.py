@@ -10,26 +10,27 @@ from swarmlet.client.blocking import ApiClient
 from swarmlet.client.session import open_session
 from swarmlet.errors import ActionFailed
 from swarmlet.features.images.building.context import BuildContext
+from swarmlet.features.images.building.core.arguments import remove_arguments
 from swarmlet.features.images.building.core.dockerfile import prepare_for_node
 from swarmlet.features.images.building.core.failures import PLATFORM_UNAVAILABLE
 from swarmlet.features.images.building.core.messages import BuildRequest, BuiltImage
-from swarmlet.features.images.building.core.redaction import Redactor
 from swarmlet.features.images.client.archive import DOCKER_LISTING, ImageArchive, open_archive
 from swarmlet.features.images.client.protocol import DOCKER_INDEX, Descriptor, Progress, Repository, ignore_progress
 from swarmlet.features.images.client.push import READ_BYTES, ArchivePusher
 from swarmlet.features.images.endpoints import BUILD_IMAGE
 from swarmlet.model.images import DOCKER_LAYER
+from swarmlet.model.redaction import LineBuffer
 from swarmlet.node.exec.frames import SessionFailed
 
 
 class _RedactedArchive(ImageArchive):
-    def __init__(self, path: Path, config_name: str, redactor: Redactor) -> None:
+    def __init__(self, path: Path, config_name: str, args: Mapping[str, str]) -> None:
         super().__init__(path)
-        self._config_name, self._redactor = config_name, redactor
+        self._config_name, self._args = config_name, args
 
     def read(self, name: str) -> bytes:
         content = super().read(name)
-        return self._redactor.redact_config(content) if name == self._config_name else content
+        return remove_arguments(content, self._args) if name == self._config_name else content
 
 
 def push_built_image(
@@ -39,7 +40,7 @@ def push_built_image(
     with open_archive(path) as archive:
         (image,) = archive.read_json(DOCKER_LISTING)
         _check_platform(archive.read(image["Config"]), platform)
-        redacted = _RedactedArchive(path, image["Config"], Redactor(context.args))
+        redacted = _RedactedArchive(path, image["Config"], context.args)
         return ArchivePusher(repository, redacted, progress).push_docker_image(image, "")
 
 
@@ -47,16 +48,15 @@ def build_on_node(
     client: ApiClient, context: BuildContext, dockerfile: str, show: Callable[[str], None], **options: object
 ) -> BuiltImage:
     """Build an image on a node, and pass each line of output to `show`. `options` are fields of `BuildRequest`."""
-    spec, secrets, unfinished = context.spec, context.read_secrets(), b""
+    spec, secrets = context.spec, context.read_secrets()
     _, stack, name = spec.repository.split("/")
     options |= {"target": spec.target, "labels": dict(spec.labels), "no_cache": spec.no_cache, "pull": spec.pull}
     request = BuildRequest.model_validate({"name": name, "secrets": tuple(secrets), **options})
+    output = LineBuffer()
 
     def show_lines(chunk: bytes) -> None:
-        nonlocal unfinished
-        *lines, unfinished = (unfinished + chunk).split(b"\n")  # a secret in two pieces would not be masked
-        for line in lines:
-            show(line.decode(errors="replace").rstrip())
+        for line in output.feed(chunk):
+            show(line.rstrip())
 
     with tempfile.TemporaryFile() as packed:
         context.pack(packed, prepare_for_node(dockerfile, context.args, stack), secrets.values())
@@ -67,14 +67,15 @@ def build_on_node(
                 session.communicate(chunks, result.extend, show_lines)
             return BuiltImage.model_validate_json(result)
         except SessionFailed as error:
-            raise ActionFailed("BuildFailed", context.redactor().mask(str(error))) from None
+            raise ActionFailed("BuildFailed", context.redactor().redact(str(error))) from None
         finally:
-            show_lines(b"\n" if unfinished else b"")
+            for line in output.finish():
+                show(line.rstrip())
 
 
 def push_node_image(repository: Repository, image: BuiltImage, context: BuildContext, platform: str) -> Descriptor:
     """Push the configuration and the manifest of an image that a node has stored, without a tag."""
-    config = Redactor(context.args).redact_config(image.config.encode())
+    config = remove_arguments(image.config.encode(), context.args)
     _check_platform(config, platform)
     layers = {diff_id: Descriptor(DOCKER_LAYER, blob.digest, blob.size_bytes) for diff_id, blob in image.layers.items()}
     # Every layer is in the repository already, so no archive is read.

@@ -22,9 +22,9 @@ from swarmlet.compose import BUILT_TAG, BuildSpec, ComposeInputs, ParsedStack
 from swarmlet.compose.service.build import IMAGE_CONTEXT, SERVICE_CONTEXT
 from swarmlet.errors import ActionFailed, escape_unprintable
 from swarmlet.features.images.building.context import BuildContext
+from swarmlet.features.images.building.core.arguments import MASKED_CHARS_MIN
 from swarmlet.features.images.building.core.failures import PLATFORM_UNAVAILABLE, explain_output
 from swarmlet.features.images.building.core.messages import BuiltImage
-from swarmlet.features.images.building.core.redaction import MASKED_CHARS_MIN
 from swarmlet.features.images.building.core.references import Platforms
 from swarmlet.features.images.building.local import LocalEngine, Show, find_local_engine
 from swarmlet.features.images.client.built import build_on_node, combine_platforms, push_built_image, push_node_image
@@ -226,7 +226,7 @@ class StackBuilder:
             return image
 
         if (context, platform) not in self._local_names:
-            platforms, mask = Platforms(platform, engine.platform), context.redactor().mask
+            platforms, mask = Platforms(platform, engine.platform), context.redactor().redact
             dockerfile = context.render_dockerfile(platforms, replace, is_podman=engine.is_podman)
             image = engine.build(context, dockerfile, platform, lambda line: show(mask(line)))
             self._local_names[context, platform] = image
@@ -235,7 +235,7 @@ class StackBuilder:
     def _build_on_node(
         self, context: BuildContext, platforms: Platforms, node: str, show: Show, *, is_stored: bool = True
     ) -> BuiltImage:
-        images, mask = list[str](), context.redactor().mask
+        images, mask = list[str](), context.redactor().redact
 
         def replace(name: str, platform: str) -> str:
             source = self._find_source(context.spec, name)

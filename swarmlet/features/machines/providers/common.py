@@ -12,6 +12,7 @@ from swarmlet.features.machines.providers.interface import ProviderFailed, Provi
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.machines import MachineOffer
 from swarmlet.model.quantities import BadQuantity, parse_size_bytes
+from swarmlet.model.redaction import has_credentials
 
 CLUSTER_TAG, MACHINE_TAG = "swarmlet-cluster", "swarmlet-machine"
 CALL_TIMEOUT_S = 120.0
@@ -29,6 +30,8 @@ def _check_endpoint(endpoint: str) -> str:
     url = URL(endpoint)
     if not url.host or not (url.scheme == "https" or (url.scheme, url.host) == ("http", "127.0.0.1")):
         raise ValueError("must be an https:// URL, because requests carry credentials")
+    if has_credentials(endpoint):
+        raise ValueError("must be a URL without a user, password or token, since every node stores it")
     return endpoint.rstrip("/")
 
 

@@ -8,8 +8,8 @@ from typing import NamedTuple
 from pydantic import ValidationError
 
 from swarmlet.errors import escape_unprintable, quote_for_message
+from swarmlet.features.machines.providers.guard import GuardedProvider
 from swarmlet.features.machines.providers.interface import Provider, ProviderMisconfigured
-from swarmlet.features.machines.providers.redaction import RedactingProvider
 from swarmlet.model.machines import ProviderKind
 
 
@@ -60,7 +60,7 @@ def create_provider(kind: ProviderKind, settings: Mapping[str, object], credenti
         if first["type"] == "extra_forbidden" and len(first["loc"]) == 1:
             problem = f"unknown setting: use {', '.join(module.Settings.model_fields)}"
         raise ProviderMisconfigured(f"{kind} setting '{place}': {problem[0].lower()}{problem[1:]}") from None
-    return RedactingProvider(kind, module.build_provider(validated, credentials), tuple(credentials.values()))
+    return GuardedProvider(kind, module.build_provider(validated, credentials), tuple(credentials.values()))
 
 
 def _check_credentials(kind: ProviderKind, credentials: Mapping[str, str]) -> None:

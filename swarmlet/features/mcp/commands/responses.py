@@ -1,23 +1,22 @@
 """The one place through which a command's output reaches a model: masked, bounded, and marked as untrusted."""
 
-import re
 import secrets
 from collections.abc import Collection
 
-from swarmlet._util.sensitive import HIDDEN
 from swarmlet.errors import escape_unprintable
 from swarmlet.model.evidence import strip_terminal_escapes
-from swarmlet.model.token_formats import API_TOKEN_PREFIX, JOIN_TOKEN_PREFIX
-from swarmlet.workloads.encryption.sources import mask_text
+from swarmlet.model.redaction import Redactor
 
 RESPONSE_CHARACTERS_MAX, LINE_CHARACTERS_MAX = 24_000, 1000
-_TOKEN = re.compile(rf"({API_TOKEN_PREFIX}|{JOIN_TOKEN_PREFIX})\S{{16,}}")
+MASKED_CHARACTERS_MIN = 6
+"""Stored variables include values such as `true` and `3000`, which occur by chance."""
 
 
 def format_response(output: str, secret_texts: Collection[str]) -> str:
     """Return a command's output for a model. If it is too long, its middle is left out."""
-    plain = strip_terminal_escapes(output)  # a colour may separate a name from its value
-    masked = _TOKEN.sub(HIDDEN, mask_text(plain, secret_texts))  # first, since a cut could split a secret
+    known_values = [text for text in secret_texts if len(text.strip()) >= MASKED_CHARACTERS_MIN]
+    redactor = Redactor(known_values, reads_settings=True)
+    masked = redactor.redact(strip_terminal_escapes(output))  # first, since a cut could split a secret
     lines = (escape_unprintable(line.expandtabs().rstrip()) for line in masked.splitlines())
     text = "\n".join(line if len(line) <= LINE_CHARACTERS_MAX else f"{line[:LINE_CHARACTERS_MAX]}…" for line in lines)
     if (excess := len(text) - RESPONSE_CHARACTERS_MAX) > 0:

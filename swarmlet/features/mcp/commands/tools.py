@@ -20,7 +20,6 @@ from mcp.server.mcpserver.exceptions import ToolError
 from mcp.types import ToolAnnotations
 from pydantic import Field
 
-from swarmlet._util.sensitive import SOUNDS_SECRET
 from swarmlet.cli.failures import UNSAFE_STATUS
 from swarmlet.cli.options import CONTEXT
 from swarmlet.client import ApiClient, ApiError
@@ -30,6 +29,7 @@ from swarmlet.features.stacks.commands.compose_files import load_variables
 from swarmlet.features.stacks.commands.variables import fetch_stored_variables
 from swarmlet.features.stacks.endpoints import GET_STACK, LIST_STACKS
 from swarmlet.model.ids import NAME_PATTERN
+from swarmlet.model.redaction import SOUNDS_SECRET
 
 COMMAND_TIMEOUT_S, OUTPUT_BYTES_MAX, CLONE_TTL = 3600.0, 1 << 20, "1d"
 INSTRUCTIONS = (

@@ -3,12 +3,12 @@
 from collections.abc import Container, Mapping
 from typing import TYPE_CHECKING
 
-from swarmlet._util.sensitive import HIDDEN
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.envelope import SecretEnvelope
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import STACKS
+from swarmlet.model.redaction import HIDDEN
 from swarmlet.model.secrets import SECRET_VALUES
 from swarmlet.model.stack_revisions import StackRevision
 from swarmlet.model.state import ClusterState

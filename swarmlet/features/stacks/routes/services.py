@@ -3,7 +3,6 @@
 import time
 from collections.abc import Callable
 
-from swarmlet._util.sensitive import HIDDEN
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import check_permission
 from swarmlet.api.call import Call
@@ -25,6 +24,7 @@ from swarmlet.features.stacks import endpoints
 from swarmlet.model.access import Permission
 from swarmlet.model.ids import ServiceId, StackName
 from swarmlet.model.objects import Service
+from swarmlet.model.redaction import HIDDEN
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_service, require_stack

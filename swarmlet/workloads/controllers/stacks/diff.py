@@ -2,7 +2,7 @@
 
 - The diff compares the stored objects before and after the transaction.
 - Contents of secrets and configs are never shown, not even as a digest, which could be brute-forced. Secret-looking
-  variables, passwords in URLs and ingress password hashes appear as `(hidden)`.
+  variables, credentials in URLs and ingress password hashes appear as `(hidden)`.
 - Fields carry their Compose names where they have one.
 """
 
@@ -14,7 +14,6 @@ from typing import Any
 
 from msgspec import Struct
 
-from swarmlet._util.sensitive import HIDDEN, SOUNDS_SECRET, URL_PASSWORD
 from swarmlet.model.encrypted_fields import (
     ENCRYPTED_PLACEHOLDER,
     SensitiveField,
@@ -24,6 +23,7 @@ from swarmlet.model.encrypted_fields import (
 )
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Service
+from swarmlet.model.redaction import HIDDEN, SOUNDS_SECRET, redact
 from swarmlet.model.service.ingress import HttpRoute
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import Versioned
@@ -224,7 +224,7 @@ def _display_value(path: str, value: Any) -> str | None:
         if path.startswith(mapping) and SOUNDS_SECRET.search(path.removeprefix(mapping)):
             return HIDDEN
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-    return URL_PASSWORD.sub(rf"\1{HIDDEN}@", text)
+    return redact(text)
 
 
 def _file(value: Mapping[str, Any]) -> str:

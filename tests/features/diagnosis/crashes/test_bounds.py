@@ -13,7 +13,7 @@ from swarmlet.features.diagnosis.crashes.archive import RETENTION_S, CrashArchiv
 from swarmlet.features.diagnosis.crashes.host import read_node_pressure
 from swarmlet.features.diagnosis.crashes.journal import SAMPLES_MAX, TaskRunHistory
 from swarmlet.model.evidence import NodePressure, TaskGauges, TaskSnapshot, TaskTermination, TerminationCause
-from swarmlet.node.tasks.redaction import SecretRedactor
+from swarmlet.node.tasks.private_values import TaskOutputFilter
 from tests.node.node_builders import a_task
 
 
@@ -126,17 +126,17 @@ def test_pressure_is_read_where_the_kernel_has_it(tmp_path: Path) -> None:
 def test_secret_values_are_redacted_from_quoted_text(printed: str, quoted: str) -> None:
     environment = {"HOST": "database", "PORT": "5432", "URL": "pg://me:s3cret@db/x", "API_KEY": "open"}
 
-    assert SecretRedactor(environment, [b"first line\nsecond line\n"])(printed) == quoted
+    assert TaskOutputFilter(environment, [b"first line\nsecond line\n"])(printed) == quoted
 
 
 def test_a_redaction_placeholder_is_not_redacted_again() -> None:
-    mask = SecretRedactor({"KEY_" + "b" * 1000: "aaaa", "KEY_" + "c" * 1000: "bbbb"}, [])
+    mask = TaskOutputFilter({"KEY_" + "b" * 1000: "aaaa", "KEY_" + "c" * 1000: "bbbb"}, [])
 
     assert mask("aaaa") == "${KEY_" + "b" * 60 + "}"
 
 
 def test_overlapping_truncated_and_lowercased_secrets_are_fully_redacted() -> None:
-    mask = SecretRedactor({}, [b"ABCDEF", b"DEFGHI"])
+    mask = TaskOutputFilter({}, [b"ABCDEF", b"DEFGHI"])
 
     assert mask("<ABCDEFGHI>") == "<${secret}>"
     assert "A" not in mask("." * 997 + "ABCDEF")

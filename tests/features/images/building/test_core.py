@@ -5,9 +5,9 @@ import json
 import pytest
 
 from swarmlet.errors import ActionFailed
+from swarmlet.features.images.building.core.arguments import create_build_redactor, remove_arguments
 from swarmlet.features.images.building.core.dockerfile import adapt_to_podman, is_safe_trigger, prepare_for_node
 from swarmlet.features.images.building.core.ignore import IgnoreRules
-from swarmlet.features.images.building.core.redaction import Redactor
 
 
 @pytest.mark.parametrize(
@@ -118,18 +118,18 @@ def test_argument_cannot_add_instructions() -> None:
 
 
 def test_output_is_masked_line_by_line() -> None:
-    mask = Redactor({"N": "1", "TOKEN": "hunter22"}, [b"pin\n", b"first line\nsecond line"]).mask
+    mask = create_build_redactor({"N": "1", "TOKEN": "hunter22"}, [b"pin\n", b"first line\nsecond line"]).redact
 
-    assert mask("STEP 1/2: N=1 hunter22 pin second line") == "STEP 1/2: N=*** *** *** ***"
+    assert mask("STEP 1/2: N=1 hunter22 pin second line") == "STEP 1/2: N=(hidden) (hidden) (hidden) (hidden)"
 
 
 def test_configuration_loses_the_arguments_but_keeps_the_environment() -> None:
     steps = [{"created_by": "|2 N=1 TOKEN=a b c d /bin/sh -c make"}]
     config = {"config": {"Env": ["N=1"]}, "container_config": {"Cmd": ["TOKEN=a b c d"]}, "history": steps}
 
-    redacted = Redactor({"N": "1", "TOKEN": "a b c d"}).redact_config(json.dumps(config).encode())
+    redacted = remove_arguments(json.dumps(config).encode(), {"N": "1", "TOKEN": "a b c d"})
 
     assert json.loads(redacted) == {
         "config": {"Env": ["N=1"]},
-        "history": [{"created_by": "|2 N=*** TOKEN=*** /bin/sh -c make"}],
+        "history": [{"created_by": "|2 N=(hidden) TOKEN=(hidden) /bin/sh -c make"}],
     }

@@ -205,7 +205,7 @@ def test_an_error_that_quotes_the_request_hides_its_secrets(cloud: Cloud) -> Non
     cloud.refusals["POST"] = an_error(422, "invalid_input", f"bad value ...{JOIN_TOKEN[4:]} for {TOKEN}")
     with pytest.raises(ProviderRefused) as raised:
         provider.create_server(a_request(provider))
-    assert str(raised.value) == "hetzner: bad value [hidden] for [hidden] (invalid_input)"
+    assert str(raised.value) == "hetzner: bad value (hidden) for (hidden) (invalid_input)"
 
 
 def test_netrc_does_not_replace_the_token(cloud: Cloud, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ from swarmlet.model.spec import CommandProbe, HealthCheck, Mount, MountKind
 from swarmlet.node.runtime.interface import ContainerEvent, ContainerFailed, ContainerId, EventKind, ExecResult
 from swarmlet.node.runtime.podman.exit_reasons import parse_exec_failure
 from swarmlet.node.tasks.events import OperationFailed
-from swarmlet.node.tasks.redaction import SecretRedactor, redact_event, redact_message
+from swarmlet.node.tasks.private_values import TaskOutputFilter, redact_event, redact_message
 from tests.node.node_builders import a_task
 from tests.node.runtime.fake_runtime import FakeRuntime
 from tests.node.test_loop import T1, a_node
@@ -59,7 +59,7 @@ def test_t6_12_escaped_secrets_are_redacted(environment: dict[str, str], text: s
 
 
 def test_a_line_loses_its_colours_only_if_they_split_a_secret() -> None:
-    redactor = SecretRedactor({}, [b"1234-hunter2"])
+    redactor = TaskOutputFilter({}, [b"1234-hunter2"])
 
     redacted = redactor.redact_lines("\x1b[32mup\x1b[0m\nusing \x1b[1;36m1234\x1b[0m-hunter2\n")
 

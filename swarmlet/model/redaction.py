@@ -1,0 +1,436 @@
+"""The redactor: the one place that finds credentials in text and replaces them. Pure.
+
+It finds two kinds of credentials:
+- Known values, also line by line, percent-encoded, escaped, in base64, or split by colours or line breaks.
+- Unknown values, by their form: in URLs and connection strings, after a name such as `password=`, and issued tokens.
+
+Callers only decide which values are secret. Redaction stops accidents: a program that wants to leak a value can print
+it in another encoding.
+
+Invariants:
+- The time is linear in the length of the text, for each known value. No pattern scans a character again and again.
+- The result has as many lines as the text.
+- All matches are found in the original text, so overlapping secrets leave no remainder, and no placeholder is redacted.
+"""
+
+import json
+import re
+from base64 import b64encode
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import accumulate
+from typing import NamedTuple
+from urllib.parse import quote, unquote
+
+from swarmlet.errors import quote_for_message
+from swarmlet.model.evidence import strip_terminal_escapes
+from swarmlet.model.token_formats import API_TOKEN_PREFIX, JOIN_TOKEN_PREFIX
+
+HIDDEN = "(hidden)"
+"""Stands for a value that is not shown."""
+SOUNDS_SECRET = re.compile(
+    r"(?i)pass|pwd|secret|token|credential|private|auth|salt|api[-_]?key|keys?(?![a-z])|(?<![a-z])pin$"
+)
+"""Matches part of the name of a variable or label whose value is probably a credential."""
+SECRET_CHARS_MIN = 4
+"""Shorter texts occur by chance, so a line or a spelling of a value is searched for only from this length."""
+BASE64_CHARS_MIN, SHARED_CHARS_MIN, NAME_CHARS_MAX = 8, 12, 64
+WHOLE_FILE_CHARS_MAX = 16_384
+"""Encoding a longer file is slow and adds little, because the spellings of its lines cover it."""
+CONTEXT_CHARS_MAX = 256
+"""How far the search looks back from a `://` for the scheme, and from a `@tcp(` for the user."""
+
+_ORDINARY = re.compile(r".{0,7}|[a-z]{,12}|[\d.]{,15}")
+_NO_CREDENTIAL = re.compile(
+    rf"(\$\{{\w+\}}|{re.escape(HIDDEN)}|\.\.\.|/run/secrets/[\w./-]+|true|false|null|undefined)[\]}})]*"
+)
+"""Matches a value that only refers to a credential, or says that there is none."""
+_INTERPOLATION = re.compile(r"(\$|\$\$?[A-Za-z_]\w*|\$\$?\{\w+(:?-)?\}|\$\{\w+:?\?[^}]*\}?|\$\$\(\w+)[\]})]*")
+"""Matches a variable without a default value, or a command substitution. In output, it may be a password."""
+_GO_JSON_ESCAPES = {ord(char): f"\\u{ord(char):04x}" for char in "&<>"}
+_UNENCODED_CHARACTERS = ("/", "!*'()", "$&+,;=")
+"""The characters that percent-encoding may leave alone: in a path, in JavaScript, and in a password in Go."""
+
+# JSON may escape the slashes. A URL ends at a space, at the end of a quoted string, or where the next URL begins.
+_URL_TAIL = re.compile(r""":\\?/\\?/((?:[^\s":]+|"(?![\s,:}\]>])|:(?!\\?/\\?/))*)""")
+_AUTHORITY = re.compile(r"[^/?#]*")
+_HOST_AND_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?P<port>:(\d{1,5}|\$\{?\w+\}?))?\\?")
+_AT_SIGN = re.compile(r"@(?!sha\d+:)")
+"""Matches an `@` that may end a login. That of an image's digest does not."""
+_SSH_SCHEMES, _WEB_SCHEMES = ("ssh", "sftp", "scp"), ("http", "https", "ws", "wss")
+_GO_DSN_ADDRESS = re.compile(r"@(?:tcp|unix)\(")
+
+# A value ends at a separator only if another name follows, because passwords contain separators too.
+_VALUE = (
+    r"""(?:\\?"(?![\s,}\]])(?P<double>(?:[^"\\\n]|\\[^"\n]|\\"(?![,}\]]))*)|'(?![\s,}\]])(?P<single>[^'\n]*+)"""
+    r"""|(?P<bare>(?:[^\s"',;&]+|[,;&](?![\w .-]{1,40}=|\s|$))+))"""
+)
+_FORMS = (
+    (
+        ("pass", "pwd", "secret", "token", "key"),
+        r"(?:pass(?:word2?|wd|phrase)?|pwd|secret|token|(?:api|access|account|secret|private)[_-]?key)"
+        rf"""(?:=|\\?["']: ?(?=\\?["'])){_VALUE}""",
+    ),
+    (("?", "&"), rf"[?&](?:key|auth|jwt|sig|(?:x-[a-z]{{1,9}}-)?(?:signature|credential))={_VALUE}"),
+    (("requirepass",), rf"requirepass {_VALUE}"),
+    (("authorization",), r"""authorization\\?["']?[:=][ "'\[\\]{0,5}(?:basic|bearer|token) ([\w.~+/=-]++)"""),
+    (("bearer",), r"bearer (?![a-z]{1,14}\b)([\w.~+/=-]{8,}+)"),
+    (("jdbc:oracle",), r"jdbc:oracle:\w{1,9}:\w{1,128}+/([^\s@]{1,128}+)@"),
+    ((API_TOKEN_PREFIX, JOIN_TOKEN_PREFIX), rf"""((?:{API_TOKEN_PREFIX}|{JOIN_TOKEN_PREFIX})[^\s/"']{{16,}}+)"""),
+    (("eyj",), r"(eyj(?<![\w-]eyj)[\w.-]{16,}+)"),
+    (("$2", "$apr1"), r"(\$(?<!\$\$)\$*+(?:2[abxy]|apr1)\$[\w./$]++)"),
+)
+"""Patterns for text in lower case, whose last group is a credential, each with words of which a match contains one.
+
+Searching for the words is many times faster, and spares most patterns for most of a task's log.
+"""
+_FORM_PATTERNS = tuple((words, re.compile(pattern)) for words, pattern in _FORMS)
+
+_SETTING_NAMES = (
+    re.compile(r"""(?<![\w.-])([\w.-]++)(?:["']: *|: +|["']?(?:=| = ))"""),
+    re.compile(r"""(?<![\w-])(--[\w-]++)["']?,? +"""),
+)
+_SETTING_VALUE = re.compile(r""""[^"\n]*"|'[^'\n]*'|\$\{\w+\}(?![^\s"',}\]])|[^\s"',{}\[\]|>]+""")
+
+
+class _Span(NamedTuple):
+    """The position of a credential in a text."""
+
+    start: int
+    end: int
+    placeholder: str = ""
+    """Empty for the redactor's default."""
+
+
+class Redactor:
+    """Replaces known values, and whatever has the form of a credential, with placeholders."""
+
+    def __init__(
+        self,
+        secrets: Iterable[str] | Mapping[str, str] = (),
+        *,
+        placeholder: str = HIDDEN,
+        reads_settings: bool = False,
+        quoted_in_part: Iterable[str] = (),
+        values_max: int | None = None,
+    ) -> None:
+        """Prepare the search for some values.
+
+        Args:
+            secrets: The known values, however short. A mapping gives each its own placeholder.
+            placeholder: Replaces all other credentials.
+            reads_settings: Also hide the value in `name: value` and `--name value` if the name sounds secret. This
+                suits configuration files, but garbles sentences such as 'open db_password: no such file'.
+            quoted_in_part: Texts of which any part may be quoted. Each word that shares a long run of characters
+                with one of them is hidden.
+            values_max: The most values, counting their lines and passwords, to search for. See `is_complete`.
+        """
+        self._placeholder = placeholder
+        self._reads_settings = reads_settings
+        labelled = secrets if isinstance(secrets, Mapping) else dict.fromkeys(secrets, "")
+        values: dict[str, str] = {}
+        self.is_complete = True
+        """False if there are more values than `values_max`, so that the result may still contain some."""
+        for value, label in _list_values(labelled):
+            if value not in values and len(values) == values_max:
+                self.is_complete = False
+                break
+            values.setdefault(value, label)
+        self._spellings = {value.replace("\n", ""): label for value, label in values.items()}
+        for value, label in values.items():
+            if "\n" in value and len(value) > WHOLE_FILE_CHARS_MAX:
+                continue
+            for spelling in _list_spellings(value):
+                self._spellings.setdefault(spelling, label)
+        self._shared_runs: set[str] = set()
+        for text in quoted_in_part:
+            for spelling in (text, *_list_base64_spellings(text)):
+                self._shared_runs.update(_list_runs(spelling))
+
+    def redact(self, text: str) -> str:
+        """Return a text without its credentials. A line loses its colours only if they split a credential."""
+        redacted = self._replace(text, self._find(text))
+        plain = strip_terminal_escapes(text)
+        if plain == text:
+            return redacted
+        plain_lines = self._replace(plain, self._find(plain)).split("\n")
+        lines = []
+        for line, plain_line in zip(redacted.split("\n"), plain_lines, strict=True):
+            lines.append(line if strip_terminal_escapes(line) == plain_line else plain_line)
+        return "\n".join(lines)
+
+    def redact_start(self, text: str, chars_max: int, *, is_lower_case: bool = False) -> str:
+        """Return the start of a text, without credentials and terminal escapes. The cut leaves no part of a secret.
+
+        Args:
+            is_lower_case: Whether the text has lost its capitals, as a DNS name has.
+        """
+        longest = max(map(len, self._spellings), default=0)
+        plain = strip_terminal_escapes(text[: 4 * chars_max + longest])
+        spans = [span for span in self._find(plain, is_lower_case=is_lower_case) if span.start < chars_max]
+        return self._replace(plain[:chars_max], spans)[:chars_max]
+
+    def _find(self, text: str, *, is_lower_case: bool = False) -> list[_Span]:
+        """Return the credentials in a text. Known values come first, so that their placeholders win a tie."""
+        suspects = list(_find_by_form(text))
+        if self._reads_settings:
+            suspects = [span for span in suspects if not is_reference(text[span.start : span.end])]
+            suspects += _find_settings(text)
+        spans = [*self._find_known_values(text, is_lower_case), *suspects]
+        if self._shared_runs:
+            spans += self._find_quoted_parts(text)
+        return spans
+
+    def _find_quoted_parts(self, text: str) -> Iterator[_Span]:
+        for word in re.finditer(r"\S+", text):
+            if not self._shared_runs.isdisjoint(_list_runs(word[0])):
+                yield _Span(*word.span())
+
+    def _find_known_values(self, text: str, is_lower_case: bool) -> Iterator[_Span]:
+        if not self._spellings:
+            return
+        # Line breaks are ignored, because `base64` wraps its output and the engine splits long lines.
+        lines = text.split("\n")
+        joined = "".join(lines)
+        line_ends = list(accumulate(map(len, lines)))
+        for spelling, label in self._spellings.items():
+            needle = spelling.lower() if is_lower_case else spelling
+            start = joined.find(needle)
+            while start >= 0:
+                end = start + len(needle)
+                yield _Span(start + bisect_right(line_ends, start), end + bisect_right(line_ends, end - 1), label)
+                start = joined.find(needle, end)
+
+    def _replace(self, text: str, spans: Iterable[_Span]) -> str:
+        merged: list[_Span] = []
+        for span in sorted(spans, key=lambda span: (span.start, -span.end)):
+            if not merged or span.start >= merged[-1].end:
+                merged.append(span)
+            elif span.end > merged[-1].end:
+                merged[-1] = merged[-1]._replace(end=span.end)
+        parts = []
+        position = 0
+        for span in merged:
+            line_count = text.count("\n", span.start, span.end) + 1
+            parts.append(text[position : span.start])
+            parts.append("\n".join([span.placeholder or self._placeholder] * line_count))
+            position = span.end
+        parts.append(text[position:])
+        return "".join(parts)
+
+
+class LineBuffer:
+    """Collects the chunks of a stream into lines. A redactor would miss a secret that two chunks share."""
+
+    def __init__(self) -> None:
+        self._unfinished = bytearray()
+
+    def feed(self, chunk: bytes) -> list[str]:
+        """Return the lines that a chunk completes, without their line breaks."""
+        finished, line_break, rest = chunk.rpartition(b"\n")
+        if not line_break:
+            self._unfinished += rest
+            return []
+        text = (self._unfinished + finished).decode(errors="replace")
+        self._unfinished = bytearray(rest)
+        return text.split("\n")
+
+    def finish(self) -> list[str]:
+        """Return the last line, if the stream has ended without a line break."""
+        return self.feed(b"\n") if self._unfinished else []
+
+
+def redact(text: str) -> str:
+    """Return a text without whatever has the form of a credential, for callers that know no values."""
+    return Redactor().redact(text)
+
+
+def has_credentials(text: str) -> bool:
+    """Return whether a text, such as a URL, contains something that has the form of a credential."""
+    return any(_find_by_form(text))
+
+
+def list_credentials(text: str) -> list[str]:
+    """Return the credentials within a text, such as a URL's password, to search for them in other texts."""
+    credentials = []
+    for span in _find_by_form(text):
+        part = text[span.start : span.end]
+        # A URL's user may be a token, but hiding the word 'postgres' everywhere would garble messages.
+        is_plain_user = text.endswith("//", 0, span.start) and _ORDINARY.fullmatch(part)
+        if not is_plain_user:
+            credentials.append(part)
+    return credentials
+
+
+def is_reference(value: str) -> bool:
+    """Return whether a setting's value only refers to a credential, like `$PASSWORD` or `/run/secrets/db`."""
+    unquoted = value.strip("\"'")
+    return bool(_NO_CREDENTIAL.fullmatch(unquoted) or _INTERPOLATION.fullmatch(unquoted))
+
+
+def label_variables(variables: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Return the placeholder `${NAME}` for each value that a redactor should hide, given names and values.
+
+    A short value, a number or a plain word is left out unless its name sounds secret: `HOST=database` must not garble
+    'database is full'.
+    """
+    labels = {}
+    for name, value in variables:
+        label = "${" + name[:NAME_CHARS_MAX].replace("\n", " ") + "}"
+        texts = [value.strip()]
+        if not SOUNDS_SECRET.search(name):
+            texts = [line for line in _split_lines(value) if not _ORDINARY.fullmatch(line)]
+        for text in texts:
+            if len(text) >= SECRET_CHARS_MIN:
+                labels[text] = label
+    return labels
+
+
+def _split_lines(value: str) -> list[str]:
+    return [strip_terminal_escapes(line).strip() for line in value.splitlines()]
+
+
+def _list_values(secrets: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield the secrets with their placeholders, then their lines and the passwords within them."""
+    for secret, label in secrets.items():
+        if secret.strip():
+            yield secret.strip(), label
+    for secret, label in secrets.items():
+        for line in _split_lines(secret):  # YAML indents a value that has several lines, and logs add prefixes
+            if len(line) >= SECRET_CHARS_MIN:
+                yield line, label
+        for part in list_credentials(secret):
+            if len(part) >= SECRET_CHARS_MIN:
+                yield part, label
+
+
+def _list_spellings(value: str) -> list[str]:
+    """Return the other ways in which programs print a value, without line breaks."""
+    in_json = json.dumps(value)[1:-1]
+    in_unicode_json = json.dumps(value, ensure_ascii=False)[1:-1]
+    in_php_json = in_json.replace("/", "\\/")
+    in_go_json = in_unicode_json.translate(_GO_JSON_ESCAPES)
+    in_shell = re.sub(r'["$\\]', r"\\\g<0>", value)
+    in_compose = value.replace("$", "$$")
+    in_python = repr(value)[1:-1]
+    in_own_errors = quote_for_message(value)[1:-1]
+    escaped = [in_json, in_unicode_json, in_php_json, in_go_json, in_shell, in_compose, in_python, in_own_errors]
+    spellings = [
+        spelling.replace("\n", "")
+        for spelling in (*_list_url_spellings(value), *escaped, *_list_base64_spellings(value))
+    ]
+    return [spelling for spelling in spellings if len(spelling) >= SECRET_CHARS_MIN]
+
+
+def _list_url_spellings(value: str) -> list[str]:
+    strict = quote(value.encode(errors="replace"), safe="")
+    spellings = [strict, strict.replace("%20", "+"), unquote(value)]
+    for characters in _UNENCODED_CHARACTERS:
+        spelling = strict  # several times faster than encoding the value again
+        for char in characters:
+            spelling = spelling.replace(f"%{ord(char):02X}", char)
+        spellings.append(spelling)
+    return spellings
+
+
+def _list_base64_spellings(value: str) -> list[str]:
+    """Return a value in base64: by itself, and at each of the three alignments that it can have in a longer text."""
+    raw = value.encode(errors="replace")
+    spellings = [b64encode(raw).decode()]
+    for offset_bytes in range(3):
+        encoded = b64encode(bytes(offset_bytes) + raw).decode()
+        # A character holds 6 bits. Those at the edges also depend on the neighbouring bytes.
+        first = (offset_bytes * 8 + 5) // 6
+        end = (offset_bytes + len(raw)) * 8 // 6
+        spellings.append(encoded[first:end])
+    url_safe = [spelling.replace("+", "-").replace("/", "_") for spelling in spellings]
+    return [spelling for spelling in (*spellings, *url_safe) if len(spelling) >= BASE64_CHARS_MIN]
+
+
+def _list_runs(text: str) -> Iterator[str]:
+    for start in range(len(text) - SHARED_CHARS_MIN + 1):
+        yield text[start : start + SHARED_CHARS_MIN]
+
+
+def _find_by_form(text: str) -> Iterator[_Span]:
+    """Yield whatever has the form of a credential."""
+    spans = _find_by_patterns(text)
+    if "@" in text:
+        spans += _find_url_logins(text)
+        spans += _find_go_dsn_passwords(text)
+    for span in spans:
+        if span.start < span.end and not _NO_CREDENTIAL.fullmatch(text, span.start, span.end):
+            yield span
+
+
+def _find_by_patterns(text: str) -> list[_Span]:
+    # The dotted capital I is the only letter whose lower case is longer, which would shift all later positions.
+    lower_case = text.replace("\N{LATIN CAPITAL LETTER I WITH DOT ABOVE}", "i").lower()
+    spans = []
+    for words, pattern in _FORM_PATTERNS:
+        if any(word in lower_case for word in words):
+            spans += [_Span(*match.span(match.lastindex or 0)) for match in pattern.finditer(lower_case)]
+    return spans
+
+
+def _find_url_logins(text: str) -> Iterator[_Span]:
+    for url in _URL_TAIL.finditer(text):
+        if "@" not in url[1]:
+            continue
+        before = text[max(url.start() - CONTEXT_CHARS_MAX, 0) : url.start()].lower()
+        for start, end in _locate_login(before, url[1]):
+            yield _Span(url.start(1) + start, url.start(1) + end)
+
+
+def _locate_login(scheme: str, tail: str) -> Iterator[tuple[int, int]]:
+    """Yield the secret parts of a URL's login, given text that ends with its scheme, and the text after `://`.
+
+    People do not encode the `/`, `?` and `@` in a password, so a URL can have two readings. Both are hidden.
+    """
+    at_signs = [match.start() for match in _AT_SIGN.finditer(tail)]
+    if not at_signs:
+        return
+    is_web = scheme.endswith(_WEB_SCHEMES)
+    authority = _AUTHORITY.match(tail)
+    assert authority is not None, "the pattern matches empty text"
+    login_ends = [position for position in at_signs if position < authority.end()][-1:]
+    address = None if login_ends else _HOST_AND_PORT.fullmatch(authority[0])
+    # In `db://a:12/b@c`, '12/b' is probably a password. On the web or in a query, an `@` is common after a port.
+    if address and (is_web or not address["port"] or "=" in tail[: at_signs[0]]):
+        return
+    user, colon, _ = tail[: (login_ends or at_signs)[0]].partition(":")
+    if colon:
+        login_ends.append(at_signs[-1])
+    for end in login_ends:
+        has_password = end > len(user) + 1
+        if has_password:
+            yield len(user) + 1, end
+        if scheme.endswith(_SSH_SCHEMES):
+            continue  # SSH never takes a credential as the user
+        # Web services also take a token as the user, with a fixed word as the password.
+        if is_web or not has_password:
+            yield 0, len(user)
+
+
+def _find_go_dsn_passwords(text: str) -> Iterator[_Span]:
+    """Yield the passwords in `user:password@tcp(host)/database`, the form of Go's MySQL driver."""
+    previous_end = 0
+    for address in _GO_DSN_ADDRESS.finditer(text):
+        before = text[max(previous_end, address.start() - CONTEXT_CHARS_MAX) : address.start()]
+        login = re.split(r'[\s"]|://', before)[-1]
+        password = login.partition(":")[2]
+        yield _Span(address.start() - len(password), address.start())
+        previous_end = address.end()
+
+
+def _find_settings(text: str) -> Iterator[_Span]:
+    """Yield the value after each name that sounds secret. Other values are searched too: they may hold settings."""
+    for pattern in _SETTING_NAMES:
+        end = 0
+        for name in pattern.finditer(text):
+            if name.start() < end or not SOUNDS_SECRET.search(name[1]):
+                continue  # reading every value would take quadratic time for 'a=a=a=…'
+            value = _SETTING_VALUE.match(text, name.end())
+            if value and not is_reference(value[0]):
+                yield _Span(*value.span())
+                end = value.end()

@@ -1,0 +1,96 @@
+"""Selects the values of a task that the redactor hides from text that the task or the engine has written. Pure.
+
+A task's status is gossiped to every node, logged, and shown to viewers. It is built only from the events of the task's
+state machine, so `redact_event` covers all those outputs. Crash records and logs use the same `TaskOutputFilter`.
+
+A variable's value becomes `${NAME}`, and a secret becomes `${secret}`. A secret that is printed in an encoding which
+the redactor does not know stays visible. For that reason a status never quotes a probe's output.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+
+from msgspec.structs import replace
+
+from swarmlet.model.encrypted_fields import get_field_ciphertexts
+from swarmlet.model.evidence import TEXT_CHARS_MAX
+from swarmlet.model.objects import Task
+from swarmlet.model.redaction import SECRET_CHARS_MIN, Redactor, label_variables
+from swarmlet.model.spec import CommandProbe, TaskTemplate
+from swarmlet.node.runtime.interface import Container, ContainerEvent, ImageUnavailable
+from swarmlet.node.tasks import events
+
+VALUES_MAX = 500
+"""The output of a task with more values than this is not quoted at all."""
+
+_PASSWORD_OPTION = re.compile(r"(?:^|,)(?:pass|password2?|secret)=([^,]+)")
+_ARGUMENT = re.compile(r"""[^\s"'`\\]+""")
+"""Quotes and backslashes end an argument, because the engine escapes them in its errors."""
+_QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"?|`[^`]*`?')
+
+
+class TaskOutputFilter:
+    """A callable that replaces a task's secrets and environment values in text with placeholders."""
+
+    def __init__(
+        self, environment: Mapping[str, str], secrets: Iterable[bytes] | None, arguments: Iterable[str] = ()
+    ) -> None:
+        """`secrets` holds their contents, or is None if the node can no longer read some of them."""
+        labels = {text: "${argument}" for text in arguments if len(text) >= SECRET_CHARS_MIN}
+        labels |= label_variables(environment.items())
+        labels |= label_variables(("secret", content.decode(errors="replace")) for content in secrets or ())
+        self._redactor = Redactor(labels, placeholder="${secret}", values_max=VALUES_MAX)
+        self.is_complete = secrets is not None and self._redactor.is_complete
+
+    def __call__(self, text: str, *, is_lower_case: bool = False) -> str:
+        """Return the redacted start of a text, short enough for a status or a crash record."""
+        return self._redactor.redact_start(text, TEXT_CHARS_MAX, is_lower_case=is_lower_case)
+
+    def redact_lines(self, text: str) -> str:
+        """Redact text of any length, and keep its number of lines."""
+        return self._redactor.redact(text)
+
+
+def find_private_arguments(template: TaskTemplate) -> list[str]:
+    """Return the private strings that the engine quotes in errors.
+
+    These are the passwords of mounts, and the arguments of a command line that was written as one word.
+    """
+    probes = (check.probe for check in (template.health_check, template.readiness) if check is not None)
+    commands = [probe.argv for probe in probes if isinstance(probe, CommandProbe)]
+    programs = [argv[0] for argv in (template.entrypoint or template.command, *commands) if argv]
+    arguments = [
+        (number, argument) for program in programs for number, argument in enumerate(_ARGUMENT.findall(program))
+    ]
+    options = (mount.driver_options.get("o", "") for mount in template.mounts)
+    passwords = [password for text in options for password in _PASSWORD_OPTION.findall(text)]
+    return [*passwords, *(argument for number, argument in arguments if number or "=" in argument)]
+
+
+def redact_message(text: str, task: Task, template: TaskTemplate, secrets: Iterable[bytes] | None) -> str:
+    """Redact text for a task's status. If the node lacks some of the values, all quotations are removed too.
+
+    Args:
+        template: The task's template, decrypted as far as possible.
+    """
+    # Replacing 'postgres' in 'volume shop_postgres' would garble the message and reveal that password.
+    public = " ".join((task.service, template.image, *(mount.source for mount in template.mounts)))
+    environment = {name: value for name, value in template.environment.items() if value not in public}
+    redact = TaskOutputFilter(environment, secrets, find_private_arguments(template))
+    is_complete = redact.is_complete and not get_field_ciphertexts(template)
+    return redact(text) if is_complete else _QUOTED.sub('"…"', redact(text))
+
+
+def redact_event(event: events.Event, redact: Callable[[str], str]) -> events.Event:
+    """Return the event with `redact` applied to all text that can become part of the task's status."""
+    match event:
+        case events.OperationFailed() if issubclass(event.kind, ImageUnavailable):
+            return event  # a pull involves none of the task's values
+        case events.OperationFailed() | events.ProbeFinished() if event.message:
+            return replace(event, message=redact(event.message))
+        case ContainerEvent() if event.exit_reason:
+            return replace(event, exit_reason=redact(event.exit_reason))
+        case events.ContainerListed(Container() as found) | events.ContainerInspected(Container() as found):
+            reason = found.exit_reason
+            return replace(event, container=replace(found, exit_reason=redact(reason))) if reason else event
+    return event
