@@ -127,6 +127,8 @@ def _find_owner(path: Mapping[str, str], state: ClusterState) -> str | None:
 def _forbidden_error(principal: Principal, permission: Permission, where: str) -> web.HTTPForbidden:
     roles = "; ".join(map(str, principal.grants)) or "no role"
     remedy = "ask an admin for a role with it"
+    if permission is Permission.BUILD:
+        remedy = "a build can become root on a voter, so an admin of the cluster must grant it with '--allow build'"
     return web.HTTPForbidden(
         text=f"{principal.name} ({roles}) lacks the permission '{permission}' in {where}: {remedy}"
     )

@@ -5,7 +5,7 @@ The rules follow Kubernetes and Nomad:
 - A grant applies to the whole cluster or to the stacks that match its patterns. A stack-scoped grant, even for `*`,
   gives no access to cluster-level resources: nodes, keys, backups, credentials.
 - Each role includes the permissions of the previous one. Only admins have `exec`, `read-secrets` and `build`
-  by default.
+  by default, and `build` only if they are admins of the whole cluster.
 """
 
 from collections.abc import Mapping
@@ -68,7 +68,12 @@ class AccessGrant(FrozenModel):
 
     def has_permission(self, permission: Permission) -> bool:
         """Return whether the grant includes a permission, regardless of scope."""
-        return permission in ROLE_PERMISSIONS[self.role] or permission in self.permissions
+        if permission in self.permissions:
+            return True
+        # A build can become root on a voter, which would undo the limit to some stacks.
+        if permission is Permission.BUILD and self.stacks:
+            return False
+        return permission in ROLE_PERMISSIONS[self.role]
 
     def covers_stack(self, stack: str | None) -> bool:
         """Return whether the grant applies to a stack, or to the whole cluster if `stack` is None."""

@@ -320,6 +320,17 @@ def test_the_log_of_a_failed_task_is_only_in_the_output(shop: Shop) -> None:
     assert "quill" not in json.dumps([shop.get("follows"), shop.get("activity"), shop.forge.statuses])
 
 
+def test_the_output_has_no_stored_variable_even_if_an_error_quotes_it(shop: Shop) -> None:
+    shop.cli("stack", "env", "set", "shop", "LICENCE=hunter2-licence")
+    misplaced = shop.push({"compose.yaml": compose(restart="${LICENCE}")})
+    shop.follow()
+    view = shop.wait_for(misplaced, "failed")
+    assert "${LICENCE}" in view["output"] and "hunter2" not in json.dumps(view)
+
+    outside = shop.wait_for(shop.push({"compose.yaml": compose(env_file="/${KEY}"), ".env": "KEY=hunter2"}), "failed")
+    assert "${KEY}" in outside["remarks"][0] and "hunter2" not in json.dumps(outside)
+
+
 def describe_pull_request(kind: str, number: int, commit: str, *, is_fork: bool = False) -> dict[str, Any]:
     branch, owner = "main" if is_fork else f"topic{number}", 2 if is_fork else 1
     if "v4" in kind:

@@ -147,6 +147,19 @@ def test_routes_open_only_after_the_sanitizer_and_the_clone_expires(shop: Stack)
 
 
 @pytest.mark.full
+def test_rehearsal_quotes_no_secret_from_a_log_or_a_check(shop: Stack) -> None:
+    web = {**IDLE, "environment": {"LICENCE": "hunter2-licence"}}
+    shop.deploy({"web": web})
+
+    crashing = {**web, "command": ["sh", "-c", "echo bad $$LICENCE; exit 1"]}
+    crashed = shop.deploy({"web": crashing}, "--rehearse", check=False)
+    checked = shop.deploy({"web": web}, "--rehearse", "--check", "web sh -c 'echo has $LICENCE'")
+
+    assert "hunter2" not in crashed.stdout + crashed.stderr + checked.stdout + checked.stderr
+    assert "web | bad ${LICENCE}" in crashed.stdout and "has ${LICENCE}" in checked.stderr
+
+
+@pytest.mark.full
 def test_rehearsal_with_a_check_applies_a_release_that_is_safe(shop: Stack) -> None:
     shop.deploy(release(1), data=BTRFS)
     check = ("--rehearse", "--check", "worker sh -c 'busybox grep -qx $VERSION /data/schema'")

@@ -16,7 +16,7 @@ class FollowRequest(RequestModel):
 
     options: FollowOptions
     token: str | None = Field(default=None, pattern=r"^[!-~]{0,1000}$", repr=False)
-    """An access token, for HTTPS and for the forge's API. Null keeps the present one, if the server is the same."""
+    """`TOKEN` or `USER:TOKEN`, for HTTPS and the forge's API. Null keeps the present one, if the URL is the same."""
     forge_url: str | None = Field(default=None, max_length=1000)
     """The repository's web address. Default: derived from its URL."""
     checks_access: bool = True

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from swarmlet._util.https import HttpsFailed, https_request
-from swarmlet.features.git.core.remotes import GitFailed, PullRequest, Remote
+from swarmlet.features.git.core.remotes import GitFailed, PullRequest, Remote, split_login
 from swarmlet.model.git import COMMIT_PATTERN, Forge, ForgeKind, GitRun, GitRunState
 
 PAGES_MAX, PAGE_SIZE, PAGE_BYTES_MAX, TIMEOUT_S = 20, 50, 8 << 20, 20.0
@@ -65,7 +65,7 @@ class ForgeClient(NamedTuple):
 
     async def request(self, path: str, document: object = None, accepted: int | None = None) -> Any:
         """Send a GET, or a POST of a document, and return the JSON response."""
-        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
+        headers = {"Authorization": f"Bearer {split_login(self.token)[1]}", "Content-Type": "application/json"}
         content, url = None if document is None else json.dumps(document).encode(), self.forge.url + path
         try:
             status, body = await https_request(

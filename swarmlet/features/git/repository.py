@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.errors import escape_unprintable
-from swarmlet.features.git.core.remotes import GitFailed, Remote, RemoteState, parse_refs
+from swarmlet.features.git.core.remotes import GitFailed, Remote, RemoteState, parse_refs, split_login
 from swarmlet.features.git.core.runs import RUN_TIMEOUT_S, SUMMARY_CHARACTERS_MAX, RunRequest, RunResult
 from swarmlet.features.git.forge import ForgeClient
 from swarmlet.features.volumes.storage.errors import StorageError
@@ -23,6 +23,7 @@ from swarmlet.features.volumes.storage.helper.sandbox import PRIVATE, PYTHON
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.frozen import decode
 from swarmlet.model.git import GIT_KEYS, FollowOptions, GitKeys, GitSource, PrivateGitKeys
+from swarmlet.model.redaction import redact
 from swarmlet.model.state import ClusterState
 
 RUNNER = "swarmlet.features.git.commands.runner"
@@ -121,7 +122,7 @@ def _configure_git(
 ) -> tuple[dict[str, str], dict[str, str]]:
     """Return git's environment and files. The credential store gives the token only to the repository's host."""
     remote = Remote.parse(options.url)
-    login = f"{remote.user if remote.scheme != 'ssh' and remote.user else 'oauth2'}:{quote(token, safe='')}@"
+    login = ":".join(quote(part, safe="") for part in split_login(token)) + "@"
     files = {
         "config": f"[credential]\nhelper = store --file={PRIVATE}/credentials\n",
         "credentials": remote.origin.replace("://", f"://{login}") + "\n" if token else "",
@@ -163,6 +164,7 @@ async def _run(
         raise GitFailed(f"it has not ended within {timeout_s:g} s") from None
     except (StorageError, OSError) as error:
         cause = str(error).removeprefix("sandbox failed: ").partition("; fatal: Could not read from remote")[0]
+        cause = redact(cause)  # git quotes the URLs of proxies and redirects
         remedy = next((f": {remedy}" for pattern, remedy in REMEDIES.items() if re.search(pattern, cause)), "")
         raise GitFailed(cause[:SUMMARY_CHARACTERS_MAX].rstrip(".") + remedy) from error
     return output.decode(errors="replace")

@@ -83,6 +83,9 @@ async def follow(call: Call[FollowRequest]) -> FollowReply:
     def build(state: ClusterState) -> Transaction:
         data_key, encrypt = vault.prepare_encryption(state)
         before, keys = state.tables[GIT_SOURCES].objects.get(stack), state.tables[GIT_KEYS].objects.get(stack)
+        approved = before.value.approved if before else ()
+        if before and options.builds and options != before.value.options:
+            approved = ()  # they may come from an admin who may not build
         source = GitSource(
             stack=stack,
             options=options,
@@ -92,7 +95,7 @@ async def follow(call: Call[FollowRequest]) -> FollowReply:
             author=call.principal.name,
             changed_at=call.agent.take_snapshot().now,
             since_revision=max(state.stack_revisions.get(stack, ()), default=0),
-            approved=before.value.approved if before else (),
+            approved=approved,
             paused=before.value.paused if before else "",
         )
         steps = [build_write(source, before), data_key]
@@ -166,6 +169,8 @@ async def approve_commit(call: Call[ApprovalRequest]) -> WriteReply:
 
     def build(state: ClusterState) -> Transaction:
         stored = _require_source(state, stack)
+        if stored.value.options.previews:  # the commit may be the caller's own, in a fork
+            _check_may_build(call, stack, stored.value.options)
         approved = tuple(dict.fromkeys((commit, *stored.value.approved)))[:APPROVALS_MAX]
         return stored.build_update(f"git {stack}: {commit} is approved", approved=approved)
 
@@ -207,6 +212,7 @@ def _check_options(call: Call, stack: StackName, options: FollowOptions) -> None
     is_reserved = is_rehearsal(stack) or is_test_copy(stack) or (clone and clone.value.preview_of)
     if is_reserved or not all(re.fullmatch(NAME_PATTERN, name) for name in (stack, longest)):
         raise GitFailed(f"{stack!r} is reserved, too long, or not a stack's name: use a-z, 0-9, - and _")
+    _check_may_build(call, stack, options)
     if options.check and not options.rehearses:
         raise GitFailed("a check runs in a rehearsal: pass --rehearse")
     if previews:
@@ -220,6 +226,14 @@ def _check_options(call: Call, stack: StackName, options: FollowOptions) -> None
         create_tls_client_context(options.ca) if options.ca else None
     except (OSError, ValueError) as error:
         raise GitFailed("the CA file holds no certificate in PEM") from error
+
+
+def _check_may_build(call: Call, stack: StackName, options: FollowOptions) -> None:
+    """Raise `HTTPForbidden` if the runs would get the permission `build` where the caller lacks it."""
+    if options.builds:
+        check_permission(call.principal, Permission.BUILD, stack)
+    if options.builds and options.previews:
+        check_permission(call.principal, Permission.BUILD, name_preview(stack, "*"))
 
 
 async def _contact_server(call: Call[FollowRequest], stack: str) -> tuple[str, Forge | None, str]:

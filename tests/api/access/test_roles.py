@@ -335,3 +335,15 @@ async def test_t7_10_only_an_admin_of_the_cluster_changes_a_policy(api: GuardedA
     changes = [line.replace("/x", "/bank", 1) for line, _ in guarded_routes(api) if "/policies/" in line]
 
     assert {(await api.ask(token, line))[0] for line in changes} == {403}
+
+
+@pytest.mark.parametrize("pattern", ["bank", "*"])
+async def test_t4_29_a_stacks_admin_may_not_build_on_a_node(api: GuardedApi, pattern: str) -> None:
+    admin = await api.issue("admin", pattern)
+    builder = await api.issue("admin", pattern, name="builder", permissions=["build"])
+
+    status, refusal = await api.ask(admin, "POST /v1/stacks/bank/builds", json={})
+
+    assert status == 403 and "--allow build" in refusal
+    for allowed in (builder, TOKEN):  # only the upgrade to a session is missing
+        assert (await api.ask(allowed, "POST /v1/stacks/bank/builds", json={}))[0] == 426

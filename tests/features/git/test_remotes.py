@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.features.git.core.remotes import GitFailed, Remote, parse_refs
+from swarmlet.features.git.core.remotes import GitFailed, Remote, parse_refs, split_login
 
 A, B = "a" * 40, "b" * 40
 LISTING = f"ref: refs/heads/trunk\tHEAD\n{A}\tHEAD\n{A}\trefs/heads/trunk\n{B}\trefs/tags/release\n"
@@ -13,7 +13,7 @@ LISTING = f"ref: refs/heads/trunk\tHEAD\n{A}\tHEAD\n{A}\trefs/heads/trunk\n{B}\t
     [
         ("git@github.com:team/shop.git", "https://github.com", "team/shop"),
         ("ssh://git@git.example:2222/team/shop", "https://git.example", "team/shop"),
-        ("https://ada@git.example:3000/group/sub/shop.git/", "https://git.example:3000", "group/sub/shop"),
+        ("https://git.example:3000/group/sub/shop.git/", "https://git.example:3000", "group/sub/shop"),
         ("http://192.168.1.2:3000/team/shop", "http://192.168.1.2:3000", "team/shop"),
     ],
 )
@@ -36,6 +36,9 @@ def test_a_url_gives_its_server_and_project(url: str, origin: str, project: str)
         "http://git.example/shop",
         "http://169.254.169.254/latest",
         "https://ada:hunter2@git.example/shop",
+        "https://hunter2@git.example/shop",
+        "http://hunter2@192.168.1.2/shop",
+        "https://git.example/shop?private_token=hunter2",
         "https://git.example/shop\n",
     ],
 )
@@ -44,6 +47,10 @@ def test_other_urls_are_refused_without_being_quoted(url: str) -> None:
         Remote.parse(url)
 
     assert url not in str(refused.value)
+
+
+def test_a_token_may_name_its_user() -> None:
+    assert (split_login("token"), split_login("ada:to:ken")) == (("oauth2", "token"), ("ada", "to:ken"))
 
 
 def test_the_default_branch_is_the_one_that_head_names() -> None:

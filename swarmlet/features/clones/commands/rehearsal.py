@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import typer
 
-from swarmlet.api.schema.services import LogLineView, TaskView
+from swarmlet.api.schema.services import TaskView
 from swarmlet.api.schema.stacks import DeployReply, DeployRequest
 from swarmlet.cli.failures import FAILURE_STATUS, UNSAFE_STATUS
 from swarmlet.cli.options import confirm, is_interactive
@@ -39,23 +39,25 @@ from swarmlet.features.clones.endpoints import (
     RollbackVerdict,
 )
 from swarmlet.features.diagnosis.endpoints import DIAGNOSE, TargetQuery
+from swarmlet.features.logs.endpoints import SEARCH_LOGS, LogSearchQuery
 from swarmlet.features.revisions.commands import wait_until_started
 from swarmlet.features.revisions.endpoints import PREVIEW_ROLLBACK, ROLL_BACK_STACK, RollbackQuery, StackRollbackRequest
 from swarmlet.features.sessions.client.tasks import SessionsApi
 from swarmlet.features.sessions.commands.relay import print_notice
 from swarmlet.features.stacks.commands.convergence import NotConverged, wait_converged
-from swarmlet.features.stacks.commands.log_streams.reading import LogOptions, print_task_logs
 from swarmlet.features.stacks.commands.one_off import run_one_off
 from swarmlet.features.stacks.commands.sent_paths import deploy_with_uploads
 from swarmlet.features.stacks.endpoints import GET_STACK, LIST_TASKS, REMOVE_STACK, TasksQuery
 from swarmlet.features.stacks.schema.one_off import OneOffRequest
 from swarmlet.model.databases import owns_file_format
+from swarmlet.model.evidence import strip_terminal_escapes
 from swarmlet.model.ids import NAME_CHARACTERS_MAX, REHEARSAL_PREFIX
 from swarmlet.model.spec import ServiceSpec
 
 TTL_S, RENEWAL_S = 600.0, 60.0
 PROBE_TIMEOUT_S, PROBES_MAX = 10.0, 20
 LOG_LINES_MAX, FAILED_TASKS_SHOWN_MAX = 15, 3
+CHECK_LINES_MAX = 1000
 
 SendRelease = Callable[[Callable[[], DeployReply]], DeployReply]
 """Calls the function that deploys the release, and again after supplying what the cluster lacks."""
@@ -229,11 +231,13 @@ class _Rehearsal:
     def _run_check(self) -> str:
         service, *command = self._check
         self._progress.update(f"running the check in {service}")
+        request = OneOffRequest(command=tuple(command))
         try:
-            with redirect_stdout(sys.stderr):  # the report may be parsed
-                ended = run_one_off(self._client, f"{self._name}.{service}", OneOffRequest(command=tuple(command)))
+            ended = run_one_off(self._client, f"{self._name}.{service}", request, is_attached=False)
         except SwarmletError as error:
             return f"the check did not run: {error}"
+        for line in self._read_redacted_log(ended.task, CHECK_LINES_MAX) if ended.task else ():
+            print(line, file=sys.stderr)  # the report may be parsed
         outcome = ended.reason if ended.exit_code is None else f"exit status {ended.exit_code}"
         return "" if ended.exit_code == 0 else f"the check has failed with {outcome}"
 
@@ -244,10 +248,21 @@ class _Rehearsal:
             yield from (f"diagnosis: {finding.verdict}" for finding in findings[:1] if finding.cause != "unknown")
         failed = [task for task in self._list_tasks() if task.exit_code or task.restarts or task.health == "unhealthy"]
         for task in failed[:FAILED_TASKS_SHOWN_MAX]:
-            lines: list[LogLineView] = []
-            with suppress(SwarmletError):
-                print_task_logs(self._client, [task], LogOptions(False, LOG_LINES_MAX), lines.append)
-            yield from (f"{self._shorten(task.service)} | {line.text}" for line in lines)
+            for line in self._read_redacted_log(task, LOG_LINES_MAX):
+                yield f"{self._shorten(task.service)} | {line}"
+
+    def _read_redacted_log(self, task: TaskView, lines_max: int) -> list[str]:
+        """Return a task's last lines, and why any are missing.
+
+        They end up in CI logs and in the output of Git deploys. So they come from the archive, which the task's node
+        has redacted: only that node knows all the task's secrets.
+        """
+        try:
+            reply = self._client.call(SEARCH_LOGS, self._name, query=LogSearchQuery(task=task.id, tail=lines_max))
+        except SwarmletError as error:
+            return [f"(its log can't be read: {error})"]
+        lines = [strip_terminal_escapes(line.text) for line in reply.lines]
+        return lines + [f"({gap})" for gap in reply.gaps]
 
     def _list_tasks(self) -> list[TaskView]:
         tasks = self._client.latest.call(LIST_TASKS, query=TasksQuery(stack=self._name, all=True))

@@ -36,7 +36,7 @@ def follow(
         list[str] | None, typer.Option("--file", "-f", metavar="FILE", help="A Compose file in DIR. Repeat to merge.")
     ] = None,
     token_stdin: Annotated[
-        bool, typer.Option("--token-stdin", help="Read an access token, for HTTPS, commit statuses and previews.")
+        bool, typer.Option("--token-stdin", help="Read TOKEN or USER:TOKEN, for HTTPS, statuses and previews.")
     ] = False,
     forge_url: Annotated[
         str | None, typer.Option(metavar="URL", help="The repository's web address, if URL does not imply it.")
@@ -44,7 +44,8 @@ def follow(
     ca_file: Annotated[Path | None, typer.Option(metavar="FILE", help="The server's private CA, in PEM.")] = None,
     force: Annotated[bool, typer.Option("--force", help="Follow it even if it cannot be read now.")] = False,
     allow_builds: Annotated[
-        bool, typer.Option("--allow-builds", help="Build images on a node. A build can become root there.")
+        bool,
+        typer.Option("--allow-builds", help="Build on a node, which amounts to root. Needs the permission 'build'."),
     ] = False,
     rehearse: Annotated[bool, typer.Option("--rehearse", help="Try each commit on a clone first.")] = False,
     check: Annotated[str | None, typer.Option(metavar=COMMAND, help="With --rehearse: it must succeed.")] = None,

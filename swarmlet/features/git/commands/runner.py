@@ -9,6 +9,7 @@ import os
 import shlex
 import sys
 import traceback
+from collections.abc import Mapping
 from http import HTTPStatus
 from importlib import import_module
 from pathlib import Path
@@ -23,6 +24,7 @@ from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 from swarmlet.features.clones.commands.rehearsal import rehearse_deploy
 from swarmlet.features.git.commands import checkout
 from swarmlet.features.git.commands.checkout import ROOT, BranchMoved, CommitRejected, FetchFailed, require_inside
+from swarmlet.features.git.commands.output import RunOutput
 from swarmlet.features.git.core.runs import SUMMARY_CHARACTERS_MAX, RunRequest, RunResult
 from swarmlet.features.images.commands.build_step import with_built_images
 from swarmlet.features.stacks.commands import compose_files
@@ -36,11 +38,11 @@ TRANSIENT_ERRORS = (FetchFailed, NoAgentError, ConnectionLostError, OutcomeUnkno
 TRANSIENT_RULES = {"stack-state", "revision-pending", "unknown-image"}
 
 
-def deploy_commit(request: RunRequest) -> RunResult:
+def deploy_commit(request: RunRequest, output: RunOutput) -> RunResult:
     """Deploy the commit, unless all its inputs are those of the last deploy. Raises `SwarmletError`."""
     checkout.check_out(request)
     client, stack = ApiClient(request.api, request.token), request.stack
-    given = with_built_images(client, stack, _read_project(client, request), is_dry_run=False, is_remote=True)
+    given = with_built_images(client, stack, _read_project(client, request, output), is_dry_run=False, is_remote=True)
     inputs = json.dumps(compose_files.build_deploy_request(given).model_dump(mode="json"), sort_keys=True)
     fingerprint = hmac.digest(request.fingerprint_key.encode(), inputs.encode(), "sha256").hex()
     if fingerprint == request.fingerprint:
@@ -60,7 +62,12 @@ def deploy_commit(request: RunRequest) -> RunResult:
     return RunResult(state=GitRunState.SUCCEEDED, summary="", is_deployed=True, fingerprint=fingerprint)
 
 
-def _read_project(client: ApiClient, request: RunRequest) -> ComposeInputs:
+def _read_project(client: ApiClient, request: RunRequest, output: RunOutput) -> ComposeInputs:
+    def fetch_stored(stack: str) -> Mapping[str, str]:
+        variables = fetch_stored_variables(client, stack)
+        output.hide_variables(variables, stack)
+        return variables
+
     options = request.options
     require_inside(ROOT, [options.path])
     if not (folder := ROOT / options.path).is_dir():
@@ -77,10 +84,11 @@ def _read_project(client: ApiClient, request: RunRequest) -> ComposeInputs:
     require_inside(
         folder, compose_files.load_variables(Path(), {}).get(compose_files.ENV_FILES_VARIABLE, "").split(",")
     )
-    _, given = compose_files.read_compose_files(
-        paths, stack=request.stack, fetch_stored=lambda stack: fetch_stored_variables(client, stack)
-    )
+    _, given = compose_files.read_compose_files(paths, stack=request.stack, fetch_stored=fetch_stored)
     parsed = check_stack(request.stack, given)
+    # These include the variables of env files, which SOPS may have decrypted.
+    private = {name: value for name, value in given.variables.items() if name not in os.environ}
+    output.hide_variables(private, request.stack)
     lookups = (lookup for lookup in (given.files, given.contents, given.paths) if isinstance(lookup, CachingLookup))
     requested = sorted(name for lookup in lookups for name in lookup.requested)
     require_inside(Path(given.folder), [*requested, *checkout.list_build_paths(parsed)])
@@ -92,7 +100,7 @@ def _read_project(client: ApiClient, request: RunRequest) -> ComposeInputs:
     return given
 
 
-def _describe_failure(error: SwarmletError) -> RunResult:
+def _describe_failure(error: SwarmletError, output: RunOutput) -> RunResult:
     """Return the result for an error. Its own text may quote secrets, so that goes only to the output."""
     state, is_transient, summary = GitRunState.FAILED, isinstance(error, TRANSIENT_ERRORS), "it has failed"
     if isinstance(error, BranchMoved):
@@ -109,28 +117,29 @@ def _describe_failure(error: SwarmletError) -> RunResult:
         rules = {refusal.rule for refusal in error.problem.refusals or ()}
         is_transient = error.problem.status >= HTTPStatus.INTERNAL_SERVER_ERROR or bool(rules & TRANSIENT_RULES)
         summary = f"the cluster has refused it ({', '.join(sorted(rules)) or error.problem.title})"
-    return RunResult(
-        state=state, summary=escape_unprintable(summary)[:SUMMARY_CHARACTERS_MAX], is_transient=is_transient
-    )
+    summary = escape_unprintable(output.redactor.redact(summary))  # a path may come from a variable
+    return RunResult(state=state, summary=summary[:SUMMARY_CHARACTERS_MAX], is_transient=is_transient)
 
 
 def main() -> None:
     """Run the request, and print its result."""
     os.dup2(1, 2)
-    sys.stdout = sys.stderr  # one buffer keeps the lines in order
+    destination = sys.stderr
+    sys.stdout = sys.stderr = output = RunOutput(destination)  # one buffer keeps the lines in order
     import_module("swarmlet.main.cli")  # which registers the remedies for refused deploys, such as a scan
     try:
-        result = deploy_commit(RunRequest.model_validate_json(Path(PRIVATE, "request").read_text()))
+        result = deploy_commit(RunRequest.model_validate_json(Path(PRIVATE, "request").read_text()), output)
     except SwarmletError as error:
         print_error(error)
-        result = _describe_failure(error)
+        result = _describe_failure(error, output)
     except (OSError, MemoryError) as error:
         summary = f"its files are too large or unreadable ({getattr(error, 'strerror', 'out of memory')})"
         result = RunResult(state=GitRunState.FAILED, summary=summary)
     except Exception as error:  # noqa: BLE001 - a crash would lose the output, and be retried
         traceback.print_exc()
         result = RunResult(state=GitRunState.FAILED, summary=f"it cannot be processed ({type(error).__name__})")
-    print("\n" + result.model_dump_json())
+    print()  # ends an unfinished line
+    print(result.model_dump_json(), file=destination, flush=True)
 
 
 if __name__ == "__main__":

@@ -30,9 +30,11 @@ class Remote(NamedTuple):
     def parse(cls, url: str) -> Self:
         """Split a URL. Raises `GitFailed` for any other transport, since some read files or run commands."""
         match = _URL.fullmatch(url) or _SCP_LIKE.fullmatch(url)
-        if match is None:
+        # Forges take a token as the user of an HTTP URL, and every reader of the stack sees that URL.
+        if match is None or (url.startswith(("http://", "https://")) and match["user"]):
             expected = "https://HOST/PATH, git@HOST:PATH or ssh://git@HOST:PORT/PATH"
-            raise GitFailed(f"the URL must be {expected}, without a password: pass a token with --token-stdin")
+            remedy = "pass TOKEN or USER:TOKEN with --token-stdin"
+            raise GitFailed(f"the URL must be {expected}, without a token, password or HTTP user: {remedy}")
         parts = {"scheme": "ssh", "port": ""} | match.groupdict(default="")
         address = parts["host"].strip("[]")
         if is_metadata_address(address):
@@ -52,6 +54,12 @@ class Remote(NamedTuple):
     def project(self) -> str:
         """The repository's name on its forge, such as `owner/shop`."""
         return self.path.strip("/").removesuffix(".git")
+
+
+def split_login(token: str) -> tuple[str, str]:
+    """Return the HTTP user and the access token, given `TOKEN` or `USER:TOKEN`. Most forges accept any user."""
+    user, colon, password = token.partition(":")
+    return (user, password) if colon else ("oauth2", token)
 
 
 class PullRequest(NamedTuple):

@@ -24,12 +24,15 @@ from swarmlet.node.exec.requests import AttachRequest
 END_REPORT_TIMEOUT_S = 15.0
 
 
-def run_one_off(client: ApiClient, service: str, request: OneOffRequest) -> OneOffView:
-    """Run a one-off command on this process's input and output, and return its final state."""
+def run_one_off(client: ApiClient, service: str, request: OneOffRequest, *, is_attached: bool = True) -> OneOffView:
+    """Run a one-off command, by default on this process's input and output, and return its final state."""
     name = secrets.token_hex(16)
     try:
         client.call(START_ONE_OFF, service, name, body=request)
-        ended = _follow_output(client, service, name, request)
+        if is_attached:
+            ended = _follow_output(client, service, name, request)
+        else:
+            ended = _wait(client, service, name, lambda _: False)
     except KeyboardInterrupt:
         _clean_up(client, service, name)
         raise

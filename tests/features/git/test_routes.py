@@ -1,0 +1,92 @@
+"""Who may follow a repository, and what a request may store. Threat numbers: docs/guides/access-control.md."""
+
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from swarmlet.model.git import GIT_SOURCES, PreviewOptions
+from tests.api.access.access_builders import GuardedApi, a_guarded_api
+from tests.api.api_builders import TOKEN
+
+URL = "https://git.example/team/shop.git"
+APPROVAL = {"commit": "a" * 40}
+
+
+@pytest.fixture
+async def api(tmp_path: Path) -> AsyncIterator[GuardedApi]:
+    async with a_guarded_api(tmp_path) as guarded:
+        yield guarded
+
+
+async def follow(api: GuardedApi, token: str, url: str = URL, **options: object) -> tuple[int, str]:
+    request = {"options": {"url": url, **options}, "checks_access": False}
+    return await api.ask(token, "PUT /v1/stacks/shop/git", json=request)
+
+
+async def approve(api: GuardedApi, token: str) -> tuple[int, str]:
+    return await api.ask(token, "POST /v1/stacks/shop/git/approvals", json=APPROVAL)
+
+
+@pytest.mark.parametrize("login", ["hunter2", "ada:hunter2", "hunter2:x-oauth-basic", ":hunter2"])
+async def test_a_login_in_the_url_is_refused_and_recorded_nowhere(api: GuardedApi, login: str) -> None:
+    url = URL.replace("//", f"//{login}@")
+
+    status, refusal = await follow(api, TOKEN, url)
+    with_forge = {"options": {"url": URL}, "forge_url": url, "token": "token", "checks_access": False}
+    as_forge = await api.ask(TOKEN, "PUT /v1/stacks/shop/git", json=with_forge)
+    await api.ask(TOKEN, f"PUT /v1/stacks/{url}/git", json={})
+
+    assert (status, as_forge[0]) == (422, 422) and "--token-stdin" in refusal
+    _, audit = await api.ask(TOKEN, "GET /v1/audit")
+    assert "git.example" in audit and "hunter2" not in refusal + as_forge[1] + audit
+    assert not api.agent.consensus.replica.state.tables[GIT_SOURCES].objects
+
+
+async def test_t4_29_a_stacks_admin_may_follow_but_not_with_builds(api: GuardedApi) -> None:
+    admin = await api.issue("admin", "shop*")
+    builder = await api.issue("admin", "shop", name="builder", permissions=["build"])
+
+    status, refusal = await follow(api, admin, builds=True)
+
+    assert status == 403 and "--allow build" in refusal
+    assert (await follow(api, admin))[0] == 200
+    assert (await follow(api, builder, builds=True))[0] == 200
+
+
+async def test_t4_29_previews_that_build_need_the_permission_for_their_own_stacks(api: GuardedApi) -> None:
+    builder = await api.issue("admin", "shop", name="builder", permissions=["build"])
+
+    status, refusal = await follow(api, builder, builds=True, previews={})
+
+    assert status == 403 and "'build' in the stack 'shop-pr-*'" in refusal
+
+
+async def test_t4_29_approving_a_fork_that_would_be_built_needs_the_permission(api: GuardedApi) -> None:
+    admin = await api.issue("admin", "shop*")
+    await follow(api, TOKEN, builds=True)
+    assert (await approve(api, admin))[0] == 200
+    consensus = api.agent.consensus
+    stored = consensus.replica.state.tables[GIT_SOURCES].objects["shop"]
+    with_previews = stored.value.options.model_copy(update={"previews": PreviewOptions()})
+    await consensus.submit(stored.build_update(options=with_previews))
+
+    status, refusal = await approve(api, admin)
+
+    assert status == 403 and "--allow build" in json.loads(refusal)["detail"]
+    assert (await approve(api, TOKEN))[0] == 200
+
+
+async def test_t4_29_an_approval_does_not_extend_to_builds_that_are_allowed_later(api: GuardedApi) -> None:
+    def list_approved() -> tuple[str, ...]:
+        return api.agent.consensus.replica.state.tables[GIT_SOURCES].objects["shop"].value.approved
+
+    await follow(api, TOKEN)
+    await approve(api, await api.issue("admin", "shop*"))
+    await follow(api, TOKEN, branch="release")
+    assert list_approved()
+
+    await follow(api, TOKEN, branch="release", builds=True)
+
+    assert not list_approved()
