@@ -228,7 +228,7 @@ def _check_options(call: Call, stack: StackName, options: FollowOptions) -> None
         raise GitFailed("the CA file holds no certificate in PEM") from error
 
 
-def _check_may_build(call: Call, stack: StackName, options: FollowOptions) -> None:
+def _check_may_build(call: Call, stack: str, options: FollowOptions) -> None:
     """Raise `HTTPForbidden` if the runs would get the permission `build` where the caller lacks it."""
     if options.builds:
         check_permission(call.principal, Permission.BUILD, stack)

@@ -9,6 +9,7 @@ from pathlib import Path
 import structlog
 
 from swarmlet.model.image_reference import DOCKER_HUB, ImageReference
+from swarmlet.model.redaction import redact
 from swarmlet.node.registries.errors import UpstreamDenied
 from swarmlet.node.registries.host_settings import HostSettings, list_readable
 
@@ -80,7 +81,7 @@ def _run_helper(settings: HostSettings, helper: str, registry: str) -> str:
             return _encode(credentials["username"], credentials["secret"]) if credentials["secret"] else ""
         if NOT_FOUND_MESSAGE in done.stdout:
             return ""
-        reason = f"status {done.returncode}: {(done.stderr or done.stdout)[-300:]}"
+        reason = f"status {done.returncode}: {redact(done.stderr or done.stdout)[-300:]}"
     except (OSError, ValueError, KeyError, subprocess.SubprocessError) as error:
         reason = f"{type(error).__name__}: {getattr(error, 'strerror', '')}"
     log.warning("credential_helper_failed", program=program, registry=registry, reason=reason)

@@ -15,6 +15,7 @@ from swarmlet._util.child_process import run_child
 from swarmlet.cluster.pki.host_certificates import base64_url
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.model.certificates import Challenge, ChallengeType
+from swarmlet.model.redaction import redact
 from swarmlet.network.certificate_hosts import NEEDS_DNS_COMMAND, WILDCARD
 
 PROGRAM_TIMEOUT_S = 600.0
@@ -61,5 +62,7 @@ class DnsChallengeRecords:
         except OSError as error:
             raise DnsChallengeFailed(f"{self._program} can't be started: {error.strerror}") from error
         if status:
-            last = escape_unprintable(output.strip().rpartition("\n")[2])[:OUTPUT_CHARS_MAX]
+            # Viewers see the error, and such a program may quote its request to the DNS provider.
+            last_line = redact(output.strip().rpartition("\n")[2])
+            last = escape_unprintable(last_line)[:OUTPUT_CHARS_MAX]
             raise DnsChallengeFailed(f"{self._program} {action} exited with status {status}: {last}")
