@@ -55,6 +55,7 @@ AREAS = {
     "dataplane": "datagrams distance egress ingress ipv6 isolation links mtu names names_quorum ports reach traffic",
     "network": "distance egress isolation names names_quorum ports reach vip",
     "node": "boot containers devices disks faults pods processes",
+    "outbound": "alerts git upstream_parity volume_backups",
     "workloads": "jobs limits main_job observation pods rollouts scaling scheduler",
     # Features.
     "access": "access audit",

@@ -17,7 +17,7 @@ from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.identity import IdentityComponent
 from swarmlet.agent.components.reachability import ReachabilityComponent
 from swarmlet.agent.components.watchdog import WatchdogComponent
-from swarmlet.agent.from_config import open_runtime
+from swarmlet.agent.from_config import load_outbound_rules, open_runtime
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import DutyRunner
 from swarmlet.cluster.raft.log_positions import ReplicationProgressRpc
@@ -38,7 +38,8 @@ class Agent:
         self._supervisor = LoopSupervisor()
         self.cluster = cluster = ClusterComponent(config, data)
         self._reachability = ReachabilityComponent(config, cluster)
-        audit = AuditComponent(config, cluster)
+        outbound = load_outbound_rules(config)
+        audit = AuditComponent(config, cluster, outbound)
         identity = IdentityComponent(config, cluster, audit.log)
         self.context = context = AgentContext(
             cluster=config.cluster,
@@ -50,6 +51,7 @@ class Agent:
             authority=identity.authority,
             vault=cluster.vault,
             audit=audit.log,
+            outbound=outbound,
             problems=self._problems,
             gossiped_problems=self._gossiped_problems,
             counters=self._counters,

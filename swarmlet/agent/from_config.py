@@ -11,8 +11,11 @@ from swarmlet.cluster.raft.core.settings import RaftSettings
 from swarmlet.dataplane.host.host_networks import ROUTES, find_overlapping_network
 from swarmlet.model.ids import NodeId
 from swarmlet.model.spec import Resources
+from swarmlet.model.task_addresses import TASK_IPV6_RANGE
 from swarmlet.node.config import Config
+from swarmlet.node.registries.host_settings import SETTINGS_ERRORS, load_environment
 from swarmlet.node.runtime.interface import Runtime
+from swarmlet.outbound.rules import OutboundRules
 
 log = structlog.get_logger()
 
@@ -43,6 +46,17 @@ def gossip_settings(config: Config) -> GossipSettings:
 def service_ip_range(config: Config) -> str:
     """Return the service IP range, or an empty string unless the agent runs Podman as root."""
     return config.proxy.service_addresses if config.runtime.kind == "podman" and os.geteuid() == 0 else ""
+
+
+def load_outbound_rules(config: Config) -> OutboundRules:
+    """Return the rules for connections to addresses that users supply, with the host's proxies."""
+    ranges = (config.proxy.task_addresses, config.proxy.service_addresses, str(TASK_IPV6_RANGE))
+    rules = OutboundRules(allowed=config.outbound.allow, task_networks=tuple(filter(None, ranges)))
+    try:
+        return rules.use_proxies_of(load_environment())
+    except SETTINGS_ERRORS as error:  # a broken containers.conf must not stop the agent, which reports it to receivers
+        log.warning("proxy_settings_unreadable", error=str(error))
+        return rules.use_proxies_of(os.environ)
 
 
 def open_runtime(config: Config, state_dir: Path, node_id: NodeId) -> Runtime:

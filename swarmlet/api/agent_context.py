@@ -24,6 +24,7 @@ from swarmlet.model.objects import Node, NodeStatus, Service, Task
 from swarmlet.model.observed import Address, Liveness, ObservedState, PoolDecision, ServiceProblem, TaskStatus
 from swarmlet.model.state import ClusterState
 from swarmlet.node.config.live import LiveConfig
+from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.admission import HTTP_PORTS, AdmissionContext
 from swarmlet.workloads.controllers import ReconcileInput
 from swarmlet.workloads.controllers.nodes.eligibility import NodeEligibility
@@ -164,6 +165,8 @@ class AgentContext(Struct, frozen=True):
     authority: CaController
     vault: Vault
     audit: AuditLog
+    outbound: OutboundRules
+    """The rules for every connection to an address that a user has supplied."""
     problems: Callable[[], list[str]] = list
     """Returns this agent's current problems, one line each."""
     gossiped_problems: Callable[[], list[str]] = list

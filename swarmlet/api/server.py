@@ -60,7 +60,7 @@ def create_api_app(
         token,
         tls or ApiTls(ApiSettings(), lambda: agent.consensus.replica.state),
         requests_per_s,
-        BrowserSessions(sessions_file),
+        BrowserSessions(sessions_file, agent.outbound),
     )
     app = web.Application(
         middlewares=[

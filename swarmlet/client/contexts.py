@@ -143,9 +143,10 @@ def _refresh_login(login: SavedLogin) -> SavedLogin:
     import asyncio
 
     from swarmlet.api.oidc.device_flow import refresh
+    from swarmlet.outbound.rules import OutboundRules
 
     try:
-        issued = asyncio.run(refresh(login.client, login.refresh_token))
+        issued = asyncio.run(refresh(OutboundRules.for_cli(os.environ), login.client, login.refresh_token))
     except SwarmletError as error:
         if not login.is_past_lifetime_fraction(1):
             return login  # the provider may recover before the token expires

@@ -54,6 +54,8 @@ class FollowOptions(FrozenModel):
     """The project's directory within the repository."""
     files: tuple[Text, ...] = Field(default=(), max_length=16)
     """The Compose files, relative to `path`. Default: as for `swarmlet deploy`."""
+    submodules: tuple[Text, ...] = Field(default=(), max_length=16)
+    """The paths of other repositories on the same server that get the token and the deploy key."""
     builds: bool = False
     """Whether images may be built on a node, where a build can become root."""
     rehearses: bool = False

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from aiohttp.test_utils import TestClient, TestServer
 from msgspec.structs import replace
 
+from lab.outbound import LOOPBACK_RULES
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.server import create_api_app
 from swarmlet.cluster.audit.gathering import AuditAggregator
@@ -124,6 +125,7 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                     authority=CaController(consensus, vault, trust, VoterClocks(consensus, network)),
                     vault=vault,
                     audit=audit,
+                    outbound=LOOPBACK_RULES,
                     services=dict.fromkeys((TaskRpc, CrashReportService, LogsComponent), _IdleNode()),
                 )
                 for service in (

@@ -211,7 +211,7 @@ def test_stored_variables_submodules_and_sops_files_are_inputs(shop: Shop, tmp_p
     sops = conda_tools.install("go-sops")
     shop.forge.create("settings")
     settings = shop.forge.check_out(tmp_path / "settings", "settings")
-    recipient = shop.follow(path="deploy")["age_recipient"]
+    recipient = shop.follow(path="deploy", submodules=["team/settings"])["age_recipient"]
     shop.cli("stack", "env", "set", "shop", "VERSION=stored")
     (plain := tmp_path / "plain.env").write_text("WORD=quill\n")
     encrypted = run("env", "SOPS_DISABLE_VERSION_CHECK=1", str(sops), "encrypt", f"--age={recipient}", str(plain))
@@ -235,6 +235,23 @@ def test_stored_variables_submodules_and_sops_files_are_inputs(shop: Shop, tmp_p
     eventually("it is deployed again", lambda: shop.variables()["VERSION"] == "changed", WITHIN_S)
     shop.push({"deploy/.env.production": encrypted.replace(recipient, "age1other")})
     shop.wait_for_remark("is encrypted for other keys")
+
+
+@pytest.mark.cluster
+def test_t13_git_reaches_no_refused_address_and_no_unlisted_repository(shop: Shop, tmp_path: Path) -> None:
+    with pytest.raises(ApiFailure, match=r"leads to a loopback .* outbound\.allow"):
+        shop.follow(url=shop.forge.url.replace("127.0.0.1", "127.0.0.2"))
+
+    shop.forge.create("private")
+    theirs = shop.forge.check_out(tmp_path / "private", "private").push({"app.env": "WORD=theirs"})
+    shop.checkout.push({"compose.yaml": compose(env_file="sub/app.env")})
+    commit = shop.checkout.push_submodule("../private.git", theirs)
+    shop.follow()
+    assert "--submodule" in shop.wait_for(commit, "failed")["remarks"][0]
+
+    shop.follow(submodules=["team/private"])
+    shop.wait_for(commit, "succeeded")
+    assert shop.variables()["WORD"] == "theirs"
 
 
 def test_a_hostile_repository_reads_nothing_of_the_host(shop: Shop) -> None:

@@ -52,6 +52,7 @@ runtime.kind = "process"
 volumes.pool_size = "256MiB"
 scheduling.agent_grace = "5s"
 scheduling.observation = 0.2
+outbound.allow = ["127.0.0.1"]
 """
 
 

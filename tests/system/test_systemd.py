@@ -9,6 +9,7 @@ import pytest
 
 from lab.cluster import ROOT, eventually, fetch_body
 from lab.forges import TOKEN
+from lab.outbound import ALLOW_LOOPBACK
 from lab.systemd import USER, USER_ID, SystemdHost, systemd_host, why_no_systemd
 
 pytestmark = pytest.mark.full
@@ -95,7 +96,7 @@ def deploy_and_restart(host: SystemdHost, user: str, port: int, settings: str = 
     systemctl = "systemctl" if user == "root" else "systemctl --user"
     host.path("/stack.yaml").write_text(STACK.replace("PORT", str(port)))
     host.type(f"{systemctl} start podman.socket; podman --remote import /image.tar swarmlet-demo:latest", user)
-    host.type(f"swarmlet init --set name=node1 {settings}", user)
+    host.type(f"swarmlet init --set name=node1 --set 'outbound.allow={ALLOW_LOOPBACK}' {settings}", user)
     host.type("swarmlet policy set --vulnerabilities ignore", user)  # or it would download the database
     # Another import has another image id, so that Podman has to pull this one from the agent.
     pushed = "podman --remote import -c ENV=PUSHED=1 /image.tar web && podman --remote save web"

@@ -47,8 +47,8 @@ def s3_server(directory: Path, host: str = "127.0.0.1") -> Iterator[str]:
 
 
 @contextmanager
-def sftp_server(directory: Path) -> Iterator[SftpServer]:
-    """Serve SFTP on loopback to the current user, with new host and user keys."""
+def sftp_server(directory: Path, command: str = "internal-sftp") -> Iterator[SftpServer]:
+    """Serve SFTP, or another command, on loopback to the current user, with new host and user keys."""
     (directory / "sftp").mkdir(parents=True)
     for name in ("host_key", "user_key"):
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(directory / name))
@@ -59,7 +59,7 @@ def sftp_server(directory: Path) -> Iterator[SftpServer]:
     settings = (
         *(f"ListenAddress 127.0.0.1:{port}", f"HostKey {directory}/host_key", "PidFile none", "StrictModes no"),
         *(f"AuthorizedKeysFile {directory}/user_key.pub", "PasswordAuthentication no", "UsePAM yes"),
-        *("Subsystem sftp internal-sftp", "ForceCommand internal-sftp", "DisableForwarding yes"),
+        *("Subsystem sftp internal-sftp", f"ForceCommand {command}", "DisableForwarding yes"),
     )
     (directory / "sshd_config").write_text("\n".join(settings) + "\n")
     with _serve((str(SSHD), "-D", "-e", "-f", str(directory / "sshd_config")), directory, "127.0.0.1", port):

@@ -9,7 +9,7 @@ import ssl
 import subprocess
 import threading
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -49,6 +49,7 @@ SKIP_TLS_VERIFY = true
 [cron.update_checker]
 ENABLED = false
 """
+Reply = tuple[int, bytes, Mapping[str, str]]
 
 
 class Checkout:
@@ -72,6 +73,14 @@ class Checkout:
         self.git("commit", "--allow-empty", "--message=Change")
         return self.push_head(branch)
 
+    def push_submodule(self, url: str, commit: str) -> str:
+        """Push a commit in which `sub` is a submodule, and return its hash."""
+        (self.directory / ".gitmodules").write_text(f'[submodule "sub"]\npath = sub\nurl = {url}\n')
+        self.git("add", ".gitmodules")
+        self.git("update-index", "--add", "--cacheinfo", f"160000,{commit},sub")
+        self.git("commit", "--allow-empty", "--message=Submodule")
+        return self.push_head()
+
     def push_head(self, branch: str = "main") -> str:
         self.git(
             "push", "--force", self.url, f"HEAD:{branch if branch.startswith('refs/') else 'refs/heads/' + branch}"
@@ -86,15 +95,20 @@ class StandInForge:
         self.directory, self.is_down = directory, False
         self.pull_requests: list[dict[str, Any]] = []
         self.statuses: list[dict[str, str]] = []
+        self.authorized_paths: list[str] = []
+        """The paths of the requests that had the token."""
+        self.intercept: Callable[[str, bool], Reply | None] = lambda _path, _has_token: None
+        """May answer a request first, given its path with the query, and whether it has the token."""
         self.unknown_commits: set[str] = set()
         self.api = "/api/v3/repos/team/shop" if kind == "github" else "/api/v4/projects/team%2Fshop"
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), type("Handler", (_Handler,), {"forge": self}))
-        threading.Thread(target=self._server.serve_forever, daemon=True).start()
+        threading.Thread(target=self._server.serve_forever, args=(0.05,), daemon=True).start()
+        self.port = self._server.server_port
         self.url = self.create("shop")
 
     def create(self, name: str) -> str:
         run("git", "init", "--bare", "--initial-branch=main", str(self.directory / f"team/{name}.git"))
-        return f"http://127.0.0.1:{self._server.server_port}/team/{name}.git"
+        return f"http://127.0.0.1:{self.port}/team/{name}.git"
 
     def check_out(self, directory: Path, name: str = "shop") -> Checkout:
         return Checkout(directory, str(self.directory / f"team/{name}.git"))
@@ -111,7 +125,12 @@ class _Handler(BaseHTTPRequestHandler):
         forge, url = self.forge, urlsplit(self.path)
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         credentials = (f"Bearer {TOKEN}", f"Basic {b64encode(f'oauth2:{TOKEN}'.encode()).decode()}")
-        if forge.is_down or self.headers.get("Authorization") not in credentials:
+        has_token = self.headers.get("Authorization") in credentials
+        if has_token:
+            forge.authorized_paths.append(url.path)
+        if reply := forge.intercept(self.path, has_token):
+            self._respond(*reply)
+        elif forge.is_down or not has_token:
             self._respond(503 if forge.is_down else 401, b"", {"WWW-Authenticate": "Basic"})
         elif not url.path.startswith("/api/"):
             self._run_git(url.path, url.query, body)

@@ -17,6 +17,7 @@ from pathlib import Path
 from lab import image
 from lab.bridge import filter_bridges
 from lab.network import Network
+from lab.outbound import ALLOW_LOOPBACK
 from lab.workers import LOOPBACK_NETWORK
 from lab.workspace import (
     Workspace,
@@ -378,6 +379,7 @@ class LoopbackHost(Host):
             "proxy.listen_address": self.address,
             "runtime.kind": "process",
             "runtime.images_dir": str(self.directory / "images"),
+            "outbound.allow": ALLOW_LOOPBACK,  # where the tests' servers are
             # This host cannot go silent: its kernel refuses connections to a dead agent, which shows that it is up.
             "scheduling.agent_grace": "1s",
         }

@@ -9,17 +9,19 @@ from swarmlet.cluster.audit.gathering import AuditAggregator
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.audit.sink import AuditSink
 from swarmlet.node.config import Config
+from swarmlet.outbound.rules import OutboundRules
 
 
 class AuditComponent(AgentComponent):
     """Writes this node's audit log and ships it to the configured sink."""
 
-    def __init__(self, config: Config, cluster: ClusterComponent) -> None:
+    def __init__(self, config: Config, cluster: ClusterComponent, outbound: OutboundRules) -> None:
         self.log = AuditLog(cluster.data.path, config.name, config.audit.size_max)
         self.calls = AuditAggregator(self.log, cluster.network)
         self._writers: list[AuditLog | AuditSink] = [self.log]
         if (url := config.audit.sink) is not None:
-            self._writers.append(AuditSink(self.log, url, config.audit.sink_token_file, config.audit.sink_ca_file))
+            sink = AuditSink(self.log, outbound, url, config.audit.sink_token_file, config.audit.sink_ca_file)
+            self._writers.append(sink)
 
     @override
     def loops(self) -> list[Loop]:

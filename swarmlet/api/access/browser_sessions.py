@@ -31,6 +31,7 @@ from swarmlet._util.task_scope import TaskScope
 from swarmlet.api.oidc.device_flow import OAuthGrantRefused, refresh
 from swarmlet.errors import SwarmletError
 from swarmlet.model.oidc import OidcClient
+from swarmlet.outbound.rules import OutboundRules
 
 SESSIONS_FILE = "dashboard-sessions"
 CSRF_HEADER = "Swarmlet-Csrf"
@@ -94,9 +95,10 @@ def read_session_secret(headers: Mapping[str, str]) -> str | None:
 class BrowserSessions:
     """Logins by secret, in memory and in a file."""
 
-    def __init__(self, path: Path | None) -> None:
+    def __init__(self, path: Path | None, outbound: OutboundRules) -> None:
         """Create an empty table. Without `path`, logins end with the process."""
         self._path, self._saving, self._scope = path, asyncio.Lock(), TaskScope("dashboard sessions")
+        self._outbound = outbound
         self._records: dict[bytes, _Record] = {}
         self._renewals: dict[str, asyncio.Task[None]] = {}
 
@@ -152,7 +154,8 @@ class BrowserSessions:
 
     async def _renew(self, secret: str, login: BrowserLogin, renewal: TokenRenewal) -> None:
         try:
-            issued = await refresh(OidcClient.model_validate_json(renewal.client_json), renewal.refresh_token)
+            client = OidcClient.model_validate_json(renewal.client_json)
+            issued = await refresh(self._outbound, client, renewal.refresh_token)
         except SwarmletError as error:
             log.info("dashboard_token_renewal_failed", error=str(error))
             is_revoked = isinstance(error, OAuthGrantRefused) and error.code == "invalid_grant"

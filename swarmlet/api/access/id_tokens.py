@@ -57,5 +57,6 @@ class IdTokenAuthenticator:
         async with self._changing:
             if self._keys is None or self._keys.client != client:
                 await self.close()
-                self._keys = (await asyncio.to_thread(import_module, "swarmlet.api.oidc.keys")).SigningKeyCache(client)
+                keys_module = await asyncio.to_thread(import_module, "swarmlet.api.oidc.keys")
+                self._keys = keys_module.SigningKeyCache(self._agent.outbound, client)
             return self._keys

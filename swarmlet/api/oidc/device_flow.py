@@ -1,6 +1,6 @@
 """The client side of OIDC login: the device flow (RFC 8628), refresh (RFC 6749, §6) and revocation (RFC 7009).
 
-The CLI and the dashboard are public clients. Each node validates the ID token. All functions raise `HttpsFailed` or
+The CLI and the dashboard are public clients. Each node validates the ID token. All functions raise `RequestFailed` or
 `OAuthGrantRefused`.
 """
 
@@ -10,10 +10,12 @@ from collections.abc import Awaitable, Callable
 
 from msgspec import Struct
 
-from swarmlet._util.https import HttpsFailed, https_request
 from swarmlet.api.oidc.discovery import ProviderMetadata, decode_provider_response, discover_provider
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.model.oidc import OidcClient
+from swarmlet.outbound.errors import RequestFailed
+from swarmlet.outbound.http import fetch
+from swarmlet.outbound.rules import OutboundRules
 
 DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
 PENDING_CODES = ("authorization_pending", "slow_down")
@@ -55,23 +57,26 @@ class OAuthGrantRefused(SwarmletError):
 
 
 async def log_in(
-    client: OidcClient, show: Callable[[DeviceCode], None], sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
+    outbound: OutboundRules,
+    client: OidcClient,
+    show: Callable[[DeviceCode], None],
+    sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
 ) -> IssuedTokens:
     """Run the device flow and return the tokens. `show` tells the user where to confirm the code."""
-    provider = await discover_provider(client)
-    code = await request_device_code(client, provider)
+    provider = await discover_provider(outbound, client)
+    code = await request_device_code(outbound, client, provider)
     show(code)
     url, interval_s, failures = provider.token_endpoint, max(code.interval, INTERVAL_S_MIN), 0
     deadline = time.monotonic() + min(code.expires_in, WAIT_S_MAX)
     while time.monotonic() + interval_s < deadline:
         await sleep(interval_s)
         try:
-            response = await _post(client, url, grant_type=DEVICE_GRANT, device_code=code.device_code)
+            response = await _post(outbound, client, url, grant_type=DEVICE_GRANT, device_code=code.device_code)
         except OAuthGrantRefused as refused:
             if refused.code not in PENDING_CODES:
                 raise
             interval_s, failures = interval_s + (SLOW_DOWN_S if refused.code == "slow_down" else 0), 0
-        except HttpsFailed:
+        except RequestFailed:
             interval_s, failures = interval_s * 2, failures + 1
             if failures >= FAILURES_MAX:
                 raise
@@ -80,39 +85,41 @@ async def log_in(
     raise OAuthGrantRefused("expired_token", "(the code was not confirmed in time)")
 
 
-async def request_device_code(client: OidcClient, provider: ProviderMetadata) -> DeviceCode:
+async def request_device_code(outbound: OutboundRules, client: OidcClient, provider: ProviderMetadata) -> DeviceCode:
     """Start the device flow."""
     if not (url := provider.device_authorization_endpoint):
-        raise HttpsFailed(client.issuer, "the provider does not support the device flow (RFC 8628); enable it there")
-    return decode_provider_response(url, *await _post(client, url, scope=" ".join(client.scopes)), DeviceCode)
+        raise RequestFailed(client.issuer, "the provider does not support the device flow (RFC 8628); enable it there")
+    return decode_provider_response(url, *await _post(outbound, client, url, scope=" ".join(client.scopes)), DeviceCode)
 
 
-async def redeem_device_code(client: OidcClient, provider: ProviderMetadata, device_code: str) -> IssuedTokens:
+async def redeem_device_code(
+    outbound: OutboundRules, client: OidcClient, provider: ProviderMetadata, device_code: str
+) -> IssuedTokens:
     """Poll for the tokens once. Until the user has confirmed, the error has one of `PENDING_CODES`."""
-    response = await _post(client, provider.token_endpoint, grant_type=DEVICE_GRANT, device_code=device_code)
+    response = await _post(outbound, client, provider.token_endpoint, grant_type=DEVICE_GRANT, device_code=device_code)
     return decode_provider_response(provider.token_endpoint, *response, IssuedTokens)
 
 
-async def refresh(client: OidcClient, refresh_token: str) -> IssuedTokens:
+async def refresh(outbound: OutboundRules, client: OidcClient, refresh_token: str) -> IssuedTokens:
     """Exchange a refresh token for new tokens."""
-    url = (await discover_provider(client)).token_endpoint
-    response = await _post(client, url, grant_type="refresh_token", refresh_token=refresh_token)
+    url = (await discover_provider(outbound, client)).token_endpoint
+    response = await _post(outbound, client, url, grant_type="refresh_token", refresh_token=refresh_token)
     issued = decode_provider_response(url, *response, IssuedTokens)
     return IssuedTokens(issued.id_token, issued.refresh_token or refresh_token)
 
 
-async def revoke(client: OidcClient, refresh_token: str) -> None:
+async def revoke(outbound: OutboundRules, client: OidcClient, refresh_token: str) -> None:
     """Revoke a refresh token at the provider."""
-    if not (url := (await discover_provider(client)).revocation_endpoint):
-        raise HttpsFailed(client.issuer, "the provider does not support revocation (RFC 7009)")
-    await _post(client, url, token=refresh_token)
+    if not (url := (await discover_provider(outbound, client)).revocation_endpoint):
+        raise RequestFailed(client.issuer, "the provider does not support revocation (RFC 7009)")
+    await _post(outbound, client, url, token=refresh_token)
 
 
-async def _post(client: OidcClient, url: str, **form: str) -> tuple[int, bytes]:
-    status, body = await https_request(url, client.ca, {"client_id": client.client_id, **form})
+async def _post(outbound: OutboundRules, client: OidcClient, url: str, **form: str) -> tuple[int, bytes]:
+    status, body = await fetch(outbound, url, client.ca, {"client_id": client.client_id, **form})
     if 400 <= status < 500:
         error = decode_provider_response(url, 200, body, _Error)
         raise OAuthGrantRefused(error.error, error.error_description)
     if status != 200:
-        raise HttpsFailed(url, f"it returned status {status}")
+        raise RequestFailed(url, f"it returned status {status}")
     return status, body

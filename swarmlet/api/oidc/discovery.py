@@ -5,8 +5,10 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
-from swarmlet._util.https import HttpsFailed, https_request
 from swarmlet.model.oidc import OidcClient
+from swarmlet.outbound.errors import RequestFailed
+from swarmlet.outbound.http import fetch
+from swarmlet.outbound.rules import OutboundRules
 
 T = TypeVar("T")
 
@@ -21,20 +23,22 @@ class ProviderMetadata(Struct, frozen=True):
     revocation_endpoint: str = ""
 
 
-async def discover_provider(client: OidcClient) -> ProviderMetadata:
-    """Fetch and validate the provider's discovery document. Raises `HttpsFailed`."""
+async def discover_provider(outbound: OutboundRules, client: OidcClient) -> ProviderMetadata:
+    """Fetch and validate the provider's discovery document. Raises `RequestFailed`."""
     url = client.issuer.removesuffix("/") + "/.well-known/openid-configuration"
-    metadata = decode_provider_response(url, *await https_request(url, client.ca), ProviderMetadata)
+    metadata = decode_provider_response(url, *await fetch(outbound, url, client.ca), ProviderMetadata)
     if metadata.issuer != client.issuer:
-        raise HttpsFailed(url, f"the provider reports its issuer as {metadata.issuer[:500]!r}; use exactly that value")
+        raise RequestFailed(
+            url, f"the provider reports its issuer as {metadata.issuer[:500]!r}; use exactly that value"
+        )
     return metadata
 
 
 def decode_provider_response(url: str, status: int, body: bytes, kind: type[T]) -> T:
-    """Decode a provider's JSON response. Raises `HttpsFailed`."""
+    """Decode a provider's JSON response. Raises `RequestFailed`."""
     if status != 200:
-        raise HttpsFailed(url, f"it returned status {status}")
+        raise RequestFailed(url, f"it returned status {status}")
     try:
         return msgspec.json.decode(body, type=kind)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise HttpsFailed(url, f"its response is not valid for an OpenID provider ({error})") from error
+        raise RequestFailed(url, f"its response is not valid for an OpenID provider ({error})") from error

@@ -13,11 +13,13 @@ from typing import Any
 import structlog
 from msgspec import Struct
 
-from swarmlet._util.https import HttpsFailed, https_request
 from swarmlet.api.oidc.discovery import decode_provider_response, discover_provider
 from swarmlet.api.oidc.id_token import IdToken, IdTokenRefused, ProviderKey, usable_signing_keys
 from swarmlet.model.access import Principal
 from swarmlet.model.oidc import OidcClient, OidcProvider
+from swarmlet.outbound.errors import RequestFailed
+from swarmlet.outbound.http import fetch
+from swarmlet.outbound.rules import OutboundRules
 
 FRESH_S, PAUSE_S, USABLE_S = 300.0, 5.0, 3_600.0
 KEYS_MAX = 32
@@ -28,20 +30,19 @@ class _KeySet(Struct):
     keys: list[dict[str, Any]]
 
 
-async def fetch_keys(client: OidcClient) -> list[ProviderKey]:
-    """Fetch the provider's signing keys. Raises `HttpsFailed`."""
-    url = (await discover_provider(client)).jwks_uri
-    return list(
-        usable_signing_keys(
-            decode_provider_response(url, *await https_request(url, client.ca), _KeySet).keys[:KEYS_MAX]
-        )
-    )
+async def fetch_keys(outbound: OutboundRules, client: OidcClient) -> list[ProviderKey]:
+    """Fetch the provider's signing keys. Raises `RequestFailed`."""
+    url = (await discover_provider(outbound, client)).jwks_uri
+    response = await fetch(outbound, url, client.ca)
+    key_set = decode_provider_response(url, *response, _KeySet)
+    return list(usable_signing_keys(key_set.keys[:KEYS_MAX]))
 
 
 class SigningKeyCache:
     """A cache of one OIDC provider's signing keys."""
 
-    def __init__(self, client: OidcClient) -> None:
+    def __init__(self, outbound: OutboundRules, client: OidcClient) -> None:
+        self._outbound = outbound
         self.client = client
         self._keys: list[ProviderKey] = []
         self._fetched_at = self._tried_at = -inf
@@ -75,8 +76,10 @@ class SigningKeyCache:
 
     async def _fetch(self, monotonic: float) -> None:
         try:
-            self._keys, self._fetched_at, self._has_failed = await fetch_keys(self.client), monotonic, False
-        except HttpsFailed as error:
+            self._keys = await fetch_keys(self._outbound, self.client)
+            self._fetched_at = monotonic
+            self._has_failed = False
+        except RequestFailed as error:
             self._has_failed = True
             log.warning("oidc_key_fetch_failed", error=str(error))
         finally:

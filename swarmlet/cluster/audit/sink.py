@@ -11,11 +11,13 @@ import structlog
 
 from swarmlet._util.atomic_file import write_atomically
 from swarmlet._util.backoff import Backoff
-from swarmlet._util.https import HttpsFailed, https_request
 from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.cluster.audit.files import ENCODER
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.audit.records import PAGE_MAX, AuditPage, AuditQuery
+from swarmlet.outbound.errors import RequestFailed
+from swarmlet.outbound.http import fetch
+from swarmlet.outbound.rules import OutboundRules
 
 BACKOFF = Backoff(initial_s=0.5, max_s=30.0)
 log = structlog.get_logger()
@@ -24,9 +26,12 @@ log = structlog.get_logger()
 class AuditSink:
     """Forwards the local audit log to an external HTTPS endpoint."""
 
-    def __init__(self, audit: AuditLog, url: str, token_file: Path | None, ca_file: Path | None) -> None:
+    def __init__(
+        self, audit: AuditLog, outbound: OutboundRules, url: str, token_file: Path | None, ca_file: Path | None
+    ) -> None:
         """Create a forwarder. The token and CA files are reread for each batch, so they can be rotated."""
         self._audit, self._url, self._token_file, self._ca_file = audit, url, token_file, ca_file
+        self._outbound = outbound.trust_configured_url(url)
         self._cursor_file = audit.directory / "shipped"
         self._failure = ""
 
@@ -48,9 +53,9 @@ class AuditSink:
                     page = await self._audit.find(AuditQuery(after=cursor, limit=PAGE_MAX))
                     if page.records:
                         await self._send(page)
-                except (HttpsFailed, OSError, UnicodeError) as error:
+                except (RequestFailed, OSError, UnicodeError) as error:
                     self._failure, failures = (
-                        error.cause if isinstance(error, HttpsFailed) else str(error),
+                        error.cause if isinstance(error, RequestFailed) else str(error),
                         failures + 1,
                     )
                     await asyncio.sleep(BACKOFF.delay_s(failures))
@@ -65,9 +70,9 @@ class AuditSink:
     async def _send(self, page: AuditPage) -> None:
         token, ca = await asyncio.to_thread(lambda: (_text(self._token_file), _text(self._ca_file)))
         headers = {"Content-Type": "application/x-ndjson"} | ({"Authorization": f"Bearer {token}"} if token else {})
-        status, _ = await https_request(self._url, ca, ENCODER.encode_lines(page.records), headers)
+        status, _ = await fetch(self._outbound, self._url, ca, ENCODER.encode_lines(page.records), headers)
         if not 200 <= status < 300:
-            raise HttpsFailed(self._url, f"it returned status {status}")
+            raise RequestFailed(self._url, f"it returned status {status}")
         try:
             await asyncio.to_thread(write_atomically, self._cursor_file, b"%d" % page.cursor)
         except OSError as error:  # with a full disk the sink is the only place for records, so keep sending

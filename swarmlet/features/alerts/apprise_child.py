@@ -2,22 +2,31 @@
 
 It reads a JSON request from standard input, so that the URL is in no argument list. If it fails, it prints a fixed
 message: those of apprise quote URLs and responses.
+
+It connects only to the agent's guard (`swarmlet.outbound.guard`), which checks each address and chooses the proxy.
 """
 
 import json
 import os
 import re
+import resource
+import socket
 import ssl
 import sys
 import tempfile
 from contextlib import redirect_stdout
+from typing import Any
+from urllib.parse import SplitResult, urlsplit
 
+import urllib3.util.connection
 from apprise import Apprise, AppriseAsset, NotifyFormat
 from apprise.plugins import url_to_dict
 
 from swarmlet._util.interpreter import forbid_core_dumps
 
 GROUP_MENTION = re.compile(r"@(?=everyone|here|channel|all|room)")
+MEMORY_BYTES_MAX = 512 << 20
+"""apprise reads a response whole, whatever its size."""
 
 
 def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: str) -> str:
@@ -39,8 +48,48 @@ def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: st
     return "" if is_sent else f"{service.service_name} cannot be reached, or has refused the message"
 
 
+def confine_to_guard(guard_url: str) -> None:
+    """Send this process's HTTP connections through the guard, and make all other connections fail."""
+    guard = urlsplit(guard_url)
+
+    def refuse_other_connections(event: str, arguments: tuple[Any, ...]) -> None:
+        is_sending = event in ("socket.connect", "socket.sendto", "socket.sendmsg")
+        if is_sending and arguments[1] != (guard.hostname, guard.port):
+            raise PermissionError("only the guard may be called")
+
+    def create_connection(address: tuple[str, int], *_arguments: Any, **_options: Any) -> socket.socket:
+        return _connect_through(guard, *address)
+
+    sys.addaudithook(refuse_other_connections)
+    # requests would need another package to use SOCKS by itself.
+    urllib3.util.connection.create_connection = create_connection
+    os.environ["no_proxy"] = "*"
+
+
+def _connect_through(guard: SplitResult, host: str, port: int) -> socket.socket:
+    """Connect with SOCKS 5 and a password (RFC 1928 and 1929). The agent enforces the deadline."""
+    connection = socket.create_connection((guard.hostname, guard.port or 0))
+    greeting = b"\x05\x01\x02"
+    login = b"\x01" + _prefix_length(guard.username or "") + _prefix_length(guard.password or "")
+    request = b"\x05\x01\x00\x03" + _prefix_length(host) + port.to_bytes(2)
+    connection.sendall(greeting + login + request)
+    replies = connection.recv(2 + 2 + 10, socket.MSG_WAITALL)
+    if not replies.startswith(b"\x05\x02" + b"\x01\x00" + b"\x05\x00"):
+        connection.close()
+        raise ConnectionRefusedError
+    return connection
+
+
+def _prefix_length(text: str) -> bytes:
+    content = text.encode()
+    return bytes([len(content)]) + content
+
+
 if __name__ == "__main__":
     forbid_core_dumps()
+    resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    fields = json.loads(sys.stdin.readline())
+    confine_to_guard(fields.pop("guard"))
     with redirect_stdout(sys.stderr):
-        problem = send(**json.loads(sys.stdin.readline()))
+        problem = send(**fields)
     sys.stdout.write(problem)

@@ -33,7 +33,15 @@ class AlertsComponent(AgentComponent):
         self._gauges = NodeGauges(consensus, clocks, agent.get(Runtime), disks, config.alerts.disk_hours * 3600)
         verdict = partial(summarize_diagnosis, agent)
         self._watch = AlertEvaluator(
-            consensus, self._file.state, membership, clocks, cluster.vault, verdict, config.cluster, grace_s
+            consensus,
+            self._file.state,
+            membership,
+            clocks,
+            cluster.vault,
+            agent.outbound,
+            verdict,
+            config.cluster,
+            grace_s,
         )
         agent.get(NodeProblemsComponent).readings = lambda: self._gauges.readings
 

@@ -18,6 +18,7 @@ from swarmlet.features.alerts.dispatcher import RECORD_ATTEMPTS_MAX, RECORD_RETR
 from swarmlet.features.alerts.sending import AlertNotification, NotificationNotDelivered, notify_receiver
 from swarmlet.model.activity import ACTIVITY, Activity
 from swarmlet.model.alerts import RECEIVERS, AlertReceiver
+from swarmlet.outbound.rules import OutboundRules
 
 RETRY = Backoff(initial_s=2.0, max_s=60.0)
 log = structlog.get_logger()
@@ -26,8 +27,11 @@ log = structlog.get_logger()
 class DeployResultSender:
     """Sender of the deploy results that receivers have not accepted yet."""
 
-    def __init__(self, consensus: Consensus, vault: Vault, cluster: str, start_sender: SenderStarter) -> None:
+    def __init__(
+        self, consensus: Consensus, vault: Vault, outbound: OutboundRules, cluster: str, start_sender: SenderStarter
+    ) -> None:
         self._consensus, self._vault, self._cluster, self._start_sender = consensus, vault, cluster, start_sender
+        self._outbound = outbound
         self._busy: set[str] = set()
         self._failures: dict[str, tuple[int, str]] = {}
         """By receiver: the number of failures in a row, and the last error."""
@@ -52,7 +56,7 @@ class DeployResultSender:
     async def _deliver(self, receiver: AlertReceiver, result: Activity) -> None:
         name, notification = receiver.name, AlertNotification.from_deploy_result(result, self._cluster)
         try:
-            await notify_receiver(self._vault, self._consensus.replica.state, receiver, notification)
+            await notify_receiver(self._outbound, self._vault, self._consensus.replica.state, receiver, notification)
             self._failures.pop(name, None)
             await self._record(name, result)
         except Exception as error:  # a receiver must not crash the agent

@@ -21,6 +21,7 @@ from swarmlet.features.alerts.sending import AlertNotification, NotificationNotD
 from swarmlet.model.alerts import RECEIVERS, AlertDelivery, Incident
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.state import ClusterState
+from swarmlet.outbound.rules import OutboundRules
 
 CHANGES_PER_PASS_MAX = 8
 CONCURRENT_SENDS_MAX = 4
@@ -43,11 +44,13 @@ class AlertDispatcher:
         book: IncidentStore,
         state: Callable[[], ClusterState],
         vault: Vault,
+        outbound: OutboundRules,
         cluster: str,
         verdict: VerdictProvider,
         start_sender: SenderStarter,
     ) -> None:
         self._store, self._state, self._vault, self._cluster, self._verdict = book, state, vault, cluster, verdict
+        self._outbound = outbound
         self._sending: set[tuple[str, str]] = set()
         self._start_sender = start_sender
         self.begin_term(book)
@@ -113,7 +116,7 @@ class AlertDispatcher:
             return "the receiver was removed"
         notification = AlertNotification.from_incident(incident, self._cluster, due.delivery.is_resolution)
         try:
-            await notify_receiver(self._vault, self._state(), receiver.value, notification)
+            await notify_receiver(self._outbound, self._vault, self._state(), receiver.value, notification)
         except NotificationNotDelivered as error:
             log.warning("alert_not_delivered", notification=notification.id, receiver=due.receiver, error=str(error))
             return truncate_alert_text(str(error))

@@ -22,6 +22,7 @@ from swarmlet.features.alerts.dispatcher import AlertDispatcher, VerdictProvider
 from swarmlet.features.alerts.incident_store import MemoryIncidentStore, RaftIncidentStore
 from swarmlet.model.alerts import RECEIVERS
 from swarmlet.model.state import ClusterState
+from swarmlet.outbound.rules import OutboundRules
 
 INTERVAL_S, HEALTHY_INTERVAL_S = 1.0, 10.0
 """While nothing is wrong, no timer is running, and changes of the state or of gossip start an evaluation."""
@@ -45,6 +46,7 @@ class AlertEvaluator:
         membership: Memberlist,
         clocks: VoterClocks,
         vault: Vault,
+        outbound: OutboundRules,
         verdict: VerdictProvider,
         cluster: str,
         agent_grace_s: float,
@@ -55,10 +57,10 @@ class AlertEvaluator:
         """They outlast the term: a cancelled sender could not record its success, and the alert would be repeated."""
         self._stored, self._local = RaftIncidentStore(consensus), MemoryIncidentStore()
         self._as_leader, self._as_voter = (
-            AlertDispatcher(store, state, vault, cluster, verdict, self.senders.spawn)
+            AlertDispatcher(store, state, vault, outbound, cluster, verdict, self.senders.spawn)
             for store in (self._stored, self._local)
         )
-        self._results = DeployResultSender(consensus, vault, cluster, self.senders.spawn)
+        self._results = DeployResultSender(consensus, vault, outbound, cluster, self.senders.spawn)
 
     def build_duty(self) -> LeaderDuty:
         """Return the duty that evaluates all rules."""

@@ -111,7 +111,7 @@ async def send_test(call: Call) -> WriteReply:
         secrets.token_hex(6), TEST, agent.cluster, TEST, name, summary, "swarmlet alert ls", time.time()
     )
     try:
-        await notify_receiver(agent.vault, state, _get_or_refuse(state, RECEIVERS, name).value, test)
+        await notify_receiver(agent.outbound, agent.vault, state, _get_or_refuse(state, RECEIVERS, name).value, test)
     except NotificationNotDelivered as error:
         raise NotificationNotDelivered(
             f"{agent.name} can't notify {name}: {error}; see 'swarmlet alert receiver set --help'"

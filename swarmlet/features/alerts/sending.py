@@ -16,15 +16,20 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from swarmlet._util.child_process import start_child
-from swarmlet._util.https import HttpsFailed, create_tls_client_context, https_request
 from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
 from swarmlet.errors import SwarmletError
 from swarmlet.model.activity import Activity
 from swarmlet.model.alerts import AlertReceiver, AlertSeverity, Incident, ReceiverAddress, ReceiverKind
 from swarmlet.model.frozen import decode
 from swarmlet.model.state import ClusterState
+from swarmlet.outbound.errors import ConnectionFailed, RequestFailed
+from swarmlet.outbound.guard import open_guard
+from swarmlet.outbound.http import create_tls_client_context, fetch
+from swarmlet.outbound.rules import OutboundRules
+from swarmlet.outbound.sockets import connect
 
 MAIL_TIMEOUT_S, APPRISE_TIMEOUT_S = 15.0, 25.0
+SMTP_PORT, SUBMISSION_PORT, SUBMISSION_TLS_PORT = 25, 587, 465
 FIRING, RESOLVED, TEST = "firing", "resolved", "test"
 SUCCEEDED, FAILED = "succeeded", "failed"
 STYLES = {
@@ -96,52 +101,57 @@ class AlertNotification(Struct, frozen=True):
 
 
 async def notify_receiver(
-    vault: Vault, state: ClusterState, receiver: AlertReceiver, notification: AlertNotification
+    outbound: OutboundRules, vault: Vault, state: ClusterState, receiver: AlertReceiver, notification: AlertNotification
 ) -> None:
     """Decrypt a receiver's address and send it a notification. Raises `NotificationNotDelivered`."""
     try:
         address = decode(ReceiverAddress, vault.decrypt(state, receiver.address))
     except SecretUndecryptable as error:
         raise NotificationNotDelivered(f"{error}: set the receiver again") from None
-    await send_notification(address, notification)
+    await send_notification(outbound, address, notification)
 
 
-async def send_notification(address: ReceiverAddress, notification: AlertNotification) -> None:
+async def send_notification(outbound: OutboundRules, address: ReceiverAddress, notification: AlertNotification) -> None:
     """Send a notification to an address. Raises `NotificationNotDelivered`."""
     title, body = notification.title, notification.body
     match address.kind:
         case ReceiverKind.WEBHOOK:
-            await _post(address, address.url, notification.id, {**asdict(notification), "text": f"{title}\n{body}"})
+            payload = {**asdict(notification), "text": f"{title}\n{body}"}
+            await _post(outbound, address, address.url, notification.id, payload)
         case ReceiverKind.NTFY:
             url, (priority, tag, _) = urlsplit(address.url), STYLES[notification.label]
             root, _, topic = url.path.rstrip("/").rpartition("/")
             message = {"topic": topic, "title": title, "message": body, "priority": priority, "tags": [tag]}
-            await _post(address, url._replace(path=f"{root}/").geturl(), notification.id, message)
+            await _post(outbound, address, url._replace(path=f"{root}/").geturl(), notification.id, message)
         case ReceiverKind.MAIL:
-            await _mail(address, notification)
+            await _mail(outbound, address, notification)
         case ReceiverKind.APPRISE:
-            await _run_apprise(address, title, body, STYLES[notification.label][2])
+            await _run_apprise(outbound, address, title, body, STYLES[notification.label][2])
 
 
-async def _run_apprise(address: ReceiverAddress, title: str, body: str, style: str) -> None:
+async def _run_apprise(outbound: OutboundRules, address: ReceiverAddress, title: str, body: str, style: str) -> None:
     target = {"url": address.url, "schemes": address.apprise_schemes, "ca": address.ca}
-    request = json.dumps({**target, "title": title, "body": body, "style": style})
+    request = {**target, "title": title, "body": body, "style": style}
     command = (sys.executable, "-P", "-m", f"{__package__}.apprise_child")
     try:
         async with (
             asyncio.timeout(APPRISE_TIMEOUT_S),
             _APPRISE_TURNS.setdefault(address.url, asyncio.Lock()),
+            open_guard(outbound, "http" if address.plaintext else "https") as guard,
             start_child(command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL) as child,
         ):
-            child.stdin.write(f"{request}\n".encode())
+            request["guard"] = guard.format_url("socks5")
+            child.stdin.write(f"{json.dumps(request)}\n".encode())
             problem, status = (await child.stdout.read()).decode(), await child.wait()
     except OSError as error:
         raise NotificationNotDelivered(_describe_error(error)) from None
+    if problem and guard.failure:
+        raise NotificationNotDelivered(str(guard.failure))
     if problem or status:
         raise NotificationNotDelivered(problem or f"apprise ended with status {status}")
 
 
-async def _post(address: ReceiverAddress, url: str, id_: str, document: object) -> None:
+async def _post(outbound: OutboundRules, address: ReceiverAddress, url: str, id_: str, document: object) -> None:
     headers = {"Content-Type": "application/json", "Idempotency-Key": id_}
     if address.user:
         headers["Authorization"] = "Basic " + b64encode(f"{address.user}:{address.password}".encode()).decode()
@@ -149,14 +159,14 @@ async def _post(address: ReceiverAddress, url: str, id_: str, document: object) 
         headers["Authorization"] = f"Bearer {address.password}"
     content = json.dumps(document, ensure_ascii=False).encode()
     try:
-        status, _ = await https_request(url, address.ca, content, headers, or_plain=address.plaintext)
-    except HttpsFailed as error:
-        raise NotificationNotDelivered(_describe_error(error.__cause__) if error.__cause__ else error.cause) from None
+        status, _ = await fetch(outbound, url, address.ca, content, headers, or_plain=address.plaintext)
+    except RequestFailed as error:
+        raise NotificationNotDelivered(error.cause) from None
     if not 200 <= status < 300:
         raise NotificationNotDelivered(f"the server responded with status {status}")
 
 
-async def _mail(address: ReceiverAddress, notification: AlertNotification) -> None:
+async def _mail(outbound: OutboundRules, address: ReceiverAddress, notification: AlertNotification) -> None:
     await asyncio.to_thread(import_module, "aiosmtplib")
     from email.message import EmailMessage
     from email.utils import formatdate
@@ -168,18 +178,22 @@ async def _mail(address: ReceiverAddress, notification: AlertNotification) -> No
     message["Date"], message["Auto-Submitted"] = formatdate(), "auto-generated"
     message["Message-ID"] = f"<{notification.id}@{address.sender.partition('@')[2]}>"
     message.set_content(notification.body, cte="quoted-printable")
+    uses_tls = url.scheme == "smtps"
     try:
         async with asyncio.timeout(MAIL_TIMEOUT_S):
+            tls_context = await asyncio.to_thread(create_tls_client_context, address.ca)
             refused, _ = await aiosmtplib.send(
                 message,
+                sock=await connect(outbound, url.hostname or "", _choose_mail_port(address)),
                 hostname=url.hostname,
-                port=url.port,
                 username=address.user or None,
                 password=address.password or None,
-                use_tls=url.scheme == "smtps",
-                start_tls=url.scheme == "smtp" and not address.plaintext,
-                tls_context=await asyncio.to_thread(create_tls_client_context, address.ca),
+                use_tls=uses_tls,
+                start_tls=not uses_tls and not address.plaintext,
+                tls_context=tls_context,
             )
+    except ConnectionFailed as error:
+        raise NotificationNotDelivered(str(error)) from None
     except aiosmtplib.SMTPResponseException as error:
         raise NotificationNotDelivered(
             f"the server responded with code {error.code} ({type(error).__name__})"
@@ -194,8 +208,16 @@ async def _mail(address: ReceiverAddress, notification: AlertNotification) -> No
         raise NotificationNotDelivered(f"the server refused {', '.join(refused)}")
 
 
+def _choose_mail_port(address: ReceiverAddress) -> int:
+    url = urlsplit(address.url)
+    if url.port:
+        return url.port
+    if url.scheme == "smtps":
+        return SUBMISSION_TLS_PORT
+    return SMTP_PORT if address.plaintext else SUBMISSION_PORT
+
+
 def _describe_error(error: BaseException) -> str:
     if isinstance(error, TimeoutError | asyncio.CancelledError):
         return "the server did not respond in time"
-    inner = getattr(error, "certificate_error", None) or getattr(error, "os_error", error)
-    return str(getattr(inner, "strerror", None) or type(inner).__name__)
+    return str(getattr(error, "strerror", None) or type(error).__name__)

@@ -99,7 +99,7 @@ class BackupsComponent(AgentComponent):
     def _upkeep(self, term: Term) -> "RepositoryUpkeep":
         from swarmlet.features.backups.upkeep import RepositoryUpkeep
 
-        return RepositoryUpkeep(term, self._cluster.network, self._cluster.vault)
+        return RepositoryUpkeep(term, self._cluster.network, self._agent.outbound, self._cluster.vault)
 
     async def _restore(self, operation: VolumeOperation, ref: VolumeRef, progress: Progress) -> None:
         await self._worker.restore(operation, ref, progress)
@@ -115,6 +115,7 @@ class BackupsComponent(AgentComponent):
             cluster.membership,
             cluster.clocks,
             cluster.network,
+            self._agent.outbound,
             cluster.vault,
             self._agent.audit,
             self._agent.get(ImageServices).distributor,
@@ -129,7 +130,9 @@ class BackupsComponent(AgentComponent):
         containers = DatabaseCommands(
             cluster.node_id, lambda: cluster.state, get(NodeReconciler), get(NodeSessions), get(BundleCache)
         )
-        return BackupWorker(cluster.consensus, cluster.network, self._store, containers, self._refresh)
+        return BackupWorker(
+            cluster.consensus, cluster.network, self._agent.outbound, self._store, containers, self._refresh
+        )
 
     @cached_property
     def _server(self) -> "RepositoryServer":

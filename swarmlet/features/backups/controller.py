@@ -48,6 +48,7 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import Volume
+from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.admission import AdmissionContext
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.encryption.templates import decrypt_spec, decrypt_text, ensure_state_key
@@ -63,6 +64,7 @@ class BackupController:
         membership: Memberlist,
         clocks: VoterClocks,
         network: PeerNetwork,
+        outbound: OutboundRules,
         vault: Vault,
         audit: AuditLog,
         images: Distributor,
@@ -70,6 +72,7 @@ class BackupController:
         self._cluster, self._consensus, self._membership = cluster, consensus, membership
         self._network, self._vault, self._audit, self._images = network, vault, audit, images
         self._clocks = clocks
+        self._outbound = outbound
 
     async def grant(self, caller: NodeId, request: GrantRequest) -> Grant:
         """Give a node the secrets for the run or restore that the committed state assigns to it."""
@@ -189,7 +192,8 @@ class BackupController:
             raise BackupFailed("no node that stores its backups is available")
         files, failure = select_files(state), ""
         for node in nodes:
-            async with open_repository(self._network, repository.name, access, STATE_PATH, node) as restic:
+            opening = open_repository(self._network, self._outbound, repository.name, access, STATE_PATH, node)
+            async with opening as restic:
                 images_id, missing = "", list[str]()
                 try:
                     if files:

@@ -27,6 +27,7 @@ from swarmlet.features.images.backup import stream_files
 from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.model.backups import Backup, RepositoryAccess, Retention, VolumeBackups
 from swarmlet.model.ids import NodeId
+from swarmlet.outbound.rules import OutboundRules
 
 STATE_FILE, DUMP_FILE = "cluster.backup", "dump"
 RECORD = "record"
@@ -38,7 +39,7 @@ IMAGES_FILE, NEEDS_IMAGES, HOLDS_IMAGES = "images", "images", "holds"
 
 @asynccontextmanager
 async def open_repository(
-    network: PeerNetwork, name: str, access: RepositoryAccess, path: str, node: NodeId
+    network: PeerNetwork, outbound: OutboundRules, name: str, access: RepositoryAccess, path: str, node: NodeId
 ) -> AsyncGenerator[Restic, None]:
     """Open the restic repository at a path, on a node if one is given. `access` has that path's password."""
     async with AsyncExitStack() as stack:
@@ -46,14 +47,19 @@ async def open_repository(
         if node:
             url = await stack.enter_async_context(open_bridge(network, node, name, path))
             located = RepositoryAccess(url=url, password=access.password)
-        yield await stack.enter_async_context(open_restic(located))
+        yield await stack.enter_async_context(open_restic(outbound, located))
 
 
 def open_volume_repository(
-    network: PeerNetwork, access: RepositoryAccess, record: VolumeBackups, repository: str, node: NodeId
+    network: PeerNetwork,
+    outbound: OutboundRules,
+    access: RepositoryAccess,
+    record: VolumeBackups,
+    repository: str,
+    node: NodeId,
 ) -> AbstractAsyncContextManager[Restic]:
     """Open a volume's restic repository. `access` has the main password."""
-    return open_repository(network, repository, derive_access(access, record), volume_path(record), node)
+    return open_repository(network, outbound, repository, derive_access(access, record), volume_path(record), node)
 
 
 def derive_access(access: RepositoryAccess, record: VolumeBackups) -> RepositoryAccess:

@@ -5,6 +5,7 @@
   or of a directory with unreadable files, so the tag is added after everything has succeeded.
 - Another node controls the files of a repository that it stores, so restic reads those without root and with bounded
   memory.
+- restic reaches an S3 server through the outbound guard, and ssh gets an SFTP server's checked address, not its name.
 - Backups and restores of a volume's files run in the volume helper, with `Restic.environment` and `Restic.files`.
 """
 
@@ -21,12 +22,20 @@ from functools import partial
 from pathlib import Path
 from subprocess import PIPE
 from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from yarl import URL
 
 from swarmlet._util.child_process import ChildProcess, start_child
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.features.backups.core.methods import BackupFailed
 from swarmlet.features.backups.dumps import Producer, Write
 from swarmlet.model.backups import RepositoryAccess
+from swarmlet.outbound.errors import ConnectionFailed
+from swarmlet.outbound.guard import Guard, open_guard
+from swarmlet.outbound.rules import OutboundRules
+from swarmlet.outbound.sockets import check_before_proxy
+from swarmlet.outbound.ssh import pin_ssh_server
 
 COMPLETE = "complete"
 QUICK_TIMEOUT_S, LONG_TIMEOUT_S = 300.0, 12 * 3600.0
@@ -69,7 +78,9 @@ class Snapshot(NamedTuple):
 class Restic:
     """An opened restic repository. All methods raise `BackupFailed`."""
 
-    def __init__(self, access: RepositoryAccess, directory: Path) -> None:
+    def __init__(self, access: RepositoryAccess, directory: Path, guard: Guard | None, host_key_alias: str) -> None:
+        """Use `open_restic`. S3 needs a `guard`, and SFTP the server's name in `known_hosts` as `host_key_alias`."""
+        proxy = guard.format_url("socks5") if guard else ""
         variables = {
             "RESTIC_REPOSITORY": access.url,
             "RESTIC_PASSWORD": access.password,
@@ -77,13 +88,18 @@ class Restic:
             "AWS_ACCESS_KEY_ID": access.access_key,
             "AWS_SECRET_ACCESS_KEY": access.secret_key,
             "AWS_DEFAULT_REGION": access.region,
+            "HTTP_PROXY": proxy,
+            "HTTPS_PROXY": proxy,
             "GOMAXPROCS": "2",  # leaves CPU for the services
         }
         files = {"ca": access.ca, "ssh_key": access.ssh_key, "known_hosts": access.known_hosts}
+        files["host_key_alias"] = host_key_alias
         self.environment = {name: value for name, value in variables.items() if value}
         self.files = {name: content.rstrip() + "\n" for name, content in files.items() if content}
         self.helper_options = ("--cacert=/run/ca",) if access.ca else ()
         self._access, self._directory = access, directory
+        self._guard = guard
+        self._host_key_alias = host_key_alias
 
     async def ensure_exists(self) -> list[str]:
         """Check the credentials and the password, or create the repository if it is new. Return its locks."""
@@ -172,7 +188,10 @@ class Restic:
     async def run(self, *arguments: str, timeout_s: float = QUICK_TIMEOUT_S) -> bytes:
         """Run a command that takes no input, and return its output."""
         async with self._start(arguments, timeout_s) as (process, _):
-            return await _read_bounded(process.stdout, LISTING_BYTES_MAX)
+            output = await _read_bounded(process.stdout, LISTING_BYTES_MAX)
+        if len(output) >= LISTING_BYTES_MAX:  # a part of a listing must not pass for all of it
+            raise BackupFailed(f"the output of restic {arguments[0]} has more than {LISTING_BYTES_MAX} bytes")
+        return output
 
     @contextmanager
     def translate_errors(self) -> Iterator[None]:
@@ -182,7 +201,13 @@ class Restic:
         except TimeoutError:
             raise BackupFailed("restic made no progress") from None
         except SwarmletError as error:
-            raise BackupFailed(self._redact(str(error))) from None
+            raise BackupFailed(self._redact(self._add_connection_failure(str(error)))) from None
+
+    def _add_connection_failure(self, message: str) -> str:
+        """Add why the guard could not connect. restic knows only that it has not."""
+        if self._guard is None or self._guard.failure is None:
+            return message
+        return f"the server cannot be used, because {self._guard.failure}. {message}"
 
     def _redact(self, message: str) -> str:
         url, access = self._access.url, self._access
@@ -221,6 +246,7 @@ class Restic:
         options = ["--no-cache", *([f"--cacert={directory}/ca"] if access.ca else [])]
         if access.url.startswith("sftp://"):
             keys = f"-i {directory}/ssh_key -o UserKnownHostsFile={directory}/known_hosts"
+            keys += f" -o HostKeyAlias={self._host_key_alias}"
             keys += f" -E {directory}/{SSH_LOG}"  # restic may exit before it has passed on ssh's stderr
             server = access.url.removeprefix("sftp://").partition("/")[0]
             options.append(f"--option=sftp.command=ssh {SSH_OPTIONS} {keys} -s ssh://{server} sftp")
@@ -256,6 +282,7 @@ class Restic:
                         lines = (self._take_ssh_errors() + output).decode(errors="replace").splitlines()
                         words = " ".join([line for line in lines if RETRY_NOTICE not in line] or lines).split()
                         cause = " ".join(words) or f"exit status {status}"
+                        cause = self._add_connection_failure(cause)
                         kind = RepositoryNotFound if MISSING_REPOSITORY in cause else BackupFailed
                         raise kind(f"{command} failed: {escape_unprintable(self._redact(cause))}")
             except TimeoutError:
@@ -270,17 +297,47 @@ def locate(access: RepositoryAccess, path: str) -> RepositoryAccess:
 
 
 @asynccontextmanager
-async def open_restic(access: RepositoryAccess) -> AsyncGenerator[Restic, None]:
-    """Open the restic repository at `access.url`, which must be a URL or path that restic understands."""
+async def open_restic(outbound: OutboundRules, access: RepositoryAccess) -> AsyncGenerator[Restic, None]:
+    """Open the restic repository at `access.url`, which must be a URL or path that restic understands.
+
+    Raises:
+        BackupFailed: If the outbound rules refuse its server, or an SFTP server cannot be found.
+    """
     async with AsyncExitStack() as cleanup:
         directory = Path()
         if access.ca or access.ssh_key:
             directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="swarmlet-", dir=PRIVATE_TMP)))
-        restic = Restic(access, directory)
+        try:
+            guard = await _start_s3_guard(outbound, access.url, cleanup) if access.url.startswith("s3:") else None
+            url, host_key_alias = await _pin_sftp_server(outbound, access.url)
+        except ConnectionFailed as error:
+            raise BackupFailed(f"the server cannot be used, because {error}") from error
+        except ValueError as error:
+            raise BackupFailed("the server's address is malformed") from error
+        restic = Restic(access.model_copy(update={"url": url}), directory, guard, host_key_alias)
         for name, content in restic.files.items():
             (directory / name).touch(mode=0o600)
             (directory / name).write_text(content)
         yield restic
+
+
+async def _start_s3_guard(outbound: OutboundRules, url: str, cleanup: AsyncExitStack) -> Guard:
+    location = url.removeprefix("s3:")
+    server = URL(location if "://" in location else f"https://{location}")
+    # Go sends no request for `localhost` or a loopback address to a proxy, so the guard would not see those.
+    host = "127.0.0.1" if server.host == "localhost" else server.host or ""
+    await check_before_proxy(outbound, server.with_host(host))
+    return await cleanup.enter_async_context(open_guard(outbound, server.scheme))
+
+
+async def _pin_sftp_server(outbound: OutboundRules, url: str) -> tuple[str, str]:
+    """Return an SFTP URL with its server's checked address, and the server's name in `known_hosts`."""
+    if not url.startswith("sftp://"):
+        return url, ""
+    authority, _, path = url.removeprefix("sftp://").partition("/")
+    parts = urlsplit(f"//{authority}")
+    server = await pin_ssh_server(outbound, parts.hostname or "", parts.port)
+    return f"sftp://{parts.username}@{server.address}/{path}", server.host_key_alias
 
 
 async def read_summary(read: Callable[[], Awaitable[bytes]]) -> tuple[str, int]:

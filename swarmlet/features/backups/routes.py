@@ -69,6 +69,7 @@ from swarmlet.model.backups import (
 from swarmlet.model.ids import NO_NODE
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
+from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.admission.tenancy import may_create_volume
 from swarmlet.workloads.controllers.nodes.commands import find_stored_node
 
@@ -224,7 +225,7 @@ async def download_backup(call: Call[BackupDownloadRequest]) -> web.Response:
 
     async def send(client: Channel) -> None:
         async with open_volume_repository(
-            call.request.app[NETWORK], access, record, backup.repository, backup.node
+            call.request.app[NETWORK], agent.outbound, access, record, backup.repository, backup.node
         ) as restic:
             await restic.read_stream(backup.id, path, partial(send_output, client))
 
@@ -271,7 +272,9 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
                 raise refuse(name, f"repository {name} has backups at {stored.value.url}: use another name")
         access = requested.model_copy(update={"password": requested.password or former or generated})
         is_exported = bool(requested.password or (former and stored and stored.value.is_password_exported))
-        has_states = not call.is_dry_run and await _check_access(access, is_single_node=len(state.nodes) == 1)
+        outbound = call.agent.outbound
+        is_single_node = len(state.nodes) == 1
+        has_states = not call.is_dry_run and await _check_access(outbound, access, is_single_node=is_single_node)
         # The states in a new location are another cluster's, unless this one's backups were moved there.
         is_known = stored is not None and (is_used or stored.value.url == access.url)
         is_read_only = stored.value.is_read_only if stored and is_known else has_states
@@ -283,7 +286,7 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
     return await call.commit(build)
 
 
-async def _check_access(access: RepositoryAccess, *, is_single_node: bool) -> bool:
+async def _check_access(outbound: OutboundRules, access: RepositoryAccess, *, is_single_node: bool) -> bool:
     """Open or create a repository, and return whether a cluster has saved its state there."""
     from swarmlet.features.backups.restic import locate, open_restic
 
@@ -294,7 +297,7 @@ async def _check_access(access: RepositoryAccess, *, is_single_node: bool) -> bo
             raise BackupFailed(f"{access.url} is not a directory on the node: mount its disk, or create it")
         return False  # only the nodes with data need it
     try:
-        async with asyncio.timeout(CHECK_TIMEOUT_S), open_restic(locate(access, STATE_PATH)) as restic:
+        async with asyncio.timeout(CHECK_TIMEOUT_S), open_restic(outbound, locate(access, STATE_PATH)) as restic:
             await restic.ensure_exists()
             return bool(await restic.list_snapshots())
     except TimeoutError:

@@ -186,7 +186,7 @@ async def _fetch_saved_stack(call: Call, stack: StackName, request: StackRestore
     inputs = agent.take_snapshot().reconcile_input
     repository = require_repository(inputs.state, request.repository or choose_repository(inputs.state, stack)).value
     access = decrypt_access(inputs.state, agent.vault, repository)
-    open_on = partial(open_repository, network, repository.name, access, STATE_PATH)
+    open_on = partial(open_repository, network, agent.outbound, repository.name, access, STATE_PATH)
     found, failure = [], BackupFailed(f"no available node has backups of repository {repository.name}")
     # A disk from another cluster holds backups that this one does not know yet.
     nodes = find_state_nodes(inputs, repository) or [node.id for node in agent.take_snapshot().nodes_up()]
@@ -209,7 +209,9 @@ async def _fetch_saved_stack(call: Call, stack: StackName, request: StackRestore
             records,
             repository.name,
             [holder for _, holder in found],
-            lambda record, holder: open_volume_repository(network, access, record, repository.name, holder),
+            lambda record, holder: open_volume_repository(
+                network, agent.outbound, access, record, repository.name, holder
+            ),
         )
     if not (request.state or request.repository):
         records = [add_known_backups(inputs.state, record) for record in records]

@@ -18,6 +18,7 @@ from swarmlet.model.backups import ERROR_CHARACTERS_MAX, Backup, VolumeBackups
 from swarmlet.model.ids import StackName
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Versioned, build_write, merge_all
+from swarmlet.outbound.rules import OutboundRules
 
 CHECK_INTERVAL_S, CHECK_INTERVAL_MAX_S, CHECK_INTERVAL_BYTES = 900.0, 24 * 3600.0, 5 << 30
 """A stack's backups are checked this often, or less often in proportion to their size beyond that."""
@@ -29,8 +30,9 @@ PRUNE_RETRY_S = 600.0
 class RepositoryUpkeep:
     """Checks and prunes the restic repositories of volumes. It lasts for one term."""
 
-    def __init__(self, term: Term, network: PeerNetwork, vault: Vault) -> None:
+    def __init__(self, term: Term, network: PeerNetwork, outbound: OutboundRules, vault: Vault) -> None:
         self._term, self._network, self._vault = term, network, vault
+        self._outbound = outbound
         self._check_at: dict[StackName, float] = {}
         self._prune_at: dict[str, float] = {}
 
@@ -66,7 +68,7 @@ class RepositoryUpkeep:
     def _open(self, record: VolumeBackups, location: Location) -> AbstractAsyncContextManager[Restic]:
         repository = require_repository(self._state, location.repository).value
         access = decrypt_access(self._state, self._vault, repository)
-        return open_volume_repository(self._network, access, record, location.repository, location.node)
+        return open_volume_repository(self._network, self._outbound, access, record, location.repository, location.node)
 
     def _is_writable(self, backup: Backup) -> bool:
         """Return whether a backup is in a place that this cluster still has and controls."""

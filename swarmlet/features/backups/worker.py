@@ -42,6 +42,7 @@ from swarmlet.model.backups import (
 from swarmlet.model.ids import NodeId, VolumeId
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import VolumeOperation, VolumeRef
+from swarmlet.outbound.rules import OutboundRules
 
 RETRY_PAUSE_S, GRANT_ATTEMPTS = 2.0, 5
 FAILED_RESTORES_MAX = 64
@@ -67,6 +68,7 @@ class BackupWorker:
         self,
         consensus: Consensus,
         network: PeerNetwork,
+        outbound: OutboundRules,
         store: VolumeStore,
         containers: dumps.Containers,
         refresh: Callable[[VolumeId], None],
@@ -74,6 +76,7 @@ class BackupWorker:
         """`refresh` is called after a volume's snapshot has been deleted."""
         self._consensus, self._network, self._store, self._containers = consensus, network, store, containers
         self._refresh, self._failed_restores = refresh, deque[str](maxlen=FAILED_RESTORES_MAX)
+        self._outbound = outbound
         self.counters = Counter[str]()
 
     async def run(self) -> None:
@@ -135,7 +138,8 @@ class BackupWorker:
     @asynccontextmanager
     async def _open(self, volume: str, record: VolumeBackups, repository: str, node: NodeId) -> AsyncIterator[Session]:
         grant = await self._request_grant(volume)
-        async with open_repository(self._network, repository, grant.access, volume_path(record), node) as restic:
+        path = volume_path(record)
+        async with open_repository(self._network, self._outbound, repository, grant.access, path, node) as restic:
             yield Session(restic, grant)
 
     # Backups

@@ -63,7 +63,8 @@ async def start_oidc_login(request: web.Request) -> web.Response:
     """Request a device code from the OIDC provider. The browser then polls `log_in` with it."""
     _admit_login(request)
     client = _require_oidc_client(request)
-    code = await device_flow.request_device_code(client, await discover_provider(client))
+    outbound = request.app[AGENT].outbound
+    code = await device_flow.request_device_code(outbound, client, await discover_provider(outbound, client))
     if not (url := code.verification_uri_complete or code.verification_uri).startswith("https://"):
         raise web.HTTPBadGateway(text="the OIDC provider's verification URL does not start with https://")
     timing = {"interval_s": max(code.interval, 1.0), "expires_in_s": code.expires_in}
@@ -154,7 +155,9 @@ async def _obtain_credential(request: web.Request) -> sessions.BrowserLogin:
     if not body.device_code:
         return sessions.BrowserLogin(0.0, f"Bearer {body.token}")
     client = _require_oidc_client(request)
-    issued = await device_flow.redeem_device_code(client, await discover_provider(client), body.device_code)
+    outbound = request.app[AGENT].outbound
+    provider = await discover_provider(outbound, client)
+    issued = await device_flow.redeem_device_code(outbound, client, provider, body.device_code)
     renewal = sessions.TokenRenewal(client.model_dump_json(), issued.refresh_token, 0.0, 0.0)
     return sessions.BrowserLogin(0.0, f"Bearer {issued.id_token}", renewal=renewal if issued.refresh_token else None)
 

@@ -164,7 +164,8 @@ class Follower:
     def _open(self, source: GitSource) -> Repository:
         if source.stack not in self._term.state.tables[GIT_SOURCES].objects:
             raise GitFailed("it is no longer followed")
-        return Repository.load(self._agent.get(VolumesComponent).store, self._agent.vault, self._term.state, source)
+        store = self._agent.get(VolumesComponent).store
+        return Repository.load(store, self._agent.outbound, self._agent.vault, self._term.state, source)
 
     async def _poll(self, source: GitSource, watch: _Watch) -> None:
         async with self._polls:
@@ -175,7 +176,10 @@ class Follower:
                 watch.remote = remote = await repository.list_branches()
                 if source.options.previews and repository.forge:
                     self._term.woken.notify()  # the branch need not wait for the forge
-                    watch.remote = remote._replace(pull_requests=await repository.forge.list_pull_requests())
+                    runs = list_runs(self._term.state, source.stack)
+                    previewed = {stored.value.pull_request for stored in runs if stored.value.pull_request}
+                    pull_requests = await repository.forge.list_pull_requests(previewed)
+                    watch.remote = remote._replace(pull_requests=pull_requests)
                 watch.problem, watch.failures = "", 0
             except SwarmletError as error:
                 self._counters["failed_polls"] += 1

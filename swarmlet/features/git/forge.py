@@ -5,18 +5,28 @@ https://docs.gitlab.com/api/merge_requests/, https://docs.gitlab.com/api/commits
 All functions raise `GitFailed`. Its text quotes no response, since the user chooses the server.
 """
 
+import asyncio
 import json
 import re
-from contextlib import suppress
+from collections.abc import Set
 from http import HTTPStatus
-from typing import Any, NamedTuple
+from typing import Annotated, NamedTuple, TypeVar
 from urllib.parse import quote
 
-from swarmlet._util.https import HttpsFailed, https_request
+import msgspec
+from msgspec import Meta, Raw, Struct
+
 from swarmlet.features.git.core.remotes import GitFailed, PullRequest, Remote
 from swarmlet.model.git import COMMIT_PATTERN, Forge, ForgeKind, GitRun, GitRunState
+from swarmlet.outbound.errors import AddressRefused, RequestFailed
+from swarmlet.outbound.http import fetch
+from swarmlet.outbound.rules import OutboundRules
 
 PAGES_MAX, PAGE_SIZE, PAGE_BYTES_MAX, TIMEOUT_S = 20, 50, 8 << 20, 20.0
+PULL_REQUESTS_MAX = PAGES_MAX * PAGE_SIZE
+LISTING_TIMEOUT_S = 180.0
+BRANCH_CHARACTERS_MAX = 1000
+GITHUB_HOSTS, GITHUB_API = ("github.com", "ssh.github.com"), "https://api.github.com"
 STATUSES = {
     GitRunState.RUNNING: ("pending", "running", "Deploying"),
     GitRunState.WAITING: ("pending", "running", "Waiting for a person"),
@@ -27,27 +37,101 @@ STATUSES = {
 """The states on GitHub or Gitea and on GitLab, and the description. A status may be public, so it names no cause."""
 
 
+T = TypeVar("T")
+_Number = Annotated[int, Meta(ge=1, le=9_999_999)]
+
+
+class ForgeRefused(GitFailed):
+    """The outbound rules refuse the forge's address."""
+
+
+# The fields in use. The decoder skips all others without creating objects for them.
+
+
+class _Project(Struct, gc=False):
+    id: int
+
+
+class _Branch(Struct, gc=False):
+    ref: str
+    sha: str | None = None
+    repo: _Project | None = None
+
+
+class _PullRequest(Struct, gc=False):
+    number: _Number
+    head: _Branch
+    base: _Branch
+
+    def convert(self) -> PullRequest:
+        is_own = self.head.repo is not None and self.head.repo == self.base.repo
+        branch = _read_branch(self.head.ref) if is_own else ""
+        ref = f"refs/pull/{self.number}/head"
+        return PullRequest(self.number, _read_branch(self.base.ref), branch, ref, _read_commit(self.head.sha))
+
+
+class _MergeRequest(Struct, gc=False):
+    iid: _Number
+    source_project_id: int | None
+    target_project_id: int
+    source_branch: str
+    target_branch: str
+    sha: str | None
+
+    def convert(self) -> PullRequest:
+        is_own = self.source_project_id == self.target_project_id
+        branch = _read_branch(self.source_branch) if is_own else ""
+        ref = f"refs/merge-requests/{self.iid}/head"
+        return PullRequest(self.iid, _read_branch(self.target_branch), branch, ref, _read_commit(self.sha))
+
+
 class ForgeClient(NamedTuple):
     """One repository's API."""
 
+    outbound: OutboundRules
     forge: Forge
     token: str
     ca: str
 
-    async def list_pull_requests(self) -> list[PullRequest]:
-        """Return all open pull requests."""
-        is_gitlab, found = self.forge.kind is ForgeKind.GITLAB, list[PullRequest]()
-        path = "/merge_requests?state=opened" if is_gitlab else "/pulls?state=open"
+    async def list_pull_requests(self, expected: Set[int] = frozenset()) -> list[PullRequest]:
+        """Return all open pull requests, and never a part of them, since the caller takes the others for closed.
+
+        Args:
+            expected: The numbers that were open before. If one is missing, the list is read a second time: when a pull
+                request is closed between two pages, the later ones move up, and one of them is on neither page.
+        """
+        try:
+            async with asyncio.timeout(LISTING_TIMEOUT_S):
+                pull_requests = await self._read_pages()
+                if not expected <= pull_requests.keys():
+                    pull_requests |= await self._read_pages()
+        except TimeoutError:
+            raise GitFailed(f"its forge has not listed the pull requests within {LISTING_TIMEOUT_S:g} s") from None
+        return list(pull_requests.values())
+
+    async def _read_pages(self) -> dict[int, PullRequest]:
+        pull_requests: dict[int, PullRequest] = {}
         # A short page need not be the last, because the server may lower the size.
         for page in range(1, PAGES_MAX + 1):
-            items = await self.request(f"{path}&per_page={PAGE_SIZE}&limit={PAGE_SIZE}&page={page}")
-            if items == []:
-                return found
-            try:
-                found += [_read_merge_request(item) if is_gitlab else _read_pull_request(item) for item in items]
-            except (LookupError, TypeError, ValueError, AttributeError, OverflowError) as error:
-                raise GitFailed("its forge has sent an invalid list of pull requests") from error
-        raise GitFailed(f"it has more than {len(found)} open pull requests")
+            items = await self._read_page(page)
+            if not items:
+                return pull_requests
+            # The server may also ignore the size.
+            if len(pull_requests) + len(items) > PULL_REQUESTS_MAX:
+                raise GitFailed(f"it has more than {PULL_REQUESTS_MAX} open pull requests: close some")
+            for item in items:
+                pull_request = item.convert()
+                pull_requests[pull_request.number] = pull_request
+        raise GitFailed(f"it has more than {len(pull_requests)} open pull requests: close some")
+
+    async def _read_page(self, page: int) -> list[_PullRequest] | list[_MergeRequest]:
+        query = f"per_page={PAGE_SIZE}&limit={PAGE_SIZE}&page={page}"
+        expectation = "list of pull requests"
+        if self.forge.kind is ForgeKind.GITLAB:
+            return _decode(
+                await self.request(f"/merge_requests?state=opened&{query}"), list[_MergeRequest], expectation
+            )
+        return _decode(await self.request(f"/pulls?state=open&{query}"), list[_PullRequest], expectation)
 
     async def post_status(self, run: GitRun) -> None:
         """Set the status of a run's commit."""
@@ -61,26 +145,32 @@ class ForgeClient(NamedTuple):
         }
         # GitLab refuses to change "running" to "running".
         accepted = HTTPStatus.BAD_REQUEST if status["state"] == "running" else None
-        await self.request(f"/statuses/{run.commit}", status, accepted)
+        _decode(await self.request(f"/statuses/{run.commit}", status, accepted), Raw, "response to a status")
 
-    async def request(self, path: str, document: object = None, accepted: int | None = None) -> Any:
-        """Send a GET, or a POST of a document, and return the JSON response."""
+    async def request(self, path: str, document: object = None, accepted: int | None = None) -> bytes:
+        """Send a GET, or a POST of a document, and return the response's body."""
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
         content, url = None if document is None else json.dumps(document).encode(), self.forge.url + path
         try:
-            status, body = await https_request(
-                url, self.ca, content, headers, or_plain=True, timeout_s=TIMEOUT_S, bytes_max=PAGE_BYTES_MAX
+            status, body = await fetch(
+                self.outbound,
+                url,
+                self.ca,
+                content,
+                headers,
+                or_plain=True,
+                timeout_s=TIMEOUT_S,
+                bytes_max=PAGE_BYTES_MAX,
             )
-            if status >= HTTPStatus.MULTIPLE_CHOICES and status != accepted:
-                raise GitFailed(f"{url} responds with status {status}: check the URL and the token's permissions")
-            return json.loads(body)
-        except HttpsFailed as error:
-            raise GitFailed(str(error)) from error
-        except (ValueError, RecursionError) as error:
-            raise GitFailed(f"{url} does not respond with JSON") from error
+        except RequestFailed as error:
+            kind = ForgeRefused if isinstance(error.__cause__, AddressRefused) else GitFailed
+            raise kind(str(error)) from error
+        if status >= HTTPStatus.MULTIPLE_CHOICES and status != accepted:
+            raise GitFailed(f"{url} responds with status {status}: check the URL and the token's permissions")
+        return body
 
 
-async def detect_forge(remote: Remote, token: str, ca: str) -> Forge | None:
+async def detect_forge(outbound: OutboundRules, remote: Remote, token: str, ca: str) -> Forge | None:
     """Return the API that knows a repository and accepts the token, or None."""
     origin, project = remote.origin, remote.project
     prefix, _, name = project.rpartition("/")
@@ -90,26 +180,35 @@ async def detect_forge(remote: Remote, token: str, ca: str) -> Forge | None:
         Forge(kind=ForgeKind.GITLAB, url=f"{origin}/api/v4/projects/{quote(project, safe='')}"),
         Forge(kind=ForgeKind.GITHUB, url=f"{origin}/api/v3/repos/{project}"),
     ]
-    if remote.host in ("github.com", "ssh.github.com"):
-        candidates = [Forge(kind=ForgeKind.GITHUB, url=f"https://api.github.com/repos/{project}")]
+    if remote.host in GITHUB_HOSTS:
+        candidates = [Forge(kind=ForgeKind.GITHUB, url=f"{GITHUB_API}/repos/{project}")]
     for forge in candidates:
-        with suppress(GitFailed):
-            if isinstance(repository := await ForgeClient(forge, token, ca).request(""), dict) and "id" in repository:
-                return forge
+        try:
+            _decode(await ForgeClient(outbound, forge, token, ca).request(""), _Project, "repository")
+        except ForgeRefused:
+            raise
+        except GitFailed:
+            continue
+        return forge
     return None
 
 
-def _read_pull_request(item: dict[str, Any]) -> PullRequest:
-    number, head, base = int(item["number"]), item["head"], item["base"]
-    is_own = head["repo"] is not None and head["repo"]["id"] == base["repo"]["id"]
-    branch = str(head["ref"]) if is_own else ""
-    return PullRequest(number, str(base["ref"]), branch, f"refs/pull/{number}/head", _read_commit(head["sha"]))
+def is_forge_of(forge: Forge, remote: Remote) -> bool:
+    """Return whether a forge's API belongs to the web server at a remote's `origin`."""
+    api_origin = GITHUB_API if remote.host in GITHUB_HOSTS else remote.origin
+    return forge.url.startswith(f"{api_origin}/")
 
 
-def _read_merge_request(item: dict[str, Any]) -> PullRequest:
-    number, is_own = int(item["iid"]), item["source_project_id"] == item["target_project_id"]
-    branch, ref = str(item["source_branch"]) if is_own else "", f"refs/merge-requests/{number}/head"
-    return PullRequest(number, str(item["target_branch"]), branch, ref, _read_commit(item["sha"]))
+def _decode(body: bytes, kind: type[T], expectation: str) -> T:
+    try:
+        return msgspec.json.decode(body, type=kind)
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise GitFailed(f"its forge has sent an invalid {expectation}") from error
+
+
+def _read_branch(name: str) -> str:
+    """Return a branch's name, or none if it is too long to keep. One such pull request must not fail all others."""
+    return name if len(name) <= BRANCH_CHARACTERS_MAX else ""
 
 
 def _read_commit(text: str | None) -> str:

@@ -1,29 +1,39 @@
 """A followed repository as the agent uses it: its keys, and git in the helper's sandbox.
 
 The sandbox has no file of the host but its programs. It gets the credentials as files, and has them only until the
-checkout is complete (`commands.checkout`).
+checkout is complete (`commands.checkout`). git reaches HTTP servers through the outbound guard, and ssh gets only the
+checked address of the repository's own server.
 """
 
 import asyncio
-import os
 import re
 import secrets
-from collections.abc import Mapping, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import NamedTuple, Self
-from urllib.parse import quote
 
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.errors import escape_unprintable
-from swarmlet.features.git.core.remotes import GitFailed, Remote, RemoteState, parse_refs
+from swarmlet.features.git.core.credentials import (
+    REFUSING_SSH_WRAPPER,
+    format_ssh_wrapper,
+    format_token_files,
+    list_projects,
+)
+from swarmlet.features.git.core.failures import describe_git_failure
+from swarmlet.features.git.core.remotes import TOO_MANY_BRANCHES, GitFailed, Remote, RemoteState, parse_refs
 from swarmlet.features.git.core.runs import RUN_TIMEOUT_S, SUMMARY_CHARACTERS_MAX, RunRequest, RunResult
-from swarmlet.features.git.forge import ForgeClient
+from swarmlet.features.git.forge import ForgeClient, is_forge_of
 from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.helper.sandbox import PRIVATE, PYTHON
 from swarmlet.features.volumes.storage.store import VolumeStore
 from swarmlet.model.frozen import decode
-from swarmlet.model.git import GIT_KEYS, FollowOptions, GitKeys, GitSource, PrivateGitKeys
+from swarmlet.model.git import GIT_KEYS, FollowOptions, GitKeys, GitRunState, GitSource, PrivateGitKeys
 from swarmlet.model.state import ClusterState
+from swarmlet.outbound.errors import ConnectionFailed
+from swarmlet.outbound.guard import Guard, open_guard
+from swarmlet.outbound.rules import OutboundRules
+from swarmlet.outbound.ssh import SshServer, pin_ssh_server
 
 RUNNER = "swarmlet.features.git.commands.runner"
 LISTING_TIMEOUT_S, LISTING_BYTES_MAX, OUTPUT_BYTES_MAX = 30.0, 8 << 20, 4096
@@ -31,12 +41,16 @@ SSH = (
     f"ssh -F none -i {PRIVATE}/ssh_key -o IdentitiesOnly=yes -o BatchMode=yes -o ConnectTimeout=10 "
     f"-o StrictHostKeyChecking=yes -o UserKnownHostsFile={PRIVATE}/known_hosts -o UpdateHostKeys=no"
 )
-REMEDIES = {
-    r"\(publickey": "add the deploy key from 'swarmlet stack git STACK'",
-    "certificate (verification failed|problem)": "for a private CA, follow it with --ca-file",
-    "could not read Username|Authentication failed": "follow it with --token-stdin and a token that may read it",
-}
-"""The advice to append to an error of git, by a pattern that matches the error."""
+HELPER_FAILURE_STATUS = 1
+"""The sandbox could not start the program. git's own failures have other statuses."""
+
+
+class _Setup(NamedTuple):
+    """What a program gets in the sandbox."""
+
+    environment: dict[str, str]
+    files: dict[str, str]
+    guard: Guard | None = None
 
 
 def generate_keys(stack: str) -> tuple[str, str, PrivateGitKeys]:
@@ -52,21 +66,24 @@ def generate_keys(stack: str) -> tuple[str, str, PrivateGitKeys]:
     return f"{public} swarmlet-{stack}", str(age.to_public()), keys
 
 
-async def scan_host_keys(store: VolumeStore, remote: Remote) -> str:
+async def scan_host_keys(store: VolumeStore, outbound: OutboundRules, remote: Remote) -> str:
     """Return an SSH server's keys as lines of `known_hosts`. Raises `GitFailed`."""
-    command = ["ssh-keyscan", "-T", "10", "-p", remote.port or "22", remote.host.strip("[]")]
     try:
-        output = await _run(store, command, {}, {}, LISTING_TIMEOUT_S, OUTPUT_BYTES_MAX)
+        server = await _pin_server(outbound, remote)
+        command = ["ssh-keyscan", "-T", "10", "-p", str(server.address.port), server.address.host]
+        output = await _run(store, command, _Setup({}, {}), LISTING_TIMEOUT_S, OUTPUT_BYTES_MAX)
     except GitFailed as error:
         raise GitFailed(f"the SSH keys of {remote.host} cannot be read ({error}): check the URL") from error
-    return "".join(f"{line}\n" for line in sorted(re.findall(r"(?m)^[^#\s]+ \S+ [\w+/=]+$", output)))
+    keys = re.findall(r"(?m)^[^#\s]+ (\S+ [\w+/=]+)$", output)
+    return "".join(f"{server.host_key_alias} {key}\n" for key in sorted(keys))
 
 
-async def check_access(store: VolumeStore, options: FollowOptions, token: str) -> None:
+async def check_access(store: VolumeStore, outbound: OutboundRules, options: FollowOptions, token: str) -> None:
     """Raise `GitFailed` unless a repository can be read over HTTP. It may still be empty."""
     command = ["git", "ls-remote", options.url, "HEAD"]
     try:
-        await _run(store, command, *_configure_git(options, token), LISTING_TIMEOUT_S, OUTPUT_BYTES_MAX)
+        async with _set_up_git(outbound, options, token) as setup:
+            await _run(store, command, setup, LISTING_TIMEOUT_S, OUTPUT_BYTES_MAX)
     except GitFailed as error:
         raise GitFailed(f"the repository cannot be read: {error}") from error
 
@@ -75,94 +92,123 @@ class Repository(NamedTuple):
     """A source with its decrypted credentials. Its coroutines raise `GitFailed`."""
 
     store: VolumeStore
+    outbound: OutboundRules
     source: GitSource
     keys: GitKeys
     private: PrivateGitKeys
     token: str
 
     @classmethod
-    def load(cls, store: VolumeStore, vault: Vault, state: ClusterState, source: GitSource) -> Self:
+    def load(
+        cls, store: VolumeStore, outbound: OutboundRules, vault: Vault, state: ClusterState, source: GitSource
+    ) -> Self:
         """Decrypt a source's credentials. Raises `SecretUndecryptable`."""
         keys = state.tables[GIT_KEYS].objects[source.stack].value
         private = decode(PrivateGitKeys, vault.decrypt(state, keys.private))
-        return cls(store, source, keys, private, vault.decrypt(state, source.token).decode())
+        return cls(store, outbound, source, keys, private, vault.decrypt(state, source.token).decode())
 
     @property
     def forge(self) -> ForgeClient | None:
         """The client of the repository's API, if it has a token for one."""
-        return ForgeClient(self.source.forge, self.token, self.source.options.ca) if self.source.forge else None
+        forge = self.source.forge
+        return ForgeClient(self.outbound, forge, self.token, self.source.options.ca) if forge else None
 
     async def list_branches(self) -> RemoteState:
         """Return the repository's branches."""
         options = self.source.options
         patterns = ["HEAD", "refs/heads/*" if options.previews or not options.branch else options.branch]
         command = ["git", "ls-remote", "--symref", options.url, *patterns]
-        listing = await _run(self.store, command, *self._configure(), LISTING_TIMEOUT_S, LISTING_BYTES_MAX)
-        if len(listing) >= LISTING_BYTES_MAX:
-            raise GitFailed("the repository has too many branches")
+        async with self._set_up() as setup:
+            listing = await _run(self.store, command, setup, LISTING_TIMEOUT_S, LISTING_BYTES_MAX)
+        if len(listing.encode()) >= LISTING_BYTES_MAX:
+            raise GitFailed(TOO_MANY_BRANCHES)
         return parse_refs(listing, options.branch)
 
     async def deploy(self, request: RunRequest) -> tuple[RunResult, str]:
         """Check out and deploy a commit. Return the result and the end of the output."""
-        environment, files = self._configure()
-        files |= {"age_key": self.private.age_identity, "request": request.model_dump_json()}
-        output = await _run(
-            self.store, [PYTHON, "-P", "-m", RUNNER], environment, files, RUN_TIMEOUT_S, OUTPUT_BYTES_MAX
-        )
+        async with self._set_up() as setup:
+            setup.files.update(age_key=self.private.age_identity, request=request.model_dump_json())
+            output = await _run(self.store, [PYTHON, "-P", "-m", RUNNER], setup, RUN_TIMEOUT_S, OUTPUT_BYTES_MAX)
         *lines, last = output.splitlines()
-        return RunResult.model_validate_json(last), "\n".join(map(escape_unprintable, lines))
+        result = RunResult.model_validate_json(last)
+        if result.state is GitRunState.FAILED and setup.guard and setup.guard.failure:
+            summary = f"the repository or a submodule cannot be fetched: {setup.guard.failure}"
+            result = result.model_copy(update={"summary": summary})
+        return result, "\n".join(map(escape_unprintable, lines))
 
-    def _configure(self) -> tuple[dict[str, str], dict[str, str]]:
-        return _configure_git(self.source.options, self.token, self.private.ssh_key, self.source.known_hosts)
+    def _set_up(self) -> AbstractAsyncContextManager[_Setup]:
+        source = self.source
+        remote = Remote.parse(source.options.url)
+        # With SSH the token is the forge's, and that may be another server than the one that git would give it to.
+        is_for_server = remote.scheme != "ssh" or (source.forge is not None and is_forge_of(source.forge, remote))
+        token = self.token if is_for_server else ""
+        return _set_up_git(self.outbound, source.options, token, self.private.ssh_key, source.known_hosts)
 
 
-def _configure_git(
-    options: FollowOptions, token: str, ssh_key: str = "", known_hosts: str = ""
-) -> tuple[dict[str, str], dict[str, str]]:
-    """Return git's environment and files. The credential store gives the token only to the repository's host."""
+@asynccontextmanager
+async def _set_up_git(
+    outbound: OutboundRules, options: FollowOptions, token: str, ssh_key: str = "", known_hosts: str = ""
+) -> AsyncIterator[_Setup]:
+    """Yield git's environment and files, and run the guard that they name."""
     remote = Remote.parse(options.url)
-    login = f"{remote.user if remote.scheme != 'ssh' and remote.user else 'oauth2'}:{quote(token, safe='')}@"
-    files = {
-        "config": f"[credential]\nhelper = store --file={PRIVATE}/credentials\n",
-        "credentials": remote.origin.replace("://", f"://{login}") + "\n" if token else "",
-        "ssh_key": ssh_key,
-        "known_hosts": known_hosts,
-        "ca": options.ca,
-    }
+    projects = list_projects(remote, options.submodules)
+    token_config, credentials = "", ""
+    if token:
+        token_config, credentials = format_token_files(remote, projects, token, f"{PRIVATE}/credentials")
+    ssh_wrapper = REFUSING_SSH_WRAPPER
+    if remote.scheme == "ssh":
+        server = await _pin_server(outbound, remote)
+        pin = ["-o", f"HostName={server.address.host}", "-o", f"HostKeyAlias={server.host_key_alias}"]
+        ssh_wrapper = format_ssh_wrapper(remote, projects, [*SSH.split(), *pin])
     environment = {
-        **{name: value for name, value in os.environ.items() if re.fullmatch("(https?|no)_proxy", name.lower())},
-        **({"GIT_SSL_CAINFO": f"{PRIVATE}/ca"} if options.ca else {}),
         "GIT_ALLOW_PROTOCOL": f"https:ssh:{remote.scheme}",
         "GIT_CONFIG_GLOBAL": f"{PRIVATE}/config",
-        "GIT_SSH_COMMAND": SSH,
+        "GIT_SSH_COMMAND": f"sh {PRIVATE}/ssh_wrapper",
+        "GIT_SSH_VARIANT": "ssh",
         "GIT_TERMINAL_PROMPT": "0",
     }
-    return environment, files
+    if options.ca:
+        environment["GIT_SSL_CAINFO"] = f"{PRIVATE}/ca"
+    async with open_guard(outbound, "http" if remote.scheme == "http" else "https") as guard:
+        files = {
+            "config": f"[http]\nproxy = {guard.format_url('socks5h')}\n{token_config}",
+            "credentials": credentials,
+            "ssh_wrapper": ssh_wrapper,
+            "ssh_key": ssh_key,
+            "known_hosts": known_hosts,
+            "ca": options.ca,
+        }
+        yield _Setup(environment, files, guard)
 
 
-async def _run(
-    store: VolumeStore,
-    command: Sequence[str],
-    environment: Mapping[str, str],
-    files: Mapping[str, str],
-    timeout_s: float,
-    bytes_max: int,
-) -> str:
+async def _pin_server(outbound: OutboundRules, remote: Remote) -> SshServer:
+    try:
+        return await pin_ssh_server(outbound, remote.host.strip("[]"), int(remote.port or 0))
+    except ConnectionFailed as error:
+        raise GitFailed(str(error)) from error
+
+
+async def _run(store: VolumeStore, command: Sequence[str], setup: _Setup, timeout_s: float, bytes_max: int) -> str:
     """Run a program in the sandbox, and return the end of its output."""
     output = bytearray()
-    start = partial(store.helper.start, "sandbox", command=command, environment=environment, files=files)
+    start = store.helper.start("sandbox", command=command, environment=setup.environment, files=setup.files)
     try:
         await asyncio.to_thread(store.directory.mkdir, 0o700, parents=True, exist_ok=True)
-        async with asyncio.timeout(timeout_s), start() as job:
+        async with asyncio.timeout(timeout_s), start as job:
             job.close_input()
             while chunk := await job.read():
                 output += chunk
                 del output[:-bytes_max]
-            await job.wait()
+            status, errors = await job.wait_for_status()
     except TimeoutError:
         raise GitFailed(f"it has not ended within {timeout_s:g} s") from None
     except (StorageError, OSError) as error:
-        cause = str(error).removeprefix("sandbox failed: ").partition("; fatal: Could not read from remote")[0]
-        remedy = next((f": {remedy}" for pattern, remedy in REMEDIES.items() if re.search(pattern, cause)), "")
-        raise GitFailed(cause[:SUMMARY_CHARACTERS_MAX].rstrip(".") + remedy) from error
-    return output.decode(errors="replace")
+        raise GitFailed(str(error)[:SUMMARY_CHARACTERS_MAX]) from error
+    if status == 0:
+        return output.decode(errors="replace")
+    if setup.guard and setup.guard.failure:
+        raise GitFailed(str(setup.guard.failure))
+    if command[0] == "git" and status > HELPER_FAILURE_STATUS:
+        raise GitFailed(describe_git_failure(errors))
+    cause = escape_unprintable("; ".join(errors.strip().splitlines())) or f"exit status {status}"
+    raise GitFailed(cause[:SUMMARY_CHARACTERS_MAX].rstrip("."))

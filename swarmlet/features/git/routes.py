@@ -10,7 +10,6 @@ from contextlib import suppress
 
 from aiohttp import web
 
-from swarmlet._util.https import create_tls_client_context
 from swarmlet.api.access.forwarding import format_voter_hint
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import check_permission
@@ -20,6 +19,7 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.features.git import endpoints
 from swarmlet.features.git.component import GitComponent
+from swarmlet.features.git.core.credentials import list_projects
 from swarmlet.features.git.core.planning import name_preview
 from swarmlet.features.git.core.remotes import GitFailed, Remote
 from swarmlet.features.git.core.runs import build_cancellations, list_runs
@@ -44,6 +44,7 @@ from swarmlet.model.git import (
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal, is_test_copy
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
+from swarmlet.outbound.http import create_tls_client_context
 
 APPROVALS_MAX = 50
 WEBHOOK_TIMEOUT_S = 10.0
@@ -207,6 +208,7 @@ def _check_options(call: Call, stack: StackName, options: FollowOptions) -> None
     is_reserved = is_rehearsal(stack) or is_test_copy(stack) or (clone and clone.value.preview_of)
     if is_reserved or not all(re.fullmatch(NAME_PATTERN, name) for name in (stack, longest)):
         raise GitFailed(f"{stack!r} is reserved, too long, or not a stack's name: use a-z, 0-9, - and _")
+    list_projects(Remote.parse(options.url), options.submodules)
     if options.check and not options.rehearses:
         raise GitFailed("a check runs in a rehearsal: pass --rehearse")
     if previews:
@@ -231,14 +233,15 @@ async def _contact_server(call: Call[FollowRequest], stack: str) -> tuple[str, F
         if token is None and request.forge_url is None:
             token, forge = call.agent.vault.decrypt(call.state, stored.value.token).decode(), stored.value.forge
     if request.checks_access and remote.scheme != "ssh":  # a deploy key can be added only once it is known
-        await check_access(call.agent.get(VolumesComponent).store, request.options, token or "")
+        await check_access(call.agent.get(VolumesComponent).store, call.agent.outbound, request.options, token or "")
     if token and forge is None:
-        forge = await detect_forge(Remote.parse(request.forge_url or request.options.url), token, request.options.ca)
+        web_address = Remote.parse(request.forge_url or request.options.url)
+        forge = await detect_forge(call.agent.outbound, web_address, token, request.options.ca)
     if forge is None and (request.options.previews or request.forge_url or (token and remote.scheme == "ssh")):
         cause = "no GitHub, GitLab or Gitea API accepts the token for that repository" if token else "there is no token"
         raise GitFailed(f"previews and commit statuses need the forge, but {cause}: see --token-stdin and --forge-url")
     if remote.scheme == "ssh" and not known_hosts:
-        known_hosts = await scan_host_keys(call.agent.get(VolumesComponent).store, remote)
+        known_hosts = await scan_host_keys(call.agent.get(VolumesComponent).store, call.agent.outbound, remote)
     return token or "", forge, known_hosts
 
 

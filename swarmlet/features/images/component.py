@@ -36,6 +36,7 @@ class ImagesComponent(AgentComponent):
             config.images.min_free,
         )
         agent.provide(self.services)
+        self.services.resolver.cache.registries.outbound = agent.outbound
         self.services.preloaded.inspect_local = runtime.describe_image
         builder = _connect_to_podman(config, runtime, self.services) if runtime.name == "podman" else None
         cluster.network.serve(BUILD_RPC, partial(serve_build, agent, builder))

@@ -29,6 +29,7 @@ from swarmlet.features.secrets.component import SecretsComponent
 from swarmlet.network.routing.controller import DataPlaneController
 from swarmlet.node.config import Config
 from swarmlet.node.config.settings import AcmeSettings
+from swarmlet.outbound.rules import OutboundRules
 
 
 class CertificatesComponent(AgentComponent):
@@ -42,6 +43,7 @@ class CertificatesComponent(AgentComponent):
         self._cluster, self._data_plane = cluster, agent.get(DataPlaneController)
         self._controller = CertificateController(vault, config.cluster)
         self._acme = AcmeSettings()
+        self._outbound = agent.outbound
         cache = KeyCache(cluster.data.path / "https-keys.cache", cluster.key)
         self._key_calls = CertificateKeyRpc(secrets.voter_calls, cluster.membership, vault, cache)
         self._served = IngressCertificates(vault, (config.name, cluster.local_member.address.host))
@@ -54,7 +56,8 @@ class CertificatesComponent(AgentComponent):
         self._data_plane.certificates = self._served if config.serves_ingress else None
         if config.ingress.acme != self._acme:
             self._acme = config.ingress.acme
-            self._controller.set_ordering(acme_ordering_factory(config, self._cluster.vault, self._cluster.clocks.now))
+            ordering = acme_ordering_factory(config, self._outbound, self._cluster.vault, self._cluster.clocks.now)
+            self._controller.set_ordering(ordering)
 
     @override
     def loops(self) -> list[Loop]:
@@ -75,7 +78,7 @@ class CertificatesComponent(AgentComponent):
 
 
 def acme_ordering_factory(
-    config: Config, vault: Vault, clock: Callable[[], float]
+    config: Config, outbound: OutboundRules, vault: Vault, clock: Callable[[], float]
 ) -> Callable[[CertificateStore], AcmeOrderManager] | None:
     """Return a factory for the leader's ACME certificate ordering, or None if ACME is disabled."""
     acme = config.ingress.acme
@@ -83,7 +86,7 @@ def acme_ordering_factory(
         return None
 
     def connect(key: EllipticCurvePrivateKey, account: str) -> AcmeClient:
-        return AcmeClient(acme.directory, key, account, acme.ca_file)
+        return AcmeClient(outbound, acme.directory, key, account, acme.ca_file)
 
     def made(records: CertificateStore) -> AcmeOrderManager:
         settings, dns = AcmeOptions(acme.directory, acme.dns_command is not None), DnsChallengeRecords(acme.dns_command)

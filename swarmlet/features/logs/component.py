@@ -51,7 +51,7 @@ class LogsComponent(AgentComponent):
         self._voters = agent.get(SecretsComponent).voter_calls
         self._archive = LogArchive(cluster.data.path / "task-logs")
         self.collector = LogCollector(self._archive, agent.get(Runtime), lambda: cluster.state)
-        self.shipper = LogShipper(self._archive, cluster.config.name, self._get_headers)
+        self.shipper = LogShipper(self._archive, agent.outbound, cluster.config.name, self._get_headers)
         self._searches = asyncio.Semaphore(SEARCHES_MAX)
         self._secret = ""
         self._headers: tuple[SecretValue, dict[str, str]] | None = None

@@ -14,11 +14,13 @@ from msgspec import DecodeError, json
 from yarl import URL
 
 from swarmlet._util.backoff import Backoff
-from swarmlet._util.https import HttpsFailed, https_request
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
 from swarmlet.errors import SwarmletError
 from swarmlet.features.logs.archive import ArchiveFailed, Block, LogArchive
 from swarmlet.model.quantities import format_time
+from swarmlet.outbound.errors import RequestFailed
+from swarmlet.outbound.http import fetch
+from swarmlet.outbound.rules import OutboundRules
 
 BACKOFF, TIMEOUT_S = Backoff(initial_s=0.5, max_s=15.0), 10.0
 PAGE_BYTES, REQUEST_BYTES = 128 << 10, 512 << 10
@@ -32,8 +34,15 @@ SEVERITY_WARN = 13
 class LogShipper:
     """Forwards this node's archive to the cluster's sink."""
 
-    def __init__(self, archive: LogArchive, node: str, get_headers: Callable[[], Awaitable[dict[str, str]]]) -> None:
+    def __init__(
+        self,
+        archive: LogArchive,
+        outbound: OutboundRules,
+        node: str,
+        get_headers: Callable[[], Awaitable[dict[str, str]]],
+    ) -> None:
         self._archive, self._node, self._get_headers = archive, node, get_headers
+        self._outbound = outbound
         self.url, self.configured = "", ChangeSignal()
         self.failure, self.counters = "", {"batches_shipped": 0, "batches_failed": 0}
         self._rejected_until = 0
@@ -50,7 +59,7 @@ class LogShipper:
                     while self.url and await self._ship_batch():
                         failures = 0
                 except SwarmletError as error:
-                    self._report(error.cause if isinstance(error, HttpsFailed) else str(error))
+                    self._report(error.cause if isinstance(error, RequestFailed) else str(error))
                     failures += 1
                     await wait_for_event(changed, BACKOFF.delay_s(failures))
                 else:
@@ -73,7 +82,7 @@ class LogShipper:
             reason = f"lines from {format_time(min(block.first_at for block in blocks))} on may be missing: {rejection}"
             sources = dict.fromkeys(block.source for block in blocks[:count])
             if (await self._send([Block(source, 0.0, time.time(), reason) for source in sources]))[1]:
-                raise HttpsFailed(self.url, rejection)
+                raise RequestFailed(self.url, rejection)
         self._report(rejection)
         with suppress(ArchiveFailed):  # on a full disk the sink is the best place for logs, so keep sending
             await asyncio.to_thread(self._archive.mark_shipped, blocks[count - 1].id)
@@ -85,11 +94,12 @@ class LogShipper:
         count, body = await asyncio.to_thread(encode_request, blocks, self._node)
         headers = {**secret_headers, "Content-Type": "application/json", "Content-Encoding": "gzip"}
         or_plain = not secret_headers or URL(url).host in ("127.0.0.1", "::1")
-        status, reply = await https_request(url, "", body, headers, or_plain=or_plain, timeout_s=TIMEOUT_S)
+        outbound = self._outbound.trust_configured_url(url)
+        status, reply = await fetch(outbound, url, "", body, headers, or_plain=or_plain, timeout_s=TIMEOUT_S)
         if status in REJECTED:
             return count, f"the sink rejected a batch with status {status}"
         if not 200 <= status < 300 or reply.lstrip().startswith(b"<"):
-            raise HttpsFailed(url, f"it returned {'a web page' if status == 200 else f'status {status}'}")
+            raise RequestFailed(url, f"it returned {'a web page' if status == 200 else f'status {status}'}")
         with suppress(DecodeError, LookupError, TypeError, ValueError):
             if int(json.decode(reply)["partialSuccess"]["rejectedLogRecords"]):
                 return count, PARTLY_REJECTED

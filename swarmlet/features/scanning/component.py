@@ -81,4 +81,5 @@ class ScanningComponent(AgentComponent):
             self._measure_free_memory,
         )
         distributor = self._agent.get(ImageServices).distributor
-        return Scanner(cluster.consensus, cluster.membership, distributor, tools, settings.database_url)
+        outbound = self._agent.outbound
+        return Scanner(cluster.consensus, cluster.membership, distributor, tools, outbound, settings.database_url)

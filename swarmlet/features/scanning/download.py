@@ -1,18 +1,26 @@
 """Download grype's database from a server with the layout of Anchore's: `URL/v6/latest.json` names the archive."""
 
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from datetime import datetime
 from urllib.parse import urljoin
 
 import aiohttp
 import msgspec
+from yarl import URL
 
 from swarmlet.errors import SwarmletError
 from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.features.scanning.artifacts import DATABASE_REPOSITORY
 from swarmlet.features.scanning.tools import ScanFailed
 from swarmlet.model.images import ImageBlob
+from swarmlet.outbound.errors import RequestFailed
+from swarmlet.outbound.http import HttpClient, open_client, read_body, translate_errors
+from swarmlet.outbound.rules import OutboundRules
 
-TIMEOUT = aiohttp.ClientTimeout(total=3600, connect=10, sock_read=30)
+TIMEOUT_S = 3600.0
+STALL_S = 30.0
 LISTING_BYTES_MAX, ARCHIVE_BYTES_MAX = 64 << 10, 4 << 30
 
 
@@ -22,29 +30,39 @@ class _Listing(msgspec.Struct):
     checksum: str
 
 
-async def download_database(distributor: Distributor, base_url: str, newer_than: float) -> ImageBlob | None:
+async def download_database(
+    outbound: OutboundRules, distributor: Distributor, base_url: str, newer_than: float
+) -> ImageBlob | None:
     """Store the server's latest archive, unless it was built no later than a Unix time. Raises `ScanFailed`."""
     url = f"{base_url.rstrip('/')}/v6/latest.json"
     try:
-        async with aiohttp.ClientSession(timeout=TIMEOUT, trust_env=True, raise_for_status=True) as session:
-            content = b""
-            async with session.get(url) as response:
-                while part := await response.content.read(LISTING_BYTES_MAX - len(content)):
-                    content += part
+        async with open_client(outbound.trust_configured_url(base_url), STALL_S) as client:
+            async with _open_file(client, url) as response:
+                content = await read_body(response, LISTING_BYTES_MAX)
             listing = msgspec.json.decode(content, type=_Listing)
             if int(listing.built.timestamp()) <= newer_than:
                 return None
             if not listing.checksum.startswith("sha256:"):
                 raise ScanFailed("it has no SHA-256 checksum")
             # The prefix keeps a colon in the file's name from being read as a scheme.
-            async with session.get(url := urljoin(url, f"./{listing.path}")) as response:
+            url = urljoin(url, f"./{listing.path}")
+            async with _open_file(client, url) as response:
                 upload = distributor.start_upload(DATABASE_REPOSITORY)
                 try:
                     await upload.append(response.content.iter_any(), ARCHIVE_BYTES_MAX)
                     return await distributor.finish_upload(upload, listing.checksum)
                 finally:
                     await upload.discard()
-    except aiohttp.ClientResponseError as error:
-        raise ScanFailed(f"{url}: HTTP status {error.status}") from error
-    except (aiohttp.ClientError, OSError, msgspec.DecodeError, SwarmletError) as error:
-        raise ScanFailed(f"{url}: {str(error) or 'no response in time'}") from error
+    except RequestFailed as error:
+        raise ScanFailed(str(error)) from error
+    except (OSError, msgspec.DecodeError, SwarmletError) as error:
+        raise ScanFailed(f"{url}: {error}") from error
+
+
+@asynccontextmanager
+async def _open_file(client: HttpClient, url: str) -> AsyncIterator[aiohttp.ClientResponse]:
+    with translate_errors(url):
+        async with asyncio.timeout(TIMEOUT_S), await client.get_following_redirects(URL(url)) as response:
+            if not response.ok:
+                raise RequestFailed(url, f"HTTP status {response.status}")
+            yield response

@@ -47,6 +47,7 @@ from swarmlet.model.images import ImageManifest
 from swarmlet.model.scans import ImageScan, PlatformScan, ScannerState, ScanReport, VulnerabilityDatabase
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, Transaction, put
+from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.admission.policies.vulnerabilities import get_scanner_state
 
 PLANNING_PAUSE_S = 0.5
@@ -67,10 +68,17 @@ class Scanner:
     """Scans images and updates the database while this node is the cluster's scanner."""
 
     def __init__(
-        self, consensus: Consensus, membership: Memberlist, distributor: Distributor, tools: ScanTools, url: str
+        self,
+        consensus: Consensus,
+        membership: Memberlist,
+        distributor: Distributor,
+        tools: ScanTools,
+        outbound: OutboundRules,
+        url: str,
     ) -> None:
         """`url` is where the database is downloaded from. Empty disables downloads."""
         self._consensus, self._membership, self._distributor = consensus, membership, distributor
+        self._outbound = outbound
         self.tools, self.url = tools, url
         self.counters = {"steps": 0, "failures": 0}
         self._turns: dict[str, float] = {}
@@ -165,7 +173,7 @@ class Scanner:
         if not self.url and current is None:
             raise ScanFailed("scanning.database_url is empty")
         built_at = current.built_at if current else 0.0
-        blob = await download_database(self._distributor, self.url, built_at) if self.url else None
+        blob = await download_database(self._outbound, self._distributor, self.url, built_at) if self.url else None
         if blob is not None:
             manifest = await upload_artifact(self._distributor, DATABASE_REPOSITORY, [(artifacts.DATABASE, blob)])
             await self._commit(lambda state: artifacts.build_candidate(state, manifest))

@@ -381,6 +381,18 @@ class AlertSettings(ConfigSection):
     """Directories whose disks are monitored in addition to `data_dir` and `images.dir`. Missing ones are ignored."""
 
 
+class OutboundSettings(ConfigSection):
+    """Connections from this node to addresses that users supply: registries, Git, receivers, OIDC and backups."""
+
+    allow: tuple[values.AllowedAddress, ...] = Field(
+        default=(), strict=False, max_length=NETWORKS_MAX, examples=[["127.0.0.1:3000"]]
+    )
+    """Loopback, link-local, metadata, task and service addresses that may be called. All others are allowed anyway.
+
+    Every deployer can then make this node send requests there. An IP address without a port allows all its ports.
+    """
+
+
 class LogSettings(ConfigSection):
     """The agent's own log, on standard error."""
 
@@ -448,6 +460,7 @@ class ConfigValues(ConfigSection):
     alerts: AlertSettings = Field(default_factory=AlertSettings)
     logs: TaskLogSettings = Field(default_factory=TaskLogSettings)
     audit: AuditSettings = Field(default_factory=AuditSettings)
+    outbound: OutboundSettings = Field(default_factory=OutboundSettings)
     log: LogSettings = Field(default_factory=LogSettings)
 
     @property

@@ -17,6 +17,7 @@ from swarmlet.model.observed import Address
 from swarmlet.model.quantities import BadQuantity, parse_duration_s, parse_size_bytes
 from swarmlet.model.service.container import CDI_NAME_PATTERN, DEVICE_ID_PATTERN
 from swarmlet.model.service.ingress import Port
+from swarmlet.outbound.rules import ANY_PORT
 
 ADDRESSES_MIN = 256
 DEVICES_MAX = 10_000
@@ -42,6 +43,13 @@ def parse_address(value: object, default_port: int) -> Address:
     if not (port.isascii() and port.isdigit() and 1 <= int(port) <= 65535):
         raise ValueError(f"{expectation}; a port is a number from 1 to 65535")
     return Address(str(ip), int(port))
+
+
+def parse_allowed_address(value: object) -> Address:
+    """Parse an address like `parse_address`. One without a port gets `ANY_PORT`."""
+    if isinstance(value, str) and is_ip_address(value.strip("[]")):
+        return Address(str(ipaddress.ip_address(value.strip("[]"))), ANY_PORT)
+    return parse_address(value, default_port=3000)  # the port appears only as the error's example
 
 
 def _split_host_port(text: str, default_port: str) -> tuple[str, str]:
@@ -221,6 +229,7 @@ def _check_host(value: str) -> str:
 HostName = Annotated[str, AfterValidator(_check_host)]
 PeerAddress = Annotated[Address, PlainValidator(lambda value: parse_address(value, PEER_PORT))]
 ApiAddress = Annotated[Address, PlainValidator(lambda value: parse_address(value, API_PORT))]
+AllowedAddress = Annotated[Address, PlainValidator(parse_allowed_address)]
 IpAddress = Annotated[str, AfterValidator(_check_ip)]
 Network = Annotated[str, AfterValidator(_check_network)]
 Vips = Annotated[tuple[str, ...], PlainValidator(parse_floating_ips)]

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.node.registries.errors import UpstreamError
 from swarmlet.node.registries.short_names import expand_short_name, parse_remote_name
+from swarmlet.outbound.rules import normalize_proxy_variables
 
 SETTINGS_ERRORS = (OSError, ValueError, LookupError, TypeError, AttributeError)
 """What a missing, unreadable or malformed file can raise."""
@@ -39,14 +40,7 @@ class HostSettings:
 
     def __init__(self, engine_environment: Mapping[str, str] = {}) -> None:
         """`engine_environment` has the variables of Podman's service. The agent's own take precedence."""
-        layers = (*_load_configured_variables(), engine_environment, os.environ)
-        # Both spellings of a proxy variable are in use, and must not hide each other across the layers.
-        self.environment = {
-            name.upper() if name.endswith("_proxy") else name: value
-            for layer in layers
-            for name, value in layer.items()
-        }
-        self.environment["PATH"] = os.pathsep.join(layer["PATH"] for layer in reversed(layers) if "PATH" in layer)
+        self.environment = load_environment(engine_environment)
         self.registries_conf = load_registries_conf(self.environment)
         self._entries = dict(_list_entries(self.registries_conf))
 
@@ -109,6 +103,17 @@ class HostSettings:
                 key = certificate.with_suffix(".key")
                 context.load_cert_chain(certificate, key, password="")  # nosec B106 # no prompt
         return context
+
+
+def load_environment(engine_environment: Mapping[str, str] = {}) -> dict[str, str]:
+    """Merge the variables of the host's files, of Podman's service and of the agent. Raises `SETTINGS_ERRORS`."""
+    layers = (*_load_configured_variables(), engine_environment, os.environ)
+    environment: dict[str, str] = {}
+    for layer in layers:
+        # The two spellings of a proxy variable must not hide each other across the layers.
+        environment |= normalize_proxy_variables(layer)
+    environment["PATH"] = os.pathsep.join(layer["PATH"] for layer in reversed(layers) if "PATH" in layer)
+    return environment
 
 
 def load_candidates(image: ImageReference) -> list[ImageReference]:

@@ -6,12 +6,13 @@ from pathlib import Path
 from aiohttp import web
 
 from swarmlet.api.access.browser_sessions import RECORDS_MAX, BrowserLogin, BrowserSessions
+from swarmlet.outbound.rules import OutboundRules
 
 LOGIN = BrowserLogin(inf, "Bearer hunter2")
 
 
 async def load(path: Path) -> BrowserSessions:
-    sessions = BrowserSessions(path)
+    sessions = BrowserSessions(path, OutboundRules())
     await sessions.load(web.Application())
     return sessions
 
@@ -42,7 +43,7 @@ async def test_write_failure_neither_prevents_a_login_nor_undoes_a_logout(tmp_pa
 
 
 async def test_flood_of_logins_evicts_only_its_own() -> None:
-    sessions = BrowserSessions(None)
+    sessions = BrowserSessions(None, OutboundRules())
     await sessions.store("first", "ada", LOGIN)
     for number in range(RECORDS_MAX):
         await sessions.store(str(number), "mallory", LOGIN)

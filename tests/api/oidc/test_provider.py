@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from lab.openid import CLIENT_ID, OpenIdProvider, an_openid_provider, ec_key, signed
-from swarmlet._util.https import HttpsFailed
+from lab.outbound import LOOPBACK_RULES
 from swarmlet.api.oidc.device_flow import OAuthGrantRefused, log_in, refresh
 from swarmlet.api.oidc.id_token import IdTokenRefused
 from swarmlet.api.oidc.keys import FRESH_S, PAUSE_S, USABLE_S, SigningKeyCache, fetch_keys
 from swarmlet.model.oidc import OidcClient, OidcProvider
+from swarmlet.outbound.errors import RequestFailed
 
 ADA = "oidc:ada@example.org"
 
@@ -30,7 +31,7 @@ def client(provider: OpenIdProvider) -> OidcClient:
 
 @pytest.fixture
 async def keys(provider: OpenIdProvider, client: OidcClient) -> AsyncIterator[SigningKeyCache]:
-    created = SigningKeyCache(client)
+    created = SigningKeyCache(LOOPBACK_RULES, client)
     assert await verdict(created, provider.token(), 0) == ADA
     yield created
     await created.close()
@@ -95,6 +96,7 @@ async def test_t5_11_cached_keys_survive_a_provider_outage_for_a_limited_time(
     [
         ({"issuer": "https://other.example.org"}, "reports its issuer as"),
         ({"jwks_uri": "http://127.0.0.1/keys"}, "must begin with https"),
+        ({"jwks_uri": "https://127.0.0.2/keys"}, "leads to a loopback or metadata address"),
         ({"more": "x" * 300_000}, "larger than"),
     ],
 )
@@ -103,15 +105,15 @@ async def test_t5_12_invalid_provider_metadata_is_rejected(
 ) -> None:
     provider.metadata = metadata
 
-    with pytest.raises(HttpsFailed, match=cause):
-        await fetch_keys(client)
+    with pytest.raises(RequestFailed, match=cause):
+        await fetch_keys(LOOPBACK_RULES, client)
 
 
 async def test_t5_12_a_refresh_token_follows_no_redirect(client: OidcClient, provider: OpenIdProvider) -> None:
     provider.metadata = {"token_endpoint": f"{provider.issuer}/moved"}
 
-    with pytest.raises(HttpsFailed, match="307"):
-        await refresh(client, "secret")
+    with pytest.raises(RequestFailed, match="307"):
+        await refresh(LOOPBACK_RULES, client, "secret")
     assert not provider.asked["/token"]
 
 
@@ -123,7 +125,7 @@ async def test_device_flow_keeps_the_longer_interval_after_slow_down(
     async def note(pause_s: float) -> None:
         pauses.append(round(pause_s))
 
-    assert (await log_in(client, print, note)).refresh_token in provider.refresh_tokens
+    assert (await log_in(LOOPBACK_RULES, client, print, note)).refresh_token in provider.refresh_tokens
     assert pauses == [0, 5, 5]
 
 
@@ -132,4 +134,4 @@ async def test_device_flow_stops_on_denial_or_expiry(client: OidcClient, provide
     provider.poll_errors = [error]
 
     with pytest.raises(OAuthGrantRefused, match=error):
-        await log_in(client, print)
+        await log_in(LOOPBACK_RULES, client, print)

@@ -17,6 +17,7 @@ from swarmlet.cluster.audit import log as audit_log
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.audit.records import TEXT_LENGTH_MAX, AuditOutcome, AuditQuery
 from swarmlet.cluster.audit.sink import AuditSink
+from swarmlet.outbound.rules import OutboundRules
 
 SMALL_BYTES = 200_000
 
@@ -162,7 +163,7 @@ async def test_a_sink_gets_all_records_across_its_outage_and_a_restart(tmp_path:
     async with an_https_server(tmp_path, take) as (url, ca_file):
         for life in ("ab", "cd"):
             async with a_log(tmp_path) as audit, asyncio.timeout(60):
-                shipping = asyncio.create_task(AuditSink(audit, url, token_file, ca_file).run())
+                shipping = asyncio.create_task(AuditSink(audit, OutboundRules(), url, token_file, ca_file).run())
                 for target in life:
                     audit.record("ann", "PUT", target, "done")
                     while target not in seen:

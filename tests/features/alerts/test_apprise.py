@@ -7,16 +7,19 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import closing, suppress
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from apprise.manager_plugins import NotificationManager
 from msgspec.structs import replace
 
+from lab.outbound import LOOPBACK_RULES
 from lab.webhook import Webhook
 from lab.workspace import run
 from swarmlet.features.alerts import sending
 from swarmlet.features.alerts.sending import NotificationNotDelivered, send_notification
 from swarmlet.model.alerts import APPRISE_PLAINTEXT_SCHEMES, APPRISE_SCHEMES, ReceiverAddress
+from swarmlet.outbound.rules import OutboundRules
 from tests.features.alerts.test_sending import ALERT
 
 DISCORD = "https://discord.com/api/webhooks/1234567890/secret-token"
@@ -33,6 +36,7 @@ class ChatProxy:
         arguments = f"req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=chat -addext {names}"
         run("openssl", *arguments.split(), "-keyout", str(key), "-out", str(cert))
         self.ca, self.status, self.is_hung = cert.read_text(), 200, False
+        self.rules = OutboundRules()
         self.requests: list[tuple[str, str]] = []
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._tls.load_cert_chain(cert, key)
@@ -56,10 +60,10 @@ class ChatProxy:
 
 
 @pytest.fixture
-async def chat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ChatProxy]:
+async def chat(tmp_path: Path) -> AsyncIterator[ChatProxy]:
     proxy = ChatProxy(tmp_path)
     async with await asyncio.start_server(proxy.serve, "127.0.0.1", 0) as server:
-        monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        proxy.rules = OutboundRules(proxies={"HTTPS_PROXY": f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"})
         yield proxy
 
 
@@ -72,7 +76,7 @@ async def chat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     ],
 )
 async def test_a_chat_gets_the_message(chat: ChatProxy, url: str, requested: str, field: str) -> None:
-    await send_notification(chat.address(url), replace(ALERT, verdict="@everyone"))
+    await send_notification(chat.rules, chat.address(url), replace(ALERT, verdict="@everyone"))
 
     ((got_url, body),) = chat.requests
     assert got_url.partition("?")[0] == requested
@@ -86,7 +90,7 @@ async def test_a_failure_names_no_url_and_follows_no_redirect(chat: ChatProxy, s
     chat.status = status
 
     with pytest.raises(NotificationNotDelivered, match=r"^Discord cannot be reached, or has refused the message$"):
-        await send_notification(chat.address(DISCORD + "?redirect=yes"), ALERT)
+        await send_notification(chat.rules, chat.address(DISCORD + "?redirect=yes"), ALERT)
 
     assert len(chat.requests) == 1
     assert "secret" not in str(capfd.readouterr())
@@ -94,7 +98,7 @@ async def test_a_failure_names_no_url_and_follows_no_redirect(chat: ChatProxy, s
 
 async def test_the_url_cannot_turn_off_certificate_checks(chat: ChatProxy) -> None:
     with pytest.raises(NotificationNotDelivered, match="cannot be reached"):
-        await send_notification(ReceiverAddress(kind="apprise", url=DISCORD + "?verify=no"), ALERT)
+        await send_notification(chat.rules, ReceiverAddress(kind="apprise", url=DISCORD + "?verify=no"), ALERT)
 
     assert not chat.requests
 
@@ -104,7 +108,7 @@ async def test_a_hung_service_meets_the_deadline(chat: ChatProxy, monkeypatch: p
     chat.is_hung = True
 
     with pytest.raises(NotificationNotDelivered, match="in time"):
-        await send_notification(chat.address(DISCORD + "?rto=600&cto=600"), ALERT)
+        await send_notification(chat.rules, chat.address(DISCORD + "?rto=600&cto=600"), ALERT)
 
 
 @pytest.mark.parametrize(
@@ -118,7 +122,7 @@ async def test_a_hung_service_meets_the_deadline(chat: ChatProxy, monkeypatch: p
 )
 async def test_an_unusable_url_sends_nothing(chat: ChatProxy, url: str, problem: str) -> None:
     with pytest.raises(NotificationNotDelivered, match=problem):
-        await send_notification(chat.address(url), ALERT)
+        await send_notification(chat.rules, chat.address(url), ALERT)
 
     assert not chat.requests
 
@@ -134,9 +138,32 @@ def test_local_and_unencrypted_services_are_refused(url: str) -> None:
 async def test_a_self_hosted_service_may_be_unencrypted_on_request() -> None:
     with closing(Webhook()) as webhook:
         url = f"gotify://{webhook.address['url'].split('/')[2]}/token"
-        await send_notification(ReceiverAddress(kind="apprise", url=url, plaintext=True), ALERT)
+        await send_notification(LOOPBACK_RULES, ReceiverAddress(kind="apprise", url=url, plaintext=True), ALERT)
 
     assert "it loops…" in webhook.posts[0].body["message"]
+
+
+async def test_a_self_hosted_service_on_loopback_is_refused() -> None:
+    with closing(Webhook()) as webhook:
+        url = f"gotify://localhost:{urlsplit(webhook.address['url']).port}/token"
+        with pytest.raises(NotificationNotDelivered, match="leads to a loopback"):
+            await send_notification(OutboundRules(), ReceiverAddress(kind="apprise", url=url, plaintext=True), ALERT)
+
+    assert not webhook.posts
+
+
+def test_the_child_can_connect_to_nothing_but_its_guard() -> None:
+    script = """
+import smtplib
+from swarmlet.features.alerts.apprise_child import confine_to_guard
+confine_to_guard("socks5://user:password@127.0.0.1:1")
+try:
+    smtplib.SMTP("127.0.0.1", 2)
+except PermissionError as error:
+    print(error)
+"""
+
+    assert "only the guard" in run(sys.executable, "-c", script)
 
 
 @pytest.mark.filterwarnings("ignore:'imghdr' is deprecated")

@@ -20,7 +20,7 @@ async def test_a_dead_receiver_delays_no_other_and_gets_its_results_from_the_nex
 
             async def lead_until_only_missing(*receivers: str) -> list[str]:
                 senders = TaskScope("test")
-                sender = DeployResultSender(consensus, agent.vault, "prod", senders.spawn)
+                sender = DeployResultSender(consensus, agent.vault, agent.outbound, "prod", senders.spawn)
                 async with asyncio.timeout(20):
                     while (*find_unsent_results(consensus.replica.state, now),) != receivers:
                         sender.start_due(now)

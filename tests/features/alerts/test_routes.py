@@ -29,7 +29,13 @@ async def look(agent: AgentContext, verdict=diagnosed) -> None:
     book = RaftIncidentStore(agent.consensus)
     async with asyncio.TaskGroup() as senders:
         dispatcher = AlertDispatcher(
-            book, lambda: agent.consensus.replica.state, agent.vault, "test", verdict, senders.create_task
+            book,
+            lambda: agent.consensus.replica.state,
+            agent.vault,
+            agent.outbound,
+            "test",
+            verdict,
+            senders.create_task,
         )
         await dispatcher.process_conditions([LOOPS], time.time())
 

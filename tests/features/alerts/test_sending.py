@@ -10,10 +10,12 @@ import pytest
 from aiosmtpd.smtp import SMTP, AuthResult
 from msgspec.structs import replace
 
+from lab.outbound import LOOPBACK_RULES
 from lab.webhook import Webhook
 from lab.workspace import run
 from swarmlet.features.alerts.sending import AlertNotification, NotificationNotDelivered, send_notification
 from swarmlet.model.alerts import ReceiverAddress
+from swarmlet.outbound.rules import OutboundRules
 
 ALERT = AlertNotification(
     "i", "firing", "prod", "crash-loop", "a.b", "it loops…", "swarmlet x", 7, "critical", "no memory"
@@ -29,7 +31,7 @@ def webhook() -> Iterator[Webhook]:
 
 
 async def test_a_webhook_gets_json_with_its_token(webhook: Webhook) -> None:
-    await send_notification(ReceiverAddress(**webhook.address, password="t0ken"), ALERT)
+    await send_notification(LOOPBACK_RULES, ReceiverAddress(**webhook.address, password="t0ken"), ALERT)
 
     (got,) = webhook.posts
     assert (got.headers["Authorization"], got.headers["Idempotency-Key"]) == ("Bearer t0ken", "i-7-firing")
@@ -37,7 +39,9 @@ async def test_a_webhook_gets_json_with_its_token(webhook: Webhook) -> None:
 
 
 async def test_ntfy_gets_json_at_its_root(webhook: Webhook) -> None:
-    await send_notification(ReceiverAddress(**{**webhook.address, "kind": "ntfy"}, user="a", password="b"), ALERT)
+    await send_notification(
+        LOOPBACK_RULES, ReceiverAddress(**{**webhook.address, "kind": "ntfy"}, user="a", password="b"), ALERT
+    )
 
     (got,) = webhook.posts
     assert (got.path, got.headers["Authorization"]) == ("/hooks/", "Basic YTpi")
@@ -51,10 +55,17 @@ async def test_a_failure_names_no_url_and_follows_no_redirect(webhook: Webhook, 
         webhook.close()
 
     with pytest.raises(NotificationNotDelivered) as caught:
-        await send_notification(ReceiverAddress(**webhook.address), ALERT)
+        await send_notification(LOOPBACK_RULES, ReceiverAddress(**webhook.address), ALERT)
 
     assert "secret" not in str(caught.value)
     assert len(webhook.posts) == (status is not None)
+
+
+async def test_a_webhook_on_loopback_is_refused(webhook: Webhook) -> None:
+    with pytest.raises(NotificationNotDelivered, match=r"leads to a loopback .* outbound\.allow"):
+        await send_notification(OutboundRules(), ReceiverAddress(**webhook.address), ALERT)
+
+    assert not webhook.posts
 
 
 class MailServer:
@@ -110,18 +121,26 @@ def server(tmp_path) -> MailServer:
 @pytest.mark.parametrize("mode", ["starttls", "tls", "plain"])
 async def test_mail_arrives(server: MailServer, mode: str) -> None:
     async with server.at(mode, plaintext=mode == "plain") as address:
-        await send_notification(address, ALERT)
+        await send_notification(LOOPBACK_RULES, address, ALERT)
 
     (mail,) = server.mails
     assert (mail["Subject"], mail["Message-ID"], server.logins) == (ALERT.title, "<i-7-firing@x.org>", 1)
     assert mail.get_content().splitlines() == BODY.splitlines()
 
 
+async def test_a_mail_server_on_loopback_is_refused(server: MailServer) -> None:
+    async with server.at("plain", plaintext=True) as address:
+        with pytest.raises(NotificationNotDelivered, match="leads to a loopback"):
+            await send_notification(OutboundRules(), address, ALERT)
+
+    assert not server.logins
+
+
 @pytest.mark.parametrize(("mode", "why"), [("plain", "STARTTLS"), ("starttls", "verify"), ("tls", "verify")])
 async def test_no_password_is_sent_to_an_unverified_server(server: MailServer, mode: str, why: str) -> None:
     async with server.at(mode, ca="") as address:
         with pytest.raises(NotificationNotDelivered, match=why):
-            await send_notification(address, ALERT)
+            await send_notification(LOOPBACK_RULES, address, ALERT)
 
     assert not server.logins
 
@@ -134,7 +153,7 @@ async def test_a_test_notification_reports_the_mail_servers_rejection(
 ) -> None:
     async with server.at("plain", plaintext=True, **changes) as address:
         with pytest.raises(NotificationNotDelivered, match=why):
-            await send_notification(address, replace(ALERT, status="test"))
+            await send_notification(LOOPBACK_RULES, address, replace(ALERT, status="test"))
 
 
 @pytest.mark.parametrize(

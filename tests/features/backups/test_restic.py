@@ -12,7 +12,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
+from lab.outbound import LOOPBACK_RULES
 from swarmlet.features.backups import dumps
 from swarmlet.features.backups.calls import Database
 from swarmlet.features.backups.core.methods import BackupFailed
@@ -20,7 +23,9 @@ from swarmlet.features.backups.node_repository import FileCall, apply_file_call
 from swarmlet.features.backups.repositories import find_state, save_state
 from swarmlet.features.backups.restic import RESTIC_UID, open_restic
 from swarmlet.model.backups import BackupPolicy, BackupRun, RepositoryAccess
+from swarmlet.model.ids import Address
 from swarmlet.model.spec import TaskTemplate
+from swarmlet.outbound.rules import OutboundRules
 
 DATABASE = Database(template=TaskTemplate(image="db"), target="/data", policy=BackupPolicy())
 RUN = BackupRun(id="run", started_at=0, volume_id="v", epoch=1, node="a", repository="default", method="hook")
@@ -46,7 +51,7 @@ def local_repository(directory: Path) -> RepositoryAccess:
 
 @pytest.mark.needs("restic")
 async def test_a_dump_that_fails_or_is_cut_never_becomes_a_snapshot(tmp_path: Path) -> None:
-    async with open_restic(local_repository(tmp_path)) as restic:
+    async with open_restic(LOOPBACK_RULES, local_repository(tmp_path)) as restic:
         await restic.prepare()
         for produce, error in (
             (hook("head -c 2000000 /dev/urandom; false; echo more"), "exit status 1"),
@@ -62,7 +67,7 @@ async def test_a_dump_that_fails_or_is_cut_never_becomes_a_snapshot(tmp_path: Pa
 @pytest.mark.full
 async def test_the_lock_of_a_killed_run_does_not_stop_later_backups(tmp_path: Path) -> None:
     """volsync#1042. The lock's process id stays in use, as after a reboot, so restic does not consider it stale."""
-    async with open_restic(local_repository(tmp_path)) as restic:
+    async with open_restic(LOOPBACK_RULES, local_repository(tmp_path)) as restic:
         await restic.prepare()
         environment = {**os.environ, **restic.environment}
         frozen = await asyncio.create_subprocess_exec(
@@ -85,7 +90,7 @@ async def test_the_lock_of_a_killed_run_does_not_stop_later_backups(tmp_path: Pa
 
 @pytest.mark.full
 async def test_a_snapshot_that_was_not_marked_as_complete_is_never_restored(tmp_path: Path) -> None:
-    async with open_restic(local_repository(tmp_path)) as restic:
+    async with open_restic(LOOPBACK_RULES, local_repository(tmp_path)) as restic:
         await restic.prepare()
         await restic.store_stream("cluster.backup", "prod", hook("echo half"))
         with pytest.raises(BackupFailed, match="no such backup"):
@@ -133,7 +138,7 @@ def test_a_node_lists_a_file_only_once_it_is_whole(tmp_path: Path) -> None:
 @pytest.mark.needs("restic")
 async def test_a_state_with_a_date_in_the_future_does_not_stay_the_newest(tmp_path: Path) -> None:
     (file := tmp_path / "state").write_text("old")
-    async with open_restic(local_repository(tmp_path)) as restic:
+    async with open_restic(LOOPBACK_RULES, local_repository(tmp_path)) as restic:
         await restic.prepare()
         await restic.run("backup", "--host=prod", "--tag=complete", "--time=2100-01-01 00:00:00", str(file))
 
@@ -150,11 +155,63 @@ async def test_the_error_of_ssh_is_reported_even_if_restic_exits_first(
     ssh.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -o ProxyCommand=false "$@" 2>/dev/null\n')
     ssh.chmod(0o700)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    access = RepositoryAccess(url="sftp://user@nas//backups", password="secret", ssh_key="key", known_hosts="nas")
+    access = RepositoryAccess(url="sftp://user@127.0.0.1//backups", password="secret", ssh_key="key", known_hosts="nas")
 
-    async with open_restic(access) as restic:
+    async with open_restic(LOOPBACK_RULES, access) as restic:
         with pytest.raises(BackupFailed, match=r"Connection closed|Broken pipe"):
             await restic.ensure_exists()
+
+
+def s3_access(url: str) -> RepositoryAccess:
+    return RepositoryAccess(url=url, password="secret", access_key="a", secret_key="b", region="r")
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "s3:http://127.0.0.1:1/bucket",
+        "s3:http://localhost:1/bucket",
+        "s3:localhost:1/bucket",
+        "s3:https://[::1]:1/bucket",
+        "s3:http://0x7f.1:1/bucket",
+        "sftp://user@localhost:1//backups",
+        "sftp://user@[::ffff:127.0.0.1]:1//backups",
+    ],
+)
+async def test_a_server_on_loopback_is_refused(url: str) -> None:
+    access = s3_access("").model_copy(update={"url": url, "ssh_key": "key", "known_hosts": "nas"})
+
+    with pytest.raises(BackupFailed, match=r"leads to a loopback .* outbound\.allow"):
+        async with open_restic(OutboundRules(), access):
+            pass
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "0x7f.1"], ids=["directly", "through the guard"])
+async def test_an_s3_server_cannot_redirect_restic_to_loopback(host: str) -> None:
+    """Go would not send that request to the guard. It takes `0x7f.1` for a name, which the guard resolves."""
+    redirected, reached = asyncio.Queue[str](), []
+
+    async def private(request: web.BaseRequest) -> web.Response:
+        reached.append(request.path)
+        return web.Response(status=403)
+
+    async def redirect(request: web.BaseRequest) -> web.Response:
+        redirected.put_nowait(request.path)
+        return web.Response(status=307, headers={"Location": str(victim.make_url("/private"))})
+
+    async with RawTestServer(private) as victim, RawTestServer(redirect) as server:
+        rules = OutboundRules(allowed=(Address("127.0.0.1", server.port),))
+        async with open_restic(rules, s3_access(f"s3:http://{host}:{server.port}/bucket")) as restic:
+            listing = asyncio.create_task(restic.list_snapshots())
+            # It ends or tries again only when it is done with the first response.
+            await asyncio.wait_for(redirected.get(), 60)
+            retry = asyncio.create_task(redirected.get())
+            await asyncio.wait([listing, retry], timeout=60, return_when=asyncio.FIRST_COMPLETED)
+            listing.cancel()
+            retry.cancel()
+            await asyncio.gather(listing, retry, return_exceptions=True)
+
+    assert not reached
 
 
 def read_newest_child(name: str) -> str:
@@ -168,7 +225,7 @@ async def test_restic_reads_another_nodes_files_without_root_and_with_bounded_me
     server = await asyncio.start_server(lambda _, writer: connections.put_nowait(writer), "127.0.0.1", 0)
     access = RepositoryAccess(url=f"rest:http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", password="a")
 
-    async with server, open_restic(access) as restic, asyncio.timeout(60), asyncio.TaskGroup() as group:
+    async with server, open_restic(LOOPBACK_RULES, access) as restic, asyncio.timeout(60), asyncio.TaskGroup() as group:
         listing = group.create_task(restic.list_snapshots())
         with closing(await connections.get()):
             status, limits = read_newest_child("status"), read_newest_child("limits")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmlet.features.git.core.remotes import GitFailed, Remote, parse_refs
+from swarmlet.features.git.core.remotes import BRANCHES_MAX, GitFailed, Remote, parse_refs
 
 A, B = "a" * 40, "b" * 40
 LISTING = f"ref: refs/heads/trunk\tHEAD\n{A}\tHEAD\n{A}\trefs/heads/trunk\n{B}\trefs/tags/release\n"
@@ -54,3 +54,10 @@ def test_the_default_branch_is_the_one_that_head_names() -> None:
 def test_a_missing_branch_is_an_error(listing: str, branch: str) -> None:
     with pytest.raises(GitFailed, match="has no"):
         parse_refs(listing, branch)
+
+
+def test_too_many_branches_are_an_error_and_not_a_shorter_list() -> None:
+    branches = "".join(f"{B}\trefs/heads/{number}\n" for number in range(BRANCHES_MAX))
+
+    with pytest.raises(GitFailed, match="too many branches"):
+        parse_refs(LISTING + branches, "")

@@ -11,6 +11,7 @@ from swarmlet._util.waiting import ChangeSignal
 from swarmlet.features.logs import shipping
 from swarmlet.features.logs.archive import EXPIRED, RETENTION_S, LogArchive
 from swarmlet.features.logs.shipping import LogShipper
+from swarmlet.outbound.rules import OutboundRules
 from tests.features.logs.log_builders import NOW, Sink, a_block, a_sink
 
 
@@ -23,7 +24,7 @@ def sink(monkeypatch: pytest.MonkeyPatch) -> Iterator[Sink]:
 
 @asynccontextmanager
 async def a_shipper(archive: LogArchive, url: str) -> AsyncIterator[LogShipper]:
-    shipper = LogShipper(archive, "node1", lambda: asyncio.sleep(0, {"Authorization": "Bearer token"}))
+    shipper = LogShipper(archive, OutboundRules(), "node1", lambda: asyncio.sleep(0, {"Authorization": "Bearer token"}))
     shipper.url = url
     async with asyncio.TaskGroup() as group:
         running = group.create_task(shipper.run(ChangeSignal()))

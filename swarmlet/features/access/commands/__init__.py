@@ -1,6 +1,7 @@
 """`swarmlet auth`: log in, manage API credentials, and read the audit log."""
 
 import asyncio
+import os
 import re
 import sys
 from datetime import datetime
@@ -54,6 +55,7 @@ def login() -> None:
     Confirm the printed code in a browser, on any device.
     """
     from swarmlet.api.oidc.device_flow import log_in
+    from swarmlet.outbound.rules import OutboundRules
 
     name = _require_context_name()
     context = read_contexts().get_context(name).model_copy(update={"login": None})
@@ -63,7 +65,7 @@ def login() -> None:
         raise ActionFailed("HasToken", f"the context {name!r} has a token: to log in, create a context without one")
     client = ApiClient.from_context(name, context).call(GET_OIDC_CLIENT)
     print(f"logging in at {client.issuer} for the client {client.client_id}", file=sys.stderr)
-    issued = asyncio.run(log_in(client, _print_device_code))
+    issued = asyncio.run(log_in(OutboundRules.for_cli(os.environ), client, _print_device_code))
     trial = context.model_copy(update={"token": issued.id_token})
     me = ApiClient.from_context(name, trial).call(WHOAMI)
     context.login = SavedLogin.from_tokens(client, issued.id_token, issued.refresh_token)
@@ -77,6 +79,7 @@ def login() -> None:
 def logout() -> None:
     """Log out and revoke the refresh token."""
     from swarmlet.api.oidc.device_flow import revoke
+    from swarmlet.outbound.rules import OutboundRules
 
     name = _require_context_name()
     with edit_contexts() as saved:
@@ -84,7 +87,7 @@ def logout() -> None:
         ended, context.login = context.login, None
     if ended is not None and ended.refresh_token:
         try:
-            asyncio.run(revoke(ended.client, ended.refresh_token))
+            asyncio.run(revoke(OutboundRules.for_cli(os.environ), ended.client, ended.refresh_token))
         except SwarmletError as error:
             print(f"warning: the refresh token is not revoked ({error}): end the session there", file=sys.stderr)
     print_result(context_view(saved, name), f"logged out of {name}" if ended else f"you were not logged in to {name}")

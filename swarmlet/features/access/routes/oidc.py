@@ -37,7 +37,7 @@ async def set_provider(call: Call[OidcProviderRequest]) -> WriteReply:
     The issuer cannot be changed while role mappings exist.
     """
     request = call.body
-    await discover_provider(request.client)
+    await discover_provider(call.agent.outbound, request.client)
 
     def make(state: ClusterState) -> Transaction:
         before = get_oidc_provider(state)

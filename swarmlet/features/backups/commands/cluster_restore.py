@@ -1,6 +1,7 @@
 """Restore a cluster with its images: from a file, or from a backup repository and then with its volumes."""
 
 import asyncio
+import os
 import sys
 from collections.abc import Container, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, closing, contextmanager
@@ -32,6 +33,7 @@ from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NO_NODE, NodeId
 from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.node.config import Config
+from swarmlet.outbound.rules import OutboundRules
 
 if TYPE_CHECKING:
     from swarmlet.model.state import ClusterState
@@ -90,7 +92,7 @@ def restore_from_repository(
 
     async def fetch_and_restore() -> tuple[BackupHeader, dict[str, Backup | None]]:
         async with (
-            open_restic(locate(access, STATE_PATH)) as restic,
+            open_restic(OutboundRules.for_cli(os.environ), locate(access, STATE_PATH)) as restic,
             fetch_state(restic, snapshot := await find_state(restic, snapshot_id=state_id)) as file,
         ):
             head, store = load_backup(file)
@@ -127,7 +129,9 @@ async def _add_newer_backups(
     """Return saved records with the backups that the repository has got since."""
 
     def open_volume(record: VolumeBackups, _node: NodeId) -> AbstractAsyncContextManager[Restic]:
-        return open_restic(locate(derive_access(access, record), volume_path(record)))
+        return open_restic(
+            OutboundRules.for_cli(os.environ), locate(derive_access(access, record), volume_path(record))
+        )
 
     updated = []
     for stack in {record.stack for record in records}:

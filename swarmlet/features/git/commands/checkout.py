@@ -4,14 +4,17 @@ The sandbox is what protects the host. The checks here turn an attempt to leave 
 """
 
 import os
+import re
 import shutil
 import subprocess
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from swarmlet.compose import ComposeInputs, ParsedStack
 from swarmlet.compose.service.build import IMAGE_CONTEXT, SERVICE_CONTEXT
 from swarmlet.errors import SwarmletError, quote_for_message
+from swarmlet.features.git.commands.no_network import forbid_sockets
+from swarmlet.features.git.core.failures import describe_git_failure, is_access_denied
 from swarmlet.features.git.core.runs import RunRequest
 from swarmlet.features.images.building.context import IGNORE_FILES
 from swarmlet.features.volumes.storage.helper.jail import DATA, SANDBOX_DATA_MIB, SANDBOX_FILES_MAX
@@ -24,8 +27,6 @@ SOPS_ENVIRONMENT = {
     "SOPS_AGE_KEY_FILE": f"{PRIVATE}/age_key",
     "SOPS_DECRYPTION_ORDER": "age",
     "SOPS_DISABLE_VERSION_CHECK": "1",
-    # A file may name key services, which must not be contacted.
-    **dict.fromkeys(("HTTP_PROXY", "HTTPS_PROXY"), "http://127.0.0.1:1"),
 }
 
 
@@ -106,7 +107,9 @@ def _decrypt(path: Path, name: str) -> None:
     # sops goes by the extension, and takes `.env.production` for binary.
     is_env_file = b"\nsops_lastmodified=" in path.read_bytes()
     types = ("--input-type=dotenv", "--output-type=dotenv") if is_env_file else ()
-    done = _run(sops, "--config=/dev/null", "--decrypt", "--in-place", *types, str(path), env=SOPS_ENVIRONMENT)
+    command = (sops, "--config=/dev/null", "--decrypt", "--in-place", *types, str(path))
+    # A file may name key services at any address, and sops would send no request for loopback to a proxy.
+    done = _run(*command, env=SOPS_ENVIRONMENT, confine=forbid_sockets)
     if done.returncode:
         print(done.stderr)
         raise CommitRejected(f"sops cannot decrypt {quote_for_message(name)}: edit it only with sops")
@@ -122,19 +125,44 @@ def _git(*arguments: str) -> str:
     done = _run("git", *arguments)
     if done.returncode == 0:
         return done.stdout
-    print(done.stderr)
+    # The output of these may quote a server's error page.
+    has_called_out = arguments[0] in ("fetch", "submodule")
+    if not has_called_out:
+        print(done.stderr)
     if any(text in done.stderr for text in ("No space left", "Out of memory", "unable to write")):
         limits = f"{SANDBOX_DATA_MIB} MiB or {SANDBOX_FILES_MAX:,} files"
         raise CommitRejected(f"its checkout has more than {limits}: deploy it from CI, or move the stack's files")
     if "transport '" in done.stderr:
         raise CommitRejected("a submodule's URL is not allowed: use HTTPS, SSH or a relative URL")
-    raise FetchFailed(f"'git {arguments[0]}' has failed")
+    if arguments[0] == "submodule":
+        raise _describe_submodule_failure(done.stderr)
+    raise FetchFailed(describe_git_failure(done.stderr) if has_called_out else f"'git {arguments[0]}' has failed")
 
 
-def _run(*command: str, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
+def _describe_submodule_failure(errors: str) -> SwarmletError:
+    path = re.search(rf"(?m)^fatal: clone of .* into submodule path '{ROOT}/(.*)' failed$", errors)
+    subject = f"the submodule {quote_for_message(path[1])}" if path else "a submodule"
+    if is_access_denied(errors):
+        remedy = "if it is on the same server and they may read it, follow with --submodule OWNER/NAME"
+        return CommitRejected(
+            f"{subject} cannot be read. The token and the key go only to listed repositories: {remedy}"
+        )
+    return FetchFailed(f"{subject} cannot be fetched: {describe_git_failure(errors)}")
+
+
+def _run(
+    *command: str, env: dict[str, str] | None = None, confine: Callable[[], None] | None = None
+) -> subprocess.CompletedProcess[str]:
     try:
         return subprocess.run(
-            command, cwd=ROOT, env=env, capture_output=True, errors="replace", timeout=COMMAND_TIMEOUT_S, check=False
+            command,
+            cwd=ROOT,
+            env=env,
+            preexec_fn=confine,
+            capture_output=True,
+            errors="replace",
+            timeout=COMMAND_TIMEOUT_S,
+            check=False,
         )
     except subprocess.TimeoutExpired:
         raise FetchFailed(f"{command[1]} has not ended within {COMMAND_TIMEOUT_S:g} s") from None

@@ -38,6 +38,14 @@ def follow(
     token_stdin: Annotated[
         bool, typer.Option("--token-stdin", help="Read an access token, for HTTPS, commit statuses and previews.")
     ] = False,
+    submodules: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--submodule",
+            metavar="OWNER/NAME",
+            help="Another repository on that server that gets the token and the deploy key. Repeatable.",
+        ),
+    ] = None,
     forge_url: Annotated[
         str | None, typer.Option(metavar="URL", help="The repository's web address, if URL does not imply it.")
     ] = None,
@@ -90,6 +98,7 @@ def follow(
         branch=branch,
         path=path,
         files=tuple(files or ()),
+        submodules=tuple(submodules or ()),
         builds=allow_builds,
         rehearses=rehearse,
         check=tuple(split_service_command(check)),

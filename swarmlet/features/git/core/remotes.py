@@ -8,6 +8,8 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import is_ip_address, is_metadata_address, is_private_address
 
 BRANCHES = "refs/heads/"
+BRANCHES_MAX = 20_000
+TOO_MANY_BRANCHES = "the repository has too many branches: delete some, or follow one with --branch and no previews"
 _USER, _HOST, _PATH = r"(?P<user>\w[\w.-]*)@", r"(?P<host>\w[\w.-]*|\[[0-9a-f:]+\])", r"(?P<path>[\w~/][\w./~+%-]*)"
 _URL = re.compile(rf"(?P<scheme>https?|ssh)://({_USER})?{_HOST}(:(?P<port>\d{{1,5}}))?/{_PATH}", re.ASCII)
 _SCP_LIKE = re.compile(rf"{_USER}{_HOST}:{_PATH}", re.ASCII)
@@ -77,6 +79,9 @@ class RemoteState(NamedTuple):
 
 def parse_refs(listing: str, branch: str) -> RemoteState:
     """Read the output of `git ls-remote --symref`. Raises `GitFailed` if the branch, or the default one, is missing."""
+    # Counted before they are parsed, which would stall the event loop. Two lines are about HEAD.
+    if listing.count("\n") > BRANCHES_MAX + 2:
+        raise GitFailed(TOO_MANY_BRANCHES)
     heads = {name: commit for commit, name in re.findall(rf"(?m)^([0-9a-f]{{40,64}})\t{BRANCHES}(\S+)$", listing)}
     default = re.search(rf"(?m)^ref: {BRANCHES}(\S+)\tHEAD$", listing)
     branch = branch or (default[1] if default else "")

@@ -16,12 +16,14 @@ from http import HTTPStatus
 import aiohttp
 
 from swarmlet.features.images.catalog.manifests import compute_digest
-from swarmlet.features.images.upstream.connections import ConnectionRules, Connections
+from swarmlet.features.images.distribution.downloads import UPSTREAM_STALL_S
 from swarmlet.features.images.upstream.host_logins import load_host_login
 from swarmlet.features.images.upstream.location import RepositoryLocation, read_limited, translate_errors
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.node.registries.errors import ImageNotFound, RateLimited, UnexpectedStatus, UpstreamDenied, UpstreamError
 from swarmlet.node.registries.host_settings import SETTINGS_ERRORS, HostSettings
+from swarmlet.outbound.http import HttpClient, open_client
+from swarmlet.outbound.rules import OutboundRules
 
 CHUNK_BYTES = 256 * 1024
 SHARED_S = 60.0
@@ -33,7 +35,7 @@ FindLogin = Callable[[str], str | None]
 """Returns the cluster's `USER:PASSWORD` for a registry in Base64, or None to use the host's."""
 _Limits = dict[tuple[str, ...], tuple[float, float]]
 """When to ask again and when the limit should end, by repository, login, method and kind of request."""
-_Access = tuple[ConnectionRules, list[RepositoryLocation]]
+_Access = tuple[OutboundRules, list[RepositoryLocation]]
 
 
 class UpstreamRegistries:
@@ -42,6 +44,8 @@ class UpstreamRegistries:
     def __init__(self) -> None:
         self.read_engine_environment: Callable[[], Mapping[str, str]] = dict
         """Returns the variables of Podman's service, and may block. Set by the agent."""
+        self.outbound = OutboundRules()
+        """Set by the agent."""
         self._shared: dict[str, tuple[float, _Access]] = {}
         """By repository, with the time of expiry."""
         self._limits: _Limits = {}
@@ -62,7 +66,7 @@ class UpstreamRegistries:
         entry = entry or (now + SHARED_S, await self._load_access(image, find_login))
         _, (rules, locations) = self._shared.setdefault(image.repository, entry) if is_shared else entry
         try:
-            async with rules.connect() as connections:
+            async with open_client(rules, UPSTREAM_STALL_S) as connections:
                 yield UpstreamClient(connections, locations, self._limits)
         except UpstreamError:
             self._shared.pop(image.repository, None)
@@ -81,7 +85,8 @@ class UpstreamRegistries:
                         raise
                     continue  # a mirror is optional
                 locations.append(RepositoryLocation(source, login))
-            return ConnectionRules(settings.environment, await asyncio.to_thread(settings.list_named_hosts)), locations
+            named_hosts = await asyncio.to_thread(settings.list_named_hosts)
+            return self.outbound.use_proxies_of(settings.environment).trust_hosts(named_hosts), locations
         except SETTINGS_ERRORS as error:
             raise UpstreamError(f"this node can't read its auth.json, registries.conf or certs.d: {error}") from error
 
@@ -89,7 +94,7 @@ class UpstreamRegistries:
 class UpstreamClient:
     """A read-only client for one repository. All methods raise `UpstreamError`."""
 
-    def __init__(self, connections: Connections, locations: Sequence[RepositoryLocation], limits: _Limits) -> None:
+    def __init__(self, connections: HttpClient, locations: Sequence[RepositoryLocation], limits: _Limits) -> None:
         self._connections, self._limits = connections, limits
         *self._mirrors, self._origin = locations
         self._registry = self._origin.registry

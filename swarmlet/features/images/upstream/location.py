@@ -25,7 +25,6 @@ from yarl import URL
 
 from swarmlet.errors import quote_for_message
 from swarmlet.features.images.catalog.manifests import MANIFEST_TYPES
-from swarmlet.features.images.upstream.connections import FORBIDDEN_ERRNO, Connections
 from swarmlet.features.images.upstream.host_logins import IDENTITY_TOKEN_USER
 from swarmlet.model.image_reference import DOCKER_HUB
 from swarmlet.model.images import MANIFEST_BYTES_MAX
@@ -40,6 +39,8 @@ from swarmlet.node.registries.errors import (
     UpstreamUnavailable,
 )
 from swarmlet.node.registries.host_settings import RegistrySource
+from swarmlet.outbound.errors import AddressRefused, ConnectionFailed
+from swarmlet.outbound.http import HttpClient
 
 REDIRECTS_MAX = 10
 RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
@@ -72,7 +73,7 @@ class RepositoryLocation:
         self._lock = asyncio.Lock()
 
     async def open_with_retries(
-        self, connections: Connections, method: str, path: str, headers: Mapping[str, str]
+        self, connections: HttpClient, method: str, path: str, headers: Mapping[str, str]
     ) -> aiohttp.ClientResponse:
         """Like `open`, but wait out brief failures and rate limits."""
         deadline = time.monotonic() + RETRY_WAIT_S_MAX
@@ -87,7 +88,7 @@ class RepositoryLocation:
         return await self.open(connections, method, path, headers)
 
     async def open(
-        self, connections: Connections, method: str, path: str, headers: Mapping[str, str]
+        self, connections: HttpClient, method: str, path: str, headers: Mapping[str, str]
     ) -> aiohttp.ClientResponse:
         """Return a successful response for a path in the repository, or for `/v2/`. The caller releases it."""
         with translate_errors(self.registry):
@@ -101,7 +102,7 @@ class RepositoryLocation:
                 response = await self._follow(connections, method, url, headers, self._authorization)
             return self._check_status(response)
 
-    async def _ping(self, connections: Connections, is_scoped: bool) -> URL:
+    async def _ping(self, connections: HttpClient, is_scoped: bool) -> URL:
         """Find the scheme and log in. Some registries ask for that only here, and hide repositories otherwise."""
         base = URL(f"https://{DOCKER_HUB_API if self.registry == DOCKER_HUB else self.registry}/v2")
         try:
@@ -117,13 +118,13 @@ class RepositoryLocation:
         return base
 
     async def _renew(
-        self, connections: Connections, refusal: aiohttp.ClientResponse, sent: str, is_scoped: bool
+        self, connections: HttpClient, refusal: aiohttp.ClientResponse, sent: str, is_scoped: bool
     ) -> None:
         async with self._lock:
             if self._authorization == sent:  # else a concurrent request has renewed it
                 await self._log_in(connections, refusal, is_scoped)
 
-    async def _log_in(self, connections: Connections, refusal: aiohttp.ClientResponse, is_scoped: bool) -> None:
+    async def _log_in(self, connections: HttpClient, refusal: aiohttp.ClientResponse, is_scoped: bool) -> None:
         self._challenge = challenge = _parse_challenge(refusal) or self._challenge
         basic = f"Basic {self._login}" if self._login else ""
         if challenge.get("scheme") != "bearer":
@@ -151,7 +152,7 @@ class RepositoryLocation:
 
     async def _follow(
         self,
-        connections: Connections,
+        connections: HttpClient,
         method: str,
         start: URL,
         headers: Mapping[str, str],
@@ -165,7 +166,8 @@ class RepositoryLocation:
             is_subdomain = url.scheme == "https" and f".{url.host}".endswith(f".{start.host}")
             is_own = is_subdomain or url.origin() == start.origin()
             sent = {**HEADERS, **headers, **({"Authorization": authorization} if authorization and is_own else {})}
-            response = await connections.request(method, url, sent, self._source.tls, form if is_own else {})
+            content = form if form and is_own else None
+            response = await connections.request(method, url, sent, self._source.tls or False, content)
             if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN) and not is_own and not is_ping:
                 response.release()
                 raise UnexpectedStatus(f"{self.registry} redirects to a server that returned status {response.status}")
@@ -200,15 +202,16 @@ def translate_errors(registry: str) -> Iterator[None]:
     """Turn the errors of a request into an `UpstreamError` that quotes nothing from the response."""
     try:
         yield
-    except (aiohttp.ClientError, OSError, ValueError, msgspec.DecodeError, RecursionError) as error:
+    except (ConnectionFailed, aiohttp.ClientError, OSError, ValueError, msgspec.DecodeError, RecursionError) as error:
         raise _describe_failure(registry, error) from error
 
 
 def _describe_failure(registry: str, error: Exception) -> UpstreamError:
     match error:
-        case OSError() if error.errno == FORBIDDEN_ERRNO:
-            remedy = "if that is intended, add a [[registry]] with that location to the voters' registries.conf"
-            return ForbiddenAddress(f"{registry} leads to a loopback or metadata address ({remedy})")
+        case AddressRefused():
+            return ForbiddenAddress(f"{registry} {error.predicate}")
+        case ConnectionFailed():
+            return UpstreamError(str(error))
         case aiohttp.ClientSSLError() if re.search("WRONG_VERSION_NUMBER|RECORD_LAYER_FAILURE", str(error)):
             remedy = "give it a [[registry]] with 'insecure = true' in the voters' registries.conf"
             return UpstreamUnavailable(f"{registry} does not use TLS ({remedy})")

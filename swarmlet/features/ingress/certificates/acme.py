@@ -15,25 +15,31 @@ from email.utils import parsedate_to_datetime
 from hashlib import sha256
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
-import aiohttp
 from cryptography.hazmat.primitives.asymmetric.ec import ECDSA, EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 from cryptography.hazmat.primitives.hashes import SHA256
-from msgspec import MsgspecError, Struct
+from msgspec import Meta, MsgspecError, Struct
 from msgspec.json import decode
+from yarl import URL
 
 import swarmlet
 from swarmlet.cluster.pki.host_certificates import base64_url
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.features.ingress.certificates.core.orders import AcmeAuthorization, AcmeChallengeOffer, AcmeOrderStatus
+from swarmlet.outbound.errors import RequestFailed
+from swarmlet.outbound.http import HttpClient, read_body, translate_errors
+from swarmlet.outbound.rules import OutboundRules
 
 REQUEST_TIMEOUT_S = 30.0
 RESPONSE_BYTES_MAX = 1024 * 1024
 ATTEMPTS_MAX = 10
 """The most attempts for one request whose nonce is rejected."""
 NONCES_KEPT_MAX = 20
+AUTHORIZATIONS_MAX = 100
+"""Each is a request, and an order has one for each name."""
+HEADERS = {"User-Agent": f"swarmlet/{swarmlet.__version__}", "Content-Type": "application/jose+json"}
 ERROR_TYPE_PREFIX = "urn:ietf:params:acme:error:"
 NO_ACCOUNT, BAD_NONCE, ALREADY_REPLACED = "accountDoesNotExist", "badNonce", "alreadyReplaced"
 T = TypeVar("T")
@@ -84,7 +90,7 @@ class _Directory(Struct, rename="camel"):
 
 class _Order(Struct):
     status: str
-    authorizations: list[str]
+    authorizations: Annotated[list[str], Meta(max_length=AUTHORIZATIONS_MAX)]
     finalize: str
     certificate: str = ""
     error: _Problem | None = None
@@ -147,18 +153,27 @@ class _Reply(Struct, frozen=True):
 class AcmeClient:
     """Client for one account at an ACME CA. Its requests raise `CaUnreachable` or `CaRejectedRequest`."""
 
-    def __init__(self, directory: str, key: EllipticCurvePrivateKey, account: str, ca_file: Path | None = None) -> None:
+    def __init__(
+        self,
+        outbound: OutboundRules,
+        directory: str,
+        key: EllipticCurvePrivateKey,
+        account: str,
+        ca_file: Path | None = None,
+    ) -> None:
         """`account` is the account URL, or empty before registration."""
         self.account = account
         self._url, self._key, self._ca_file = directory, key, ca_file
         self._directory: _Directory | None = None
         self._nonces: list[str] = []
-        self._session: aiohttp.ClientSession | None = None
+        self._outbound = outbound.trust_configured_url(directory)
+        self._session: tuple[HttpClient, ssl.SSLContext] | None = None
 
     async def close(self) -> None:
         """Close the HTTP session."""
         if self._session is not None:
-            await self._session.close()
+            client, _ = self._session
+            await client.close()
 
     async def register(self, email: str) -> str:
         """Register the account and return its URL. A key that is already registered gets the same URL."""
@@ -236,28 +251,23 @@ class AcmeClient:
     async def _send(self, method: str, url: str, body: bytes = b"") -> _Reply:
         if self._session is None:
             trusted = await asyncio.to_thread(ssl.create_default_context, cafile=self._ca_file)
-            self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(ssl=trusted),
-                headers={"User-Agent": f"swarmlet/{swarmlet.__version__}", "Content-Type": "application/jose+json"},
-                timeout=aiohttp.ClientTimeout(REQUEST_TIMEOUT_S),
-                trust_env=True,  # the host may need an HTTP proxy
-            )
+            self._session = self._session or (HttpClient(self._outbound, REQUEST_TIMEOUT_S), trusted)
+        client, trusted = self._session
         try:
-            async with self._session.request(method, url, data=body or None) as response:
-                content = bytearray()
-                async for part in response.content.iter_any():
-                    content += part
-                    if len(content) > RESPONSE_BYTES_MAX:
-                        raise CaUnreachable("its response is too large")
-                reply = _Reply(response.status, response.headers, bytes(content))
-        except aiohttp.ClientConnectorCertificateError as error:
-            hint = "install ca-certificates on this node, or set ca_file"
-            raise CaUnreachable(f"its TLS certificate is not trusted: {hint}") from error
-        except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-            raise CaUnreachable(str(error) or "timed out") from error
+            with translate_errors(url):
+                async with (
+                    asyncio.timeout(REQUEST_TIMEOUT_S),
+                    await client.request(method, URL(url), HEADERS, trusted, body or None) as response,
+                ):
+                    reply = _Reply(response.status, response.headers, await read_body(response, RESPONSE_BYTES_MAX))
+        except RequestFailed as error:
+            if isinstance(error.__cause__, ssl.SSLCertVerificationError):
+                hint = "install ca-certificates on this node, or set ca_file"
+                raise CaUnreachable(f"its TLS certificate is not trusted: {hint}") from error
+            raise CaUnreachable(str(error)) from error
         if nonce := reply.headers.get("Replay-Nonce"):
             self._nonces = [*self._nonces, nonce][-NONCES_KEPT_MAX:]
-        if reply.status >= 400:
+        if reply.status >= HTTPStatus.MULTIPLE_CHOICES:
             raise _error_from_reply(reply)
         return reply
 

@@ -53,13 +53,18 @@ class Job:
 
     async def wait(self, accepted: Sequence[int] = (0,)) -> None:
         """Wait for the job to exit. Raises `StorageError` unless its exit status is accepted."""
+        status, errors = await self.wait_for_status()
+        if status not in accepted:
+            cause = escape_unprintable("; ".join(errors.strip().splitlines())) or f"exit status {status}"
+            raise StorageError(f"{self._operation} failed: {cause}")
+
+    async def wait_for_status(self) -> tuple[int, str]:
+        """Wait for the job to exit, and return its exit status and the start of its standard error."""
         reply = b""
         with suppress(ConnectionError):
             reply = await self._loop.sock_recv(self._control, MESSAGE_BYTES_MAX)
         status, errors = json.loads(reply) if reply else (-1, "the volume helper stopped: see 'swarmlet doctor'")
-        if status not in accepted:
-            cause = escape_unprintable("; ".join(errors.strip().splitlines())) or f"exit status {status}"
-            raise StorageError(f"{self._operation} failed: {cause}")
+        return status, errors
 
     async def stop(self) -> None:
         """Kill the job if it still runs, and wait until it can no longer write."""

@@ -1,6 +1,5 @@
 """The upstream client, against a real registry and against malicious ones."""
 
-import asyncio
 import base64
 import json
 import shutil
@@ -13,14 +12,12 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from aiohttp.typedefs import Handler
-from yarl import URL
 
 from lab.openid import an_https_server
 from lab.registry import INSECURE
 from lab.signing import Repository
 from swarmlet.features.images.catalog.manifests import compute_digest
 from swarmlet.features.images.upstream.client import UpstreamRegistries
-from swarmlet.features.images.upstream.connections import ConnectionRules
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.node.registries import host_settings
 from swarmlet.node.registries.errors import ForbiddenAddress, ImageNotFound, RateLimited, UpstreamError
@@ -217,36 +214,6 @@ async def test_t8_9_a_registry_cannot_lead_to_loopback_or_metadata(settings: Pat
             await fetch(f"{address}/web")
 
     assert not reached
-
-
-@pytest.mark.parametrize("target", ["https://169.254.169.254", "https://2852039166", "http://localhost.localdomain"])
-async def test_t8_9_a_proxy_is_not_asked_for_a_forbidden_address(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    resolve = (loop := asyncio.get_running_loop()).getaddrinfo
-    monkeypatch.setattr(
-        loop, "getaddrinfo", lambda host, port, **rest: resolve(host.removesuffix(".localdomain"), port, **rest)
-    )
-    rules = ConnectionRules({"HTTPS_PROXY": "127.0.0.1:1", "HTTP_PROXY": "127.0.0.1:1"}, ())
-
-    async with rules.connect() as connections:
-        with pytest.raises(OSError, match="forbidden"):
-            await connections.request("GET", URL(target), {}, None, {})
-
-
-@pytest.mark.parametrize(
-    ("no_proxy", "direct", "proxied"),
-    [
-        ("example.org", "example.org a.example.org localhost 127.0.0.2", "anexample.org"),
-        (".example.org, *.example.net", "a.example.org a.example.net", "example.org example.net"),
-        ("example.org:5000", "example.org:5000", "example.org"),
-        ("10.0.0.0/8,192.0.2.1,", "10.1.2.3 192.0.2.1:5000", "192.0.2.2 example.org"),
-        ("*", "example.org 10.1.2.3", ""),
-    ],
-)
-def test_no_proxy_is_read_as_go_reads_it(no_proxy: str, direct: str, proxied: str) -> None:
-    rules = ConnectionRules({"HTTPS_PROXY": "proxy:3128", "NO_PROXY": no_proxy}, ())
-
-    assert {rules.find_proxy(URL(f"https://{host}")) for host in direct.split()} == {None}
-    assert all(rules.find_proxy(URL(f"https://{host}")) == "http://proxy:3128" for host in proxied.split())
 
 
 def test_variables_come_from_the_agent_then_podman_then_files(settings: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,6 +24,7 @@ from swarmlet.features.ingress.certificates.dns import DnsChallengeRecords
 from swarmlet.features.ingress.certificates.host import IngressCertificates
 from swarmlet.features.ingress.certificates.internal_ca import IngressCa, create_ingress_ca
 from swarmlet.features.ingress.certificates.ordering import AcmeOrderManager
+from swarmlet.outbound.rules import OutboundRules
 from tests.features.ingress.certificates.acme_simulation import AcmeSimulation
 
 HTTP_PORT, HTTPS_PORT = a_free_port(), a_free_port()
@@ -82,7 +83,7 @@ def an_ordering(
     return AcmeOrderManager(
         AcmeOptions(authority.url, program is not None),
         "ops@example.org",
-        lambda key, account: AcmeClient(authority.url, key, account, authority.ca_file),
+        lambda key, account: AcmeClient(OutboundRules(), authority.url, key, account, authority.ca_file),
         DnsChallengeRecords(program),
         world,
         world.vault,
@@ -141,14 +142,14 @@ async def test_wildcard_certificate_is_issued_with_dns_01(authority: Certificate
 
 
 async def test_rejected_request_and_unreachable_ca_raise_different_errors(authority: CertificateAuthority) -> None:
-    client = AcmeClient(authority.url, generate_server_key(), "", authority.ca_file)
+    client = AcmeClient(OutboundRules(), authority.url, generate_server_key(), "", authority.ca_file)
     with pytest.raises(CaRejectedRequest) as refused:
         await client.register("no address at all")
     assert refused.value.kind == "invalidContact"
     await client.close()
 
     for url, ca_file in ((authority.url, None), (f"https://localhost:{a_free_port()}/dir", authority.ca_file)):
-        away = AcmeClient(url, generate_server_key(), "", ca_file)
+        away = AcmeClient(OutboundRules(), url, generate_server_key(), "", ca_file)
         with pytest.raises(CaUnreachable):
             await away.register("")
         await away.close()
@@ -169,7 +170,7 @@ async def test_renewal_info_is_parsed_and_unknown_certificates_are_rejected() ->
     app = web.Application()
     app.router.add_get("/{what:.*}", tell)
     async with TestServer(app) as server:
-        client = AcmeClient(str(server.make_url("/directory")), generate_server_key(), "")
+        client = AcmeClient(OutboundRules(), str(server.make_url("/directory")), generate_server_key(), "")
         found = await client.fetch_renewal_info("known")
         with pytest.raises(CaRejectedRequest, match="it returned status 404"):
             await client.fetch_renewal_info("unknown")

@@ -1,7 +1,7 @@
 """Running restic on a tree, in the jail.
 
 The caller passes restic's arguments and environment, but only those listed here, since others would make restic run a
-command. For SFTP, the files `ssh_key` and `known_hosts` configure ssh.
+command. For SFTP, the files `ssh_key`, `known_hosts` and `host_key_alias` configure ssh.
 """
 
 import re
@@ -27,7 +27,9 @@ OPTIONS = {
 }
 VARIABLES = (
     r"RESTIC_(REPOSITORY|PASSWORD|PROGRESS_FPS)|AWS_(ACCESS_KEY_ID|SECRET_ACCESS_KEY|DEFAULT_REGION)|GOMAXPROCS|GOGC"
+    r"|HTTPS?_PROXY"
 )
+HOST_KEY_ALIAS = r"[\w.:\[\]-]+"
 SSH_CONFIG = """\
 IdentityFile /run/ssh_key
 UserKnownHostsFile /run/known_hosts
@@ -47,8 +49,12 @@ def run_restic(
     ]
     if not environment.get("RESTIC_REPOSITORY", "").startswith(("rest:", "s3:", "sftp:")):
         refused.append("a repository other than rest:, s3: or sftp:")
+    alias = files.get("host_key_alias", "unused").strip()
+    if not re.fullmatch(HOST_KEY_ALIAS, alias):
+        refused.append("a host key alias that is not a host's name")
     if refused or arguments[:1] != [command]:
         raise Refused(f"the helper does not run restic with {(refused or arguments)[:1]}")
-    placed = {f"run/{name}": content for name, content in files.items()} | {"etc/ssh/ssh_config": SSH_CONFIG}
+    placed = {f"run/{name}": content for name, content in files.items()}
+    placed["etc/ssh/ssh_config"] = f"{SSH_CONFIG}HostKeyAlias {alias}\n"
     enter_jail(data, is_writable=command == "restore", network_files=placed)
     execute("restic", "--no-cache", *arguments, environment=environment)

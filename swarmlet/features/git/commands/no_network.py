@@ -1,0 +1,35 @@
+"""Take the network away from a program that the sandbox starts.
+
+The sandbox has no right to create a network namespace, so this is a seccomp filter. It is for a trusted program with
+untrusted input: it does not cover the system calls of other architectures, or io_uring.
+
+Source: seccomp(2).
+"""
+
+import ctypes
+import errno
+import platform
+import struct
+
+from swarmlet.features.volumes.storage.helper.linux import call
+
+PR_SET_NO_NEW_PRIVS, PR_SET_SECCOMP, SECCOMP_MODE_FILTER = 38, 22, 2
+SOCKET_CALLS = {"x86_64": 41, "aarch64": 198}
+"""The number of socket(2) by architecture."""
+LOAD_WORD, JUMP_IF_EQUAL, RETURN = 0x20, 0x15, 0x06
+FAIL_WITH_ERRNO, ALLOW = 0x0005_0000, 0x7FFF_0000
+INSTRUCTION = struct.Struct("HBBI")
+
+
+def forbid_sockets() -> None:
+    """Make socket(2) fail in this process and its children. Raises `OSError`, or `KeyError` on other architectures."""
+    instructions = [
+        INSTRUCTION.pack(LOAD_WORD, 0, 0, 0),  # the call's number
+        INSTRUCTION.pack(JUMP_IF_EQUAL, 0, 1, SOCKET_CALLS[platform.machine()]),
+        INSTRUCTION.pack(RETURN, 0, 0, FAIL_WITH_ERRNO | errno.EACCES),
+        INSTRUCTION.pack(RETURN, 0, 0, ALLOW),
+    ]
+    code = ctypes.create_string_buffer(b"".join(instructions))
+    program = struct.pack("HP", len(instructions), ctypes.addressof(code))
+    call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+    call("prctl", PR_SET_SECCOMP, SECCOMP_MODE_FILTER, program, 0, 0)

@@ -1,0 +1,180 @@
+"""A proxy on loopback that applies the outbound rules to each connection of a child program.
+
+- It exists only while its program runs, and requires a random password.
+- It speaks SOCKS and not HTTP, so that it need not parse plain HTTP. git's curl and Go both pass it the host's name.
+- A program learns only that a connection has failed. The caller takes the reason from `Guard.failure`.
+- The caller limits the program's time and memory.
+
+Sources: RFC 1928 (SOCKS 5) and RFC 1929 (its password authentication).
+"""
+
+import asyncio
+import hmac
+import re
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
+from ipaddress import ip_address
+
+from yarl import URL
+
+from swarmlet._util.task_scope import TaskScope
+from swarmlet.model.ids import Address
+from swarmlet.outbound.errors import ConnectionFailed
+from swarmlet.outbound.rules import OutboundRules
+from swarmlet.outbound.sockets import BUFFER_BYTES, Streams, open_tunnel
+
+CONNECTIONS_MAX = 64
+HANDSHAKE_TIMEOUT_S = 10.0
+USER = "swarmlet"
+VERSION, PASSWORD_METHOD, PASSWORD_VERSION, CONNECT = 5, 2, 1, 1
+IPV4, NAME, IPV6 = 1, 3, 4
+SUCCEEDED, FAILED = 0, 1
+_HOST = re.compile(r"[\w.:-]+", re.ASCII)
+
+
+class Guard:
+    """The proxy of one program. Create it with `open_guard`."""
+
+    def __init__(self, rules: OutboundRules, scheme: str) -> None:
+        self._rules, self._scheme = rules, scheme
+        self._password = secrets.token_hex(16)
+        self._connections = TaskScope("outbound guard")
+        self._last_failure: tuple[Address, ConnectionFailed] | None = None
+        self._listener: asyncio.Server | None = None
+
+    @property
+    def failure(self) -> ConnectionFailed | None:
+        """Why the last failed connection was not made, unless the program has reached that server since."""
+        return self._last_failure[1] if self._last_failure else None
+
+    def format_url(self, scheme: str) -> str:
+        """Return the proxy's URL with its password. The scheme is `socks5h` for curl, and `socks5` for Go."""
+        assert self._listener is not None
+        port = self._listener.sockets[0].getsockname()[1]
+        return f"{scheme}://{USER}:{self._password}@127.0.0.1:{port}"
+
+    async def start(self) -> None:
+        """Listen on a free port."""
+        self._listener = await asyncio.start_server(self._accept, "127.0.0.1", 0, limit=BUFFER_BYTES)
+
+    async def close(self) -> None:
+        """Stop listening, and end all connections."""
+        if self._listener is not None:
+            self._listener.close()
+        await self._connections.close()
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(self._connections) >= CONNECTIONS_MAX:
+            writer.close()
+            return
+        serving = self._connections.spawn(self._serve(reader, writer))
+        # A task that is cancelled before it starts runs no cleanup of its own.
+        serving.add_done_callback(lambda _: writer.close())
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError, EOFError, ValueError):  # the client has left, or is not the program
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                await self._authenticate(reader, writer)
+                server = await _read_request(reader)
+            try:
+                server_reader, server_writer = await self._connect(server)
+            except ConnectionFailed:
+                _send(writer, _format_reply(FAILED))
+                return
+            with closing(server_writer):
+                _send(writer, _format_reply(SUCCEEDED))
+                await _relay((reader, writer), (server_reader, server_writer))
+
+    async def _authenticate(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        (version,) = await reader.readexactly(1)
+        if version != VERSION or PASSWORD_METHOD not in await _read_counted(reader):
+            raise ValueError("the client offers no password")
+        _send(writer, bytes([VERSION, PASSWORD_METHOD]))
+        await reader.readexactly(1)  # the version
+        await _read_counted(reader)  # the user
+        if not hmac.compare_digest(await _read_counted(reader), self._password.encode()):
+            raise ValueError("the password is wrong")
+        _send(writer, bytes([PASSWORD_VERSION, SUCCEEDED]))
+
+    async def _connect(self, server: Address) -> Streams:
+        url = URL.build(scheme=self._scheme, host=server.host, port=server.port)
+        try:
+            streams = await open_tunnel(self._rules, url)
+        except ConnectionFailed as error:
+            self._last_failure = (server, error)
+            raise
+        if self._last_failure and self._last_failure[0] == server:
+            self._last_failure = None
+        return streams
+
+
+@asynccontextmanager
+async def open_guard(rules: OutboundRules, scheme: str) -> AsyncIterator[Guard]:
+    """Run a guard for the duration of the block.
+
+    Args:
+        scheme: `https` if the program uses only TLS, otherwise `http`. It selects the host's own proxy.
+    """
+    guard = Guard(rules, scheme)
+    try:
+        await guard.start()
+        yield guard
+    finally:
+        await guard.close()
+
+
+async def _read_counted(reader: asyncio.StreamReader) -> bytes:
+    (size_bytes,) = await reader.readexactly(1)
+    return await reader.readexactly(size_bytes)
+
+
+async def _read_request(reader: asyncio.StreamReader) -> Address:
+    _, command, _, address_type = await reader.readexactly(4)
+    if command != CONNECT or address_type not in (IPV4, NAME, IPV6):
+        raise ValueError("the request is not supported")
+    if address_type == NAME:
+        host = (await _read_counted(reader)).decode().strip("[]")
+    else:
+        host = str(ip_address(await reader.readexactly(4 if address_type == IPV4 else 16)))
+    port = int.from_bytes(await reader.readexactly(2))
+    # The name may become part of a request to the host's proxy.
+    if not _HOST.fullmatch(host):
+        raise ValueError("the name is malformed")
+    return Address(host, port)
+
+
+def _format_reply(status: int) -> bytes:
+    """Return the reply to a request. No client uses the bound address in it."""
+    return bytes([VERSION, status, 0, IPV4]) + bytes(6)
+
+
+def _send(writer: asyncio.StreamWriter, content: bytes) -> None:
+    if writer.is_closing():  # uvloop would raise `RuntimeError`
+        raise ConnectionResetError
+    writer.write(content)
+
+
+async def _relay(client: Streams, server: Streams) -> None:
+    """Copy in both directions until the server has no more to send."""
+    client_reader, client_writer = client
+    server_reader, server_writer = server
+
+    async def upload() -> None:
+        await _copy(client_reader, server_writer)
+        # No HTTP client waits for a response after it has closed its side.
+        server_writer.transport.abort()
+
+    async with asyncio.TaskGroup() as group:
+        uploading = group.create_task(upload())
+        await _copy(server_reader, client_writer)
+        uploading.cancel()
+    server_writer.transport.abort()
+
+
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Copy until either connection ends. The reader's buffer is bounded, so this yields to the event loop."""
+    with suppress(OSError):
+        while chunk := await reader.read(BUFFER_BYTES):
+            _send(writer, chunk)
+            await writer.drain()

@@ -1,0 +1,111 @@
+"""Which addresses a node calls for its users, and through which proxy. No I/O.
+
+- An address is refused if a connection from the node reaches something there that a user cannot: the node's loopback,
+  the cloud's metadata service, and tasks, which admit their node whatever their network policy says.
+- Private networks are allowed, since self-hosted forges, registries and backup servers live there.
+- The rule is about IP addresses and not names, so callers apply it to the address to which they then connect.
+
+Source for the proxy variables: golang.org/x/net/http/httpproxy.
+"""
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from typing import Self
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+from yarl import URL
+
+from swarmlet.model.ids import Address, is_metadata_address
+from swarmlet.outbound.errors import AddressRefused, ConnectionFailed
+
+ANY_PORT = 0
+PROXY_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
+NEVER_PROXIED = ("localhost", "127.0.0.0/8", "::1")
+_NAT64 = ip_network("64:ff9b::/96")
+
+
+class OutboundRules(Struct, frozen=True, kw_only=True):
+    """A host's rules for connections to addresses that users supply."""
+
+    allowed: tuple[Address, ...] = ()
+    """The exceptions in the host's configuration. A port may be `ANY_PORT`."""
+    task_networks: tuple[str, ...] = ()
+    """The ranges of task and service IPs."""
+    proxies: Mapping[str, str] = field(default_factory=dict)
+    """The values of `PROXY_VARIABLES`. See `use_proxies_of`."""
+    trusted_hosts: frozenset[str] = frozenset()
+    """Each `HOST[:PORT]` to which HTTP requests may go whatever its address is. See `trust_hosts`."""
+    checks_addresses: bool = True
+    """False only in the CLI, which can reach nothing that its user cannot."""
+
+    @classmethod
+    def for_cli(cls, environment: Mapping[str, str]) -> Self:
+        """Return the rules of a command that runs with its user's own access to the network."""
+        return cls(checks_addresses=False).use_proxies_of(environment)
+
+    def use_proxies_of(self, environment: Mapping[str, str]) -> Self:
+        """Return rules with the proxies that an environment names."""
+        variables = normalize_proxy_variables(environment)
+        return replace(self, proxies={name: variables[name] for name in PROXY_VARIABLES if name in variables})
+
+    def trust_hosts(self, hosts: Iterable[str]) -> Self:
+        """Return rules that also allow each `HOST[:PORT]`. Only the host's or the cluster's admin may name one."""
+        return replace(self, trusted_hosts=self.trusted_hosts.union(hosts))
+
+    def trust_configured_url(self, url: str) -> Self:
+        """Return rules that also allow the server of a URL from the configuration."""
+        with suppress(ValueError):  # the request reports a malformed URL
+            return self.trust_hosts([URL(url).host_port_subcomponent or ""])
+        return self
+
+    def check_address(self, host: str, port: int) -> None:
+        """Raise `AddressRefused` unless an IP address may be called, and `ValueError` if `host` is a name."""
+        address = _parse_destination(host)
+        is_allowed = Address(str(address), port) in self.allowed or Address(str(address), ANY_PORT) in self.allowed
+        kind = self._classify(address)
+        if kind and self.checks_addresses and not is_allowed:
+            raise AddressRefused(str(Address(str(address), port)), kind)
+
+    def find_proxy(self, url: URL) -> str | None:
+        """Return the URL of the proxy for an HTTP or HTTPS server, if it has one. Raises `ConnectionFailed`."""
+        variable = f"{url.scheme.upper()}_PROXY"
+        proxy = self.proxies.get(variable)
+        exceptions = (*NEVER_PROXIED, *self.proxies.get("NO_PROXY", "").lower().split(","))
+        if not proxy or any(_matches(url, entry.strip()) for entry in exceptions):
+            return None
+        if proxy.startswith("socks"):
+            raise ConnectionFailed(f"{variable} names a SOCKS proxy, which is not supported: use an HTTP proxy")
+        return proxy if "://" in proxy else f"http://{proxy}"
+
+    def _classify(self, address: IPv4Address | IPv6Address) -> str:
+        """Return what makes an address special, or an empty string."""
+        if address.is_loopback or address.is_unspecified or address.is_link_local or is_metadata_address(str(address)):
+            return "a loopback or metadata address"
+        if any(address in ip_network(network) for network in self.task_networks):
+            return "the address of a task or a service"
+        return ""
+
+
+def normalize_proxy_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return an environment with its proxy variables in upper case, since both spellings are in use."""
+    return {name.upper() if name.endswith("_proxy") else name: value for name, value in environment.items()}
+
+
+def _parse_destination(host: str) -> IPv4Address | IPv6Address:
+    """Parse an IP address. If it is an IPv6 address that stands for an IPv4 address, return that one."""
+    address = ip_address(host.partition("%")[0])
+    if isinstance(address, IPv6Address) and (address.ipv4_mapped or address in _NAT64):
+        return ip_address(address.packed[-4:])
+    return address
+
+
+def _matches(url: URL, entry: str) -> bool:
+    """Return whether an entry of NO_PROXY, which is a network or a domain with an optional port, covers a URL."""
+    with suppress(ValueError):
+        return ip_address(url.host or "") in ip_network(entry, strict=False)
+    suffix = entry.removeprefix("*").removesuffix(f":{url.port}")
+    if suffix.startswith("."):
+        return (url.host or "").endswith(suffix)
+    return entry == "*" or (suffix != "" and f".{url.host}".endswith(f".{suffix}"))
