@@ -50,8 +50,11 @@ def service_ip_range(config: Config) -> str:
 
 def load_outbound_rules(config: Config) -> OutboundRules:
     """Return the rules for connections to addresses that users supply, with the host's proxies."""
-    ranges = (config.proxy.task_addresses, config.proxy.service_addresses, str(TASK_IPV6_RANGE))
-    rules = OutboundRules(allowed=config.outbound.allow, task_networks=tuple(filter(None, ranges)))
+    routes = ROUTES.read_text()
+    configured = filter(None, (config.proxy.task_addresses, config.proxy.service_addresses))
+    # A range that overlaps one of the host's networks is not used for tasks, and has real servers.
+    ranges = [network for network in configured if not find_overlapping_network(network, routes)]
+    rules = OutboundRules(allowed=config.outbound.allow, task_networks=(*ranges, str(TASK_IPV6_RANGE)))
     try:
         return rules.use_proxies_of(load_environment())
     except SETTINGS_ERRORS as error:  # a broken containers.conf must not stop the agent, which reports it to receivers

@@ -88,7 +88,7 @@ async def open_tunnel(rules: OutboundRules, url: URL) -> Streams:
 def describe_os_error(error: OSError) -> str:
     """Return why a connection failed, without the address that Python adds to some messages."""
     if isinstance(error, TimeoutError):
-        return "it did not respond in time"
+        return "it sent no response in time"
     return f"the connection has failed ({os.strerror(error.errno) if error.errno else 'no address responds'})"
 
 

@@ -238,7 +238,7 @@ def test_stored_variables_submodules_and_sops_files_are_inputs(shop: Shop, tmp_p
 
 
 @pytest.mark.cluster
-def test_t13_git_reaches_no_refused_address_and_no_unlisted_repository(shop: Shop, tmp_path: Path) -> None:
+def test_t13_1_and_t13_3_git_reaches_no_refused_address_and_no_unlisted_repository(shop: Shop, tmp_path: Path) -> None:
     with pytest.raises(ApiFailure, match=r"leads to a loopback .* outbound\.allow"):
         shop.follow(url=shop.forge.url.replace("127.0.0.1", "127.0.0.2"))
 

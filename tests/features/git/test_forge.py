@@ -40,7 +40,7 @@ def describe(number: int, branch: str = "topic") -> dict[str, object]:
 
 
 @pytest.mark.parametrize(("page_size", "pages_read"), [(20_000, 1), (400, 3)])
-async def test_a_forge_that_ignores_the_page_size_is_not_read_to_the_end(
+async def test_t13_5_a_forge_that_ignores_the_page_size_is_not_read_to_the_end(
     forge: StandInForge, client: ForgeClient, page_size: int, pages_read: int
 ) -> None:
     def flood(path: str, _has_token: bool) -> Reply:

@@ -112,7 +112,7 @@ async def test_a_repository_on_loopback_is_refused(project: Project, victim: Vic
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "0x7f.1", "[::ffff:127.0.0.1]"])
-async def test_a_redirect_to_loopback_is_refused(project: Project, victim: Victim, host: str) -> None:
+async def test_t13_1_a_redirect_to_loopback_is_refused(project: Project, victim: Victim, host: str) -> None:
     project.forge.intercept = lambda path, _: (302, b"", {"Location": f"http://{host}:{victim.port}{path}"})
 
     with pytest.raises(GitFailed, match="leads to a loopback"):
@@ -128,7 +128,7 @@ async def test_a_submodule_on_loopback_is_refused(project: Project, victim: Vict
     assert not victim.requests
 
 
-async def test_an_error_page_is_in_no_message(project: Project) -> None:
+async def test_t13_2_an_error_page_is_in_no_message(project: Project) -> None:
     project.add_submodule("../private.git")
     project.forge.intercept = lambda path, _: PRIVATE_PAGE if "private" in path else None
 
@@ -149,7 +149,7 @@ async def test_an_error_page_is_in_no_message(project: Project) -> None:
         ("{origin}/", "private"),
     ],
 )
-async def test_an_unlisted_submodule_does_not_get_the_token(project: Project, url: str, name: str) -> None:
+async def test_t13_3_an_unlisted_submodule_does_not_get_the_token(project: Project, url: str, name: str) -> None:
     project.add_submodule(url.format(shop=project.url, origin=Remote.parse(project.url).origin), name)
 
     outcome = await project.deploy()
@@ -165,7 +165,7 @@ async def test_a_listed_submodule_gets_the_token(project: Project) -> None:
 
 
 @pytest.mark.parametrize("after_login", [False, True])
-async def test_the_token_follows_no_redirect(project: Project, after_login: bool) -> None:
+async def test_t13_4_the_token_follows_no_redirect(project: Project, after_login: bool) -> None:
     project.add_submodule("../private.git")
 
     def redirect(path: str, has_token: bool) -> Reply | None:
@@ -190,7 +190,7 @@ async def test_an_ssh_server_on_loopback_is_refused(project: Project, victim: Vi
 
 
 @pytest.mark.root
-async def test_the_deploy_key_opens_only_listed_repositories(project: Project, tmp_path: Path) -> None:
+async def test_t13_3_the_deploy_key_opens_only_listed_repositories(project: Project, tmp_path: Path) -> None:
     if reason := backup_servers.why_no_sftp():
         pytest.skip(reason)
     commands = tmp_path / "commands"
@@ -213,7 +213,7 @@ async def test_the_deploy_key_opens_only_listed_repositories(project: Project, t
 
 
 @pytest.mark.cluster
-async def test_sops_decrypts_without_calling_the_key_services_that_a_file_names(
+async def test_t13_6_sops_decrypts_without_calling_the_key_services_that_a_file_names(
     project: Project, victim: Victim, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if reason := conda_tools.why_unavailable("go-sops"):
