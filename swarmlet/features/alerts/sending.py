@@ -19,7 +19,14 @@ from swarmlet._util.child_process import start_child
 from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault
 from swarmlet.errors import SwarmletError
 from swarmlet.model.activity import Activity
-from swarmlet.model.alerts import AlertReceiver, AlertSeverity, Incident, ReceiverAddress, ReceiverKind
+from swarmlet.model.alerts import (
+    APPRISE_PLAINTEXT_SCHEMES,
+    AlertReceiver,
+    AlertSeverity,
+    Incident,
+    ReceiverAddress,
+    ReceiverKind,
+)
 from swarmlet.model.frozen import decode
 from swarmlet.model.state import ClusterState
 from swarmlet.outbound.errors import ConnectionFailed, RequestFailed
@@ -133,11 +140,12 @@ async def _run_apprise(outbound: OutboundRules, address: ReceiverAddress, title:
     target = {"url": address.url, "schemes": address.apprise_schemes, "ca": address.ca}
     request = {**target, "title": title, "body": body, "style": style}
     command = (sys.executable, "-P", "-m", f"{__package__}.apprise_child")
+    is_plain = address.url.partition("://")[0] in APPRISE_PLAINTEXT_SCHEMES
     try:
         async with (
             asyncio.timeout(APPRISE_TIMEOUT_S),
             _APPRISE_TURNS.setdefault(address.url, asyncio.Lock()),
-            open_guard(outbound, "http" if address.plaintext else "https") as guard,
+            open_guard(outbound, "http" if is_plain else "https") as guard,
             start_child(command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL) as child,
         ):
             request["guard"] = guard.format_url("socks5")

@@ -251,6 +251,7 @@ class AcmeClient:
     async def _send(self, method: str, url: str, body: bytes = b"") -> _Reply:
         if self._session is None:
             trusted = await asyncio.to_thread(ssl.create_default_context, cafile=self._ca_file)
+            # A concurrent request may have opened it meanwhile.
             self._session = self._session or (HttpClient(self._outbound, REQUEST_TIMEOUT_S), trusted)
         client, trusted = self._session
         try:
