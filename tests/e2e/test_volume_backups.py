@@ -205,7 +205,8 @@ async def test_a_remote_repository_is_checked_used_and_never_fails_silently(
         async with three_agents(tmp_path) as trio:
             await import_rows(trio, b"monday")
             if kind == "s3":
-                options = [await asyncio.to_thread(servers.enter_context, backup_servers.s3_server(tmp_path))]
+                bucket = await asyncio.to_thread(servers.enter_context, backup_servers.s3_server(tmp_path))
+                options = [bucket.replace("127.0.0.1", "0x7f.1")]  # Go takes this for a name, and so uses the guard
                 monkeypatch.setenv("AWS_ACCESS_KEY_ID", backup_servers.ACCESS_KEY)
                 monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong-key")
                 assert "cannot be used" in await cli(trio, *set_default, *options, fails=True)

@@ -18,7 +18,8 @@ from swarmlet.features.images.catalog.garbage import Retention, find_garbage
 from swarmlet.features.images.catalog.manifests import compute_digest, parse_manifest
 from swarmlet.features.images.catalog.queries import find_image
 from swarmlet.features.images.services import ImageServices
-from swarmlet.features.images.upstream import connections, location
+from swarmlet.features.images.upstream import client as upstream_client
+from swarmlet.features.images.upstream import location
 from swarmlet.features.sessions.policy import admit_debug_container
 from swarmlet.features.stacks.deploy.image_pins import ImagePinner
 from swarmlet.main.cli import app
@@ -339,7 +340,7 @@ async def test_a_cached_tag_is_deployed_while_the_registry_limits_or_stalls(
         repository = Repository(address)
         await deployer.agent.get(ImageServices).resolver.resolve(f"{repository.name}:1")
     monkeypatch.setattr(location, "RETRY_WAIT_S_MAX", 0.0)
-    monkeypatch.setattr(connections, "UPSTREAM_STALL_S", 0.2)
+    monkeypatch.setattr(upstream_client, "UPSTREAM_STALL_S", 0.2)
 
     async with RawTestServer(respond, port=port):
         assert (await deployer.deploy(f"{repository.name}:1", "cached image")).image == repository.pinned
