@@ -36,6 +36,7 @@ PLANNER = web.AppKey[Planner]("planner")
 """Simulates the effects of a transaction for dry runs. The stacks feature sets it."""
 COMMIT_REASON = web.RequestKey("reason of the transaction", str)
 REVEALS_CREDENTIALS = web.RequestKey("the response holds credentials", bool)
+DESCRIBES_THIS_NODE = web.RequestKey("no other node can give this response", bool)
 BodyT_co = TypeVar("BodyT_co", covariant=True, default=object)
 QueryT_co = TypeVar("QueryT_co", covariant=True, default=object)
 T = TypeVar("T")

@@ -18,10 +18,11 @@ from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import find_governing_stack, is_test_copy
+from swarmlet.model.texts import PublicKeyMaterial, PublicName
 
 CREDENTIALS = "credentials/"
 STACK_PATTERNS_MAX = 32
-StackPattern = Annotated[str, Field(pattern=r"^[a-z0-9_*-]{1,63}$")]
+StackPattern = Annotated[PublicName, Field(pattern=r"^[a-z0-9_*-]{1,63}$")]
 
 
 class Permission(StrEnum):
@@ -114,17 +115,17 @@ class CredentialKind(StrEnum):
 class Credential(StoredModel, key=CREDENTIALS + "{name}"):
     """An issued API token or client certificate. Deleting this object revokes it."""
 
-    name: str
+    name: PublicName
     kind: CredentialKind
-    digest: str
+    digest: PublicKeyMaterial
     """SHA-256 of the token, or of the certificate in DER, in hexadecimal."""
     grant: AccessGrant
-    created_by: str
+    created_by: PublicName
     created_at: float
     expires_at: float
-    root: str = ""
+    root: PublicKeyMaterial = ""
     """PEM of the root CA that the token pins or that signed the certificate. It is kept after a CA rotation."""
-    acts_as: str = ""
+    acts_as: PublicName = ""
     """The principal's name, for a credential that the cluster has issued to itself."""
 
     @property

@@ -10,6 +10,7 @@ from hashlib import sha256
 from swarmlet.errors import escape_unprintable
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.ids import is_rehearsal, is_test_copy
+from swarmlet.model.texts import EncryptedText, PublicName
 from swarmlet.model.transaction import Transaction, put
 
 ACTIVITY = "activity/"
@@ -32,15 +33,15 @@ class ActivityKind(StrEnum):
 class Activity(StoredModel, key=ACTIVITY + "{id}"):
     """One entry of the feed. Every reader of its stack sees the text, so it must hold no secret."""
 
-    id: str
+    id: PublicName
     at: float
     """Unix time."""
-    stack: str = ""
+    stack: PublicName = ""
     """Empty if it concerns the cluster."""
     kind: ActivityKind
-    text: str
+    text: EncryptedText
     is_failure: bool = False
-    sent_to: tuple[str, ...] = ()
+    sent_to: tuple[PublicName, ...] = ()
     """The receivers that have accepted it."""
 
 

@@ -11,6 +11,7 @@ from pydantic import Field, model_validator
 
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.secrets import Ciphertext
+from swarmlet.model.texts import EncryptedText, PublicName
 
 RECEIVERS, SILENCES, INCIDENTS = "receivers/", "silences/", "incidents/"
 EMAIL_ADDRESS_PATTERN = r"[A-Za-z0-9._%+=-]{1,64}@[A-Za-z0-9.-]{1,253}"
@@ -137,9 +138,9 @@ class ReceiverAddress(FrozenModel):
 class AlertReceiver(StoredModel, key=RECEIVERS + "{name}"):
     """A destination for alert notifications."""
 
-    name: str
+    name: PublicName
     kind: ReceiverKind
-    server: str
+    server: EncryptedText
     address: Ciphertext
     """An encrypted `ReceiverAddress`."""
     only_critical: bool = False
@@ -155,42 +156,42 @@ class AlertDelivery(FrozenModel):
     is_resolution: bool = False
     attempts: int = 1
     is_sent: bool = False
-    problem: str = ""
+    problem: EncryptedText = ""
 
 
 class Incident(StoredModel, key=INCIDENTS + "{id}"):
     """One firing of an alert rule for a subject, from opening to resolution."""
 
-    id: str
+    id: PublicName
     rule: AlertRule
-    subject: str
+    subject: PublicName
     """A service ID, a volume or node name, a certificate's host name, or `cluster`."""
-    stack: str = ""
+    stack: PublicName = ""
     """Empty unless the subject is a service or a volume."""
-    dedup_key: str = ""
+    dedup_key: PublicName = ""
     """The revision that failed. Distinguishes incidents with the same rule and subject."""
     severity: AlertSeverity
-    summary: str
-    verdict: str = ""
-    command: str
+    summary: EncryptedText
+    verdict: EncryptedText = ""
+    command: EncryptedText
     opened_at: float
     resolved_at: float | None = None
     flaps: int = 0
     """Number of incidents with the same rule and subject shortly before this one."""
-    deliveries: dict[str, AlertDelivery] = Field(default_factory=dict)
+    deliveries: dict[PublicName, AlertDelivery] = Field(default_factory=dict)
     """Keyed by receiver name."""
 
 
 class AlertSilence(StoredModel, key=SILENCES + "{id}"):
     """A temporary suppression of notifications for matching incidents."""
 
-    id: str
-    subject: str = ""
+    id: PublicName
+    subject: EncryptedText = ""
     """An incident subject or a stack name. Empty matches all."""
     rule: AlertRule | None = None
     expires_at: float
-    reason: str = ""
-    created_by: str
+    reason: EncryptedText = ""
+    created_by: PublicName
 
     def suppresses(self, incident: Incident, now: float) -> bool:
         """Return whether the silence matches an incident and has not expired."""

@@ -10,6 +10,7 @@ from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NodeId
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.service.placement import Taint
+from swarmlet.model.texts import PublicKeyMaterial, PublicName
 
 ROOTS, NODE_CERTIFICATES, JOIN_TOKENS = "roots/", "node_certificates/", "join_tokens/"
 
@@ -17,11 +18,11 @@ ROOTS, NODE_CERTIFICATES, JOIN_TOKENS = "roots/", "node_certificates/", "join_to
 class RootCa(StoredModel, key=ROOTS + "{id}"):
     """A root certificate of the cluster CA. Nodes trust all roots; the one with the highest number signs."""
 
-    id: str
+    id: PublicName
     number: int
-    certificate: str
+    certificate: PublicKeyMaterial
     """PEM."""
-    cross_signed: tuple[str, ...] = ()
+    cross_signed: tuple[PublicKeyMaterial, ...] = ()
     """This root cross-signed by its predecessor, then the predecessor likewise: a chain from older roots to this one.
     """
     private_key: Ciphertext
@@ -39,20 +40,20 @@ class CertificateInUse(StoredModel, key=NODE_CERTIFICATES + "{node}"):
     """The certificate that a node last reported as its current one."""
 
     node: NodeId
-    root: str
+    root: PublicName
     expires_at: float
 
 
 class JoinToken(StoredModel, key=JOIN_TOKENS + "{id}"):
     """A token that authorizes nodes to join the cluster."""
 
-    id: str
-    secret_hash: str
+    id: PublicName
+    secret_hash: PublicKeyMaterial
     """SHA-256, which is sufficient for a random secret."""
-    root: str
+    root: PublicName
     """The root CA whose hash the token pins. The token becomes invalid when that root is retired."""
     role: NodeRole
-    labels: dict[str, str] = Field(default_factory=dict)
+    labels: dict[PublicName, PublicName] = Field(default_factory=dict)
     """Assigned to the nodes that join with this token."""
     taints: tuple[Taint, ...] = ()
     """Likewise, so that no task is placed on a node before it is tainted."""

@@ -16,6 +16,14 @@ from pydantic import Field, model_validator
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, StackName, VolumeId
 from swarmlet.model.secrets import Ciphertext
+from swarmlet.model.texts import (
+    EncryptedSpecText,
+    EncryptedText,
+    PublicKeyMaterial,
+    PublicLocation,
+    PublicName,
+    PublicSetting,
+)
 
 BACKUP_REPOSITORIES, VOLUME_BACKUPS, RESTORE_TESTS = "backup-repositories/", "volume-backups/", "restore-tests/"
 DEFAULT_REPOSITORY = "default"
@@ -76,17 +84,15 @@ class Retention(FrozenModel):
 class BackupPolicy(FrozenModel):
     """The settings that a Compose file declares under a volume's `x-swarmlet.backup` key."""
 
-    sensitive_texts = ("dump", "load")
-
-    schedule: str = "@daily"
-    time_zone: str = "UTC"
-    repository: str = DEFAULT_REPOSITORY
+    schedule: PublicSetting = "@daily"
+    time_zone: PublicSetting = "UTC"
+    repository: PublicName = DEFAULT_REPOSITORY
     method: BackupMethod = BackupMethod.AUTO
-    service: str = ""
+    service: PublicName = ""
     """The service in whose container a dump runs. Empty chooses one that writes to the volume."""
-    dump: str = Field(default="", max_length=ENCRYPTED_HOOK_CHARACTERS_MAX)
-    load: str = Field(default="", max_length=ENCRYPTED_HOOK_CHARACTERS_MAX)
-    exclusions: tuple[str, ...] = Field(default=(), max_length=EXCLUSIONS_MAX)
+    dump: EncryptedSpecText = Field(default="", max_length=ENCRYPTED_HOOK_CHARACTERS_MAX)
+    load: EncryptedSpecText = Field(default="", max_length=ENCRYPTED_HOOK_CHARACTERS_MAX)
+    exclusions: tuple[PublicLocation, ...] = Field(default=(), max_length=EXCLUSIONS_MAX)
     keep: Retention = Retention()
     test: RestoreTestMode = RestoreTestMode.START
     test_interval_s: float = Field(default=7 * 86_400.0, ge=0)
@@ -117,11 +123,11 @@ class RepositoryAccess(FrozenModel):
 class BackupRepository(StoredModel, key=BACKUP_REPOSITORIES + "{name}"):
     """A place for backups. It holds one restic repository for each volume, and one for the cluster state."""
 
-    name: str
-    url: str
+    name: PublicName
+    url: PublicLocation
     access: Ciphertext
     """An encoded `RepositoryAccess`."""
-    url_on_nodes: str = ""
+    url_on_nodes: PublicLocation = ""
     """Its last URL that was on the nodes. Backups stay there when it moves to a server."""
     is_password_exported: bool = False
     """An administrator has supplied or read the password, so it may exist outside the cluster."""
@@ -131,7 +137,7 @@ class BackupRepository(StoredModel, key=BACKUP_REPOSITORIES + "{name}"):
     """Since when it has volume backups that its newest copy of the cluster state does not list; 0 if it has none."""
     state_saved_at: float = 0.0
     state_failed_at: float = 0.0
-    state_error: str = ""
+    state_error: EncryptedText = ""
 
     @property
     def is_on_nodes(self) -> bool:
@@ -142,7 +148,7 @@ class BackupRepository(StoredModel, key=BACKUP_REPOSITORIES + "{name}"):
 class Manifest(FrozenModel):
     """A summary of a backup's content, which is taken from the source without restic."""
 
-    digest: str = Field(max_length=64)
+    digest: PublicKeyMaterial = Field(max_length=64)
     file_count: int = Field(ge=0, lt=2**63)
     size_bytes: int = Field(ge=0, lt=2**63)
     is_sparse: bool = False
@@ -151,9 +157,9 @@ class Manifest(FrozenModel):
 class RestoreTest(FrozenModel):
     """The result of a test restore."""
 
-    backup: str = Field(max_length=64)
+    backup: PublicName = Field(max_length=64)
     finished_at: float
-    error: str = Field(default="", max_length=ERROR_CHARACTERS_MAX)
+    error: EncryptedText = Field(default="", max_length=ERROR_CHARACTERS_MAX)
     has_started_services: bool = False
     """Otherwise the data was only restored and compared."""
 
@@ -161,23 +167,23 @@ class RestoreTest(FrozenModel):
 class Backup(FrozenModel):
     """One complete backup of a volume."""
 
-    id: str = Field(pattern=r"^[0-9a-f]{8}$")
+    id: PublicName = Field(pattern=r"^[0-9a-f]{8}$")
     """The short id of its restic snapshot."""
-    set_id: str = Field(max_length=16)
+    set_id: PublicName = Field(max_length=16)
     set_size: int = Field(default=1, ge=1, le=10_000)
     created_at: float = Field(ge=0, lt=2**34)
     method: BackupMethod
     manifest: Manifest
     volume_id: VolumeId = Field(max_length=128)
     """Retention never deletes the backups of an unrelated volume with the same name."""
-    repository: str
+    repository: PublicName
     node: NodeId = NO_NODE
     """The node that stores it, if the repository is on the cluster's nodes."""
     is_on_volumes_disk: bool = False
     """It is on the file system that also holds that node's volumes."""
     pause_s: float = Field(default=0.0, ge=0, lt=2**34)
     """For how long the services were frozen."""
-    warning: str = Field(default="", max_length=ERROR_CHARACTERS_MAX)
+    warning: EncryptedText = Field(default="", max_length=ERROR_CHARACTERS_MAX)
     """Why it may not have the services' data, although it was stored."""
     test: RestoreTest | None = None
 
@@ -195,7 +201,7 @@ class Backup(FrozenModel):
 class BackupRequest(FrozenModel):
     """A request for a backup outside the schedule."""
 
-    repository: str = ""
+    repository: PublicName = ""
     is_tested: bool = False
     avoids_dump: bool = False
     """It replaces an automatic dump that has failed."""
@@ -204,20 +210,20 @@ class BackupRequest(FrozenModel):
 class BackupRun(FrozenModel):
     """One volume's part of a backup in progress. The parts of a set have the same id."""
 
-    id: str
+    id: PublicName
     started_at: float
     volume_id: VolumeId
     epoch: int
     node: NodeId
     """The volume's primary, which does the work."""
-    repository: str
+    repository: PublicName
     repository_node: NodeId = NO_NODE
     method: BackupMethod
     is_automatic: bool = False
     """The user has not chosen the method, so a dump must prove that it covers all files."""
     service: ServiceId = ServiceId("")
     """The service in whose container the dump runs."""
-    operation: str = ""
+    operation: PublicName = ""
     """The snapshot operation that the run still waits for."""
     is_tested: bool = False
     is_requested: bool = False
@@ -245,7 +251,7 @@ class RestoreTestRun(StoredModel, key=RESTORE_TESTS + "{name}"):
     name: StackName
     """The name of the copy."""
     stack: StackName
-    set_id: str
+    set_id: PublicName
     mode: RestoreTestMode
     step: RestoreTestStep = RestoreTestStep.PENDING
     step_since: float
@@ -256,7 +262,7 @@ class RestoreTestRun(StoredModel, key=RESTORE_TESTS + "{name}"):
 class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
     """A volume's backups, and the outcome of the last attempt."""
 
-    name: str
+    name: PublicName
     stack: StackName
     created_at: float
     backups: tuple[Backup, ...] = ()
@@ -269,28 +275,28 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
     """When the last scheduled backup was first attempted."""
     retries_left: int = 0
     finished_at: float = 0.0
-    error: str = ""
+    error: EncryptedText = ""
     """Why the last attempt failed."""
-    dump_error: str = ""
+    dump_error: EncryptedText = ""
     """Why the last automatic dump was replaced by a backup of the files."""
     unusable_dumps_of: VolumeId = VolumeId("")
     """An automatic dump of this volume has failed its test, so its files are backed up for as long as that works."""
-    missing: tuple[str, ...] = ()
+    missing: tuple[PublicName, ...] = ()
     """The backups that their repository no longer had when it was last checked."""
-    check_error: str = ""
+    check_error: EncryptedText = ""
     """Why that check failed."""
     discarded: tuple[Backup, ...] = ()
     """Expired and removed backups that the leader has yet to delete from their repositories."""
     is_pruning: bool = False
-    prune_error: str = ""
-    pending_restore: str = ""
+    prune_error: EncryptedText = ""
+    pending_restore: PublicName = ""
     """The backup that the leader restores as soon as it can, after a stack or the cluster was restored."""
     pending_epoch: int = 0
     """The volume's epoch when that restore was requested. It must not replace data that has arrived since."""
-    restore_operation: str = ""
+    restore_operation: PublicName = ""
     restored_at: float = 0.0
     """When the last restore succeeded. The schedule starts anew then, since the data equals a backup."""
-    restore_error: str = ""
+    restore_error: EncryptedText = ""
     """Why the last restore failed or a pending one waits. The next backup or restore clears it."""
 
     @property

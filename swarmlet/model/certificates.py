@@ -10,6 +10,7 @@ from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.secrets import Ciphertext
+from swarmlet.model.texts import EncryptedText, PublicKeyMaterial, PublicLocation
 
 CERTIFICATES = "certificates/"
 ORDERS = "certificate_orders/"
@@ -29,19 +30,19 @@ class Certificate(StoredModel, key=CERTIFICATES + "{source}/{name}"):
     """A TLS certificate for ingress host names, shared by all nodes."""
 
     source: CertificateSource
-    name: str
+    name: PublicLocation
     """The host name it was obtained for; one of several if they share the certificate."""
-    names: tuple[str, ...] = ()
+    names: tuple[PublicLocation, ...] = ()
     """Host names in lower case, and patterns like `*.example.org`."""
-    chain: str
+    chain: PublicKeyMaterial
     """PEM, leaf certificate first."""
     private_key: Ciphertext
-    issuer: str
+    issuer: PublicKeyMaterial
     """Human-readable issuer name."""
     valid_from: float
     """Start of validity. All timestamps are Unix times."""
     expires_at: float
-    directory: str = ""
+    directory: PublicLocation = ""
     """ACME directory URL of the issuing CA."""
     renew_at: float = 0.0
     """When to renew it through ACME."""
@@ -58,10 +59,10 @@ class ChallengeType(StrEnum):
 class Challenge(FrozenModel):
     """An ACME challenge for one host name, with its response."""
 
-    name: str
+    name: PublicLocation
     method: ChallengeType
-    token: str
-    answer: str
+    token: PublicKeyMaterial
+    answer: PublicKeyMaterial
     """The key authorization (RFC 8555, 8.1)."""
 
 
@@ -71,14 +72,14 @@ class CertificateOrder(StoredModel, key=ORDERS + "{name}"):
     A host name is in at most one order.
     """
 
-    name: str
+    name: PublicLocation
     """The first of `names`."""
-    names: tuple[str, ...]
-    directory: str
+    names: tuple[PublicLocation, ...]
+    directory: PublicLocation
     """ACME directory URL of the CA."""
     private_key: Ciphertext
     """The key of the requested certificate."""
-    url: str = ""
+    url: PublicLocation = ""
     """The order's URL at the CA. Empty until it has been submitted."""
     asked_at: float = 0.0
     """When the order was submitted. All timestamps are Unix times."""
@@ -86,7 +87,7 @@ class CertificateOrder(StoredModel, key=ORDERS + "{name}"):
     """The challenges that every node responds to."""
     failures: int = Field(default=0, ge=0)
     """Number of consecutive failures."""
-    problem: str = ""
+    problem: EncryptedText = ""
     """Error message of the last failure."""
     wait_until: float = 0.0
 
@@ -94,14 +95,14 @@ class CertificateOrder(StoredModel, key=ORDERS + "{name}"):
 class AcmeAccount(StoredModel, key=ACCOUNTS + "{directory}"):
     """The cluster's account at an ACME CA."""
 
-    directory: str
+    directory: PublicLocation
     """ACME directory URL of the CA."""
     private_key: Ciphertext
-    thumbprint: str
+    thumbprint: PublicKeyMaterial
     """JWK thumbprint of the public key (RFC 7638)."""
-    url: str = ""
+    url: PublicLocation = ""
     """The account's URL at the CA. Empty until it is registered."""
-    problem: str = ""
+    problem: EncryptedText = ""
     """The error that currently blocks all requests to the CA."""
     problem_since: float = 0.0
     """Unix time."""

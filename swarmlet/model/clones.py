@@ -9,6 +9,7 @@ from enum import StrEnum
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import StackName
 from swarmlet.model.service.job import OneOffOverrides
+from swarmlet.model.texts import EncryptedText, PublicLocation, PublicName
 
 CLONES = "clones/"
 
@@ -38,7 +39,7 @@ class CloneStep(StrEnum):
 class Sanitizer(FrozenModel):
     """A command that removes personal data from a clone, before the services that could reveal it start."""
 
-    service: str
+    service: PublicName
     overrides: OneOffOverrides
 
 
@@ -47,24 +48,24 @@ class Clone(StoredModel, key=CLONES + "{name}"):
 
     name: StackName
     parent: StackName
-    author: str
+    author: PublicName
     created_at: float
     expires_at: float | None = None
     data_at: float
     """The time of the oldest data that it was filled with."""
     allowances: tuple[CloneAllowance, ...] = ()
     has_routes: bool = True
-    preview_of: str = ""
+    preview_of: PublicName = ""
     """For the preview of a pull request, the stack that follows its repository."""
-    domain: str = ""
+    domain: PublicLocation = ""
     """If set, its hosts are directly under this domain instead of under the parent's hosts."""
     sanitizer: Sanitizer | None = None
     step: CloneStep = CloneStep.COPYING
     step_since: float
-    operations: tuple[str, ...] = ()
+    operations: tuple[PublicName, ...] = ()
     """The volume operations that fill it."""
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[EncryptedText, ...] = ()
     """The data of the parent that it lacks, or has from another time."""
     lacks_database: bool = False
     """A database of the parent starts empty in it."""
-    error: str = ""
+    error: EncryptedText = ""

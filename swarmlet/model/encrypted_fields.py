@@ -2,19 +2,22 @@
 
 - A task template's `SensitiveField` has a companion field, `encrypted_NAME`, for the ciphertext. The field itself then
   holds a placeholder; a mapping keeps its keys.
-- The texts that a model lists in `sensitive_texts` (probes, ingress headers, backup hooks) are encrypted one by one, in
-  place. Such a text names its stack, so it stays readable when it is copied to a volume or merged into a route.
+- An `EncryptedSpecText` (probes, ingress headers, backup hooks) is encrypted by itself, in place. Such a text names its
+  stack, so it stays readable when it is copied to a volume or merged into a route.
+- So are the values in a mount's options, which name their share instead (`mount_options`).
 
-`workloads.encryption.templates` encrypts and decrypts both.
+`workloads.encryption.templates` encrypts and decrypts them.
 """
 
 from collections.abc import Callable, Collection, Mapping
 from enum import StrEnum
-from functools import cached_property
-from typing import Any, Protocol, TypeVar
+from functools import cache, cached_property, partial
+from typing import Any, Protocol, TypeVar, get_args
 
 from swarmlet.model.frozen import FrozenModel
-from swarmlet.model.spec import TaskTemplate
+from swarmlet.model.mount_options import convert_option_values, identify_share, list_option_values
+from swarmlet.model.spec import Mount, TaskTemplate
+from swarmlet.model.texts import Encrypted
 
 ENCRYPTED_PLACEHOLDER = "(encrypted)"
 TEXT_MARK = "\0"
@@ -94,14 +97,28 @@ def convert_sensitive_texts(value: T, convert: Callable[[str], str], *, is_sensi
     elif isinstance(value, dict):
         result = {key: convert_sensitive_texts(item, convert, is_sensitive=is_sensitive) for key, item in value.items()}
     elif isinstance(value, FrozenModel):
-        fields = {
-            name: convert_sensitive_texts(item, convert, is_sensitive=name in value.sensitive_texts)
-            for name, item in vars(value).items()
-            if item
-        }
+        defaults = _find_sensitive_fields(type(value))
+        fields = {}
+        for name, item in vars(value).items():
+            if item and item != defaults.get(name):  # a default is not stored
+                fields[name] = convert_sensitive_texts(item, convert, is_sensitive=name in defaults)
         result = value if fields.items() <= vars(value).items() else value.model_copy(update=fields)
     converted: T = result
     return converted
+
+
+@cache
+def _find_sensitive_fields(model: type[FrozenModel]) -> dict[str, object]:
+    """Return the defaults of the fields that hold an `EncryptedSpecText`, by name."""
+    defaults = {}
+    for name, field in model.model_fields.items():
+        if _declares_spec_text((field.annotation, *field.metadata)):
+            defaults[name] = field.default
+    return defaults
+
+
+def _declares_spec_text(parts: tuple[object, ...]) -> bool:
+    return any(part is Encrypted.BY_DEPLOY or _declares_spec_text(get_args(part)) for part in parts)
 
 
 def list_sensitive_texts(value: object) -> set[str]:
@@ -126,4 +143,34 @@ def decrypt_texts(value: T, stack: str, find: Callable[[str], str | None]) -> T:
 
     Those of other stacks stay encrypted: a user could paste one into a plan, or into the health check of an image.
     """
-    return convert_sensitive_texts(value, lambda text: (is_encrypted_text(text, stack) and find(text)) or text)
+    return convert_sensitive_texts(value, partial(_decrypt_own_text, stack, find))
+
+
+def list_container_texts(template: TaskTemplate) -> set[str]:
+    """Return the encrypted texts that a node needs to create a container: those of its options and its mounts."""
+    texts = list_encrypted_texts(template.options)
+    for mount in template.mounts:
+        texts.update(filter(is_encrypted_text, list_option_values(mount.driver_options)))
+    return texts
+
+
+def decrypt_container_texts(template: TaskTemplate, stack: str, find: Callable[[str], str | None]) -> TaskTemplate:
+    """Return a template with those of `list_container_texts` decrypted that `find` knows."""
+    options = decrypt_texts(template.options, stack, find)
+    mounts = tuple(_decrypt_mount(mount, find) for mount in template.mounts)
+    return template.model_copy(update={"options": options, "mounts": mounts})
+
+
+def decrypt_driver_options(options: Mapping[str, str], find: Callable[[str], str | None]) -> dict[str, str]:
+    """Return a volume's options with the values decrypted that `find` knows. Those of other shares stay encrypted."""
+    return convert_option_values(options, partial(_decrypt_own_text, identify_share(options), find))
+
+
+def _decrypt_mount(mount: Mount, find: Callable[[str], str | None]) -> Mount:
+    if not mount.driver_options:
+        return mount
+    return mount.model_copy(update={"driver_options": decrypt_driver_options(mount.driver_options, find)})
+
+
+def _decrypt_own_text(owner: str, find: Callable[[str], str | None], text: str) -> str:
+    return (is_encrypted_text(text, owner) and find(text)) or text

@@ -38,9 +38,6 @@ class FrozenModel(CheckedModel):
         frozen=True, extra="forbid", ser_json_inf_nan="constants", hide_input_in_errors=True, defer_build=True
     )
 
-    sensitive_texts: ClassVar[tuple[str, ...]] = ()
-    """The fields whose texts are encrypted in place when a spec is stored (`model.encrypted_fields`)."""
-
     def __deepcopy__(self, memo: dict[int, Any] | None = None) -> Self:
         """Return self. Otherwise pydantic copies every default that contains a mapping on each decode."""
         return self

@@ -8,11 +8,12 @@ from pydantic import Field
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NAME_PATTERN, StackName
 from swarmlet.model.secrets import Ciphertext
+from swarmlet.model.texts import EncryptedText, PublicKeyMaterial, PublicLocation, PublicName
 
 GIT_SOURCES, GIT_KEYS, GIT_RUNS = "git-sources/", "git-keys/", "git-runs/"
 GIT_PRINCIPAL_PREFIX = "git:"
 COMMIT_PATTERN = r"^([0-9a-f]{40}|[0-9a-f]{64})$"
-Text = Annotated[str, Field(max_length=1000, pattern=r"^[^\x00-\x1f]*$")]
+Text = Annotated[EncryptedText, Field(max_length=1000, pattern=r"^[^\x00-\x1f]*$")]
 
 
 class ForgeKind(StrEnum):
@@ -28,7 +29,7 @@ class Forge(FrozenModel):
     """The API that lists a repository's pull requests and takes commit statuses."""
 
     kind: ForgeKind
-    url: str
+    url: EncryptedText
     """The repository's URL in that API."""
 
 
@@ -38,7 +39,7 @@ class PreviewOptions(FrozenModel):
     count_max: int = Field(default=5, ge=1, le=50)
     ttl_s: float = Field(default=7 * 86_400.0, ge=1, le=365 * 86_400.0)
     """Counted from the last push."""
-    data_from: str | None = Field(default=None, pattern=NAME_PATTERN)
+    data_from: PublicName | None = Field(default=None, pattern=NAME_PATTERN)
     """The stack whose data, secrets and variables are copied. By default volumes are empty."""
     sanitizer: tuple[Text, ...] = Field(default=(), max_length=64)
     """A service and a command that removes personal data from that copy."""
@@ -48,7 +49,7 @@ class FollowOptions(FrozenModel):
     """The files that a stack follows, and how they are deployed."""
 
     url: Text
-    branch: str = Field(default="", max_length=200, pattern=r"^([^\x00-\x20~^:?*\[\\-][^\x00-\x20~^:?*\[\\]*)?$")
+    branch: PublicName = Field(default="", max_length=200, pattern=r"^([^\x00-\x20~^:?*\[\\-][^\x00-\x20~^:?*\[\\]*)?$")
     """Default: the repository's default branch."""
     path: Text = "."
     """The project's directory within the repository."""
@@ -62,7 +63,7 @@ class FollowOptions(FrozenModel):
     redeploy_interval_s: float | None = Field(default=None, ge=1, le=365 * 86_400.0)
     """How often the same commit is deployed again, to pick up moved tags."""
     previews: PreviewOptions | None = None
-    ca: str = Field(default="", max_length=20_000)
+    ca: EncryptedText = Field(default="", max_length=20_000)
     """The server's CA certificates in PEM. Default: those of the nodes."""
 
 
@@ -74,22 +75,22 @@ class GitSource(StoredModel, key=GIT_SOURCES + "{stack}"):
     token: Ciphertext
     """The access token for HTTPS and for the forge. Its plaintext may be empty."""
     forge: Forge | None = None
-    known_hosts: str = ""
+    known_hosts: PublicKeyMaterial = ""
     """The SSH server's keys when the stack began to follow it."""
-    author: str
+    author: PublicName
     changed_at: float
     """When it was last configured or resumed, which deploys the branch again."""
     since_revision: int = 0
     """The stack's revision at that time. Only a later rollback pauses it."""
-    paused: str = ""
+    paused: EncryptedText = ""
     """Why nothing is deployed; empty if it is not paused."""
-    approved: tuple[str, ...] = ()
+    approved: tuple[PublicName, ...] = ()
     """The commits that an admin has approved, newest first."""
-    problem: str = ""
+    problem: EncryptedText = ""
     """Why the repository or its pull requests cannot be read."""
-    drift: str = ""
+    drift: EncryptedText = ""
     """How the stack differs from the last deployed commit."""
-    waiting: dict[str, str] = Field(default_factory=dict)
+    waiting: dict[PublicName, EncryptedText] = Field(default_factory=dict)
     """Why the newest commit is not being deployed, by the stack or preview."""
 
 
@@ -105,8 +106,8 @@ class GitKeys(StoredModel, key=GIT_KEYS + "{stack}"):
     """The keys of a stack that follows, or has followed, a repository. They last as long as the stack."""
 
     stack: StackName
-    deploy_key: str
-    age_recipient: str
+    deploy_key: PublicKeyMaterial
+    age_recipient: PublicKeyMaterial
     private: Ciphertext
 
 
@@ -128,23 +129,23 @@ class GitRun(StoredModel, key=GIT_RUNS + "{stack}"):
     source: StackName
     """The stack that follows the repository."""
     pull_request: int = 0
-    ref: str
-    commit: str
-    inputs: str
+    ref: PublicName
+    commit: PublicName
+    inputs: EncryptedText
     """Stands for the options, the stored variables and the approval that it was deployed with."""
     state: GitRunState = GitRunState.RUNNING
-    credential: str = ""
+    credential: PublicName = ""
     """The name of its API token while it runs. Deleting that token fences it."""
     started_at: float
     ended_at: float = 0.0
     attempt: int = 1
     retry_at: float | None = None
-    summary: str = ""
+    summary: EncryptedText = ""
     """Every reader of the stack sees it, so it quotes no file."""
-    output: str = Field(default="", repr=False)
+    output: EncryptedText = Field(default="", repr=False)
     """The end of the deploy's output."""
-    url: str = ""
-    fingerprint: str = ""
+    url: PublicLocation = ""
+    fingerprint: PublicKeyMaterial = ""
     """A keyed hash of all that the last successful run has sent, which made the revision `fingerprint_revision`."""
     fingerprint_revision: int = 0
     deployed_at: float = 0.0

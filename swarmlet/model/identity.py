@@ -8,6 +8,7 @@ from pydantic import Field
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NodeId
 from swarmlet.model.service.placement import Taint
+from swarmlet.model.texts import PublicKeyMaterial, PublicName
 
 IDENTITIES, REGISTRATION_LOCK = "identities/", "registration_lock/"
 
@@ -24,11 +25,11 @@ class NodeRole(StrEnum):
 class PublicKeys(FrozenModel):
     """A node's public keys, in base64. The private keys never leave the node."""
 
-    signing: str
+    signing: PublicKeyMaterial
     """ECDSA P-256, as a compressed point. It is also the key of the node's certificate."""
-    wrapping: str
+    wrapping: PublicKeyMaterial
     """X25519."""
-    link: str = ""
+    link: PublicKeyMaterial = ""
     """X25519, for WireGuard. A node without this key has no WireGuard links."""
 
 
@@ -36,19 +37,19 @@ class NodeIdentity(StoredModel, key=IDENTITIES + "{node}"):
     """The registered name, role and public keys of a node."""
 
     node: NodeId
-    name: str
+    name: PublicName
     role: NodeRole
     keys: PublicKeys
-    labels: dict[str, str] = Field(default_factory=dict)
+    labels: dict[PublicName, PublicName] = Field(default_factory=dict)
     """Labels from the node's join token."""
     taints: tuple[Taint, ...] = ()
     """Taints from the node's join token."""
     is_removed: bool = False
     """The record is kept as a tombstone, so that peers keep rejecting the node."""
     removed_at: float = 0.0
-    known_roots: tuple[str, ...] = ()
+    known_roots: tuple[PublicKeyMaterial, ...] = ()
     """For a former voter: the `root_digest` of each root CA whose private key it could decrypt."""
-    relay_key: str = ""
+    relay_key: PublicKeyMaterial = ""
     """Public key of the node's data plane, in the format of `PublicKeys.signing`."""
 
 

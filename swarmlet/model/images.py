@@ -22,6 +22,7 @@ from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.image_reference import DIGEST_PATTERN
 from swarmlet.model.secrets import Ciphertext
+from swarmlet.model.texts import EncryptedText, PublicKeyMaterial, PublicLocation, PublicName, PublicSetting
 from swarmlet.model.transaction import Transaction, put
 
 IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS = "image-blobs/", "image-manifests/", "image-tags/"
@@ -41,7 +42,7 @@ DOCKER_LAYER = "application/vnd.docker.image.rootfs.diff.tar.gzip"
 MANIFEST_BYTES_MAX = 4 * 1024 * 1024
 PUSHED_COPIES = 2
 
-Digest = Annotated[str, Field(pattern=rf"^{DIGEST_PATTERN}$")]
+Digest = Annotated[PublicName, Field(pattern=rf"^{DIGEST_PATTERN}$")]
 
 
 class ImageBlob(StoredModel, key=IMAGE_BLOBS + "{digest}"):
@@ -51,7 +52,7 @@ class ImageBlob(StoredModel, key=IMAGE_BLOBS + "{digest}"):
     size_bytes: int = Field(ge=0)
     holders: tuple[NodeId, ...] = ()
     """The nodes that have verified and synced a copy, and must keep it. Other nodes may cache one."""
-    uploads: dict[str, float] = Field(default_factory=dict)
+    uploads: dict[PublicLocation, float] = Field(default_factory=dict)
     """When it was uploaded or mounted, by repository. This links it until a manifest of the repository does."""
     copies: int = PUSHED_COPIES
     """How many holders it should have: one if it was never pushed, since the upstream registry has it too."""
@@ -64,23 +65,23 @@ class ImageDescriptor(FrozenModel):
 
     digest: Digest
     size_bytes: int = Field(ge=0)
-    platform: str = ""
+    platform: PublicSetting = ""
     """`OS/ARCHITECTURE[/VARIANT]`, for a child of an index."""
 
 
 class ImageSignature(FrozenModel):
     """A cosign signature with the content that it signs, both in Base64. It can be verified without a registry."""
 
-    payload: str
-    signature: str
+    payload: PublicKeyMaterial
+    signature: PublicKeyMaterial
 
 
 class ImageManifest(StoredModel, key=IMAGE_MANIFESTS + "{repository}@{digest}"):
     """An image manifest, an index or an artifact in one repository."""
 
-    repository: str
+    repository: PublicLocation
     digest: Digest
-    media_type: str
+    media_type: PublicSetting
     size_bytes: int = Field(ge=0)
     created_at: float
     """When it was pushed or fetched, in seconds since the Unix epoch."""
@@ -88,12 +89,12 @@ class ImageManifest(StoredModel, key=IMAGE_MANIFESTS + "{repository}@{digest}"):
     """The configuration, followed by the layers. Empty for an index."""
     children: tuple[ImageDescriptor, ...] = ()
     """The manifests of an index."""
-    platform: str = ""
+    platform: PublicSetting = ""
     """`OS/ARCHITECTURE[/VARIANT]` from the image's configuration. Empty for an index or an artifact."""
-    subject: str = ""
+    subject: PublicName = ""
     """The digest of the manifest that this one refers to, as a signature or an SBOM does."""
-    artifact_type: str = ""
-    annotations: dict[str, str] = Field(default_factory=dict)
+    artifact_type: PublicSetting = ""
+    annotations: dict[PublicName, EncryptedText] = Field(default_factory=dict)
     """Recorded only if it has a subject, because the referrers API lists them."""
     signatures: tuple[ImageSignature, ...] = ()
     """The signatures that admission has accepted. Each node verifies them again."""
@@ -110,8 +111,8 @@ class ImageManifest(StoredModel, key=IMAGE_MANIFESTS + "{repository}@{digest}"):
 class ImageTag(StoredModel, key=IMAGE_TAGS + "{repository}:{tag}"):
     """The binding of a tag to a manifest of the same repository."""
 
-    repository: str
-    tag: str
+    repository: PublicLocation
+    tag: PublicLocation
     digest: Digest
     updated_at: float
     is_loaded: bool = False
@@ -125,8 +126,8 @@ class ImageRoots(StoredModel, key=IMAGE_ROOTS + "lock"):
 class RegistryLogin(StoredModel, key=REGISTRY_LOGINS + "{registry}"):
     """The cluster's credentials for an upstream registry."""
 
-    registry: str
-    username: str
+    registry: PublicLocation
+    username: EncryptedText
     password: Ciphertext
 
 

@@ -13,18 +13,19 @@ Hosts that were added over SSH or joined by hand have no machine record, and are
 from enum import StrEnum
 from typing import Annotated
 
-from pydantic import Field, JsonValue
+from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId
 from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.service.placement import Taint
+from swarmlet.model.texts import EncryptedJson, EncryptedText, PublicName
 
 NODE_POOLS, NODE_POOL_HISTORIES, MACHINES = "node-pools/", "node-pool-histories/", "machines/"
 SERVER_TAGS = "server-tags/"
 POOL_MACHINES_MAX = 100
 
-PoolName = Annotated[str, Field(pattern=r"^[a-z]([a-z0-9-]{0,22}[a-z0-9])?$")]
+PoolName = Annotated[PublicName, Field(pattern=r"^[a-z]([a-z0-9-]{0,22}[a-z0-9])?$")]
 
 
 class ProviderKind(StrEnum):
@@ -40,11 +41,11 @@ class ProviderKind(StrEnum):
 class MachineOffer(FrozenModel):
     """A server size that a provider offers in one location."""
 
-    size: str
-    location: str = ""
+    size: PublicName
+    location: PublicName = ""
     cpus: float = Field(gt=0)
     memory_bytes: int = Field(gt=0)
-    architecture: str = "amd64"
+    architecture: PublicName = "amd64"
     hourly_cost: float | None = Field(default=None, ge=0)
     """In the provider's currency. None if unknown; a pool with a cost cap cannot use such an offer."""
 
@@ -52,7 +53,7 @@ class MachineOffer(FrozenModel):
 class ServerTag(StoredModel, key=SERVER_TAGS + "cluster"):
     """The ID by which providers know this cluster's servers. It is created with the first pool, and never changes."""
 
-    value: str
+    value: PublicName
     """Random, because clusters may share a name and an account."""
 
 
@@ -61,7 +62,7 @@ class NodePool(StoredModel, key=NODE_POOLS + "{name}"):
 
     name: PoolName
     provider: ProviderKind
-    settings: dict[str, JsonValue] = Field(default_factory=dict)
+    settings: dict[PublicName, EncryptedJson] = Field(default_factory=dict)
     """The provider's settings, such as the image and network. They contain no credentials."""
     credentials: Ciphertext | None = None
     offers: tuple[MachineOffer, ...]
@@ -69,7 +70,7 @@ class NodePool(StoredModel, key=NODE_POOLS + "{name}"):
     min_count: int = Field(default=0, ge=0, le=POOL_MACHINES_MAX)
     max_count: int = Field(ge=0, le=POOL_MACHINES_MAX)
     max_hourly_cost: float | None = Field(default=None, ge=0)
-    labels: dict[str, str] = Field(default_factory=dict)
+    labels: dict[PublicName, PublicName] = Field(default_factory=dict)
     taints: tuple[Taint, ...] = ()
     scale_down_after_s: float = Field(default=600.0, ge=0)
     """How long a node must be underused before it is drained."""
@@ -86,7 +87,7 @@ class PurchaseFailure(FrozenModel):
 
     count: int
     at: float
-    reason: str
+    reason: EncryptedText
 
 
 class NodePoolHistory(StoredModel, key=NODE_POOL_HISTORIES + "{name}"):
@@ -96,11 +97,11 @@ class NodePoolHistory(StoredModel, key=NODE_POOL_HISTORIES + "{name}"):
     pool_revision: int = 0
     """The store revision of the pool to which the failures apply. Saving the pool resets them."""
     failure: PurchaseFailure | None = None
-    offer_failures: dict[str, PurchaseFailure] = Field(default_factory=dict)
+    offer_failures: dict[PublicName, PurchaseFailure] = Field(default_factory=dict)
     """Keyed by size and location."""
-    unsatisfied: dict[str, str] = Field(default_factory=dict)
+    unsatisfied: dict[PublicName, EncryptedText] = Field(default_factory=dict)
     """Why a new node refused the tasks that it was bought for, by a hash of its size and their requirements."""
-    retired: tuple[str, ...] = ()
+    retired: tuple[PublicName, ...] = ()
     """The IDs of the latest former machines, oldest first. A server that turns up with one of them is deleted."""
 
 
@@ -119,17 +120,17 @@ class MachineState(StrEnum):
 class Machine(StoredModel, key=MACHINES + "{id}"):
     """A server of a node pool, from the intent to create it until it is confirmed gone."""
 
-    id: str
+    id: PublicName
     pool: PoolName
     offer: MachineOffer
     state: MachineState
     since: float
     """Unix time at which it entered its state."""
-    reason: str
+    reason: EncryptedText
     """Why it entered its state."""
-    server_id: str = ""
+    server_id: PublicName = ""
     """The provider's ID of the server, once known."""
-    join_token: str = ""
+    join_token: PublicName = ""
     """The ID of its single-use join token, which labels its node with the machine's ID."""
     node: NodeId = NO_NODE
     bought_for: tuple[ServiceId, ...] = ()

@@ -13,6 +13,7 @@ from swarmlet.model.ids import NodeId, RevisionHash, ServiceId, StackName, TaskI
 from swarmlet.model.service.job import RunId, TaskOutcome
 from swarmlet.model.service.placement import Taint
 from swarmlet.model.spec import ServiceSpec, TaskTemplate, default_network_name
+from swarmlet.model.texts import EncryptedText, PublicLocation, PublicName, PublicPhrase
 from swarmlet.model.volumes import VolumeRef
 
 STACKS = "stacks/"
@@ -35,7 +36,7 @@ class Stack(StoredModel, key=STACKS + "{name}"):
     """A deployed group of services."""
 
     name: StackName
-    services: tuple[str, ...]
+    services: tuple[PublicName, ...]
     """Names of its services, sorted."""
     deployed_at: float
     """Unix time of the last deploy."""
@@ -54,7 +55,7 @@ class Service(StoredModel, key=SERVICES + "{id}"):
     """It runs no tasks, whatever its spec says, until it is started or deployed (see `stacks.stopping`)."""
     incarnation: int = 0
     """How often it was stopped or restarted. Tasks of earlier incarnations must stop, unless they have completed."""
-    hold: str = ""
+    hold: PublicPhrase = ""
     """Why no task of its revision may start yet. Tasks of earlier revisions keep running."""
     is_skipped: bool = False
     """Its revision runs once and has done so on this data, before a rollback or in a clone's parent. It has no task."""
@@ -97,7 +98,7 @@ class Task(StoredModel, key=TASKS + "{id}"):
     template: TaskTemplate
     created_at: float
     desired: DesiredTaskState = DesiredTaskState.RUN
-    stop_reason: str = ""
+    stop_reason: EncryptedText = ""
     """Why the task is being stopped, such as 'scaled down' or 'node lost'. Empty while it should run."""
     stop_code: StopCode = StopCode.OTHER
     stopped_at: float = 0.0
@@ -106,7 +107,7 @@ class Task(StoredModel, key=TASKS + "{id}"):
     """Number of earlier tasks in this slot, or 0 if not counted. Orders tasks independently of leaders' clocks."""
     incarnation: int = 0
     """The service's `incarnation` when the task was created."""
-    relocate: str = ""
+    relocate: PublicPhrase = ""
     """Why the task should leave its node once a replacement is ready; empty if it stays.
 
     Drains and taints also evict tasks (see `controllers.services.eviction`).
@@ -124,14 +125,14 @@ class Task(StoredModel, key=TASKS + "{id}"):
     is_one_off: bool = False
     """Whether `run` is a `OneOffRun`. Such a task has its service's identity and permissions but is not a replica."""
     outcome: TaskOutcome = TaskOutcome.NONE
-    devices: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+    devices: dict[PublicName, tuple[PublicName, ...]] = Field(default_factory=dict)
     """IDs of the node's devices assigned to this task, by kind.
 
     A reserved kind is absent if it is only counted or had no IDs at placement time; the node then chooses.
     """
-    volumes: dict[str, VolumeRef] = Field(default_factory=dict)
+    volumes: dict[PublicLocation, VolumeRef] = Field(default_factory=dict)
     """The volumes that the task mounts, by path in the container."""
-    image_digest: str = ""
+    image_digest: PublicName = ""
     """Registry digest of the image that the revision's first task pulled. Empty if none has."""
 
     def needs_prepull(self, successor: TaskTemplate) -> bool:
@@ -176,11 +177,11 @@ class Node(StoredModel, key=NODES + "{id}"):
     """The committed record of a cluster member. Its addresses and facts are part of the observed state."""
 
     id: NodeId
-    name: str
+    name: PublicName
     status: NodeStatus
     status_since: float
     """Unix time of the last change of `status`."""
-    labels: dict[str, str] = Field(default_factory=dict)
+    labels: dict[PublicName, PublicName] = Field(default_factory=dict)
     """Labels set at run time. They override those in the node's configuration (`NodeFacts.labels`)."""
     taints: tuple[Taint, ...] = ()
     cordoned: bool = False
@@ -191,7 +192,7 @@ class Node(StoredModel, key=NODES + "{id}"):
     """Unix times of the last few node failures, oldest first. The scheduler avoids flapping nodes."""
     is_worker: bool = False
     """Whether its identity has the role `node`, in which case its self-declared labels are ignored."""
-    ssh: str = ""
+    ssh: PublicLocation = ""
     """The SSH destination through which `swarmlet machine` set the node up."""
 
 
@@ -212,14 +213,14 @@ class PortClaimLock(StoredModel, key=PORTS + "taken"):
 class ServiceIp(StoredModel, key=ADDRESSES + "{address}"):
     """The allocation of a stable service IP. The address is the key, which makes it unique."""
 
-    address: str
+    address: PublicLocation
     service: ServiceId
 
 
 class Subnet(StoredModel, key=SUBNETS + "{subnet}"):
     """The allocation of a container subnet to one node."""
 
-    subnet: str
+    subnet: PublicLocation
     """Network address, such as 10.210.7.0. The size is `SUBNET_ADDRESSES`."""
     node: NodeId
 
@@ -227,10 +228,10 @@ class Subnet(StoredModel, key=SUBNETS + "{subnet}"):
 class ReleasedAddress(StoredModel, key=RELEASED + "{address}"):
     """A freed service IP or subnet. Clients may have cached it, so it is reallocated to other owners last."""
 
-    address: str
-    kind: str
+    address: PublicLocation
+    kind: PublicName
     """`ADDRESSES` or `SUBNETS`."""
-    owner: str
+    owner: PublicName
 
 
 class ScaledToZero(StoredModel, key=ASLEEP + "{service}"):

@@ -30,6 +30,7 @@ from swarmlet.model.image_cache import repository_hash
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.service.placement import Constraint
 from swarmlet.model.spec import Resources
+from swarmlet.model.texts import PublicKeyMaterial, PublicLocation, PublicName, PublicReport
 from swarmlet.model.volumes import CopyReport
 
 USAGE_KEY = "usage"
@@ -97,7 +98,7 @@ class Endpoint(FrozenModel):
     """The address at which a task's port is reachable from its own node."""
 
     target_port: int
-    host: str
+    host: PublicLocation
     port: int
 
 
@@ -105,12 +106,12 @@ class LastCrash(FrozenModel):
     """A summary of a task's last crash. Its node keeps the full record (`model.evidence`)."""
 
     at: float
-    by: str
+    by: PublicName
     """A value of `evidence.TerminationCause`, possibly one from a newer release."""
     exit_code: int | None = None
     ran_s: float = 0.0
     memory_peak_bytes: int | None = None
-    verdict: str = ""
+    verdict: PublicReport = ""
     """The cause as diagnosed by the node (`diagnosis.core.rules.diagnose_crash`)."""
 
 
@@ -129,9 +130,9 @@ class TaskStatus(FrozenModel):
     """Its readiness probe is not passing. It receives no connections but is not restarted."""
     endpoints: tuple[Endpoint, ...] = ()
     """Empty unless the task may receive new connections: running, healthy, ready and not stopping."""
-    address: str = ""
+    address: PublicLocation = ""
     """The container's IP address while it runs. Empty with host networking."""
-    message: str = ""
+    message: PublicReport = ""
     """Human-readable reason for the current phase; the engine's message if the engine failed."""
     is_blocked: bool = False
     """It waits for another task to release a host port or a volume."""
@@ -145,13 +146,13 @@ class TaskStatus(FrozenModel):
     exit_code: int | None = None
     """Status of the last exit; None if it never exited."""
     last_crash: LastCrash | None = None
-    image_id: str = ""
+    image_id: PublicName = ""
     """The ID that the image name resolved to. Empty if unknown."""
-    image_digest: str = ""
+    image_digest: PublicName = ""
     """Registry digest of the image. Empty if the image was already on the node or was requested by digest."""
     pull_s: int = Field(default=0, ge=0, le=2**32)
     """Time spent on its finished pulls, which does not count against a rollout's deadline."""
-    missing_image: str = ""
+    missing_image: PublicName = ""
     """The image's key (`image_cache.image_name_hash`) if the last pull failed."""
     never_ready: bool = False
     """The node has observed the task's whole life, and it was never ready."""
@@ -189,36 +190,36 @@ class UnplaceableTasks(FrozenModel):
     """A group of identical tasks that fit on no node. Used for alerts and capacity planning."""
 
     count: int
-    reason: str
+    reason: PublicName
     """The scheduler filter that rejects the best-matching nodes (`scheduler.filters`)."""
     reservations: Resources
     """Per task."""
     constraints: tuple[Constraint, ...] = ()
-    platform: str = ""
+    platform: PublicName = ""
 
 
 class ServiceProblem(FrozenModel):
     """The leader's explanation of why a service has not reached its desired state."""
 
     service: ServiceId
-    message: str
-    per_node: dict[str, str] = Field(default_factory=dict)
+    message: PublicReport
+    per_node: dict[PublicName, PublicReport] = Field(default_factory=dict)
     """Why each node was rejected, by node name. Empty unless it is a placement problem."""
     unplaceable: tuple[UnplaceableTasks, ...] = ()
-    awaited: tuple[str, ...] = ()
+    awaited: tuple[PublicName, ...] = ()
     """The names in its `depends_on` that it waits for."""
 
 
 class PoolDecision(FrozenModel):
     """An explanation of what the node autoscaler does for a pool, or why it does nothing."""
 
-    pool: str
-    message: str
-    machine: str = ""
+    pool: PublicName
+    message: PublicReport
+    machine: PublicName = ""
     """The ID of the machine that it concerns, if any."""
-    service: str = ""
+    service: PublicName = ""
     """The service whose pending tasks get no machine, if any."""
-    problem: str = ""
+    problem: PublicName = ""
     """A value of `autoscaler.ProblemKind` if an operator is needed."""
 
 
@@ -232,7 +233,7 @@ class FloatingIpStatus(FrozenModel):
     """A node's status for a floating IP. Informational only: the lease decides which node holds the address."""
 
     is_held: bool = False
-    problem: str = ""
+    problem: PublicReport = ""
     """Why the node can't hold it."""
 
 
@@ -240,30 +241,30 @@ class NodeLinkSettings(FrozenModel):
     """A node's `proxy` settings for carrying task traffic between hosts."""
 
     is_direct: bool = False
-    unencrypted_networks: tuple[str, ...] = ()
+    unencrypted_networks: tuple[PublicLocation, ...] = ()
 
 
 class NodeFacts(FrozenModel):
     """A node's self-reported capacity, labels and configuration, which rarely change."""
 
-    name: str
-    version: str
-    release: str = ""
+    name: PublicName
+    version: PublicName
+    release: PublicName = ""
     """The ID of its release. Empty unless the installer installed it."""
-    runtime: str
-    architecture: str = ""
+    runtime: PublicName
+    architecture: PublicName = ""
     cpus: float
     memory_bytes: int
-    labels: dict[str, str] = Field(default_factory=dict)
-    zone: str = ""
+    labels: dict[PublicName, PublicName] = Field(default_factory=dict)
+    zone: PublicName = ""
     """The node's failure domain. Empty if not configured."""
-    devices: dict[str, int] = Field(default_factory=dict)
+    devices: dict[PublicName, int] = Field(default_factory=dict)
     """Number of GPUs and other countable devices, by kind."""
-    device_ids: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+    device_ids: dict[PublicName, tuple[PublicName, ...]] = Field(default_factory=dict)
     """Device IDs, for the kinds whose devices are listed individually."""
-    images: tuple[str, ...] = ()
+    images: tuple[PublicName, ...] = ()
     """Keys of the images present on the node (see `model.image_cache`)."""
-    prepulls: dict[str, str] | None = None
+    prepulls: dict[PublicName, PublicReport] | None = None
     """The results of pulling the images of upcoming revisions, by image key: an error, or empty if it is present.
 
     An image is missing while it is being pulled. None if the node pulls no images.
@@ -272,9 +273,9 @@ class NodeFacts(FrozenModel):
     """The agent has just started, so tasks that it has not reported yet may still be running."""
     serves_ingress: bool = True
     """Whether the node serves external HTTP traffic (`ingress.nodes`)."""
-    vips: dict[str, FloatingIpStatus] = Field(default_factory=dict)
+    vips: dict[PublicLocation, FloatingIpStatus] = Field(default_factory=dict)
     """Keyed by floating IP (`ingress.vip`)."""
-    configured_vips: tuple[str, ...] = ()
+    configured_vips: tuple[PublicLocation, ...] = ()
     """Its `ingress.vip`, even if it serves no ingress."""
     api_listen: Address | None = None
     """Its `api.listen`, for Prometheus's service discovery."""
@@ -292,7 +293,7 @@ class NodeFacts(FrozenModel):
 class DiskReading(FrozenModel):
     """Free space of a disk and the estimated time until it is full."""
 
-    path: str
+    path: PublicLocation
     free_bytes: int = Field(ge=0, le=2**63)
     full_in_s: int = Field(ge=0, le=2**63)
     """0 means that it is already nearly full."""
@@ -310,16 +311,16 @@ class NodeAlertReadings(FrozenModel):
 class NodeProblems(FrozenModel):
     """Human-readable problems that currently impair a node. The record is absent on a healthy node."""
 
-    messages: tuple[str, ...] = ()
-    engine: str = ""
+    messages: tuple[PublicReport, ...] = ()
+    engine: PublicReport = ""
     """The message that says that the container engine is down, if any."""
-    firewall: tuple[str, ...] = ()
+    firewall: tuple[PublicReport, ...] = ()
     """The messages that say that a host firewall drops the tasks' packets."""
-    ports: dict[int, str] = Field(default_factory=dict)
+    ports: dict[int, PublicReport] = Field(default_factory=dict)
     """Published ports that the node cannot listen on, with the reasons."""
     disk_failed: bool = False
     """Whether disk writes are failing or failed recently."""
-    log_sink: str = ""
+    log_sink: PublicReport = ""
     """Why the node cannot ship its logs, if it cannot."""
     readings: NodeAlertReadings = Field(default_factory=NodeAlertReadings)
 
@@ -332,14 +333,14 @@ class HostPorts(FrozenModel):
     """Ports of programs unrelated to the cluster."""
     foreign: tuple[int, ...] = ()
     """TCP and UDP ports, published or not, on which a program other than the data plane listens beyond loopback."""
-    ipv6_addresses: tuple[str, ...] = ()
+    ipv6_addresses: tuple[PublicLocation, ...] = ()
     """The host's lasting IPv6 addresses, at which its ports are open too. Unverified."""
 
 
 class HostPathReport(FrozenModel):
     """Whether each of the host paths that have no node yet has content on this node."""
 
-    has_content: dict[str, bool] = Field(default_factory=dict)
+    has_content: dict[PublicLocation, bool] = Field(default_factory=dict)
 
 
 class NodeConnectivity(FrozenModel):
@@ -372,7 +373,7 @@ class PullProgress(FrozenModel):
 class NodePulls(FrozenModel):
     """The pulls that go through a node's agent, by `image_cache.repository_hash`."""
 
-    items: dict[str, PullProgress] = Field(default_factory=dict)
+    items: dict[PublicName, PullProgress] = Field(default_factory=dict)
 
 
 class ServiceUseCounts(FrozenModel):
@@ -384,7 +385,7 @@ class ServiceUseCounts(FrozenModel):
 class CanaryCounts(FrozenModel):
     """Counts of the requests that a node's ingress has sent to a service's canary tasks."""
 
-    window: str
+    window: PublicName
     """Identifies the canary step that the counts belong to (`controllers.services.canary_analysis`)."""
     requests: int = 0
     errors: int = 0
@@ -418,8 +419,8 @@ class NodeUsage(FrozenModel):
 
     tasks: dict[TaskId, tuple[int, int]] = Field(default_factory=dict)
     """(CPU in millicores, memory in KiB) per task."""
-    metrics: dict[TaskId, dict[str, float]] = Field(default_factory=dict)
-    problems: dict[TaskId, str] = Field(default_factory=dict)
+    metrics: dict[TaskId, dict[PublicName, float]] = Field(default_factory=dict)
+    problems: dict[TaskId, PublicReport] = Field(default_factory=dict)
 
     def for_task(self, task: TaskId) -> TaskUsage | None:
         """Return a task's resource usage, or None if it has not been measured."""
@@ -435,7 +436,7 @@ class StateHash(FrozenModel):
     index: int
     term: int
     """Term of the log entry at `index`."""
-    hash: str
+    hash: PublicKeyMaterial
 
 
 class StateHashes(FrozenModel):

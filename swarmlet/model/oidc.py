@@ -10,29 +10,30 @@ from pydantic import Field
 
 from swarmlet.model.access import AccessGrant
 from swarmlet.model.frozen import FrozenModel, StoredModel
+from swarmlet.model.texts import PublicKeyMaterial, PublicLocation, PublicName, PublicSetting
 
 OIDC, PROVIDER = "oidc/", "provider"
 MAPPINGS_MAX = 200
-PrintableToken = Annotated[str, Field(pattern=r"^[!-~]{1,200}$")]
+PrintableToken = Annotated[PublicName, Field(pattern=r"^[!-~]{1,200}$")]
 
 
 class OidcClient(FrozenModel):
     """The public OIDC client settings that a user needs to log in."""
 
-    issuer: str = Field(pattern=r"^https://[A-Za-z0-9._~:/%\[\]-]{1,500}$")
+    issuer: PublicLocation = Field(pattern=r"^https://[A-Za-z0-9._~:/%\[\]-]{1,500}$")
     client_id: PrintableToken
     scopes: tuple[PrintableToken, ...] = Field(default=("openid", "email", "offline_access"), max_length=20)
-    ca: str = Field(default="", max_length=16_384)
+    ca: PublicKeyMaterial = Field(default="", max_length=16_384)
     """CA certificates (PEM) for verifying the provider. Empty uses the system trust store."""
 
 
 class ClaimMapping(FrozenModel):
     """A rule that grants a role to users whose token has a given claim value."""
 
-    name: str = Field(pattern=r"^[a-z0-9][a-z0-9_.-]{0,62}$")
+    name: PublicName = Field(pattern=r"^[a-z0-9][a-z0-9_.-]{0,62}$")
     claim: PrintableToken
     """Claim name, or a dotted path to a nested claim: `realm_access.roles`."""
-    value: str = Field(min_length=1, max_length=256)
+    value: PublicSetting = Field(min_length=1, max_length=256)
     """The claim must equal this text or be a list that contains it."""
     grant: AccessGrant
 

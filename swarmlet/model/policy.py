@@ -14,6 +14,7 @@ from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.quantities import SIZE_BYTES_MAX
 from swarmlet.model.scans import Severity
+from swarmlet.model.texts import EncryptedText, Public, PublicKeyMaterial, PublicLocation, PublicName
 
 POLICIES = "policies/"
 CLUSTER_SCOPE = "_cluster"
@@ -25,10 +26,12 @@ TASKS_MAX, STATE_BYTES_MAX, IMAGE_BYTES_MAX = 1_000, 32 << 20, 100 << 30
 """The default limits of a stack."""
 
 Limit = Annotated[int, Field(ge=1, le=SIZE_BYTES_MAX)]
-EntryName = Annotated[str, Field(pattern=NAME_PATTERN)]
-ImageScope = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9.-]*(:[0-9]{1,5})?(/[a-z0-9._-]+)*$", max_length=255)]
+EntryName = Annotated[PublicName, Field(pattern=NAME_PATTERN)]
+ImageScope = Annotated[
+    PublicLocation, Field(pattern=r"^[a-z0-9][a-z0-9.-]*(:[0-9]{1,5})?(/[a-z0-9._-]+)*$", max_length=255)
+]
 """A registry, or a path in one: `registry.example.org/shop`."""
-SingleLineText = Annotated[str, Field(max_length=300, pattern=r"^[^\x00-\x1f\x7f]*$")]
+SingleLineText = Annotated[EncryptedText, Field(max_length=300, pattern=r"^[^\x00-\x1f\x7f]*$")]
 
 
 class SecurityLevel(StrEnum):
@@ -71,7 +74,7 @@ class CelRule(FrozenModel):
     """A custom admission rule written in the Common Expression Language (CEL)."""
 
     name: EntryName
-    expression: str = Field(min_length=1, max_length=EXPRESSION_CHARS_MAX)
+    expression: EncryptedText = Field(min_length=1, max_length=EXPRESSION_CHARS_MAX)
     """Must evaluate to true for a service to be admitted."""
     message: SingleLineText = ""
     """Tells the user how to fix a violation."""
@@ -81,7 +84,7 @@ class ImageSigner(FrozenModel):
     """A public key for verifying image signatures."""
 
     name: EntryName
-    public_key: str = Field(max_length=1_000)
+    public_key: PublicKeyMaterial = Field(max_length=1_000)
     """ECDSA, as PEM."""
     images: ImageScope | None = None
     """The images that require a signature. None means all."""
@@ -91,7 +94,7 @@ class PolicyException(FrozenModel):
     """An exemption of a stack or service from one rule."""
 
     rule: EntryName
-    service: SingleLineText = ""
+    service: Annotated[SingleLineText, Public.NAME] = ""
     """Service name within the stack. Empty means all."""
     owner: SingleLineText = Field(min_length=1)
     reason: SingleLineText = ""
@@ -107,7 +110,7 @@ class PolicyException(FrozenModel):
 class SecurityPolicy(StoredModel, key=POLICIES + "{scope}"):
     """The admission policy of the cluster or of one stack."""
 
-    scope: str
+    scope: PublicName
     """The name of a stack, which need not exist, or `CLUSTER_SCOPE`."""
     level: SecurityLevel | None = None
     registries: tuple[ImageScope, ...] | None = None
@@ -117,7 +120,7 @@ class SecurityPolicy(StoredModel, key=POLICIES + "{scope}"):
     signers: tuple[ImageSigner, ...] = ()
     rules: tuple[CelRule, ...] = ()
     exceptions: tuple[PolicyException, ...] = ()
-    host_paths: tuple[SingleLineText, ...] = ()
+    host_paths: tuple[Annotated[SingleLineText, Public.LOCATION], ...] = ()
     """Normalized host paths that the stack may mount, each with everything below it. They do not expire."""
     tasks_max: Limit | None = None
     state_bytes_max: Limit | None = None

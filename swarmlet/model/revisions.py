@@ -11,6 +11,7 @@ from pydantic import Field
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import RevisionHash, ServiceId
 from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.texts import EncryptedText, PublicName
 
 ROLLOUTS = "rollouts/"
 HISTORY = "history/"
@@ -46,7 +47,7 @@ class Rollout(StoredModel, key=ROLLOUTS + "{service}"):
     """For a rollback, the revision being reverted."""
     rollback_to: int = 0
     """For a rollback, the number of the earlier revision."""
-    reason: str = ""
+    reason: EncryptedText = ""
     """Why a rollback was started, or why the rollout is paused."""
     is_paused_manually: bool = False
     """Whether the last pause was a user's, rather than the result of a failure."""
@@ -76,9 +77,9 @@ class RevisionOutcome(StrEnum):
 class RevisionBaseline(FrozenModel):
     """The policy and nodes of a revision when it became healthy, for comparison during diagnosis."""
 
-    policy: dict[str, str]
+    policy: dict[PublicName, EncryptedText]
     """See `admission.policies.summary`."""
-    nodes: tuple[str, ...] = ()
+    nodes: tuple[PublicName, ...] = ()
     """Names of the nodes that ran its tasks. Empty if there are too many."""
 
 
@@ -92,9 +93,9 @@ class Revision(StoredModel, key=HISTORY + "{service}/{number}"):
     """The spec as of the last time this revision was current."""
     started_at: float
     outcome: RevisionOutcome = RevisionOutcome.ROLLING
-    reason: str = ""
+    reason: EncryptedText = ""
     """Why it failed or, for a rollback, why it was started."""
-    image_digests: dict[str, str] = Field(default_factory=dict)
+    image_digests: dict[PublicName, PublicName] = Field(default_factory=dict)
     """The digest that the image name resolved to at the first pull, by architecture."""
     baseline: RevisionBaseline | None = None
     """Written once, with the outcome `HEALTHY`."""

@@ -11,6 +11,7 @@ from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NodeId
+from swarmlet.model.texts import EncryptedText, PublicLocation, PublicName
 
 IMAGE_SCANS, SCANNER = "image-scans/", "scanner/"
 DATABASE_AGE_MAX_S = 5 * 86_400
@@ -78,14 +79,14 @@ class FindingGroup(FrozenModel):
 
     severity: Severity
     is_fixable: bool
-    vulnerabilities: str
+    vulnerabilities: PublicName
     """`ID[/ALIAS…]`, separated by spaces. An image may have thousands, and every node keeps them in memory."""
 
 
 class ScanFailure(FrozenModel):
     """The last of one or more consecutive failures."""
 
-    reason: str
+    reason: EncryptedText
     count: int
     retry_at: float
 
@@ -93,38 +94,38 @@ class ScanFailure(FrozenModel):
 class PlatformScan(FrozenModel):
     """The referrers of one image manifest, by their manifests' digests."""
 
-    subject: str
-    platform: str
-    sbom: str
-    report: str = ""
+    subject: PublicName
+    platform: PublicName
+    sbom: PublicName
+    report: PublicName = ""
 
 
 class ImageScan(StoredModel, key=IMAGE_SCANS + "{repository}@{digest}"):
     """The latest scan of an image or an index."""
 
-    repository: str
-    digest: str
-    requested_by: tuple[str, ...] = ()
+    repository: PublicLocation
+    digest: PublicName
+    requested_by: tuple[PublicName, ...] = ()
     """The stacks that wait for this scan. The empty name stands for users of the whole cluster."""
     failure: ScanFailure | None = None
     scanned_at: float = 0.0
-    database: str = ""
+    database: PublicName = ""
     """The digest of the database that was used. Empty if there was none."""
-    architectures: tuple[str, ...] = ()
+    architectures: tuple[PublicName, ...] = ()
     """The architectures that the nodes had."""
     platforms: tuple[PlatformScan, ...] = ()
     groups: tuple[FindingGroup, ...] = ()
     """The most severe first."""
-    new: str = ""
+    new: PublicName = ""
     """The vulnerabilities that the image's first scan did not find, separated by spaces."""
-    gap: str = ""
+    gap: EncryptedText = ""
     """Why the findings may be incomplete."""
 
 
 class VulnerabilityDatabase(FrozenModel):
     """An archive of grype's database in the registry."""
 
-    digest: str
+    digest: PublicName
     """Of the artifact's manifest. Its layers, concatenated, are the archive."""
     built_at: float = 0.0
     """Known once grype has accepted it."""
@@ -142,10 +143,10 @@ class ScannerState(StoredModel, key=SCANNER + "state"):
     tool_failure: ScanFailure | None = None
     node: NodeId | None = None
     """The voter that scans, and holds the unpacked database."""
-    shortages: dict[NodeId, str] = Field(default_factory=dict)
+    shortages: dict[NodeId, EncryptedText] = Field(default_factory=dict)
     """What each voter lacked when it last tried to scan."""
-    grype_image: str = ""
-    version_problem: str = ""
+    grype_image: PublicLocation = ""
+    version_problem: EncryptedText = ""
     """Why `grype_image` is too old for the last database that it was given."""
 
     @property

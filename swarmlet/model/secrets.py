@@ -12,6 +12,7 @@ from typing import NewType
 from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel, StoredModel
+from swarmlet.model.texts import CiphertextBase64, PublicKeyMaterial, PublicLocation, PublicName
 
 DATA_KEYS, RECIPIENTS = "data_keys/", "recipients/"
 SECRETS, SECRET_VALUES = "secrets/", "secret_values/"
@@ -28,9 +29,9 @@ class DataKey(StoredModel, key=DATA_KEYS + "{id}"):
     """A cluster data encryption key, wrapped separately for each voter and backup recipient."""
 
     id: DataKeyId
-    for_nodes: dict[str, str] = Field(default_factory=dict)
+    for_nodes: dict[PublicKeyMaterial, CiphertextBase64] = Field(default_factory=dict)
     """Wrapped keys in base64, by the voter's public key (`PublicKeys.wrapping`)."""
-    for_recipients: dict[str, str] = Field(default_factory=dict)
+    for_recipients: dict[PublicKeyMaterial, CiphertextBase64] = Field(default_factory=dict)
     """By age recipient: an age file, in base64."""
 
     @property
@@ -42,7 +43,7 @@ class DataKey(StoredModel, key=DATA_KEYS + "{id}"):
 class BackupRecipients(StoredModel, key=RECIPIENTS + "backup"):
     """The age recipients who can decrypt a backup's secrets without the cluster."""
 
-    recipients: tuple[str, ...]
+    recipients: tuple[PublicKeyMaterial, ...]
     """Public keys of age (`age1…`)."""
 
 
@@ -50,14 +51,14 @@ class Ciphertext(FrozenModel):
     """A ciphertext and the ID of the data key that encrypted it."""
 
     by: DataKeyId
-    text: str
+    text: CiphertextBase64
     """In base64."""
 
 
 class StateKey(StoredModel, key=STATE_KEYS + "{id}"):
     """An encryption key for task templates. It is never deleted."""
 
-    id: str
+    id: PublicName
     secret: Ciphertext
     first_encrypted_by: DataKeyId
     """The data key that first encrypted it. If that has been replaced, a former voter may know this key."""
@@ -88,10 +89,10 @@ class Secret(StoredModel, key=SECRETS + "{kind}/{name}"):
     """
 
     kind: SecretKind
-    name: str
-    stacks: tuple[str, ...] = ()
+    name: PublicName
+    stacks: tuple[PublicName, ...] = ()
     """Stacks that may mount an external secret; `*` matches any text."""
-    current: str = ""
+    current: PublicName = ""
     """The id of the value that a deploy mounts."""
     versions: int = 0
     """Number of versions created so far."""
@@ -109,20 +110,20 @@ class Secret(StoredModel, key=SECRETS + "{kind}/{name}"):
 class StoredBundle(FrozenModel):
     """Where the registry has the files of a relative path (`model.bundles`)."""
 
-    repository: str
-    manifest: str
+    repository: PublicLocation
+    manifest: PublicName
     file_count: int
 
 
 class SecretValue(StoredModel, key=SECRET_VALUES + "{id}"):
     """An encrypted value of a secret. Rotation by rollout creates a new object; rotation by signal overwrites it."""
 
-    id: str
+    id: PublicName
     """Random, so that the digests of templates that refer to it reveal nothing about the value."""
-    secret: str
+    secret: PublicName
     version: int
     created_at: float
-    text: str = Field(repr=False)
+    text: CiphertextBase64 = Field(repr=False)
     """Encrypted, in base64."""
     value_key: Ciphertext
     signal: int = 0

@@ -1,6 +1,7 @@
 """The stored cluster settings. `node.config` defines their keys, types and defaults."""
 
 from swarmlet.model.frozen import StoredModel
+from swarmlet.model.texts import PublicName, PublicSetting
 
 SETTINGS = "settings/"
 SET_COMMAND = "swarmlet cluster settings set"
@@ -10,7 +11,7 @@ ENABLE_ACME = f"'{SET_COMMAND} ingress.acme.email=ADDRESS' enables Let's Encrypt
 class Setting(StoredModel, key=SETTINGS + "{name}"):
     """The value of one cluster setting. A setting without an object has its default."""
 
-    name: str
+    name: PublicName
     """The dotted configuration key."""
-    value: str
+    value: PublicSetting
     """In TOML syntax."""

@@ -24,10 +24,20 @@ from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, Port, SharedMi
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.service.placement import PRIORITY_MAX, Placement
 from swarmlet.model.service.rollout import RolloutPolicy
+from swarmlet.model.texts import (
+    CiphertextBase64,
+    DriverOptions,
+    EncryptedSpecText,
+    MovedText,
+    PublicKeyMaterial,
+    PublicLocation,
+    PublicName,
+    PublicSetting,
+)
 from swarmlet.model.volumes import VolumeClass, VolumeOptions
 
-Name = Annotated[str, Field(pattern=NAME_PATTERN)]
-ServiceName = Annotated[str, Field(pattern=SERVICE_NAME_PATTERN)]
+Name = Annotated[PublicName, Field(pattern=NAME_PATTERN)]
+ServiceName = Annotated[PublicName, Field(pattern=SERVICE_NAME_PATTERN)]
 
 IPV4_PATTERN = r"^([0-9]{1,3}\.){3}[0-9]{1,3}$"
 REPLICAS_MAX = 10_000
@@ -54,7 +64,7 @@ class PublishedPort(FrozenModel):
 
     Admission assigns one for the life of the service, so stored services always have a number.
     """
-    host_address: str = ""
+    host_address: PublicLocation = ""
     """The local address to listen on; empty means the node's proxy address."""
     protocol: Literal["tcp", "udp"] = "tcp"
     choice: tuple[Port, Port] | None = None
@@ -110,25 +120,25 @@ class Mount(FrozenModel):
     """A bind mount, volume or tmpfs in a container."""
 
     kind: MountKind
-    target: str
-    source: str = ""
+    target: PublicLocation
+    source: PublicLocation = ""
     """A host path (bind) or the volume's full name on its node (volume); empty for tmpfs and anonymous volumes."""
     read_only: bool = False
     size_bytes: int = 0
     """tmpfs only; 0 leaves the size to the kernel."""
     mode: FileMode = 0
     """tmpfs only; 0 leaves it to the engine."""
-    options: tuple[str, ...] = ()
+    options: tuple[PublicSetting, ...] = ()
     """tmpfs only, as mount(8) has them: `noexec`, `uid=1000` …"""
-    driver_options: dict[str, str] = Field(default_factory=dict)
+    driver_options: DriverOptions = Field(default_factory=dict)
     """volume only: `type`, `device` and `o` as in mount(8). Empty uses a directory managed by the engine."""
     is_external: bool = False
     """volume only: it must already exist in the cluster and is never created by a deploy."""
     needs_lease: bool = False
     """volume only: another node may take the volume over, so the task runs only while it holds a lease."""
-    seed: str = ""
+    seed: PublicName = ""
     """volume only: the name of the config with the files of a relative directory (`workloads.seeds`)."""
-    seed_value: str = ""
+    seed_value: PublicName = ""
     """The id of that config's value, so that a change in the directory is a new revision. Empty if none was sent."""
     no_copy: bool = False
     """volume only: an empty volume does not get the files that the image has at the target."""
@@ -185,7 +195,7 @@ class Mount(FrozenModel):
         """Whether this is a bind mount of system information, a device or a socket."""
         return self.kind is MountKind.BIND and SYSTEM_PATH_PATTERN.match(self.source) is not None
 
-    propagation: str = ""
+    propagation: PublicSetting = ""
     """bind only: `rprivate`, `shared` and so on. Empty uses the engine's default."""
     create_source: bool = True
     """bind only: create the source directory if it is missing (`may_create_source_directory`)."""
@@ -204,20 +214,16 @@ class _TaggedProbe(FrozenModel):
 class CommandProbe(_TaggedProbe):
     """A probe that runs a command in the container."""
 
-    sensitive_texts = ("argv",)
-
     kind: Literal["command"] = "command"
-    argv: tuple[str, ...]
+    argv: tuple[EncryptedSpecText, ...]
 
 
 class HttpProbe(_TaggedProbe):
     """An HTTP probe that passes on any status from 200 to 399."""
 
-    sensitive_texts = ("path",)
-
     kind: Literal["http"] = "http"
     port: Port
-    path: str = "/"
+    path: EncryptedSpecText = "/"
 
 
 class TcpProbe(_TaggedProbe):
@@ -334,10 +340,10 @@ class Resources(FrozenModel):
     cpus: float = Field(default=0.0, ge=0)
     memory_bytes: int = Field(default=0, ge=0)
     pids: int = Field(default=0, ge=0)
-    devices: dict[str, int] = Field(default_factory=dict)
+    devices: dict[PublicName, int] = Field(default_factory=dict)
     """Number of GPUs or other devices by kind, for reservations and node capacity. A reservation may be `ALL_DEVICES`.
     """
-    device_ids: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+    device_ids: dict[PublicName, tuple[PublicName, ...]] = Field(default_factory=dict)
     """Specific devices to reserve, by kind. They are included in the count in `devices`."""
 
 
@@ -358,18 +364,18 @@ def sum_resources(reservations: Sequence[Resources]) -> Resources:
 class TaskTemplate(FrozenModel):
     """The complete configuration that a node needs to run one task."""
 
-    image: str = Field(min_length=1)
-    signed_by: str = ""
+    image: PublicLocation = Field(min_length=1)
+    signed_by: PublicKeyMaterial = ""
     """The public key whose signature of the image was verified at admission; each host verifies it again."""
-    entrypoint: tuple[str, ...] | None = None
+    entrypoint: tuple[MovedText, ...] | None = None
     """None keeps the image's own; an empty tuple clears it."""
-    command: tuple[str, ...] | None = None
-    environment: dict[str, str] = Field(default_factory=dict)
-    encrypted_environment: str = Field(default="", repr=False)
+    command: tuple[MovedText, ...] | None = None
+    environment: dict[PublicName, MovedText] = Field(default_factory=dict)
+    encrypted_environment: CiphertextBase64 = Field(default="", repr=False)
     """The encrypted value in base64, as are the next three fields (`workloads.encryption.templates`)."""
-    encrypted_entrypoint: str = Field(default="", repr=False)
-    encrypted_command: str = Field(default="", repr=False)
-    encrypted_labels: str = Field(default="", repr=False)
+    encrypted_entrypoint: CiphertextBase64 = Field(default="", repr=False)
+    encrypted_command: CiphertextBase64 = Field(default="", repr=False)
+    encrypted_labels: CiphertextBase64 = Field(default="", repr=False)
     ports: tuple[PublishedPort, ...] = ()
     exposed_ports: tuple[ExposedPort, ...] = ()
     mounts: tuple[Mount, ...] = ()
@@ -378,16 +384,16 @@ class TaskTemplate(FrozenModel):
     image_health_check: ImageHealthCheck = ImageHealthCheck()
     readiness: HealthCheck | None = None
     """Decides whether the task receives connections. Unlike `health_check`, it never causes a restart."""
-    labels: dict[str, str] = Field(default_factory=dict)
+    labels: dict[PublicName, MovedText] = Field(default_factory=dict)
     restart: RestartPolicy = RestartPolicy()
     stop_grace_period_s: float = Field(default=10.0, ge=0)
     drain_s: float = Field(default=0.0, ge=0)
     """Time between the last new connection and the stop signal. 0 uses the node's `proxy.drain_s`."""
-    user: str = ""
-    working_dir: str = ""
+    user: PublicName = ""
+    working_dir: PublicLocation = ""
     read_only: bool = False
-    cap_add: tuple[str, ...] = ()
-    cap_drop: tuple[str, ...] = ()
+    cap_add: tuple[PublicSetting, ...] = ()
+    cap_drop: tuple[PublicSetting, ...] = ()
     limits: Resources = Resources()
     reservations: Resources = Resources()
     pull_policy: PullPolicy = PullPolicy.MISSING
@@ -401,7 +407,7 @@ class TaskTemplate(FrozenModel):
     """Ports to which the ingress forwards requests."""
     pod: Name | Literal[""] = ""
     """Tasks with the same stack, pod name and replica index share a network namespace on one node."""
-    linked_revisions: dict[str, RevisionHash] = Field(default_factory=dict)
+    linked_revisions: dict[PublicName, RevisionHash] = Field(default_factory=dict)
     """Revisions of linked services in the stack; a change in any of them creates a new revision of this one.
 
     Set on deploy (see `model.revision_links`).
@@ -410,7 +416,7 @@ class TaskTemplate(FrozenModel):
     """Run only while the node holds a lease, so that no two tasks of the service overlap (see `exclusive`)."""
     lease_s: float = Field(default=LEASE_S, ge=LEASE_MIN_S, le=LEASE_S)
     """The length of its lease, if it needs one: the shortest that the service or a volume that it writes declares."""
-    salt: str = ""
+    salt: PublicKeyMaterial = ""
     """Random, so that the public revision hash reveals nothing about secrets in the template (see `stacks.deploy`)."""
 
     @property
@@ -501,17 +507,17 @@ class ServiceSpec(FrozenModel):
     mode: ServiceMode = ServiceMode.REPLICATED
     replicas: int = Field(default=1, ge=0, le=REPLICAS_MAX)
     """Ignored where mode is global: one task on every node."""
-    depends_on: dict[str, DependencyCondition] = Field(default_factory=dict)
+    depends_on: dict[PublicName, DependencyCondition] = Field(default_factory=dict)
     """Names of services of the same stack that start first."""
     optional_dependencies: tuple[ServiceName, ...] = ()
     """Dependencies whose failure does not prevent this service from starting."""
     restarts_with: tuple[ServiceName, ...] = ()
     """Dependencies whose new revisions also replace this service's tasks."""
-    networks: dict[str, tuple[str, ...]] = Field(default_factory=dict)
+    networks: dict[PublicName, tuple[PublicName, ...]] = Field(default_factory=dict)
     """Aliases by full network name. Empty means only the stack's default network (`default_network_name`)."""
-    unlisted_networks: tuple[str, ...] = ()
+    unlisted_networks: tuple[PublicName, ...] = ()
     """Networks in which other services do not find it by name, because the name is its parent's (`clones`)."""
-    links: dict[str, str] = Field(default_factory=dict)
+    links: dict[PublicName, PublicName] = Field(default_factory=dict)
     """Aliases that its tasks use for other services of the stack."""
     isolated: bool = False
     """All its networks are internal, so its tasks cannot connect to anything outside them."""
@@ -521,13 +527,15 @@ class ServiceSpec(FrozenModel):
     """Allowed clients. None allows every task on a shared network, and anyone on published ports."""
     allow_to_nodes: tuple[Port, ...] = ()
     """Node ports that its tasks may connect to although no service publishes them."""
-    fixed_addresses: dict[str, Annotated[str, Field(pattern=IPV4_PATTERN)]] = Field(default_factory=dict)
+    fixed_addresses: dict[PublicName, Annotated[PublicLocation, Field(pattern=IPV4_PATTERN)]] = Field(
+        default_factory=dict
+    )
     """An additional static IP address for the service, by network."""
     idle_s: float = Field(default=0.0, ge=0)
     """Scale to zero after this much idle time, until the service is next used. 0 disables this."""
     balancing: Balancing = Balancing()
     connections: ConnectionLimits = ConnectionLimits()
-    port_names: dict[str, Port] = Field(default_factory=dict)
+    port_names: dict[PublicName, Port] = Field(default_factory=dict)
     """Container ports by SRV record label, such as `_http._tcp`."""
     rollout: RolloutPolicy = RolloutPolicy()
     max_unavailable: MaxUnavailable = MaxUnavailable()
@@ -538,7 +546,7 @@ class ServiceSpec(FrozenModel):
     """False lets tasks start away from their data, because it is disposable or the same on every node."""
     volume_mode: VolumeMode | None = None
     """Required if several replicas would write to a volume."""
-    volume_options: dict[str, VolumeOptions] = Field(default_factory=dict)
+    volume_options: dict[PublicName, VolumeOptions] = Field(default_factory=dict)
     """Settings of the mounted volumes, by `Mount.source`. Changing them replaces no task."""
     priority: int = Field(default=0, ge=-PRIORITY_MAX, le=PRIORITY_MAX)
     """A task that fits on no node may preempt tasks of services with a lower priority."""
@@ -546,11 +554,11 @@ class ServiceSpec(FrozenModel):
     """If set, `replicas` is the count that the autoscaler chose last."""
     ingress: tuple[HttpRoute, ...] = ()
     """HTTP routes to the service."""
-    middlewares: dict[str, SharedMiddleware] = Field(default_factory=dict)
+    middlewares: dict[PublicName, SharedMiddleware] = Field(default_factory=dict)
     """Ingress middlewares that the service defines for the whole cluster, by name."""
     job: JobPolicy | None = None
     """Set if the service is a job, which has runs instead of replicas."""
-    written_image: str = ""
+    written_image: PublicLocation = ""
     """The image as the Compose file names it, if a deploy has pinned `template.image`. Changing it replaces no task."""
 
     @property

@@ -7,6 +7,7 @@ number of its values or the length of its texts, and the measure adds up both.
 from collections.abc import Iterable
 
 from swarmlet.model.encrypted_fields import list_sensitive_texts
+from swarmlet.model.mount_options import list_option_values
 from swarmlet.model.spec import ServiceSpec
 
 VALUE_BYTES = 64
@@ -27,6 +28,8 @@ def measure_spec(spec: ServiceSpec) -> int:
     contents = {"template": {"files": {"__all__": {"content_base64"}}}}
     size_bytes = _measure([spec.model_dump(exclude_defaults=True, exclude=contents)])
     size_bytes += ENCRYPTED_TEXT_BYTES * len(list_sensitive_texts(spec))
+    for mount in spec.template.mounts:
+        size_bytes += ENCRYPTED_TEXT_BYTES * len(list_option_values(mount.driver_options))
     # Nodes combine the allowed callers with every port, route and address range of a route.
     guarded = len(spec.template.ports) + sum(1 + len(policy.allow_from) for _, policy in spec.served_routes)
     size_bytes += VALUE_BYTES * guarded * len(spec.allow_from or ())

@@ -12,6 +12,7 @@ from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import RevisionHash, StackName, VolumeId
 from swarmlet.model.revisions import RevisionOutcome
 from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.texts import CiphertextBase64, EncryptedText, PublicName
 
 STACK_REVISIONS = "stack-revisions/"
 SPECS = "specs/"
@@ -34,7 +35,7 @@ class SnapshotRef(FrozenModel):
     """A named snapshot of a volume."""
 
     volume: VolumeId
-    name: str
+    name: PublicName
 
 
 class StackRevision(StoredModel, key=STACK_REVISIONS + "{stack}/{number}"):
@@ -42,13 +43,13 @@ class StackRevision(StoredModel, key=STACK_REVISIONS + "{stack}/{number}"):
 
     stack: StackName
     number: int = Field(ge=1)
-    services: dict[str, ServiceSpec]
+    services: dict[PublicName, ServiceSpec]
     """With pinned images, and as they last ran: scaling and the rotation of secrets are included."""
-    source: str = Field(default="", repr=False)
+    source: CiphertextBase64 = Field(default="", repr=False)
     """The encrypted Compose files and variables (`workloads.encryption.sources`). Empty if they are not known."""
-    author: str = ""
+    author: PublicName = ""
     """Empty if the cluster has made it."""
-    commit: str = ""
+    commit: PublicName = ""
     """The Git commit of its files, if the deploy has named one."""
     is_edit: bool = False
     """Whether its files were edited in the cluster, so that the project's directory may lack the changes."""
@@ -58,24 +59,24 @@ class StackRevision(StoredModel, key=STACK_REVISIONS + "{stack}/{number}"):
     ended_at: float = 0.0
     """When it got its outcome."""
     outcome: RevisionOutcome = RevisionOutcome.ROLLING
-    reason: str = ""
+    reason: EncryptedText = ""
     """Why it has failed."""
-    changed: dict[str, RevisionHash] = Field(default_factory=dict)
+    changed: dict[PublicName, RevisionHash] = Field(default_factory=dict)
     """The services that it gives new tasks, with their revisions."""
-    inherited: tuple[str, ...] = ()
+    inherited: tuple[PublicName, ...] = ()
     """Those of `changed` whose rollout an earlier revision has begun, and not completed."""
-    data_writers: tuple[str, ...] = ()
+    data_writers: tuple[PublicName, ...] = ()
     """The changed services that may convert data: those that run once, and new images that write to a volume."""
-    completed: tuple[str, ...] = ()
+    completed: tuple[PublicName, ...] = ()
     """The services that have run to completion, which a rollback to this revision does not run again."""
-    snapshots: dict[str, SnapshotRef] = Field(default_factory=dict)
+    snapshots: dict[PublicName, SnapshotRef] = Field(default_factory=dict)
     """The data as it was just before this revision, by volume."""
     pending: PendingStep = PendingStep.NONE
-    operations: tuple[str, ...] = ()
+    operations: tuple[PublicName, ...] = ()
     """The volume operations of the pending step."""
     rollback_to: int = 0
     """For a rollback, the number of the earlier revision."""
     data_at: float = 0.0
     """For a rollback with data, the time of the restored data."""
-    notes: tuple[str, ...] = ()
+    notes: tuple[EncryptedText, ...] = ()
     """For a rollback, what it does not undo."""

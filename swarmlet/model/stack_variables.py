@@ -3,6 +3,7 @@
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.ids import StackName
 from swarmlet.model.secrets import Ciphertext
+from swarmlet.model.texts import PublicName
 
 STACK_VARIABLES = "stack-variables/"
 
@@ -11,7 +12,7 @@ class StackVariables(StoredModel, key=STACK_VARIABLES + "{stack}"):
     """A stack's own variables. `workloads.encryption.variables` reads and writes them."""
 
     stack: StackName
-    names: tuple[str, ...] = ()
+    names: tuple[PublicName, ...] = ()
     values: Ciphertext | None = None
     """A JSON object. It lacks the names whose values were lost in a restore without secrets."""
     changed_at: float

@@ -23,10 +23,12 @@ from swarmlet.model.releases.tolerant_decoding import decode_tolerantly, extract
 from swarmlet.model.releases.upgrades import UPGRADES, Upgrade
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.revisions import HISTORY, ROLLOUTS, Revision, RevisionOutcome, Rollout
+from swarmlet.model.secrets import DATA_KEYS, STATE_KEYS
 from swarmlet.model.service.autoscale import AUTOSCALING, AutoscalerState
 from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS, Job, JobRun, OneOffRun, RunId
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.stack_revisions import STACK_REVISIONS, StackRevision
+from swarmlet.model.stored_texts import TEXT_EXT_TYPE, UNREADABLE_TEXT, NoTextKeys, TextKeys
 from swarmlet.model.tables import REFERENCE_EXT_TYPE, ObjectTable, ReferenceIndex
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.model.volumes import VOLUME_OPERATIONS, VOLUMES, Volume, VolumeOperation
@@ -64,6 +66,10 @@ class ClusterState:
         """The node that holds this copy, for errors about what that node lacks. It is not replicated."""
         self.decrypt_template = decrypt_template
         """Lets admission policies check encrypted commands and labels."""
+        self.text_keys: TextKeys = NoTextKeys()
+        self._load_text_keys: Callable[[ClusterState], TextKeys] = lambda _: NoTextKeys()
+        self._undecrypted: dict[str, bytes] = {}
+        """The stored form of each object that has placeholders for texts, since their key may arrive later."""
         self.revision, self.unreadable, self.references = 0, {}, ReferenceIndex()
         self.tables = {prefix: ObjectTable(kind) for prefix, kind in KINDS.items()}
         self.stacks: Mapping[StackName, Versioned[objects.Stack]] = self.tables[objects.STACKS].objects
@@ -116,7 +122,9 @@ class ClusterState:
         if table is None:
             return False
         referenced_keys: list[str] = []
-        decoded = decode_tolerantly(table.kind.model, value, partial(self._resolve_and_record, referenced_keys))
+        self._undecrypted.pop(key, None)
+        resolve = partial(self._resolve_and_record, key, value, referenced_keys)
+        decoded = decode_tolerantly(table.kind.model, value, resolve)
         self.references.set_references(key, referenced_keys)
         if decoded.value is not None:
             existing = table.objects.get(name)
@@ -126,7 +134,22 @@ class ClusterState:
             self.unreadable[key] = UnreadableObject(problem, _service_of(table.kind, name, value))
         else:
             self.unreadable.pop(key, None)
+        if prefix in (DATA_KEYS, STATE_KEYS):
+            self._reload_text_keys()
         return True
+
+    def use_text_keys(self, load: Callable[["ClusterState"], TextKeys]) -> None:
+        """Decrypt stored texts (`stored_texts`) with the keys that `load` finds, now and whenever a key is written."""
+        self._load_text_keys = load
+        self._reload_text_keys()
+
+    def _reload_text_keys(self) -> None:
+        former_ids = self.text_keys.ids
+        self.text_keys = self._load_text_keys(self)
+        if self.text_keys.ids <= former_ids:
+            return
+        for key, value in list(self._undecrypted.items()):
+            self.put(key, value, self.revision_of(key))
 
     def delete(self, key: str, revision: int) -> bool:
         """Apply a deletion, and return whether the key is of a known kind."""
@@ -136,6 +159,7 @@ class ClusterState:
         if table is None:
             return False
         self.unreadable.pop(key, None)
+        self._undecrypted.pop(key, None)
         self.references.set_references(key, ())
         table.delete(name)
         return True
@@ -145,10 +169,19 @@ class ClusterState:
         shared = self._find(key.decode()) if code == REFERENCE_EXT_TYPE else None
         return shared.value if shared else None
 
-    def _resolve_and_record(self, referenced_keys: list[str], code: int, key: bytes) -> object:
+    def resolve_extension(self, key: str, code: int, data: bytes) -> object:
+        """Resolve a reference or an encrypted text in the stored object with a key."""
+        if code == TEXT_EXT_TYPE:
+            return self.text_keys.decrypt(key, data) or UNREADABLE_TEXT
+        return self.resolve_reference(code, data)
+
+    def _resolve_and_record(self, key: str, value: bytes, referenced_keys: list[str], code: int, data: bytes) -> object:
+        resolved = self.resolve_extension(key, code, data)
         if code == REFERENCE_EXT_TYPE:
-            referenced_keys.append(key.decode())
-        return self.resolve_reference(code, key)
+            referenced_keys.append(data.decode())
+        elif resolved is UNREADABLE_TEXT:
+            self._undecrypted[key] = value
+        return resolved
 
     def _reference_problem(self, key: str) -> str:
         """Return why a shared object is unreadable, which makes its referrers unreadable too."""
@@ -183,9 +216,17 @@ class ClusterState:
             _ = state.delete(key, state.revision) if value is None else state.put(key, value, state.revision)
         return state
 
+    def create_empty(self) -> "ClusterState":
+        """Return a state of the same node, with its means to decrypt, but without objects."""
+        other = ClusterState(self.decrypt_template, self.local_node_name)
+        other._load_text_keys = self._load_text_keys
+        other.text_keys = self.text_keys
+        return other
+
     def copy(self) -> "ClusterState":
         """Return a copy that can be modified independently."""
-        other = ClusterState(self.decrypt_template, self.local_node_name)
+        other = self.create_empty()
+        other._undecrypted.update(self._undecrypted)
         other.revision = self.revision
         other.unreadable.update(self.unreadable)
         other.references.copy_from(self.references)

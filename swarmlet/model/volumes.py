@@ -16,6 +16,7 @@ from swarmlet.model.backups import BackupPolicy
 from swarmlet.model.exclusive import LEASE_MIN_S, LEASE_S
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, StackName, VolumeId
+from swarmlet.model.texts import DriverOptions, EncryptedText, PublicLocation, PublicName, PublicReport
 
 VOLUMES = "volumes/"
 VOLUME_OPERATIONS = "volume-operations/"
@@ -79,7 +80,7 @@ class VolumeOptions(FrozenModel):
 class VolumeRef(FrozenModel):
     """The exact version of a volume that a task or an operation was created for."""
 
-    name: str
+    name: PublicName
     id: VolumeId
     epoch: int
 
@@ -95,12 +96,12 @@ class DataLoss(FrozenModel):
 class Delivery(FrozenModel):
     """The result of merging a project's relative directory into its volume. The counts are of files and links."""
 
-    value: str = Field(max_length=64)
+    value: PublicName = Field(max_length=64)
     """The id of the seed's version."""
     added: int = 0
     updated: int = 0
     deleted: int = 0
-    conflicts: tuple[Annotated[str, Field(max_length=1024)], ...] = Field(default=(), max_length=100)
+    conflicts: tuple[Annotated[PublicLocation, Field(max_length=1024)], ...] = Field(default=(), max_length=100)
     """The first paths that both sides have changed. The volume keeps the service's version."""
     conflict_count: int = 0
     held_back: int = 0
@@ -115,7 +116,7 @@ class Delivery(FrozenModel):
 class Volume(StoredModel, key=VOLUMES + "{name}"):
     """A volume and the node that holds its current data."""
 
-    name: str
+    name: PublicName
     id: VolumeId
     """Distinguishes this volume from earlier and later ones with the same name."""
     stack: StackName
@@ -135,19 +136,19 @@ class Volume(StoredModel, key=VOLUMES + "{name}"):
     """The service that an anonymous volume belongs to; empty for all other volumes."""
     slot: int = 0
     """The replica index that an anonymous or per-replica volume belongs to; 0 for all other volumes."""
-    target: str = ""
+    target: PublicLocation = ""
     """Where an anonymous volume is mounted."""
-    path: str = ""
+    path: PublicLocation = ""
     """The host path of a bind mount."""
-    driver_options: dict[str, str] = Field(default_factory=dict)
+    driver_options: DriverOptions = Field(default_factory=dict)
     options: VolumeOptions = VolumeOptions()
     replica_nodes: tuple[NodeId, ...] = ()
     """The nodes that should hold a replica, without the primary."""
-    operation: str = ""
+    operation: PublicName = ""
     """The id of the operation in progress. A volume takes part in at most one at a time."""
     is_awaiting_restore: bool = False
     """Its stack is being restored and it still has its former content, so no task may use the stack's volumes."""
-    lock: str = ""
+    lock: EncryptedText = ""
     """The token of a migration that is copying the data elsewhere, or has done so. No task may use a locked volume."""
     last_loss: DataLoss | None = None
     delivery: Delivery | None = None
@@ -204,24 +205,24 @@ class RestoreSource(FrozenModel):
     """The data that a restore puts into its volumes."""
 
     kind: RestoreSourceKind
-    names: dict[str, str] = Field(default_factory=dict)
+    names: dict[PublicName, PublicName] = Field(default_factory=dict)
     """By volume: the name of its snapshot, or the id of its backup."""
-    records: dict[str, str] = Field(default_factory=dict)
+    records: dict[PublicName, PublicName] = Field(default_factory=dict)
     """By volume: the name of the record that has its backup."""
-    policies: dict[str, BackupPolicy] = Field(default_factory=dict)
+    policies: dict[PublicName, BackupPolicy] = Field(default_factory=dict)
     """By volume, for a dump that is restored under another name: the policy that says how to load it."""
     is_compared: bool = False
     """The restore fails unless the files match the backup's manifest."""
     node: NodeId = NO_NODE
     """The node that holds the snapshots. Snapshots stay where they were taken when a volume moves."""
-    origins: dict[str, VolumeRef] = Field(default_factory=dict)
+    origins: dict[PublicName, VolumeRef] = Field(default_factory=dict)
     """By volume, for a clone: the volume on the same node that has its snapshot."""
 
 
 class VolumeOperation(StoredModel, key=VOLUME_OPERATIONS + "{id}"):
     """A resumable change to a group of volumes, which succeeds or fails for all of them."""
 
-    id: str
+    id: PublicName
     kind: OperationKind
     stack: StackName
     volumes: tuple[VolumeRef, ...]
@@ -230,16 +231,16 @@ class VolumeOperation(StoredModel, key=VOLUME_OPERATIONS + "{id}"):
     target: NodeId = NO_NODE
     step: OperationStep = OperationStep.PREPARING
     restore_from: RestoreSource | None = None
-    snapshot: str = ""
+    snapshot: PublicName = ""
     """The name of the snapshot to take."""
     is_forced: bool = False
     """An operator requested this failover, and accepts any loss of writes."""
     is_joint: bool = False
     """Its owner advances it in step with others, so that all of them succeed in one transaction, or none does."""
-    adopted: dict[str, int] = Field(default_factory=dict)
+    adopted: dict[PublicName, int] = Field(default_factory=dict)
     """The volumes for which a failover takes the data that the target already has, and the epoch of that data."""
-    reason: str = ""
-    error: str = ""
+    reason: EncryptedText = ""
+    error: EncryptedText = ""
     is_cancelled: bool = False
     """Whether it failed only because it was cancelled."""
     started_at: float
@@ -277,10 +278,10 @@ class CopyRole(StrEnum):
 class SnapshotInfo(FrozenModel):
     """A named, read-only snapshot on a node."""
 
-    name: str
+    name: PublicName
     created_at: float
     epoch: int
-    set_id: str = ""
+    set_id: PublicName = ""
     """The same for the snapshots of a placement group that are from one instant."""
 
 
@@ -306,14 +307,14 @@ class CopyReport(FrozenModel):
     snapshots: tuple[SnapshotInfo, ...] = ()
     points: tuple[int, ...] = ()
     """The Unix times of its points in time, which `snapshots` leaves out to keep the report small."""
-    operation: str = ""
+    operation: PublicName = ""
     """The operation that the remaining fields describe."""
     completed_step: OperationStep | None = None
     copied_bytes: int = 0
     total_bytes: int = 0
     replica_age_s: float | None = None
     """For the target of a failover: an upper bound on its replica's age when the primary was fenced, if known."""
-    error: str = ""
+    error: PublicReport = ""
     """Why the node has given up the operation, or else why the copy is unusable or not replicated."""
 
 

@@ -55,6 +55,7 @@ from swarmlet.network.routing.reports import DataPlaneReports
 from swarmlet.node.config.live import LiveConfig
 from swarmlet.node.runtime.interface import LogLine
 from swarmlet.node.task_calls import TaskRpc
+from swarmlet.workloads.encryption.commits import enable_text_encryption
 from tests.node.config.config_builders import a_config
 
 NODE = NodeId("node-1")
@@ -105,6 +106,7 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
     gossip = Gossip(Member(NODE, "node1", ANY_PORT, 1), "test", GossipSettings(), Random(1), now, signers)
     with closing(RaftStorage.open(directory / "raft.db")) as storage:
         consensus = Consensus(NODE, RaftSettings(), storage, network, Random(1), snapshot_every=1_000)
+        enable_text_encryption(consensus, vault)
         async with network:
             audit = AuditLog(directory, "node1")
             running = asyncio.gather(consensus.run(), audit.run(), return_exceptions=True)

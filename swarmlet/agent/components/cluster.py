@@ -43,6 +43,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.node.config import Config, advertised_address
 from swarmlet.node.config.live import LiveConfig
 from swarmlet.workloads.controllers.nodes import feature_level
+from swarmlet.workloads.encryption.commits import enable_text_encryption
 
 HANDOVER_S = 1.0
 """How long a stopping leader waits for another voter to take over."""
@@ -81,6 +82,7 @@ class ClusterComponent(AgentComponent):
             self.network,
             SystemRandom(),
         )
+        enable_text_encryption(self.consensus, self.vault)
         self.settings = LiveConfig(config, self.consensus.replica, lambda: self.storage.lineage)
         self.consensus.replica.state.local_node_name = config.name
         self.consensus.on_follower_silent = self.membership.probe_now

@@ -5,12 +5,13 @@
 - A client certificate or Unix socket proves nothing to the voter. Such callers get a 421 that lists the voters.
 - The registry's requests and responses are streamed in both directions (`API_TRANSFER`).
 - A request is retried on a second voter only if the first certainly did not receive it.
+- A read whose response has texts that only voters can decrypt is repeated on a voter, if the caller has a token.
 """
 
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Annotated
 
@@ -25,6 +26,7 @@ from swarmlet.api.access.callers import CALLER, ApiCaller
 from swarmlet.api.access.response_head import decode_head
 from swarmlet.api.agent_context import AGENT, AgentContext
 from swarmlet.api.authorization import catch_up_with_leader, get_requirement
+from swarmlet.api.call import DESCRIBES_THIS_NODE
 from swarmlet.api.problems import problem_response
 from swarmlet.api.responses import stream_response
 from swarmlet.api.schema import JSON_LINES, REGISTRY_ROOT, Problem
@@ -35,6 +37,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.access import Permission
 from swarmlet.model.ids import NodeId
 from swarmlet.model.observed import Liveness
+from swarmlet.model.stored_texts import UNREADABLE_TEXT
 
 if TYPE_CHECKING:
     from swarmlet.api.access.memory_connection import MemoryConnection
@@ -44,6 +47,7 @@ FORWARDED_HEADERS = ("Authorization", "Content-Range", "Content-Type", "Last-Eve
 TRANSFER_CHUNK_BYTES = 256 * 1024
 WRITE_TIMEOUT_S = 60.0
 """The timeout for writes, until they end or begin a stream. Reads have none, since a log may be idle for long."""
+REPEATED_READ_TIMEOUT_S = 3.0
 CONCURRENT_REQUESTS_MAX = 256
 """The limit on concurrent requests from one worker to one voter."""
 NETWORK = web.AppKey("network", PeerNetwork)
@@ -96,7 +100,11 @@ async def forwarding_middleware(request: web.Request, handler: Handler) -> web.S
     uploader = NodeId(request.match_info.get("upload_node", agent.node_id))
     is_elsewhere = uploader != agent.node_id and uploader in _voters(agent)
     if not is_elsewhere and not (agent.is_worker() and _requires_voter(request)):
-        return await handler(request)
+        response = await handler(request)
+        if agent.is_worker() and _lacks_texts(request, response):
+            complete_response = await _read_from_voter(request)
+            return response if complete_response is None else complete_response
+        return response
     is_transfer = request.path.startswith(REGISTRY_ROOT)
     forwarded = ForwardedRequest.of(request, b"" if is_transfer else await request.read())
     reason = "none is known"
@@ -115,6 +123,28 @@ async def forwarding_middleware(request: web.Request, handler: Handler) -> web.S
     if is_elsewhere:
         raise web.HTTPServiceUnavailable(text=f"the node that has this upload did not respond ({reason}): push again")
     raise web.HTTPServiceUnavailable(text=f"{agent.name} is a worker, and no voter responded to this request: {reason}")
+
+
+def _lacks_texts(request: web.Request, response: web.StreamResponse) -> bool:
+    """Return whether a voter's response to a read would be the same, but with texts in place of placeholders."""
+    if request.method != "GET" or request.get(DESCRIBES_THIS_NODE) or not isinstance(response, web.Response):
+        return False
+    return isinstance(response.body, bytes) and UNREADABLE_TEXT.encode() in response.body
+
+
+async def _read_from_voter(request: web.Request) -> web.Response | None:
+    """Return a voter's response to a read, or None if it gives none. Reads must also work without voters."""
+    voters = _voters(request.app[AGENT])
+    if not voters:
+        return None
+    with suppress(CallFailed, TimeoutError, web.HTTPException):
+        forwarded = ForwardedRequest.of(request, b"")
+        parts = request.app[NETWORK].stream(voters[0], API_REQUEST, forwarded)
+        async with asyncio.timeout(REPEATED_READ_TIMEOUT_S), aclosing(parts):
+            status, headers = decode_head(await anext(parts))
+            if status == HTTPStatus.OK:
+                return web.Response(headers=headers, body=b"".join([part async for part in parts]))
+    return None
 
 
 async def _relay_transfer(request: web.Request, voter: NodeId, forwarded: ForwardedRequest) -> web.StreamResponse:

@@ -14,7 +14,7 @@
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -77,6 +77,8 @@ class Consensus:
         """Returns the seconds within which a peer usually responds. Election timeouts follow it."""
         self._round_trip_due_at = 0.0
         self.may_lead: Callable[[NodeId], bool] = lambda _: True
+        self.encrypt_texts: Callable[[Transaction], Awaitable[Transaction]] | None = None
+        """Returns the stored form of each submitted transaction. An agent sets it (`workloads.encryption.commits`)."""
         self.quota = StoreQuota()
         self._settings, self._storage, self._network, self._rng = settings, storage, network, rng
         self._failure: BaseException | None = None
@@ -266,11 +268,14 @@ class Consensus:
         Raises:
             NoLeader: If no leader responded in time. The transaction may still be applied.
             NeedsUpgrade: If an older member could not read the transaction.
+            NoDataKey: If it has texts to encrypt, and this node has not received the keys yet.
         """
         if not self.may_lead(self.node_id):
             raise WorkerCannotWrite
         began = time.monotonic()
         transaction = prepare_transaction(transaction, self.replica.state, self.store)
+        if self.encrypt_texts is not None:
+            transaction = await self.encrypt_texts(transaction)
         if transaction.request is not None:
             result = await self._submit(transaction, timeout_s, fence)
         else:

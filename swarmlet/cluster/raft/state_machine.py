@@ -161,7 +161,7 @@ class ClusterStateReplica:
 
     def reset(self, store: Store) -> None:
         """Rebuild the view from a store that was replaced entirely."""
-        self.state = ClusterState(self.state.decrypt_template, self.state.local_node_name)
+        self.state = self.state.create_empty()
         for prefix in KINDS:
             for entry in store.scan(prefix):
                 self._put(entry.key, entry.value, entry.modified_revision, entry.created_revision)

@@ -6,6 +6,8 @@
 - Data that many objects share is written once (`model.references`).
 """
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from swarmlet.cluster.store import Store
@@ -49,7 +51,9 @@ def _prepare_operation(operation: Operation, state: ClusterState, store: Store) 
     lowered = downgrade_to_level(written.value, state.active_feature_level)
     value = operation.value if lowered is written.value else encode(lowered)
     if operation.key in state.unreadable and (before := store.get(operation.key)) is not None:
-        value = preserve_unknown_fields(kind.model, before.value, value, state.resolve_reference)
+        value = preserve_unknown_fields(
+            kind.model, before.value, value, partial(state.resolve_extension, operation.key)
+        )
     return Put(operation.key, value)
 
 

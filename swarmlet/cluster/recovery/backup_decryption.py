@@ -12,6 +12,7 @@ from cryptography.exceptions import InvalidTag
 from swarmlet.cluster.pki.age import IDENTITY_PREFIX, unwrap_with_age_identity
 from swarmlet.cluster.pki.envelope import BadEnvelope
 from swarmlet.cluster.pki.node_key import NODE_KEY_FILE, NodeKey
+from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import SecretUndecryptable, Vault, get_backup_recipients, iter_encrypted_fields
 from swarmlet.cluster.recovery.backup_file import BackupHeader, BadBackup, Take, read_backup
 from swarmlet.cluster.store import Store, UnreadableSnapshot
@@ -122,6 +123,13 @@ def load_vault_from_key_file(state: ClusterState, key_file: Path) -> Vault:
         remedy = f"give a voter's {NODE_KEY_FILE} or a recipient's age key"
         raise BadBackup(f"{key_file} can't decrypt any of its encrypted data (its recipients: {recipients}); {remedy}")
     return vault
+
+
+def load_text_keys(head: BackupHeader, vault: Vault | None, state: ClusterState) -> StateKeyring:
+    """Return the keys to a backup's texts: those that a vault can decrypt, or else those in the header."""
+    if vault is not None:
+        return StateKeyring.load(vault, state)
+    return StateKeyring({id_: bytes.fromhex(secret) for id_, secret in head.state_keys.items()})
 
 
 def load_vault_from_header(head: BackupHeader) -> Vault | None:

@@ -15,6 +15,7 @@ import time
 from base64 import b64encode
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -22,6 +23,7 @@ from swarmlet._util import strict_paths
 from swarmlet.cluster.identity.bootstrap import ClusterBootstrapper
 from swarmlet.cluster.pki.node_key import NodeKey, wrap_for_node
 from swarmlet.cluster.pki.roots import load_signing_ca
+from swarmlet.cluster.pki.text_keys import TransactionTexts
 from swarmlet.cluster.pki.trust import TrustedNodes
 from swarmlet.cluster.pki.trust_file import RECOVERY_PURPOSE, CaRecovery, TrustBundle, save_trust_bundle
 from swarmlet.cluster.pki.vault import Vault, get_backup_recipients
@@ -44,6 +46,7 @@ from swarmlet.cluster.raft.storage.log_database import LogDatabase, last_known_p
 from swarmlet.cluster.recovery.backup_decryption import (
     build_state_from_store,
     load_backup,
+    load_text_keys,
     load_vault_from_header,
     load_vault_from_key_file,
     reencrypt_state_keys,
@@ -256,7 +259,11 @@ def restore_backup(
                 store.apply(index, handed)
             if amend:
                 index += 1
-                store.apply(index, amend(state, directory.node_id))
+                state.use_text_keys(partial(load_text_keys, head, vault))
+                amendment = amend(state, directory.node_id)
+                if state.text_keys.ids:  # otherwise the texts are lost, and it has only their placeholders
+                    amendment = TransactionTexts(amendment).encrypt(state.text_keys)
+                store.apply(index, amendment)
             if vault is None and head.state_keys:
                 index += 1
                 store.apply(index, reencrypt_state_keys(state, head, NodeKey.load_or_create(directory.path)))

@@ -22,6 +22,7 @@ from typing_extensions import override
 
 from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.call import Call, note_for_audit
+from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.recovery.backup_decryption import build_state_from_store, load_backup, load_vault_from_header
 from swarmlet.compose import ParsedStack
@@ -247,4 +248,6 @@ def _find_bundles(state: ClusterState, stack: StackName) -> dict[str, SecretValu
 
 def _load(file: Path) -> tuple[SourceCluster, float]:
     head, store = load_backup(file)
-    return SourceCluster(build_state_from_store(store), load_vault_from_header(head) or Vault()), head.taken_at
+    saved = SourceCluster(build_state_from_store(store), load_vault_from_header(head) or Vault())
+    saved.state.use_text_keys(partial(StateKeyring.load, saved.vault))
+    return saved, head.taken_at

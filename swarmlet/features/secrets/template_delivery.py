@@ -16,8 +16,10 @@ from swarmlet.model.encrypted_fields import (
     SensitiveField,
     TextSource,
     build_decrypted_update,
+    decrypt_container_texts,
     decrypt_texts,
     get_field_ciphertexts,
+    list_container_texts,
     list_encrypted_texts,
 )
 from swarmlet.model.ids import NodeId, TaskId, stack_of
@@ -49,7 +51,12 @@ class DecryptedTemplateCache:
                 except SwarmletError as error:
                     raise HostResourcesExhausted(f"its {field} ({error})") from None
             values[field] = self._decrypted[text]
-        return task.template.model_copy(update=build_decrypted_update(values))
+        try:
+            await self._texts.fetch(list_container_texts(task.template))
+        except SwarmletError as error:
+            raise HostResourcesExhausted(f"its container and mount options ({error})") from None
+        template = decrypt_container_texts(task.template, stack_of(task.service), self._texts.find)
+        return template.model_copy(update=build_decrypted_update(values))
 
     async def decrypt_probe(self, task: Task, probe: Probe) -> Probe:
         """Return one of a task's probes decrypted. Raises `SwarmletError`."""
@@ -61,6 +68,7 @@ class DecryptedTemplateCache:
         texts = get_field_ciphertexts(task.template)
         values = {field: self._decrypted[text] for field, text in texts.items() if text in self._decrypted}
         template = decrypt_texts(task.template, stack_of(task.service), self._texts.find)
+        template = decrypt_container_texts(template, stack_of(task.service), self._texts.find)
         return template.model_copy(update=build_decrypted_update(values))
 
     async def run(self, node: NodeId, state: Callable[[], ClusterState], changed: ChangeSignal) -> None:

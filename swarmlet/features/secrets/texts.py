@@ -1,7 +1,7 @@
-"""Gives a node the plaintext of the encrypted texts that it needs: its tasks' probes and the ingress's headers.
+"""Gives a node the plaintext of the encrypted texts that it needs: its tasks' probes and options, and ingress rules.
 
 - A voter decrypts them itself. A worker asks a voter, which decides by the committed state.
-- A worker gets a probe only for a task that it runs, and headers only if `ingress.nodes` is empty or names it.
+- A worker gets a task's texts only if it runs that task, and those of rules only if `ingress.nodes` allows it.
 - It keeps them on disk, since it must probe and serve after a boot at which no voter is reachable.
 """
 
@@ -11,7 +11,7 @@ from swarmlet.cluster.pki.key_cache import KeyCache
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.transport import Rpc, TrustLevel
 from swarmlet.features.secrets.calls import CALL_TIMEOUT_S, KeyRequest, KeysRefused, VoterKeyRpc
-from swarmlet.model.encrypted_fields import list_encrypted_texts
+from swarmlet.model.encrypted_fields import list_container_texts, list_encrypted_texts
 from swarmlet.model.ids import NodeId
 from swarmlet.workloads.encryption.templates import decrypt_text
 
@@ -56,10 +56,16 @@ class TextDecryptor:
 
     def _list_allowed(self, node: NodeId, *, serves_ingress: bool) -> set[str]:
         state = self._calls.state
-        parts: list[object] = [(task.template.health_check, task.template.readiness) for task in state.tasks_on(node)]
+        parts: list[object] = []
+        container_texts: set[str] = set()
+        for task in state.tasks_on(node):
+            parts += [task.template.health_check, task.template.readiness]
+            container_texts |= list_container_texts(task.template)
+            if task.service in state.services:
+                parts.append(state.services[task.service].value.spec.autoscale)
         if serves_ingress:
             parts += [(stored.value.spec.ingress, stored.value.spec.middlewares) for stored in state.services.values()]
-        return list_encrypted_texts(tuple(parts))
+        return list_encrypted_texts(tuple(parts)) | container_texts
 
 
 def _select_batch(texts: Collection[str]) -> list[str]:

@@ -154,6 +154,7 @@ class TasksComponent(AgentComponent):
             lambda: autoscale_scrape_targets(cluster.node_id, cluster.state),
             lambda: len(membership.members()),
             partial(membership.publish, USAGE_KEY),
+            texts=secrets.texts,
         )
         self.exclusive = ExclusiveLeases(consensus, network, self.loop, runtime, LeaseFiles(data.path / LEASES_DIR))
         self._host_ports = HostPortsLoop(

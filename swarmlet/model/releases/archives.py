@@ -6,11 +6,12 @@ from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.images import SYSTEM_NAMESPACE
+from swarmlet.model.texts import PublicName, PublicSetting
 
 RELEASES = "releases/"
 RELEASE_REPOSITORY = f"{SYSTEM_NAMESPACE}/releases"
 RELEASE_BYTES_MAX = 1 << 30
-ReleaseDigest = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+ReleaseDigest = Annotated[PublicName, Field(pattern="^[0-9a-f]{64}$")]
 """An archive's SHA-256, in hexadecimal."""
 
 
@@ -19,13 +20,13 @@ class StoredRelease(FrozenModel):
 
     digest: ReleaseDigest
     size_bytes: int
-    id: str
+    id: PublicName
     """The name of its directory on a host. Archives of the same code for different targets share it."""
-    version: str
+    version: PublicName
     feature_level: int
-    targets: tuple[tuple[str, str], ...]
+    targets: tuple[tuple[PublicSetting, PublicSetting], ...]
     """Pairs of a Python version and an architecture."""
-    manifest: str
+    manifest: PublicName
     """The digest of the artifact manifest that protects the archive from garbage collection."""
 
 

@@ -7,6 +7,7 @@ from pydantic import Field
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.ids import NodeId
 from swarmlet.model.releases.archives import StoredRelease
+from swarmlet.model.texts import EncryptedText, PublicName
 
 UPGRADES = "upgrades/"
 UPGRADE_KEY = UPGRADES + "cluster"
@@ -35,7 +36,7 @@ class UpgradeOrder(StrEnum):
 class Upgrade(StoredModel, key=UPGRADE_KEY):
     """A rolling upgrade, with everything that a new leader needs to resume it."""
 
-    id: str
+    id: PublicName
     release: StoredRelease
     settle_s: float
     """How long a node must stay healthy before the next one is upgraded."""
@@ -46,8 +47,8 @@ class Upgrade(StoredModel, key=UPGRADE_KEY):
     orders: dict[NodeId, UpgradeOrder] = Field(default_factory=dict)
     node: NodeId | None = None
     """The node that the current step changes."""
-    activity: str = ""
-    failure: str = ""
+    activity: EncryptedText = ""
+    failure: EncryptedText = ""
 
     @property
     def is_active(self) -> bool:

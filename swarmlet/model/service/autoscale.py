@@ -10,6 +10,7 @@ from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel, StoredModel, encode
 from swarmlet.model.ids import ServiceId
+from swarmlet.model.texts import EncryptedSpecText, EncryptedText, PublicName, PublicSetting
 
 METRICS_MAX = 8
 """Per service. Each metric is scraped from every task."""
@@ -56,9 +57,9 @@ class PrometheusMetric(FrozenModel):
     """An autoscaling metric scraped from each task at `http://TASK:port/path`, summed over all matching series."""
 
     port: int = Field(ge=1, le=65535)
-    path: str = "/metrics"
-    name: str
-    labels: dict[str, str] = Field(default_factory=dict)
+    path: EncryptedSpecText = "/metrics"
+    name: PublicName
+    labels: dict[PublicName, PublicSetting] = Field(default_factory=dict)
     target_average: float = Field(gt=0)
     """Target value per task. For a counter, the rate per second."""
 
@@ -105,7 +106,7 @@ class ScaleChange(FrozenModel):
     at: float
     before: int
     after: int
-    why: str
+    why: EncryptedText
 
 
 class AutoscalerState(StoredModel, key=AUTOSCALING + "{service}"):

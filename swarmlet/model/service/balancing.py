@@ -5,6 +5,7 @@ from enum import StrEnum
 from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel
+from swarmlet.model.texts import PublicName
 
 
 class Locality(StrEnum):
@@ -33,7 +34,7 @@ class Balancing(FrozenModel):
     slow_start_s: float = Field(default=0.0, ge=0)
     """Time over which a new task's share of traffic ramps up to its full weight."""
     method: BalancingMethod = BalancingMethod.LEAST_CONNECTIONS
-    weight_label: str = ""
+    weight_label: PublicName = ""
     """Node label whose numeric value is the weight of tasks on that node. Empty means equal weights."""
 
 

@@ -13,6 +13,7 @@ from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.secrets import SecretKind, secret_id, secret_owner_stack
+from swarmlet.model.texts import EncryptedSpecText, MovedText, PublicLocation, PublicName, PublicSetting
 
 HOST_GATEWAY = "host-gateway"
 """Compose's placeholder for the node's own address in `extra_hosts`."""
@@ -57,7 +58,7 @@ class Namespace(StrEnum):
 class Ulimit(FrozenModel):
     """A soft and hard resource limit for a container's processes."""
 
-    name: str
+    name: PublicName
     """As in setrlimit(2), in lower case: `nofile`."""
     soft: int = Field(ge=UNLIMITED)
     hard: int = Field(ge=UNLIMITED)
@@ -72,10 +73,10 @@ DEVICE_ID_PATTERN = r"[^,\s]{1,200}"
 class Device(FrozenModel):
     """A host device exposed to a container."""
 
-    source: str
+    source: PublicLocation
     """Path on the node, or a CDI device name."""
-    target: str
-    permissions: str = "rwm"
+    target: PublicLocation
+    permissions: PublicSetting = "rwm"
 
     @property
     def is_cdi(self) -> bool:
@@ -86,19 +87,19 @@ class Device(FrozenModel):
 class FileMount(FrozenModel):
     """A config or secret mounted as a read-only file or directory in the container."""
 
-    target: str
+    target: PublicLocation
     """Absolute path in the container."""
-    content_base64: str = Field(repr=False)
+    content_base64: MovedText = Field(repr=False)
     """As read from a Compose file. It is never stored: a deploy replaces it by a `value`."""
     uid: int = Field(default=0, ge=0)
     gid: int = Field(default=0, ge=0)
     mode: FileMode = 0o444
     secret: bool = False
-    source: str = ""
+    source: PublicName = ""
     """The name of the secret or config (`model.secrets`)."""
-    value: str = ""
+    value: PublicName = ""
     """The ID of its encrypted `SecretValue`."""
-    path: str = ""
+    path: PublicLocation = ""
     """The relative path in the Compose project, if that is mounted. The value is then the index of its bundle."""
     is_directory: bool = False
 
@@ -144,13 +145,13 @@ class SecurityOptions(FrozenModel):
     """Opt out of no-new-privileges, so that setuid programs such as sudo work."""
     private_userns: bool = False
     """Use a user namespace whose IDs are shared with no other container or the host (`userns_mode: auto`)."""
-    seccomp: str = ""
+    seccomp: PublicLocation = ""
     """Path of a profile on the node, or `unconfined`. Empty uses the engine's default."""
-    apparmor: str = ""
-    selinux: tuple[str, ...] = ()
+    apparmor: PublicSetting = ""
+    selinux: tuple[PublicSetting, ...] = ()
     """Options of the container's label, like `disable` or `type:container_t`."""
-    mask: tuple[str, ...] = ()
-    unmask: tuple[str, ...] = ()
+    mask: tuple[PublicLocation, ...] = ()
+    unmask: tuple[PublicLocation, ...] = ()
 
 
 class ContainerOptions(FrozenModel):
@@ -158,31 +159,31 @@ class ContainerOptions(FrozenModel):
 
     init: bool = False
     """Run a small init process that reaps zombie processes."""
-    hostname: str = ""
-    domainname: str = ""
-    extra_hosts: tuple[str, ...] = ()
+    hostname: PublicLocation = ""
+    domainname: PublicLocation = ""
+    extra_hosts: tuple[PublicLocation, ...] = ()
     """`NAME:ADDRESS`, for /etc/hosts."""
-    dns: tuple[str, ...] = ()
-    dns_search: tuple[str, ...] = ()
-    dns_options: tuple[str, ...] = ()
+    dns: tuple[PublicLocation, ...] = ()
+    dns_search: tuple[PublicLocation, ...] = ()
+    dns_options: tuple[PublicSetting, ...] = ()
     network: NetworkMode = NetworkMode.BRIDGE
     host_namespaces: tuple[Namespace, ...] = ()
     ulimits: tuple[Ulimit, ...] = ()
-    sysctls: dict[str, str] = Field(default_factory=dict)
+    sysctls: dict[PublicName, EncryptedSpecText] = Field(default_factory=dict)
     devices: tuple[Device, ...] = ()
-    group_add: tuple[str, ...] = ()
+    group_add: tuple[PublicName, ...] = ()
     privileged: bool = False
     security: SecurityOptions = SecurityOptions()
     shm_size_bytes: int = Field(default=0, ge=0)
     """Size of /dev/shm. 0 uses the engine's default."""
     cpu_shares: int = Field(default=0, ge=0)
-    cpuset: str = ""
+    cpuset: PublicSetting = ""
     oom_score_adj: int = Field(default=0, ge=-1000, le=1000)
     stop_signal: int = Field(default=0, ge=0, le=64)
     """0 uses the image's stop signal, or SIGTERM."""
     tty: bool = False
     stdin_open: bool = False
-    annotations: dict[str, str] = Field(default_factory=dict)
+    annotations: dict[PublicName, EncryptedSpecText] = Field(default_factory=dict)
     logging: Logging = Logging()
 
 

@@ -6,6 +6,7 @@ from typing import Annotated
 from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel
+from swarmlet.model.texts import EncryptedSpecText, PublicKeyMaterial, PublicLocation, PublicName
 
 Port = Annotated[int, Field(ge=1, le=65535)]
 CA_CHARS_MAX = 16 << 10
@@ -31,7 +32,7 @@ class RequestRateLimit(FrozenModel):
 class IngressCanary(FrozenModel):
     """A second service that receives a percentage of a route's clients."""
 
-    service: str
+    service: PublicName
     """A service ID."""
     percent: int = Field(ge=1, le=100)
 
@@ -39,23 +40,23 @@ class IngressCanary(FrozenModel):
 class ForwardAuth(FrozenModel):
     """A service that approves each request with a 2xx status. Any other response goes to the client."""
 
-    service: str
+    service: PublicName
     """A service ID. While a stack is parsed, the name of one of its services."""
     port: Port
-    target: str = "/"
+    target: EncryptedSpecText = "/"
     """The path and query to request."""
-    request_headers: tuple[str, ...] = ()
+    request_headers: tuple[PublicName, ...] = ()
     """The client's headers to send to the service. Empty sends all."""
-    response_headers: tuple[str, ...] = ()
+    response_headers: tuple[PublicName, ...] = ()
     """Headers to copy from an approval to the request, or `Set-Cookie` to the response. The client's are removed."""
 
 
 class BackendTls(FrozenModel):
     """How the ingress verifies the certificates of a route's tasks."""
 
-    ca_pem: str = Field(default="", max_length=CA_CHARS_MAX, pattern=r"^[ -~\n]*$")
+    ca_pem: PublicKeyMaterial = Field(default="", max_length=CA_CHARS_MAX, pattern=r"^[ -~\n]*$")
     """The trusted certificates. Empty trusts the node's system CAs."""
-    server_name: str = Field(default="", max_length=253, pattern=r"^([a-z0-9_-]+(\.[a-z0-9_-]+)*)?$")
+    server_name: PublicLocation = Field(default="", max_length=253, pattern=r"^([a-z0-9_-]+(\.[a-z0-9_-]+)*)?$")
     """The name to send and to verify. Empty uses the request's host."""
     skips_verification: bool = False
 
@@ -63,43 +64,41 @@ class BackendTls(FrozenModel):
 class PathRewrite(FrozenModel):
     """A replacement in the request's path (`_util.linear_regex`)."""
 
-    pattern: str
-    replacement: str
+    pattern: PublicLocation
+    replacement: EncryptedSpecText
 
 
 class RegexRedirect(FrozenModel):
     """A redirect to the result of a replacement in the request's whole URL (`_util.linear_regex`)."""
 
-    pattern: str
-    replacement: str
+    pattern: PublicLocation
+    replacement: PublicLocation
     is_permanent: bool = False
 
 
 class HttpMiddleware(FrozenModel):
     """Access control, limits and rewriting for requests. The defaults allow all clients and change nothing."""
 
-    sensitive_texts = ("request_headers", "response_headers")
-
     is_denied: bool = False
     """Respond to every request with status 403."""
     is_internal: bool = False
     """Allow only clients in the node's `ingress.internal_networks`."""
-    allow_from: tuple[str, ...] = ()
+    allow_from: tuple[PublicLocation, ...] = ()
     """Allowed client CIDR ranges. Empty allows all."""
     rate: RequestRateLimit | None = None
     body_bytes_max: int = Field(default=0, ge=0)
     """0: no limit."""
     regex_redirects: tuple[RegexRedirect, ...] = ()
     """The first that changes the URL applies, before authentication."""
-    users: dict[str, str] = Field(default_factory=dict)
+    users: dict[PublicName, EncryptedSpecText] = Field(default_factory=dict)
     """Allowed users and their bcrypt password hashes. Empty disables authentication."""
     forward_auth: tuple[ForwardAuth, ...] = ()
     """All must approve, in this order. They see the original path."""
     rewrites: tuple[PathRewrite, ...] = ()
     """Applied in this order, after authentication and `strips_path`."""
-    request_headers: dict[str, str] = Field(default_factory=dict)
+    request_headers: dict[PublicName, EncryptedSpecText] = Field(default_factory=dict)
     """Headers to override in requests. An empty value removes the header."""
-    response_headers: dict[str, str] = Field(default_factory=dict)
+    response_headers: dict[PublicName, EncryptedSpecText] = Field(default_factory=dict)
     """Headers to override in responses. An empty value removes the header."""
     compresses: bool = False
 
@@ -118,10 +117,10 @@ class HttpPolicy(HttpMiddleware):
     """Match the path exactly instead of as a prefix."""
     is_string_prefix: bool = False
     """Match the prefix within a segment too, as Traefik does: `/admin` then matches `/admin.php`."""
-    middlewares: tuple[str, ...] = ()
+    middlewares: tuple[PublicName, ...] = ()
     """Names of shared middlewares. The route denies all requests while one is undefined."""
     strips_path: bool = False
-    redirect: str = ""
+    redirect: PublicLocation = ""
     """Redirect clients to this URL, with the rest of their path appended, instead of proxying."""
     plain: PlainHttpMode = PlainHttpMode.AUTO
     response_timeout_s: float = Field(default=60.0, ge=0)
@@ -147,9 +146,9 @@ class HttpPolicy(HttpMiddleware):
 class HttpRoute(FrozenModel):
     """An ingress rule that maps a host and path to a container port."""
 
-    host: str = ""
+    host: PublicLocation = ""
     """`*.example.org` matches exactly one more label. Empty matches any host."""
-    path: str = "/"
+    path: PublicLocation = "/"
     """Path prefix."""
     port: Port
     """Container port."""

@@ -13,6 +13,7 @@ from pydantic import Field
 from swarmlet._util.backoff import Backoff
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NodeId, RevisionHash, ServiceId
+from swarmlet.model.texts import CiphertextBase64, EncryptedText, MovedText, PublicLocation, PublicName, PublicSetting
 
 JOBS = "jobs/"
 JOB_RUNS = "job_runs/"
@@ -50,9 +51,9 @@ class JobPolicy(FrozenModel):
     """Delay before the first retry. It doubles with each further retry, up to `BACKOFF_MAX_S`."""
     deadline_s: float = Field(default=0.0, ge=0)
     """A run that takes longer fails, and its tasks are stopped. 0 means no deadline."""
-    schedule: str = ""
+    schedule: PublicSetting = ""
     """A cron expression with five fields, or six with seconds first. Empty runs once per deployed revision."""
-    time_zone: str = "UTC"
+    time_zone: PublicSetting = "UTC"
     concurrency: ConcurrencyPolicy = ConcurrencyPolicy.FORBID
     history_succeeded: int = Field(default=10, ge=0, le=HISTORY_MAX)
     """Number of most recent successful runs to keep."""
@@ -74,7 +75,7 @@ class Job(StoredModel, key=JOBS + "{service}"):
     service: ServiceId
     deployed: RevisionHash = RevisionHash("")
     """For an unscheduled job, the last revision that ran because it was deployed."""
-    schedule_key: str = ""
+    schedule_key: PublicSetting = ""
     """The schedule and time zone that `scheduled_until` refers to."""
     scheduled_until: float = 0.0
     """Unix time up to which all scheduled runs have been handled. They are never triggered again."""
@@ -132,7 +133,7 @@ class JobRun(StoredModel, key=JOB_RUNS + "{id}"):
     started_at: float = 0.0
     """When its first task was assigned, or 0."""
     ended_at: float = 0.0
-    reason: str = ""
+    reason: EncryptedText = ""
     """Why it failed or was cancelled."""
     started: int = 0
     """Total number of tasks started. Each start updates the run, so two leaders cannot both start tasks."""
@@ -152,15 +153,15 @@ class JobRun(StoredModel, key=JOB_RUNS + "{id}"):
 class OneOffOverrides(FrozenModel):
     """The fields of a `TaskTemplate` that a one-off command replaces, encrypted in the same way. None keeps a field."""
 
-    command: tuple[str, ...] | None = None
-    entrypoint: tuple[str, ...] | None = None
-    environment: dict[str, str] | None = None
+    command: tuple[MovedText, ...] | None = None
+    entrypoint: tuple[MovedText, ...] | None = None
+    environment: dict[PublicName, MovedText] | None = None
     """All variables, including the service's own."""
-    encrypted_command: str | None = Field(default=None, repr=False)
-    encrypted_entrypoint: str | None = Field(default=None, repr=False)
-    encrypted_environment: str | None = Field(default=None, repr=False)
-    user: str | None = None
-    working_dir: str | None = None
+    encrypted_command: CiphertextBase64 | None = Field(default=None, repr=False)
+    encrypted_entrypoint: CiphertextBase64 | None = Field(default=None, repr=False)
+    encrypted_environment: CiphertextBase64 | None = Field(default=None, repr=False)
+    user: PublicName | None = None
+    working_dir: PublicLocation | None = None
     tty: bool = False
     stdin_open: bool = False
 

@@ -9,6 +9,7 @@ from enum import StrEnum
 from pydantic import Field
 
 from swarmlet.model.frozen import FrozenModel
+from swarmlet.model.texts import PublicName, PublicSetting
 
 NODE_ID = "node.id"
 HOSTNAME = "node.hostname"
@@ -42,8 +43,8 @@ class TaintEffect(StrEnum):
 class Taint(FrozenModel):
     """A mark on a node that repels tasks without a matching toleration, as in Kubernetes."""
 
-    key: str
-    value: str = ""
+    key: PublicName
+    value: PublicName = ""
     effect: TaintEffect = TaintEffect.NO_SCHEDULE
 
     def __str__(self) -> str:
@@ -53,9 +54,9 @@ class Taint(FrozenModel):
 class Toleration(FrozenModel):
     """A rule that allows a service's tasks on nodes with matching taints."""
 
-    key: str = ""
+    key: PublicName = ""
     """Empty: any taint."""
-    value: str | None = None
+    value: PublicName | None = None
     """None: any value."""
     effect: TaintEffect | None = None
     """None: any effect."""
@@ -89,8 +90,8 @@ def split_platform(platform: str) -> tuple[str, str]:
 class Constraint(FrozenModel):
     """A placement constraint: `ATTRIBUTE==VALUE` or `ATTRIBUTE!=VALUE`."""
 
-    attribute: str
-    value: str
+    attribute: PublicName
+    value: PublicName
     equal: bool = True
 
     def is_satisfied_by(self, found: str) -> bool:
@@ -105,10 +106,10 @@ class Constraint(FrozenModel):
 class ServiceAffinity(FrozenModel):
     """An affinity or anti-affinity to the tasks of a service."""
 
-    service: str
+    service: PublicName
     """A service ID, STACK.NAME."""
     anti: bool = False
-    per: str = NODE_ID
+    per: PublicName = NODE_ID
     """Topology key: nodes with the same value of this attribute count as one location."""
     required: bool = True
     weight: int = Field(default=1, ge=1, le=WEIGHT_MAX)
@@ -136,11 +137,11 @@ class Placement(FrozenModel):
     """A service's placement rules. They are not part of the task template, so changing them causes no rollout."""
 
     constraints: tuple[Constraint, ...] = ()
-    platform: str = ""
+    platform: PublicSetting = ""
     """`OS/ARCHITECTURE` or just `OS`. Empty allows any."""
-    architectures: tuple[str, ...] | None = None
+    architectures: tuple[PublicSetting, ...] | None = None
     """The architectures of the nodes that can run the image, as a deploy has found them. None if they are unknown."""
-    spread: tuple[str, ...] = ()
+    spread: tuple[PublicName, ...] = ()
     """Attributes that define failure domains. Tasks are spread evenly over the first, then within it over the next."""
     per_node_max: int = Field(default=0, ge=0)
     """0 is no limit."""

@@ -13,11 +13,13 @@ from ipaddress import ip_network
 from msgspec import Struct
 
 from swarmlet.dataplane.ingress.rules import ANY_HOST, AuthService, Backend, RateLimit, Rule, TaskTls
+from swarmlet.model.encrypted_fields import is_encrypted_text
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.service.ingress import BackendTls, HttpMiddleware, HttpPolicy, HttpRoute, SharedMiddleware
 from swarmlet.model.spec import ServiceSpec
 
 FULL_SHARE_PERCENT = 100
+NO_COMMON_USER = "the route's lists of users have no entry in common"
 NO_CLIENT_ALLOWED = "client address not allowed"
 
 
@@ -99,6 +101,21 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
     return _prepend_middleware(rule, policy)
 
 
+def _intersect_users(users: Iterable[tuple[str, str]], others: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    """Return the users that both lists have with the same password hash.
+
+    Equal hashes have different ciphertexts in two stacks. Such a user is listed with both, for `HeaderDecryptor`.
+    """
+    common = []
+    for name, password_hash in users:
+        other_hash = others.get(name, "")
+        if other_hash == password_hash:
+            common.append((name, password_hash))
+        elif other_hash and (is_encrypted_text(password_hash) or is_encrypted_text(other_hash)):
+            common += [(name, password_hash), (name, other_hash)]
+    return tuple(dict.fromkeys(common))
+
+
 def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
     """Return the rule with a middleware that runs before its current settings. The rule's own headers win."""
     denial = "this route denies all requests" if middleware.is_denied else rule.denial
@@ -107,8 +124,8 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
         allowed = _intersect_ranges(rule.allow_from, middleware.allow_from)
         denial = denial if allowed else NO_CLIENT_ALLOWED
     if rule.users and middleware.users:
-        users = tuple(user for user in rule.users if user in middleware.users.items())
-        denial = denial if users else "the route's lists of users have no entry in common"
+        users = _intersect_users(rule.users, middleware.users)
+        denial = denial if users else NO_COMMON_USER
     rates = [rate for rate in (rule.rate, middleware.rate) if rate is not None]
     auth_services = (
         AuthService(ServiceId(auth.service), auth.port, auth.target, auth.request_headers, auth.response_headers)

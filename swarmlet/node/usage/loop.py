@@ -7,6 +7,7 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping
 
+from swarmlet.model.encrypted_fields import TextSource
 from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import NodeUsage, TaskStatus
 from swarmlet.model.service.autoscale import PrometheusMetric
@@ -33,9 +34,11 @@ class UsageLoop:
         nodes: Callable[[], int],
         publish: Callable[[NodeUsage], None],
         clock: Callable[[], float] = time.monotonic,
+        texts: TextSource | None = None,
     ) -> None:
         self._runtime, self._statuses, self._watched, self._nodes = runtime, statuses, watched, nodes
         self._publish, self._clock = publish, clock
+        self._texts = texts
         self._meter, self._metrics, self._throttle = UsageMeter(), MetricMeter(), UsagePublishThrottle()
 
     async def run(self) -> None:
@@ -64,7 +67,7 @@ class UsageLoop:
         usage = self._meter.current_usage()
         scraped = await scrape(
             [
-                ScrapeTarget(task, ready[task].endpoints, metrics, ready[task].service.partition(".")[0])
+                ScrapeTarget(task, ready[task].endpoints, metrics, ready[task].service.partition(".")[0], self._texts)
                 for task, metrics in watched.items()
                 if task in ready
             ]

@@ -10,11 +10,13 @@ neither the page nor the query string.
 import asyncio
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 import aiohttp
 from msgspec import Struct, field
 
 from swarmlet.errors import SwarmletError
+from swarmlet.model.encrypted_fields import TextSource, is_encrypted_text
 from swarmlet.model.ids import TaskId
 from swarmlet.model.observed import Address, Endpoint
 from swarmlet.model.quantities import format_size
@@ -55,6 +57,8 @@ class ScrapeTarget(Struct, frozen=True):
     endpoints: Sequence[Endpoint]
     metrics: Sequence[PrometheusMetric]
     stack: str = ""
+    texts: TextSource | None = None
+    """Decrypts the paths, whose queries may hold tokens."""
 
 
 async def scrape(targets: Sequence[ScrapeTarget]) -> ScrapeResult:
@@ -95,8 +99,9 @@ async def _scrape_target(
         pages.setdefault((metric.port, metric.path), []).append(metric)
     for (port, path), metrics in pages.items():
         try:
+            plain_path = await _decrypt_path(target, path)
             async with slots:
-                page = await _fetch_page(session, target.endpoints, port, path)
+                page = await _fetch_page(session, target.endpoints, port, plain_path)
             # Parse in a thread, since a large page is slow.
             readings, problem = await asyncio.to_thread(_read, page, metrics)
         except MetricUnreadable as error:
@@ -104,6 +109,17 @@ async def _scrape_target(
         result.readings |= {(target.task, key): reading for key, reading in readings.items()}
         if problem:
             result.problems.setdefault(target.task, problem[:PROBLEM_CHARS_MAX])
+
+
+async def _decrypt_path(target: ScrapeTarget, path: str) -> str:
+    if not is_encrypted_text(path):
+        return path
+    if target.texts is not None and is_encrypted_text(path, target.stack):
+        with suppress(SwarmletError):
+            await target.texts.fetch([path])
+        if plaintext := target.texts.find(path):
+            return plaintext
+    raise MetricUnreadable("no voter has decrypted the metric's path")
 
 
 async def _fetch_page(session: aiohttp.ClientSession, endpoints: Sequence[Endpoint], port: int, path: str) -> str:

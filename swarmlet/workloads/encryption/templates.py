@@ -4,6 +4,7 @@ A value that the service has or once had keeps its stored form, so redeploying t
 """
 
 from base64 import b64decode, b64encode
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 
@@ -18,16 +19,20 @@ from swarmlet.model.encrypted_fields import (
     build_decrypted_update,
     build_encrypted_update,
     convert_sensitive_texts,
+    decrypt_container_texts,
+    decrypt_driver_options,
     decrypt_texts,
     get_field_ciphertexts,
     get_plaintext_fields,
     list_encrypted_texts,
 )
 from swarmlet.model.ids import ServiceId, StackName, service_id, stack_of
+from swarmlet.model.mount_options import convert_option_values, identify_share, list_option_values
 from swarmlet.model.objects import SERVICES, STACKS
 from swarmlet.model.secrets import StateKey
-from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
+from swarmlet.model.spec import Mount, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.model.state import ClusterState
+from swarmlet.workloads.admission.volumes import find_volumes_named
 from swarmlet.workloads.encryption import state_keys
 
 ATTEMPTS_MAX = 5
@@ -67,8 +72,33 @@ def encrypt_templates(state: ClusterState, vault: Vault, key: StateKey | None, s
         service = service_id(StackName(stack.name), name)
         update = encrypt_template_fields(state, vault, key, service, spec.template) if key else {}
         update |= _as_stored_before(state, vault, service, spec.template)
+        update["mounts"] = tuple(_encrypt_mount(state, vault, key, mount) for mount in spec.template.mounts)
         services[name] = spec.model_copy(update={"template": spec.template.model_copy(update=update)})
     return stack.model_copy(update={"services": services})
+
+
+def _encrypt_mount(state: ClusterState, vault: Vault, key: StateKey | None, mount: Mount) -> Mount:
+    """Encrypt the values in a mount's options. Those of an existing volume keep their form, since it is compared."""
+    options = mount.driver_options
+    if not list_option_values(options):
+        return mount
+    for stored in _list_stored_options(state, mount.source):
+        if decrypt_driver_options(stored, partial(decrypt_text, state, vault)) == options:
+            return mount.model_copy(update={"driver_options": stored})
+    if key is None:
+        return mount
+    encrypt = partial(encrypt_text, state, vault, key, identify_share(options))
+    return mount.model_copy(update={"driver_options": convert_option_values(options, encrypt)})
+
+
+def _list_stored_options(state: ClusterState, source: str) -> Iterator[dict[str, str]]:
+    """Yield the stored options of a volume name. A tmpfs, or a volume that no task has used yet, has no record."""
+    for volume in find_volumes_named(state, source):
+        yield volume.driver_options
+    for stored in state.services.values():
+        for mount in stored.value.spec.template.mounts:
+            if mount.source == source:
+                yield mount.driver_options
 
 
 def _list_stored_specs(state: ClusterState, service: ServiceId) -> list[ServiceSpec]:
@@ -130,14 +160,16 @@ def decrypt_template_fields(
 ) -> dict[str, object]:
     """Return the template update that decrypts the fields this node has the key for."""
     values = {field: _try_decrypt(state, vault, service, template, field) for field in get_field_ciphertexts(template)}
-    return build_decrypted_update({field: value for field, value in values.items() if value is not None})
+    update = build_decrypted_update({field: value for field, value in values.items() if value is not None})
+    decrypted = decrypt_container_texts(template, stack_of(service), partial(decrypt_text, state, vault))
+    return {**update, "options": decrypted.options, "mounts": decrypted.mounts}
 
 
 def decrypt_spec(state: ClusterState, vault: Vault, service: ServiceId, spec: ServiceSpec) -> ServiceSpec:
     """Return the spec with its fields decrypted where possible. It is for display and must never be stored."""
     spec = decrypt_texts(spec, stack_of(service), partial(decrypt_text, state, vault))
     update = decrypt_template_fields(vault, state, service, spec.template)
-    return spec.model_copy(update={"template": spec.template.model_copy(update=update)}) if update else spec
+    return spec.model_copy(update={"template": spec.template.model_copy(update=update)})
 
 
 def _try_decrypt(

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.recovery.backup_decryption import build_state_from_store, load_backup, load_vault_from_header
 from swarmlet.cluster.recovery.backup_file import BackupHeader, read_backup
@@ -95,6 +96,7 @@ def restore_from_repository(
         ):
             head, store = load_backup(file)
             state, vault = build_state_from_store(store), load_vault_from_header(head) or Vault()
+            state.use_text_keys(partial(StateKeyring.load, vault))
             name = find_repository_by_password(state, vault, access, directory.name).name
             if is_from_node and name != directory.name:
                 raise RecoveryRefused(f"the repository's name is {name}: rename {directory} accordingly")

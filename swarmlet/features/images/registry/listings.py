@@ -52,7 +52,7 @@ async def list_tags(request: web.Request) -> web.Response:
 
 
 @routes.get(REPOSITORY_PATH + "/referrers/{digest}")
-@requires(in_any_stack(Permission.READ))
+@requires(in_any_stack(Permission.READ), by_voter=True)  # the annotations are encrypted
 async def list_referrers(request: web.Request) -> web.Response:
     """List the repository's manifests whose subject is a digest, optionally only those of one `artifactType`."""
     repository, digest = authorize_repository(request, Permission.READ), check_digest(request.match_info["digest"])

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from swarmlet.features.kubernetes.core.document import BREAKS, OPENS, Document, ExportNotes, omit_empty
 from swarmlet.features.kubernetes.core.pod_groups import PodMember
-from swarmlet.model.encrypted_fields import get_field_ciphertexts, list_encrypted_texts
+from swarmlet.model.encrypted_fields import get_field_ciphertexts, list_container_texts, list_encrypted_texts
 from swarmlet.model.service.container import (
     DEFAULT_CAPABILITIES,
     ContainerOptions,
@@ -27,7 +27,9 @@ def list_lost_protections(member: PodMember) -> Iterator[tuple[str, str]]:
         yield "security_opt", "can read its masked paths"
     for field in get_field_ciphertexts(template):
         yield field.value, "lacks these values, which this node cannot decrypt"
-    if list_encrypted_texts(template):
+    if list_container_texts(template):
+        yield "annotations", "lacks their values, or those of sysctls or driver_opts, which this node cannot decrypt"
+    if list_encrypted_texts((template.health_check, template.readiness)):
         yield "healthcheck", "lacks its command or path, which this node cannot decrypt"
 
 

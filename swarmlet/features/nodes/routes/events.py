@@ -20,6 +20,7 @@ from swarmlet.api.call import Call
 from swarmlet.api.queries import parse_whole_number
 from swarmlet.api.responses import stream_response
 from swarmlet.api.routes import Routes
+from swarmlet.cluster.pki.text_keys import decrypt_reason
 from swarmlet.cluster.store import Change, RevisionCompacted
 from swarmlet.features.nodes import endpoints
 from swarmlet.features.nodes.endpoints import EventsQuery
@@ -74,7 +75,8 @@ async def _follow(agent: AgentContext, principal: Principal, last: int, response
             for change, following in pairwise((*shown, None)):
                 assert change is not None, "only the end has nothing"
                 kind = "put" if change.value is not None else "delete"
-                event = EventView.from_sources(change, kind=kind, message=change.reason, at=time.time())
+                reason = decrypt_reason(agent.consensus.replica.state, change.reason)
+                event = EventView.from_sources(change, kind=kind, message=reason, at=time.time())
                 is_last = following is None or following.revision != change.revision
                 await response.write(_frame(event, event_id=change.revision if is_last else None))
             now_observed = agent.membership.observed()

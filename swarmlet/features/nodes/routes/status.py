@@ -4,7 +4,7 @@ from aiohttp import web
 
 import swarmlet
 from swarmlet.api.agent_context import ClusterSnapshot
-from swarmlet.api.call import Call
+from swarmlet.api.call import DESCRIBES_THIS_NODE, Call
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import RaftRole
 from swarmlet.api.schema.services import ServiceState
@@ -36,6 +36,7 @@ async def healthz(call: Call) -> web.Response:
 async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     """Return a summary of the cluster and its problems, as seen by this node."""
     agent, principal = call.agent, call.principal
+    call.request[DESCRIBES_THIS_NODE] = True
 
     def is_counted(stack: str) -> bool:
         return principal.can_read(stack) and not snapshot.state.is_copy(stack)

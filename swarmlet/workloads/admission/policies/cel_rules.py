@@ -17,7 +17,7 @@ from typing import NamedTuple
 from cel_expr_python import cel
 
 from swarmlet.errors import escape_unprintable
-from swarmlet.model.encrypted_fields import SensitiveField, get_field_ciphertexts
+from swarmlet.model.encrypted_fields import SensitiveField, get_field_ciphertexts, list_encrypted_texts
 from swarmlet.model.policy import CelRule
 from swarmlet.model.spec import ServiceSpec
 from swarmlet.workloads.admission.policies.cel_cost import SizeBound, estimate_cel_cost, size_bound_of
@@ -74,6 +74,8 @@ def evaluate_cel_rules(rules: Sequence[CelRule], stack: str, spec: ServiceSpec) 
         for ciphertext in get_field_ciphertexts(spec.template)
         if ciphertext is not SensitiveField.ENVIRONMENT
     }
+    if list_encrypted_texts(spec.template.options):
+        encrypted |= {"service.annotations", "service.sysctls"}
     for place in sorted(range(len(costs)), key=costs.__getitem__):
         (rule, rule_program), spent = compiled[place], spent + costs[place]
         if spent > STEPS_MAX:

@@ -23,9 +23,10 @@ from swarmlet.model.encrypted_fields import (
     is_encrypted_text,
 )
 from swarmlet.model.ids import ServiceId
+from swarmlet.model.mount_options import convert_option_values
 from swarmlet.model.objects import Service
 from swarmlet.model.service.ingress import HttpRoute
-from swarmlet.model.spec import ServiceSpec, TaskTemplate
+from swarmlet.model.spec import Mount, ServiceSpec, TaskTemplate
 from swarmlet.model.transaction import Versioned
 
 NO_IMAGE = "-"
@@ -149,12 +150,21 @@ def _change(id_: ServiceId, before: Versioned[Service] | None, after: Versioned[
 
 def _to_dict(spec: ServiceSpec) -> dict[str, Any]:
     internal = {"salt", *(field.ciphertext_field for field in SensitiveField)}
-    spec = convert_sensitive_texts(spec, lambda text: ENCRYPTED_PLACEHOLDER if is_encrypted_text(text) else text)
+    spec = convert_sensitive_texts(spec, _hide_ciphertext)
+    spec = spec.with_mounts(map(_hide_mount_ciphertexts, spec.template.mounts))
     plain = spec.model_dump(
         mode="json",
         exclude={"template": internal, "placement": {"architectures"}, "ingress": True, "written_image": True},
     )
     return {**plain, "ingress": dict(map(_route, spec.ingress))}
+
+
+def _hide_ciphertext(text: str) -> str:
+    return ENCRYPTED_PLACEHOLDER if is_encrypted_text(text) else text
+
+
+def _hide_mount_ciphertexts(mount: Mount) -> Mount:
+    return mount.model_copy(update={"driver_options": convert_option_values(mount.driver_options, _hide_ciphertext)})
 
 
 def _route(route: HttpRoute) -> tuple[str, dict[str, Any]]:

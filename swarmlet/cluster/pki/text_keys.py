@@ -1,0 +1,104 @@
+"""Encrypts the texts of a transaction before it enters the Raft log (`model.stored_texts`), and its reason.
+
+The cipher is AES-256-SIV (RFC 5297) under a state key, as for templates (`workloads.encryption.state_keys`). A text is
+bound to the key of its object. State keys are never deleted, so a rotation of the data key rewrites no text.
+"""
+
+from base64 import b64decode, b64encode
+from collections.abc import Mapping, Set
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+from msgspec.structs import replace
+
+from swarmlet.cluster.pki.vault import NoDataKey, Vault
+from swarmlet.model.encrypted_fields import TEXT_MARK
+from swarmlet.model.kinds import kind_of
+from swarmlet.model.secrets import STATE_KEYS
+from swarmlet.model.state import ClusterState
+from swarmlet.model.stored_texts import UNREADABLE_TEXT, ObjectTexts, TextKeys
+from swarmlet.model.transaction import Put, Transaction
+
+KEY_ID_BYTES = 16
+REASON_PLACE = "reason"
+"""No object has this key."""
+
+
+class StateKeyring:
+    """The plaintext state keys that a node has."""
+
+    def __init__(self, secrets: Mapping[str, bytes]) -> None:
+        """Take the keys by their ids in hexadecimal. The first one encrypts."""
+        self._ciphers = {bytes.fromhex(id_): AESSIV(secret) for id_, secret in secrets.items()}
+
+    @classmethod
+    def load(cls, vault: Vault, state: ClusterState) -> "StateKeyring":
+        """Decrypt the state keys that a vault can. One that no former voter knows is preferred for encrypting."""
+        keys = [stored.value for stored in state.tables[STATE_KEYS].objects.values()]
+        keys.sort(key=lambda key: (key.secret.by != key.first_encrypted_by, key.id))
+        readable_keys = [key for key in keys if not vault.is_data_key_missing(state, key.secret)]
+        return cls({key.id: vault.decrypt(state, key.secret) for key in readable_keys})
+
+    @property
+    def ids(self) -> Set[bytes]:
+        """The ids of the keys."""
+        return self._ciphers.keys()
+
+    def encrypt(self, place: str, text: str) -> bytes:
+        """Encrypt a text deterministically, bound to a place. Raises `NoDataKey` if there is no key."""
+        if not self._ciphers:
+            raise NoDataKey
+        id_, cipher = next(iter(self._ciphers.items()))
+        return id_ + cipher.encrypt(text.encode(errors="replace"), [place.encode(errors="replace")])
+
+    def decrypt(self, place: str, ciphertext: bytes) -> str | None:
+        """Return the plaintext, or None if the key is missing or the ciphertext belongs to another place."""
+        cipher = self._ciphers.get(ciphertext[:KEY_ID_BYTES])
+        if cipher is None:
+            return None
+        try:
+            return cipher.decrypt(ciphertext[KEY_ID_BYTES:], [place.encode(errors="replace")]).decode()
+        except InvalidTag:
+            return None
+
+
+class TransactionTexts:
+    """A transaction, and the plaintexts in it that must be encrypted."""
+
+    def __init__(self, transaction: Transaction) -> None:
+        """Find the plaintexts. Raises `PlaintextRefused`."""
+        self._transaction = transaction
+        self._objects: dict[int, ObjectTexts] = {}
+        """By the index of their operation. Only objects with plaintext are listed."""
+        for index, operation in enumerate(transaction.operations):
+            kind = kind_of(operation.key)
+            if kind is not None and isinstance(operation, Put):
+                texts = ObjectTexts(kind.model, operation.key, operation.value)
+                if texts.has_plaintext:
+                    self._objects[index] = texts
+
+    @property
+    def needs_key(self) -> bool:
+        """Whether an object has a text to encrypt."""
+        return bool(self._objects)
+
+    def encrypt(self, keys: TextKeys) -> Transaction:
+        """Return the transaction in its stored form.
+
+        The reason stays readable only without any key. Then no stored text or spec exists that it could quote.
+        """
+        operations = list(self._transaction.operations)
+        for index, texts in self._objects.items():
+            operations[index] = Put(operations[index].key, texts.encrypt(keys))
+        reason = self._transaction.reason
+        if reason and keys.ids:
+            reason = TEXT_MARK + b64encode(keys.encrypt(REASON_PLACE, reason)).decode()
+        return replace(self._transaction, operations=tuple(operations), reason=reason)
+
+
+def decrypt_reason(state: ClusterState, reason: str) -> str:
+    """Return the reason of a committed transaction, or a placeholder if this node lacks the key."""
+    if not reason.startswith(TEXT_MARK):
+        return reason
+    plaintext = state.text_keys.decrypt(REASON_PLACE, b64decode(reason.removeprefix(TEXT_MARK)))
+    return plaintext or UNREADABLE_TEXT
