@@ -78,7 +78,7 @@ AREAS = {
     "pools": "node_pools pools",
     "revisions": "clones rehearsal",
     "scanning": "scanning",
-    "secrets": "sealed_backups secrets",
+    "secrets": "sealed_backups secrets worker_disk",
     "sessions": "sessions",
     "stacks": "applications benchmarks ci_examples message_queue observation plan project_commands rollouts",
     "tasks": "run setup_command",

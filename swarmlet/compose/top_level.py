@@ -197,8 +197,8 @@ class VolumeFields(ExternalResourceFields):
     driver_opts = key(_driver_options, EMPTY, moved=rebase_mount_source, suffix=".*")
     """The `type`, `device` and `o` options of mount(8) that each node uses for the volume, such as `nfs`,
     `:/export/data` and `addr=10.0.0.5,nfsvers=4`. A network file system gives every node the same data. With `bind` in
-    `o`, the device is a [host path](#host-paths), which may be relative. Every node stores these options in plaintext.
-    To keep an SMB password off the other nodes, mount the share in the host's `/etc/fstab` and bind that path.
+    `o`, the device is a [host path](#host-paths), which may be relative. The values in `o`, such as an SMB password,
+    are stored encrypted.
     """
     labels = ignored_key("have no effect: a volume is created on its node when a task first needs it, without labels")
     options = key(VolumeExtensionFields.read, None, name="x-swarmlet")

@@ -30,7 +30,7 @@ from swarmlet.model.image_cache import repository_hash
 from swarmlet.model.releases.versions import FIRST_LEVEL
 from swarmlet.model.service.placement import Constraint
 from swarmlet.model.spec import Resources
-from swarmlet.model.texts import PublicKeyMaterial, PublicLocation, PublicName, PublicReport
+from swarmlet.model.texts import PublicAddress, PublicKeyMaterial, PublicLocation, PublicName, PublicReport
 from swarmlet.model.volumes import CopyReport
 
 USAGE_KEY = "usage"
@@ -277,7 +277,7 @@ class NodeFacts(FrozenModel):
     """Keyed by floating IP (`ingress.vip`)."""
     configured_vips: tuple[PublicLocation, ...] = ()
     """Its `ingress.vip`, even if it serves no ingress."""
-    api_listen: Address | None = None
+    api_listen: PublicAddress | None = None
     """Its `api.listen`, for Prometheus's service discovery."""
     link: NodeLinkSettings | None = None
     """None if not reported."""
@@ -346,7 +346,7 @@ class HostPathReport(FrozenModel):
 class NodeConnectivity(FrozenModel):
     """How a node can be reached, apart from its advertised address."""
 
-    other_addresses: tuple[Address, ...] = Field(default=(), max_length=OTHER_ADDRESSES_MAX)
+    other_addresses: tuple[PublicAddress, ...] = Field(default=(), max_length=OTHER_ADDRESSES_MAX)
     is_outbound_only: bool = False
     """Whether a voter cannot connect to it, as behind a home router. It then opens connections for its peers."""
     relay_processes: int = Field(default=0, ge=0, le=64)

@@ -11,6 +11,8 @@ from typing import Annotated
 
 from pydantic import JsonValue
 
+from swarmlet.model.ids import Address
+
 
 class Public(Enum):
     """The reason why every node may read a text. The threat model lists the values."""
@@ -42,6 +44,7 @@ Protection = Public | Encrypted
 
 PublicName = Annotated[str, Public.NAME]
 PublicLocation = Annotated[str, Public.LOCATION]
+PublicAddress = Annotated[Address, Public.LOCATION]
 PublicSetting = Annotated[str, Public.SETTING]
 PublicKeyMaterial = Annotated[str, Public.KEY_MATERIAL]
 PublicPhrase = Annotated[str, Public.PHRASE]

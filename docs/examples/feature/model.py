@@ -2,6 +2,7 @@
 
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.ids import StackName
+from swarmlet.model.texts import EncryptedText
 
 NOTES = "notes/"
 
@@ -10,5 +11,5 @@ class Note(StoredModel, key=NOTES + "{stack}"):
     """The current note of one stack."""
 
     stack: StackName
-    text: str
+    text: EncryptedText
     expires_at: float

@@ -16,6 +16,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.releases.features import NeedsUpgrade
 from swarmlet.model.releases.versions import SUPPORTED_LEVEL
 from swarmlet.model.spec import ServiceSpec, TaskTemplate
+from swarmlet.model.texts import PublicName
 from swarmlet.model.transaction import Delete, Transaction, put
 from swarmlet.workloads.controllers.changes.garbage_collection import collect_garbage
 from tests.api.api_builders import a_single_node_agent, an_api
@@ -28,7 +29,7 @@ APP = Service(
 
 
 class Toy(StoredModel, key=TOYS + "{name}"):
-    name: str
+    name: PublicName
     service: ServiceId
 
 
