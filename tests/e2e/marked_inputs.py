@@ -117,7 +117,7 @@ EVERYTHING = {
         "placement": {"affinity": [{"service": HELPER, "per": f"node.labels.{public('per')}", "required": False}]},
         "tolerations": [{"key": public("toleration"), "value": public("tolerationvalue")}],
         "balance": {"weight_label": public("weight")},
-        "allow_from": [HELPER, {"network": NETWORK}, {"addresses": "192.0.2.0/24"}],
+        "allow_from": [HELPER, {"network": NETWORK}, {"addresses": "0.0.0.0/0"}],
         "middlewares": {public("middleware"): describe_middleware("shared")},
         "ingress": [
             {

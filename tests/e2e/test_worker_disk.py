@@ -6,6 +6,7 @@ import zlib
 from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from http import HTTPStatus
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from typing import Any
 import pytest
 
 from lab.cloud import CREDENTIAL, LoopbackCloud
-from lab.cluster import Agent, Cluster, cluster, eventually
+from lab.cluster import Agent, Cluster, NotYet, cluster, eventually
 from swarmlet.client import ApiClient
 from swarmlet.features.machines.release.upload import upload_release
 from swarmlet.model.stored_texts import UNREADABLE_TEXT
@@ -22,7 +23,7 @@ from tests.e2e.test_bootstrap import write_release
 from tests.e2e.test_git import Shop
 
 pytestmark = [pytest.mark.cluster, pytest.mark.root]
-WITHIN_S, INGRESS_PORT = 90.0, 8089
+WITHIN_S, INGRESS_PORT = 30.0, 8089
 BASE64_RUN = re.compile(rb"[A-Za-z0-9+/]{16,}")
 
 
@@ -69,11 +70,13 @@ def find_markers(lab: Cluster) -> set[str]:
     return markers
 
 
-def fetch(worker: Agent, port: int, path: str, headers: dict[str, str]) -> tuple[int, str]:
-    with closing(HTTPConnection(worker.host.address, port, timeout=10)) as connection:
-        connection.request("GET", path, headers=headers)
+def asks_for_password(worker: Agent) -> bool:
+    with closing(HTTPConnection(worker.host.address, INGRESS_PORT, timeout=10)) as connection:
+        connection.request("GET", "/", headers={"Host": "shared.test"})
         response = connection.getresponse()
-        return response.status, response.read().decode()
+        if response.status != HTTPStatus.UNAUTHORIZED:
+            raise NotYet(f"{response.status} {response.read()!r}")
+    return True
 
 
 def test_a_worker_stores_only_the_public_texts_of_what_users_set(hosts: Cluster, tmp_path: Path) -> None:
@@ -87,8 +90,7 @@ def test_a_worker_stores_only_the_public_texts_of_what_users_set(hosts: Cluster,
                 body = {**body, "settings": settings, "credentials": {**body["credentials"], CREDENTIAL: cloud.token}}
             voter.request(request.route.partition(" ")[0], request.target, body, timeout_s=30)
         eventually("the sanitizer fails", lambda: voter.get("/v1/clones")["items"][0]["error"], WITHIN_S)
-        # The worker's data plane has the decrypted rules when it asks for a password.
-        eventually("it serves", lambda: fetch(worker, INGRESS_PORT, "/", {"Host": "shared.test"})[0] == 401, WITHIN_S)
+        eventually("its data plane has the decrypted rules", lambda: asks_for_password(worker), WITHIN_S)
 
         assert find_markers(hosts) == list_public_markers()
         voter.request("DELETE", "/v1/node-pools/workers")
