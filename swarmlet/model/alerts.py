@@ -186,7 +186,7 @@ class AlertSilence(StoredModel, key=SILENCES + "{id}"):
     """A temporary suppression of notifications for matching incidents."""
 
     id: PublicName
-    subject: EncryptedText = ""
+    subject: PublicName = ""
     """An incident subject or a stack name. Empty matches all."""
     rule: AlertRule | None = None
     expires_at: float

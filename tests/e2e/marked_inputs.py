@@ -289,7 +289,7 @@ REQUESTS = [
             }
         },
     ),
-    Request("POST /v1/silences", (), {"subject": private("subject"), "reason": private("silence"), "duration_s": 600}),
+    Request("POST /v1/silences", (), {"subject": public("subject"), "reason": private("silence"), "duration_s": 600}),
     Request("PUT /v1/node-pools/{pool}", ("workers",), POOL),
     Request("PUT /v1/stacks/{stack}/git", ("unreachable",), FOLLOW),
 ]

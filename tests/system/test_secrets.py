@@ -167,7 +167,7 @@ def test_t6_3_secrets_are_found_only_on_the_node_that_runs_their_task(shop: Shop
     kinds = {place.partition(" of ")[0] for place, _ in found_in(in_memory(task.pid))}
     assert kinds >= ({"memory", "core dump"} if os.environ.get("SWARMLET_CORE_DUMPS") else {"memory"})
     control = Planted(1)
-    in_clear = {"image": image.NAME, "annotations": {"control": control.values[0]}, "deploy": {"replicas": 0}}
+    in_clear = {"image": image.NAME, "working_dir": f"/{control.values[0]}", "deploy": {"replicas": 0}}
     voter.request("PUT", "/v1/stacks/control", {"compose": json.dumps({"services": {"web": in_clear}})})
     assert voter.process is not None
     assert control.found_in(in_memory(voter.process.pid)) and control.found_in(on_disk(voter))

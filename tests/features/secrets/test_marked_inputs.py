@@ -1,4 +1,4 @@
-"""The inputs of `test_worker_disk.py` have a marker in every text field of the models, or a reason why not."""
+"""The inputs of `tests/e2e/test_worker_disk.py` have a marker in every text field, or a reason why not."""
 
 import json
 from collections.abc import Iterator
@@ -74,7 +74,7 @@ def assert_excused(unmarked: set[str], excuses: dict[str, str]) -> None:
     """Compare the fields without a marker with the excuses, which name a field or a whole model."""
     excused = set(" ".join(excuses.values()).split())
     unexcused = {field for field in unmarked if excused.isdisjoint((field, field.partition(".")[0]))}
-    assert not unexcused, f"put a marker into these in marked_inputs.py: {' '.join(sorted(unexcused))}"
+    assert not unexcused, f"put a marker into these in tests/e2e/marked_inputs.py: {' '.join(sorted(unexcused))}"
     assert excused <= unmarked | {field.partition(".")[0] for field in unmarked}
 
 
