@@ -14,6 +14,7 @@ from swarmlet.node.runtime.interface import ContainerSpec, ContainerUsage
 from swarmlet.node.usage import scraper
 from swarmlet.node.usage.loop import UsageLoop
 from swarmlet.node.usage.scraper import PAGE_BYTES_MAX, ScrapeResult, ScrapeTarget, scrape
+from tests.network.routing.test_encrypted_headers import KnownTexts
 from tests.node.runtime.fake_runtime import FakeRuntime
 
 ONE = TaskId("one")
@@ -197,3 +198,15 @@ async def test_a_problem_quotes_no_query_string(served: Served) -> None:
     found = await served.scraped(WAITING.model_copy(update={"path": "/m?token=hunter2"}))
 
     assert found.problems == {ONE: "GET /m on port 9100 returned 404"}
+
+
+@pytest.mark.parametrize(("stack", "requested_paths"), [("shop", ["/hidden"]), ("blog", [])])
+async def test_an_encrypted_path_is_decrypted_only_for_its_own_stack(
+    served: Served, stack: str, requested_paths: list[str]
+) -> None:
+    metric = WAITING.model_copy(update={"path": "\0shop:/hidden"})
+
+    result = await scrape([ScrapeTarget(ONE, [served.endpoint()], [metric], stack, KnownTexts())])
+
+    assert served.asked == requested_paths
+    assert ((ONE, metric.key) in result.readings) == bool(requested_paths)
