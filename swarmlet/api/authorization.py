@@ -9,13 +9,14 @@ from typing import TypeVar
 
 from aiohttp import web
 from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.endpoint import Access, Scope
 from swarmlet.api.problems import NotFound
 from swarmlet.cluster.raft.leader_calls import NoLeader
 from swarmlet.cluster.transport import RemoteError
-from swarmlet.model.access import Permission, Principal
+from swarmlet.model.access import Permission, Principal, WithheldStack
 from swarmlet.model.backups import VOLUME_BACKUPS
 from swarmlet.model.ids import ServiceId, TaskId, stack_of
 from swarmlet.model.service.job import RunId
@@ -61,8 +62,21 @@ def principal_of(request: web.Request) -> Principal:
     return request[PRINCIPAL]
 
 
+def withhold_unsanitized_clones(agent: AgentContext, principal: Principal) -> Principal:
+    """Return a principal whose grants for a clone alone take effect only when its sanitizer has succeeded."""
+
+    def find_withheld(stack: str) -> WithheldStack | None:
+        state = agent.consensus.replica.state
+        clone = state.find_unsanitized_clone(stack)
+        return None if clone is None else WithheldStack(state.find_parent(clone))
+
+    return replace(principal, find_withheld=find_withheld)
+
+
 def check_permission(principal: Principal, permission: Permission, stack: str | None = None) -> None:
     """Raise `HTTPForbidden` unless the principal has the permission in the stack, or else cluster-wide."""
+    if stack is not None and principal.is_withheld(permission, stack):
+        raise _withheld_error(stack)
     if not principal.has_permission(permission, stack):
         raise _forbidden_error(principal, permission, "the cluster" if stack is None else f"the stack {stack!r}")
 
@@ -94,6 +108,8 @@ def check_path_owner(principal: Principal, access: Access, path: Mapping[str, st
     kind = next((kind for kind in ("volume", "operation", "task", "run") if kind in path), None)
     where = f"the stack of {kind} {path[kind]!r}" if kind else f"the stack {stack!r}"
     for permission in access.permissions:
+        if principal.is_withheld(permission, stack):
+            raise _withheld_error(stack)
         if not principal.has_permission(permission, stack):
             raise _forbidden_error(principal, permission, where)
 
@@ -122,6 +138,12 @@ def _find_owner(path: Mapping[str, str], state: ClusterState) -> str | None:
         return stack_of(ServiceId(service))
     stored = state.tasks.get(TaskId(path.get("task", ""))) or state.job_runs.get(RunId(path.get("run", "")))
     return stack_of(stored.value.service) if stored else None
+
+
+def _withheld_error(stack: str) -> web.HTTPForbidden:
+    return web.HTTPForbidden(
+        text=f"The clone {stack} is not available yet. Its sanitizer has not succeeded. Try again later."
+    )
 
 
 def _forbidden_error(principal: Principal, permission: Permission, where: str) -> web.HTTPForbidden:

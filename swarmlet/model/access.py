@@ -8,7 +8,7 @@ The rules follow Kubernetes and Nomad:
   by default.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from typing import Annotated
@@ -81,6 +81,13 @@ class AccessGrant(FrozenModel):
         return f"{self.role} of {', '.join(self.stacks) or 'the cluster'}{more}"
 
 
+class WithheldStack(Struct, frozen=True):
+    """A clone whose sanitizer has not succeeded. Its data is still its parent's, so grants for it do not suffice."""
+
+    parent: str | None
+    """None if the parent has been removed, which leaves cluster-wide grants."""
+
+
 class Principal(Struct, frozen=True):
     """An authenticated user or program."""
 
@@ -90,10 +97,22 @@ class Principal(Struct, frozen=True):
     expires_at: float | None = None
     credential: str = ""
     """The name of the issued credential that authenticates it, if any."""
+    find_withheld: Callable[[str], WithheldStack | None] | None = None
+    """Looks a stack up in the live state, since a request may last longer than it takes to clone a stack."""
 
     def has_permission(self, permission: Permission, stack: str | None = None) -> bool:
         """Return whether the principal has a permission on a stack, or cluster-wide if `stack` is None."""
-        return any(grant.has_permission(permission) and grant.covers_stack(stack) for grant in self.grants)
+        if not self._is_granted(permission, stack):
+            return False
+        withheld = self.find_withheld(stack) if stack and self.find_withheld else None
+        if withheld is None:
+            return True
+        # The permission `exec` reveals the parent's data anyway, and is the one that cloning needs.
+        return self._is_granted(permission, withheld.parent) or self._is_granted(Permission.EXEC, withheld.parent)
+
+    def is_withheld(self, permission: Permission, stack: str) -> bool:
+        """Return whether the principal will have a permission on a clone only when its sanitizer has succeeded."""
+        return self._is_granted(permission, stack) and not self.has_permission(permission, stack)
 
     def has_permission_in_any_scope(self, permission: Permission) -> bool:
         """Return whether the principal has a permission in at least one scope."""
@@ -102,6 +121,9 @@ class Principal(Struct, frozen=True):
     def can_read(self, name: str) -> bool:
         """Return whether the principal may read the stack or service with this name or ID."""
         return self.has_permission(Permission.READ, name.partition(".")[0])
+
+    def _is_granted(self, permission: Permission, stack: str | None) -> bool:
+        return any(grant.has_permission(permission) and grant.covers_stack(stack) for grant in self.grants)
 
 
 class CredentialKind(StrEnum):

@@ -2,13 +2,24 @@
 
 A clone is an ordinary stack with a `Clone` record of the same name. The record keeps the stack isolated across
 deploys, and outlives it until its volumes are deleted.
+
+Another stack can take the parent's name. So a clone owns all that it got from its parent, and only
+`ClusterState.find_parent` leads from a clone to a stack.
 """
 
 from enum import StrEnum
 
+from pydantic import Field
+
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import StackName
+from swarmlet.model.policy import SecurityPolicy
+from swarmlet.model.service.callers import AllowedSource
+from swarmlet.model.service.ingress import HttpPolicy
 from swarmlet.model.service.job import OneOffOverrides
+from swarmlet.model.service.placement import Constraint, ServiceAffinity
+from swarmlet.model.spec import PublishedPort
+from swarmlet.model.volumes import VolumeOptions
 
 CLONES = "clones/"
 
@@ -42,11 +53,53 @@ class Sanitizer(FrozenModel):
     overrides: OneOffOverrides
 
 
+class OriginalService(FrozenModel):
+    """The restrictions of one of the parent's services, with the clone's names for services, networks and volumes."""
+
+    allow_from: tuple[AllowedSource, ...] | None = None
+    isolated: bool = True
+    shared_networks: tuple[str, ...] = ()
+    ports: tuple[PublishedPort, ...] = ()
+    """The ports that the clone may publish."""
+    public_ports: tuple[int, ...] = ()
+    """The container ports that the parent publishes to all clients that `allow_from` admits."""
+    constraints: tuple[Constraint, ...] = ()
+    affinities: tuple[ServiceAffinity, ...] = ()
+    volumes: tuple[str, ...] = ()
+    volume_options: dict[str, VolumeOptions] = Field(default_factory=dict)
+
+
+class OriginalRoute(FrozenModel):
+    """A route on one of the parent's hosts."""
+
+    host: str
+    copy_host: str
+    """The clone's name for that host; empty if it has none."""
+    path: str
+    service: str
+    """Empty for a route of another stack."""
+    port: int
+    policy: HttpPolicy
+    """How it matches and forwards, and what it refuses. A route that the clone cannot serve denies all requests."""
+
+
+class Restrictions(FrozenModel):
+    """What a stack refused when it was cloned (`workloads.stack_isolation`). The default refuses everything."""
+
+    services: dict[str, OriginalService] = Field(default_factory=dict)
+    routes: tuple[OriginalRoute, ...] = ()
+
+
 class Clone(StoredModel, key=CLONES + "{name}"):
     """The origin, the isolation and the lifetime of a cloned stack. Times are Unix times."""
 
     name: StackName
     parent: StackName
+    parent_created: int = 0
+    """The store revision that created the parent, which tells it from a later stack of the same name."""
+    restrictions: Restrictions = Restrictions()
+    policy: SecurityPolicy | None = None
+    """The restrictions in the parent's own admission policy. They apply once the parent has been removed."""
     author: str
     created_at: float
     expires_at: float | None = None
@@ -68,3 +121,8 @@ class Clone(StoredModel, key=CLONES + "{name}"):
     lacks_database: bool = False
     """A database of the parent starts empty in it."""
     error: str = ""
+
+    @property
+    def is_unsanitized(self) -> bool:
+        """Whether it may hold data that its sanitizer is meant to remove. A clone that has failed stays so."""
+        return self.sanitizer is not None and self.step is not CloneStep.CREATED

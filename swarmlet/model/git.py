@@ -81,6 +81,8 @@ class GitSource(StoredModel, key=GIT_SOURCES + "{stack}"):
     """When it was last configured or resumed, which deploys the branch again."""
     since_revision: int = 0
     """The stack's revision at that time. Only a later rollback pauses it."""
+    data_from_created: int = 0
+    """The store revision that created the stack `data_from`, which tells it from a later stack of the same name."""
     paused: str = ""
     """Why nothing is deployed; empty if it is not paused."""
     approved: tuple[str, ...] = ()

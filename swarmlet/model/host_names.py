@@ -17,6 +17,11 @@ def replica_host_name(service: str, slot: int, node_name: str) -> str:
     return to_dns_label(f"{host_name_prefix(service)}{slot or node_name}")
 
 
+def format_stack_label(stack: str) -> str:
+    """Return the DNS label with which the ingress hosts of a clone begin."""
+    return stack.replace("_", "-")
+
+
 def host_name_prefix(service: str) -> str:
     """Return the start that the host names of a service's replicas have in common."""
     return f"{to_dns_label(service.lower(), SERVICE_LABEL_CHARS_MAX)}-"

@@ -244,6 +244,16 @@ class ClusterState:
         """Return whether a stack is a clone or a test restore. Its failures are not those of production."""
         return stack in self.clones or is_test_copy(stack)
 
+    def find_parent(self, clone: Clone) -> StackName | None:
+        """Return the stack that a clone was made from, or None if it was removed, even if another has its name."""
+        stored = self.stacks.get(clone.parent)
+        return clone.parent if stored is not None and stored.created == clone.parent_created else None
+
+    def find_unsanitized_clone(self, stack: str) -> Clone | None:
+        """Return a stack's record if it is a clone whose sanitizer has not succeeded."""
+        stored = self.clones.get(stack)
+        return stored.value if stored is not None and stored.value.is_unsanitized else None
+
     def current_stack_revision(self, stack: StackName) -> Versioned[StackRevision] | None:
         """Return the revision that a stack's services are at or moving to, or None if there is no such stack."""
         stored = self.stacks.get(stack)

@@ -18,7 +18,7 @@ from swarmlet.api.access.authentication import AUTHENTICATOR, VIEWER
 from swarmlet.api.access.callers import CALLER, TUNNELS, ApiCaller
 from swarmlet.api.access.forwarding import format_voter_hint
 from swarmlet.api.agent_context import AGENT
-from swarmlet.api.authorization import PRINCIPAL, authorize, get_requirement
+from swarmlet.api.authorization import PRINCIPAL, authorize, get_requirement, withhold_unsanitized_clones
 from swarmlet.api.schema import REGISTRY_ROOT
 from swarmlet.model.access import Permission
 from swarmlet.workloads.admission import AdmissionError, RefusalKind
@@ -38,13 +38,15 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
     requirement = get_requirement(request.match_info.handler)
     if requirement is not None and requirement.permission is None:
         return await handler(request)
-    principal = request[PRINCIPAL] = await request.app[AUTHENTICATOR].authenticate(caller, _read_headers(request))
+    agent = request.app[AGENT]
+    principal = await request.app[AUTHENTICATOR].authenticate(caller, _read_headers(request))
+    request[PRINCIPAL] = withhold_unsanitized_clones(agent, principal)
     request.app[AUTHENTICATOR].enforce_rate_limit(caller, principal)
+    principal = request[PRINCIPAL]
     if request.match_info.http_exception is not None:
         raise request.match_info.http_exception
     if requirement is None or requirement.permission is None:
         raise web.HTTPForbidden(text="this route declares no permission, so all access is denied")
-    agent = request.app[AGENT]
     if principal.grants is VIEWER and not principal.has_permission(requirement.permission):
         raise web.HTTPForbidden(text=f"root is only a viewer here, since {format_voter_hint(agent)}")
     await authorize(agent, principal, requirement.access, request.match_info)

@@ -3,6 +3,7 @@
 - Only a complete response with a 2xx status approves. Any other response goes to the client, and so does a failure.
 - The service must approve each reading of an ambiguous path, because the backend may use either.
 - It sees the host that selected the route, even if a trusted proxy names another: many pass on the client's claim.
+  A copy of a stack also asks about its original's host.
 - The request to the service is an ordinary exchange, with the same load balancing, pooling and retries.
 """
 
@@ -40,6 +41,7 @@ class ForwardAuthClient:
         self._path, self._query = path, mark + query
         self._sent_names = {name.lower().encode() for name in auth.request_headers}
         self._copied_names = {name.lower().encode() for name in auth.response_headers}
+        self._original_host = auth.original_host.encode()
 
     async def authorize(self, exchange: HttpExchange, forwarded: ForwardingInfo) -> Fields:
         """Request approval, and return the headers to copy from it. Raises `IngressGeneratedResponse`."""
@@ -79,7 +81,7 @@ class ForwardAuthClient:
         port = original.authority[len(original.host) :].lstrip(b".")
         fields += (
             (b"X-Forwarded-Method", original.method),
-            (b"X-Forwarded-Host", original.host + port),
+            (b"X-Forwarded-Host", (self._original_host or original.host) + port),
             (b"X-Forwarded-Uri", path + original.query),
         )
         return RequestHead(b"GET", original.host, self._authority, self._path, self._query, fields, {})

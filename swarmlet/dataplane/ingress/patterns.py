@@ -23,19 +23,22 @@ _compile = lru_cache(maxsize=256)(Substitution)
 
 def redirect_by_pattern(rule: Rule, request: RequestHead, client: ClientInfo, budget: CpuBudget) -> None:
     """Raise `IngressGeneratedResponse` for the rule's first redirect that changes the request's URL."""
-    scheme = b"https://" if client.is_secure else b"http://"
-    # The canonical form keeps `/./admin` or `HOST.:80` from evading a pattern.
-    canonical = request.host + list_path_readings(request.path)[-1] + decode_unreserved(request.query)
-    urls = [scheme + rest for rest in dict.fromkeys((request.authority + request.path + request.query, canonical))]
+    urls = _list_urls(request, client, request.host, request.authority)
     for pattern, replacement, is_permanent in rule.regex_redirects:
-        for url in urls:
-            location = _substitute(pattern, replacement, url, budget)
-            if location is None:
-                continue
-            if location in (url, urls[0]):
-                break
+        location = _find_redirect(pattern, replacement, urls, budget)
+        if location is not None:
             statuses = (302, 301) if request.method == b"GET" else (307, 308)
             raise IngressGeneratedResponse(statuses[is_permanent], "moved", (b"Location", location))
+
+
+def deny_by_pattern(rule: Rule, request: RequestHead, client: ClientInfo, budget: CpuBudget) -> None:
+    """Raise `IngressGeneratedResponse` for a request to a copy of a stack that its original would redirect."""
+    port = request.authority[len(request.host) :]
+    for pattern, replacement, original_host in rule.denied_urls:
+        host = original_host.encode()
+        urls = _list_urls(request, client, host, host + port)
+        if _find_redirect(pattern, replacement, urls, budget) is not None:
+            raise IngressGeneratedResponse(403, "the stack that this is a copy of redirects this URL")
 
 
 def rewrite_path(rule: Rule, path: bytes, budget: CpuBudget) -> bytes:
@@ -46,6 +49,22 @@ def rewrite_path(rule: Rule, path: bytes, budget: CpuBudget) -> bytes:
                 path = check_derived_path(rewritten.replace(b"?", b"%3F").replace(b"#", b"%23"))
                 break
     return path
+
+
+def _list_urls(request: RequestHead, client: ClientInfo, host: bytes, authority: bytes) -> list[bytes]:
+    """Return a request's URL as it was sent and, if that differs, in its canonical form."""
+    scheme = b"https://" if client.is_secure else b"http://"
+    # The canonical form keeps `/./admin` or `HOST.:80` from evading a pattern.
+    canonical = host + list_path_readings(request.path)[-1] + decode_unreserved(request.query)
+    return [scheme + rest for rest in dict.fromkeys((authority + request.path + request.query, canonical))]
+
+
+def _find_redirect(pattern: str, replacement: str, urls: list[bytes], budget: CpuBudget) -> bytes | None:
+    for url in urls:
+        location = _substitute(pattern, replacement, url, budget)
+        if location is not None:
+            return None if location in (url, urls[0]) else location
+    return None
 
 
 def _substitute(pattern: str, replacement: str, text: bytes, budget: CpuBudget) -> bytes | None:

@@ -131,11 +131,14 @@ class StackCopier:
             {key: specs[key] for key in (specs if request.services is None else request.services)}
         )
         check_names_are_free(state, name, copies)
-        mapping = {volume: CopiedVolume(isolation.rename(volume)) for volume in required}
+        mapping = {volume: CopiedVolume(isolation.names.rename(volume)) for volume in required}
         filled = {*request.backups, *request.snapshots}
         mapping |= {volume: copy for volume, copy in isolation.map_volumes(specs, copies) if volume in filled}
         deploy = self._build_deploy(source, request, copies) if copies else Transaction((), ())
-        restores = merge_all(self._build_restores(source, request, mapping, deploy))
+        limited = set[str]()
+        for spec in copies.values():
+            limited.update(spec.volume_options)
+        restores = merge_all(self._build_restores(source, request, mapping, limited, deploy))
         return replace(deploy.merge(restores), reason=f"restore a copy of stack {request.stack} as {name}")
 
     def build_update(self, source: SourceCluster, request: CopyRequest) -> Transaction:
@@ -170,9 +173,14 @@ class StackCopier:
         return writes.merge_into(build_deploy(state, stack, now, self._context, salt, request.starts, request.release))
 
     def _build_restores(
-        self, source: SourceCluster, request: CopyRequest, mapping: Mapping[str, CopiedVolume], deploy: Transaction
+        self,
+        source: SourceCluster,
+        request: CopyRequest,
+        mapping: Mapping[str, CopiedVolume],
+        limited: Collection[str],
+        deploy: Transaction,
     ) -> Iterator[Transaction]:
-        """Yield one operation for each placement group of the copy."""
+        """Yield one operation for each placement group of the copy. `limited` has its volumes with a size limit."""
         inputs, volumes = self._inputs, dict[str, tuple[str, Volume]]()
         for original, copy in mapping.items():
             is_backup = original in request.backups
@@ -180,13 +188,14 @@ class StackCopier:
                 check_readable(inputs, original, request.backups[original])
             if copy.name in volumes:
                 raise BackupFailed(f"volumes {original} and {volumes[copy.name][0]} would have one name in a copy")
+            restored_class = VolumeClass.BTRFS if copy.name in limited else VolumeClass.LOCAL
             fields = {
                 "service": copy.service,
                 "target": copy.target,
                 "slot": int(bool(copy.service)),
                 "is_external": False,
                 # A snapshot is instant only within btrfs.
-                "volume_class": VolumeClass.LOCAL if is_backup else inputs.state.volumes[original].value.volume_class,
+                "volume_class": restored_class if is_backup else inputs.state.volumes[original].value.volume_class,
             }
             volumes[copy.name] = original, new_volume(inputs, copy.name, request.name).model_copy(update=fields)
         planned = merge_all([deploy, *(build_write(volume, None) for _, volume in volumes.values())])

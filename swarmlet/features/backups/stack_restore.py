@@ -64,6 +64,7 @@ from swarmlet.model.secrets import SECRET_VALUES, SECRETS, Secret, SecretValue
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, merge_all
 from swarmlet.model.volumes import Volume
+from swarmlet.workloads.admission.policies.inheritance import build_policy_copy, find_restrictions_to_inherit
 from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 from swarmlet.workloads.encryption.templates import ensure_state_key
 from swarmlet.workloads.seeds import find_desired_seed
@@ -145,9 +146,10 @@ async def _restore_copy(call: Call, saved: SavedStack, stack: StackName, name: S
     key = await ensure_state_key(agent.consensus, agent.vault)
     copy = CopyRequest(stack, name, {volume.name: backups[-1] for volume, backups in saved.volumes if backups})
 
-    def build(_state: ClusterState) -> Transaction:
+    def build(state: ClusterState) -> Transaction:
         copier = StackCopier(agent.take_snapshot().reconcile_input, agent.vault, key, agent.admission_context())
-        return copier.build_copy(saved.cluster, copy)
+        inherited = find_restrictions_to_inherit(state, stack)
+        return copier.build_copy(saved.cluster, copy).merge(build_policy_copy(state, inherited, name))
 
     await call.commit(build)
     state = agent.consensus.replica.state

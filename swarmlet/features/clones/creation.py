@@ -1,4 +1,4 @@
-"""Build the transaction that creates a clone: its record, its stack, and the operations that fill its volumes."""
+"""Build the transaction that creates a clone: its record, stack and variables, and the operations that fill it."""
 
 from msgspec.structs import replace
 
@@ -10,11 +10,12 @@ from swarmlet.features.stacks.routes.one_off import build_overrides
 from swarmlet.features.stacks.schema.one_off import OneOffRequest
 from swarmlet.model.access import Principal
 from swarmlet.model.clones import Sanitizer
-from swarmlet.model.ids import StackName, service_id
+from swarmlet.model.ids import StackName, is_rehearsal, service_id
 from swarmlet.model.secrets import StateKey
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.volumes import VOLUME_OPERATIONS
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
+from swarmlet.workloads.encryption.variables import build_variables_copy
 
 
 class CloneBuilder:
@@ -30,11 +31,13 @@ class CloneBuilder:
     def build(self, snapshot: ClusterSnapshot, preview_of: str = "", domain: str = "") -> Transaction:
         """Return the transaction. Its cost grows with the stack, so run it in a thread. Raises `AdmissionError`."""
         state, inputs, request = snapshot.state, snapshot.reconcile_input, self._request
-        planned = plan_clone(inputs, self._parent, request, self._principal.name)
-        assert planned.clone is not None
-        clone = planned.clone.model_copy(update={"preview_of": preview_of, "domain": domain})
-        copier = StackCopier(inputs, self._vault, self._key, self._context)
-        copy = copier.build_copy(SourceCluster(state, self._vault), planned._replace(clone=clone))
+        planned = plan_clone(inputs, self._parent, request, self._principal.name, preview_of, domain)
+        clone = planned.clone
+        assert clone is not None
+        copier = StackCopier(inputs, self._vault, self._key, replace(self._context, preview_of=preview_of))
+        copy = copier.build_copy(SourceCluster(state, self._vault), planned)
+        if not is_rehearsal(clone.name):  # its deploys are made for the parent, with the parent's variables
+            copy = copy.merge(build_variables_copy(state, self._vault, self._parent, clone.name))
         keys = (operation.key for operation in copy.operations if operation.key.startswith(VOLUME_OPERATIONS))
         sanitizer = None
         if request.sanitizer:

@@ -11,7 +11,7 @@ from swarmlet.features.volumes.core.progress import Decisions
 from swarmlet.features.volumes.core.requests import build_volume_removals
 from swarmlet.model.activity import ActivityKind, build_activity
 from swarmlet.model.clones import Clone, CloneStep, Sanitizer
-from swarmlet.model.ids import service_id
+from swarmlet.model.ids import is_rehearsal, service_id
 from swarmlet.model.images import IMAGE_TAGS, ImageTag, owning_stack
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.revisions import REASON_CHARS_MAX
@@ -79,6 +79,8 @@ def _is_built_for(tag: Versioned[ImageTag], clone: Versioned[Clone]) -> bool:
 def _find_cause_of_removal(inputs: ReconcileInput, clone: Clone) -> str:
     if clone.expires_at is not None and inputs.now >= clone.expires_at:
         return "it has expired"
+    if is_rehearsal(clone.name) and inputs.state.find_parent(clone) is None:
+        return "its stack was removed"  # the roles for that name would pass to the next stack that takes it
     if clone.step is CloneStep.FAILED:
         return "it has failed" if inputs.now - clone.step_since >= FAILED_KEPT_S else ""
     for volume in inputs.state.volumes_of_stack(clone.name):

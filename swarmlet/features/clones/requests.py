@@ -8,32 +8,41 @@ from swarmlet.features.clones.endpoints import CloneRequest
 from swarmlet.features.revisions.core.saved_data import find_data_at
 from swarmlet.features.volumes.core.cluster import is_available, is_missing
 from swarmlet.model.backups import Backup
-from swarmlet.model.clones import CLONES, Clone, CloneAllowance
+from swarmlet.model.clones import CLONES, Clone, CloneStep
 from swarmlet.model.databases import owns_file_format
-from swarmlet.model.ids import StackName, find_governing_stack, is_rehearsal, is_test_copy
+from swarmlet.model.ids import StackName, find_governing_stack, is_rehearsal, is_test_copy, stack_of
 from swarmlet.model.spec import FILE_NAME_PATTERN, ServiceSpec
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import VolumeUsage
 from swarmlet.model.volumes import CLONE_SNAPSHOT_PREFIX, MANAGED_CLASSES, Volume
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
+from swarmlet.workloads.admission.policies.inheritance import find_restrictions_to_inherit
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import Release
 from swarmlet.workloads.controllers.stacks.revisions import check_no_pending_revision, list_services
 from swarmlet.workloads.controllers.stacks.rollback import require_revision
-from swarmlet.workloads.stack_isolation import DATABASE_FILE_PATTERN
+from swarmlet.workloads.stack_isolation import DATABASE_FILE_PATTERN, Isolation
 
 REHEARSALS_MAX, REHEARSAL_TTL_S_MAX = 3, 3600.0
 """Per stack. Their names need no permission of their own, so their number and lifetime are limited."""
 SANITIZER_HOLD = "waits until the clone's sanitizer has succeeded"
 
 
-def plan_clone(inputs: ReconcileInput, parent: StackName, request: CloneRequest, author: str) -> CopyRequest:
+def plan_clone(
+    inputs: ReconcileInput,
+    parent: StackName,
+    request: CloneRequest,
+    author: str,
+    preview_of: str = "",
+    domain: str = "",
+) -> CopyRequest:
     """Choose the services and the data of a clone. Its record lacks its operations and its sanitizer."""
     state, name, now = inputs.state, StackName(request.name), inputs.now
     revision = require_revision(state, parent, None)
     check_no_pending_revision(state, parent)
     _check_name(state, parent, request)
-    specs = {service.spec.name: service.spec for service in list_services(state, parent)}
+    present_specs = {service.spec.name: service.spec for service in list_services(state, parent)}
+    specs = present_specs
     snapshots, backups, warnings, times = dict[str, SnapshotSource](), dict[str, Backup](), list[str](), [now]
     if request.is_empty and (request.from_backup or request.at is not None or request.sanitizer):
         raise refuse(name, "an empty clone has no data to choose or to sanitize", RefusalKind.INVALID)
@@ -69,17 +78,27 @@ def plan_clone(inputs: ReconcileInput, parent: StackName, request: CloneRequest,
     clone = Clone(
         name=name,
         parent=parent,
+        parent_created=state.stacks[parent].created,
+        policy=find_restrictions_to_inherit(state, parent),
         author=author,
         created_at=now,
         expires_at=compute_expiry(name, request.ttl_s, now),
         data_at=min(times),
         allowances=tuple(sorted(set(request.allowances))),
         has_routes=request.has_routes,
+        preview_of=preview_of,
+        domain=domain,
         step_since=now,
         warnings=tuple(warnings),
         lacks_database=lacks_database,
     )
-    holds = dict.fromkeys(_select_held(clone, specs, request.sanitizer), SANITIZER_HOLD) if request.sanitizer else {}
+    # The revision of an earlier time may be more open than the parent is now.
+    restrictions = Isolation(state, parent, name, clone=clone).record_restrictions(present_specs)
+    clone = clone.model_copy(update={"restrictions": restrictions})
+    holds = {}
+    if request.sanitizer:
+        copies = Isolation(state, parent, name, clone=clone).isolate(specs)
+        holds = dict.fromkeys(_select_held(name, copies, request.sanitizer), SANITIZER_HOLD)
     # A backup may be older than what the init services did.
     is_current = not (request.from_backup or request.is_empty or lacks_database)
     release = Release(author, skipped=revision.completed if is_current else (), holds=holds)
@@ -111,8 +130,13 @@ def _check_name(state: ClusterState, parent: StackName, request: CloneRequest) -
     name = request.name
     if name in state.clones:
         raise refuse(name, "it exists, or is being removed: choose another name, or see 'swarmlet stack clones'")
-    if any(service.hold for service in list_services(state, parent)) or is_test_copy(parent) or is_rehearsal(parent):
+    is_held = any(service.hold for service in list_services(state, parent))
+    is_incomplete = parent in state.clones and state.clones[parent].value.step is not CloneStep.CREATED
+    if is_held or is_incomplete or is_test_copy(parent) or is_rehearsal(parent):
         raise refuse(name, f"{parent} is itself an incomplete or temporary copy")
+    # Such a task would be in the clone's network, and could read its databases.
+    if request.sanitizer and any(stack_of(task.value.service) == name for task in state.tasks.values()):
+        raise refuse(name, "a stack of that name still has tasks: wait until they have stopped, or choose another name")
     if is_test_copy(name) or (is_rehearsal(name) and find_governing_stack(name) != parent):
         raise refuse(name, "that name is reserved: choose another", RefusalKind.INVALID)
     if is_rehearsal(name) and (request.allowances or request.has_routes):
@@ -131,15 +155,14 @@ def _list_first_volumes(state: ClusterState, usage: VolumeUsage, stack: StackNam
             yield state.volumes[name].value
 
 
-def _select_held(clone: Clone, specs: Mapping[str, ServiceSpec], sanitizer: list[str]) -> set[str]:
-    """Return the services that wait for the sanitizer: all but the databases and what its service depends on."""
+def _select_held(clone: StackName, specs: Mapping[str, ServiceSpec], sanitizer: list[str]) -> set[str]:
+    """Return the clone's services that wait for the sanitizer: all but databases and what its service depends on."""
     if sanitizer[0] not in specs or len(sanitizer) < 2:
-        raise refuse(clone.name, f"a sanitizer is a service ({', '.join(specs)}) and a command", RefusalKind.INVALID)
+        raise refuse(clone, f"a sanitizer is a service ({', '.join(specs)}) and a command", RefusalKind.INVALID)
 
     def is_reachable(spec: ServiceSpec) -> bool:
-        has_ports = CloneAllowance.PORTS in clone.allowances and bool(spec.template.ports)
-        is_shared = CloneAllowance.NETWORKS in clone.allowances and bool(spec.networks)
-        return has_ports or is_shared or (clone.has_routes and bool(spec.served_routes))
+        # An auth service has an ingress port, and its refusals go to the client.
+        return bool(spec.template.ports or spec.unlisted_networks or spec.served_routes or spec.template.ingress_ports)
 
     needed = set[str]()
     pending = [*specs[sanitizer[0]].depends_on, *(name for name, spec in specs.items() if owns_file_format(spec))]
@@ -149,7 +172,5 @@ def _select_held(clone: Clone, specs: Mapping[str, ServiceSpec], sanitizer: list
             pending += specs[name].depends_on
     if reachable := sorted(name for name in needed if is_reachable(specs[name])):
         cause = f"its sanitizer needs {reachable[0]}, which could be reached before it has ended"
-        raise refuse(
-            clone.name, f"{cause}: pass --no-routes, and allow neither ports nor networks", RefusalKind.INVALID
-        )
+        raise refuse(clone, f"{cause}: pass --no-routes, and allow neither ports nor networks", RefusalKind.INVALID)
     return specs.keys() - needed

@@ -128,7 +128,7 @@ async def run_rehearsal(call: Call[RehearsalRequest]) -> web.StreamResponse:
 
 def _require_rehearsal(state: ClusterState, parent: StackName, name: StackName) -> Clone:
     stored = state.clones.get(name) if is_rehearsal(name) and name in state.stacks else None
-    if stored is None or stored.value.parent != parent or stored.value.step is not CloneStep.CREATED:
+    if stored is None or state.find_parent(stored.value) != parent or stored.value.step is not CloneStep.CREATED:
         raise refuse(name, f"{parent} has no such rehearsal: use 'swarmlet deploy --rehearse'", RefusalKind.UNKNOWN)
     return stored.value
 

@@ -25,7 +25,7 @@ from swarmlet.cluster.duty import INTERRUPTED, StepResult, Term
 from swarmlet.errors import SwarmletError
 from swarmlet.features.clones.creation import CloneBuilder
 from swarmlet.features.clones.endpoints import CloneRequest
-from swarmlet.features.git.core.planning import SourcePlanner, build_run_removal, is_preview
+from swarmlet.features.git.core.planning import SourcePlanner, build_run_removal, is_data_source_unchanged, is_preview
 from swarmlet.features.git.core.remotes import GitFailed, RemoteState
 from swarmlet.features.git.core.runs import RUN_TIMEOUT_S, RunRequest, RunResult, build_end, build_revocation, list_runs
 from swarmlet.features.git.repository import Repository
@@ -304,6 +304,8 @@ class Follower:
                 raise GitFailed("it was cancelled")
             if is_preview(state, name, source.stack):
                 step = state.clones[name].build_update(expires_at=self._term.now() + options.ttl_s)
+            elif not is_data_source_unchanged(state, source):
+                raise GitFailed(f"{parent} has been removed")
             else:
                 snapshot = replace(agent.take_snapshot(), state=state.copy())
                 step = await asyncio.to_thread(builder.build, snapshot, source.stack, domain)

@@ -44,6 +44,8 @@ from swarmlet.model.git import (
 from swarmlet.model.ids import NAME_PATTERN, StackName, is_rehearsal, is_test_copy
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, build_write, merge_all
+from swarmlet.workloads.admission.clones import check_follow_names
+from swarmlet.workloads.admission.refusals import require_stack
 
 APPROVALS_MAX = 50
 WEBHOOK_TIMEOUT_S = 10.0
@@ -81,6 +83,7 @@ async def follow(call: Call[FollowRequest]) -> FollowReply:
     deploy_key, recipient, private = await asyncio.to_thread(generate_keys, stack)
 
     def build(state: ClusterState) -> Transaction:
+        check_follow_names(state, stack, has_previews=options.previews is not None)
         data_key, encrypt = vault.prepare_encryption(state)
         before, keys = state.tables[GIT_SOURCES].objects.get(stack), state.tables[GIT_KEYS].objects.get(stack)
         source = GitSource(
@@ -92,6 +95,7 @@ async def follow(call: Call[FollowRequest]) -> FollowReply:
             author=call.principal.name,
             changed_at=call.agent.take_snapshot().now,
             since_revision=max(state.stack_revisions.get(stack, ()), default=0),
+            data_from_created=_identify_data_source(state, stack, options),
             approved=before.value.approved if before else (),
             paused=before.value.paused if before else "",
         )
@@ -220,6 +224,14 @@ def _check_options(call: Call, stack: StackName, options: FollowOptions) -> None
         create_tls_client_context(options.ca) if options.ca else None
     except (OSError, ValueError) as error:
         raise GitFailed("the CA file holds no certificate in PEM") from error
+
+
+def _identify_data_source(state: ClusterState, stack: StackName, options: FollowOptions) -> int:
+    """Return `GitSource.data_from_created`. Raises `AdmissionError` if previews would copy a stack that is absent."""
+    data_from = options.previews.data_from if options.previews else None
+    if data_from is None or data_from == stack:
+        return 0
+    return require_stack(state, StackName(data_from)).created
 
 
 async def _contact_server(call: Call[FollowRequest], stack: str) -> tuple[str, Forge | None, str]:

@@ -120,7 +120,8 @@ async def roll_back_stack(call: Call[StackRollbackRequest]) -> StackRollbackRepl
 
     def build(snapshot: ClusterSnapshot) -> Transaction:
         state, inputs, author = snapshot.state, snapshot.reconcile_input, call.principal.name
-        if stack in state.clones and any(service.hold for service in list_services(state, stack)):
+        is_held = any(service.hold for service in list_services(state, stack))
+        if state.find_unsanitized_clone(stack) or (stack in state.clones and is_held):
             raise web.HTTPConflict(text=f"the clone {stack} is not complete: see 'swarmlet stack clones'")
         plan = plan_requested_rollback(inputs, stack, author, request.to, request.with_data, request.at)
         revision, numbers[:] = plan.revision, [plan.revision.number]

@@ -1,5 +1,7 @@
 """Network policy rules that restrict the clients of a service (`ServiceSpec.allow_from`)."""
 
+from collections.abc import Iterable
+from ipaddress import ip_network
 from typing import Annotated
 
 from pydantic import Field
@@ -18,3 +20,13 @@ class AllowedSource(FrozenModel):
     """A CIDR range such as 10.0.0.0/8."""
     ports: tuple[Annotated[int, Field(ge=1, le=65535)], ...] = ()
     """Allowed container ports. Empty means all."""
+
+
+def intersect_ranges(callers: Iterable[str], allowed: tuple[str, ...]) -> tuple[str, ...]:
+    """Intersect two lists of CIDR ranges. An empty `allowed` imposes no restriction."""
+    caller_ranges = [ip_network(cidr) for cidr in callers]
+    allowed_ranges = [ip_network(cidr) for cidr in allowed]
+    if not allowed_ranges:
+        return tuple(map(str, caller_ranges))
+    pairs = ((a, b) for a in caller_ranges for b in allowed_ranges if a.version == b.version and a.overlaps(b))
+    return tuple(dict.fromkeys(str(max(pair, key=lambda network: network.prefixlen)) for pair in pairs))

@@ -48,6 +48,8 @@ class ForwardAuth(FrozenModel):
     """The client's headers to send to the service. Empty sends all."""
     response_headers: tuple[str, ...] = ()
     """Headers to copy from an approval to the request, or `Set-Cookie` to the response. The client's are removed."""
+    original_host: str = ""
+    """In a copy of a stack: the host to ask about in place of the request's."""
 
 
 class BackendTls(FrozenModel):
@@ -73,6 +75,8 @@ class RegexRedirect(FrozenModel):
     pattern: str
     replacement: str
     is_permanent: bool = False
+    original_host: str = ""
+    """In a copy of a stack: deny the requests that would be redirected if they were for this host."""
 
 
 class HttpMiddleware(FrozenModel):

@@ -8,13 +8,20 @@
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from ipaddress import ip_network
 
 from msgspec import Struct
 
 from swarmlet.dataplane.ingress.rules import ANY_HOST, AuthService, Backend, RateLimit, Rule, TaskTls
 from swarmlet.model.ids import ServiceId
-from swarmlet.model.service.ingress import BackendTls, HttpMiddleware, HttpPolicy, HttpRoute, SharedMiddleware
+from swarmlet.model.service.callers import intersect_ranges
+from swarmlet.model.service.ingress import (
+    BackendTls,
+    ForwardAuth,
+    HttpMiddleware,
+    HttpPolicy,
+    HttpRoute,
+    SharedMiddleware,
+)
 from swarmlet.model.spec import ServiceSpec
 
 FULL_SHARE_PERCENT = 100
@@ -58,7 +65,7 @@ def apply_shared_middlewares(rule: Rule, shared: Mapping[str, SharedMiddleware])
             others = tuple(auth for auth in middleware.forward_auth if auth.service != rule.service)
             middleware = middleware.model_copy(update={"forward_auth": others})
         rule = _prepend_middleware(rule, middleware)
-    if rule.is_passthrough and (rule.users or rule.auth_services or rule.regex_redirects):
+    if rule.is_passthrough and (rule.users or rule.auth_services or rule.regex_redirects or rule.denied_urls):
         rule = rule._replace(denial="a middleware needs decrypted requests, which TLS passthrough lacks")
     return rule._replace(middlewares=names) if names else rule
 
@@ -93,7 +100,7 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
     )
     if spec.allow_from is not None:
         callers = [caller.addresses for caller in spec.allow_from if not caller.ports or route.port in caller.ports]
-        allowed = _intersect_ranges(filter(None, callers), ())
+        allowed = intersect_ranges(filter(None, callers), ())
         # Without the rule, a shorter prefix would serve its paths.
         rule = rule._replace(allow_from=allowed, denial="" if allowed else NO_CLIENT_ALLOWED)
     return _prepend_middleware(rule, policy)
@@ -104,17 +111,19 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
     denial = "this route denies all requests" if middleware.is_denied else rule.denial
     allowed, users = rule.allow_from or middleware.allow_from, rule.users or tuple(middleware.users.items())
     if rule.allow_from and middleware.allow_from:
-        allowed = _intersect_ranges(rule.allow_from, middleware.allow_from)
+        allowed = intersect_ranges(rule.allow_from, middleware.allow_from)
         denial = denial if allowed else NO_CLIENT_ALLOWED
     if rule.users and middleware.users:
         users = tuple(user for user in rule.users if user in middleware.users.items())
         denial = denial if users else "the route's lists of users have no entry in common"
     rates = [rate for rate in (rule.rate, middleware.rate) if rate is not None]
-    auth_services = (
-        AuthService(ServiceId(auth.service), auth.port, auth.target, auth.request_headers, auth.response_headers)
-        for auth in middleware.forward_auth
-    )
-    redirects = ((step.pattern, step.replacement, step.is_permanent) for step in middleware.regex_redirects)
+    auth_services = map(_build_auth_service, middleware.forward_auth)
+    redirects, denied_urls = [], []
+    for step in middleware.regex_redirects:
+        if step.original_host:
+            denied_urls.append((step.pattern, step.replacement, step.original_host))
+        else:
+            redirects.append((step.pattern, step.replacement, step.is_permanent))
     return rule._replace(
         denial=denial,
         is_internal=rule.is_internal or middleware.is_internal,
@@ -126,6 +135,7 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
         body_bytes_max=min(filter(None, (rule.body_bytes_max, middleware.body_bytes_max)), default=0),
         auth_services=(*auth_services, *rule.auth_services),
         regex_redirects=(*redirects, *rule.regex_redirects),
+        denied_urls=(*denied_urls, *rule.denied_urls),
         rewrites=(*((step.pattern, step.replacement) for step in middleware.rewrites), *rule.rewrites),
         request_headers=(*middleware.request_headers.items(), *rule.request_headers),
         response_headers=(*middleware.response_headers.items(), *rule.response_headers),
@@ -133,21 +143,16 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
     )
 
 
+def _build_auth_service(auth: ForwardAuth) -> AuthService:
+    service = ServiceId(auth.service)
+    return AuthService(service, auth.port, auth.target, auth.request_headers, auth.response_headers, auth.original_host)
+
+
 def _backends(service: ServiceId, route: HttpRoute, policy: HttpPolicy) -> Iterator[Backend]:
     share = policy.canary.percent if policy.canary else 0
     yield Backend(service, route.port, FULL_SHARE_PERCENT - share)
     if policy.canary is not None:
         yield Backend(ServiceId(policy.canary.service), route.port, share)
-
-
-def _intersect_ranges(callers: Iterable[str], allowed: tuple[str, ...]) -> tuple[str, ...]:
-    """Intersect two lists of CIDR ranges. An empty `allowed` imposes no restriction."""
-    caller_ranges = [ip_network(cidr) for cidr in callers]
-    allowed_ranges = [ip_network(cidr) for cidr in allowed]
-    if not allowed_ranges:
-        return tuple(map(str, caller_ranges))
-    pairs = ((a, b) for a in caller_ranges for b in allowed_ranges if a.version == b.version and a.overlaps(b))
-    return tuple(dict.fromkeys(str(max(pair, key=lambda network: network.prefixlen)) for pair in pairs))
 
 
 def drop_missing_canary(rule: Rule, existing: Collection[ServiceId]) -> Rule:

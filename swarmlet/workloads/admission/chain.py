@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from swarmlet.model.objects import NODES, SERVICES, STACKS, PortClaimLock
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Operation, RevisionPrecondition, build_write
-from swarmlet.workloads.admission import ingress, nodes, ports, secrets, services, volumes
+from swarmlet.workloads.admission import clones, ingress, nodes, ports, secrets, services, volumes
 from swarmlet.workloads.admission.change import (
     EMPTY_ADMISSION_CONTEXT,
     AdmissionContext,
@@ -44,6 +44,8 @@ RULES: tuple[Rule, ...] = (
     ports.check_reserved_ports,
     ingress.check_ingress_conflicts,
     ingress.check_middleware_conflicts,
+    clones.check_preview_names,
+    clones.check_unsanitized_clones,
     nodes.check_label_syntax,
     nodes.check_label_count,
     nodes.check_node_deletion,

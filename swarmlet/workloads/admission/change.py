@@ -89,6 +89,8 @@ class AdmissionContext(Struct, frozen=True):
     """The nodes' IP addresses, including floating IPs."""
     is_copy: bool = False
     """The change copies admitted services with fewer privileges and replicas, so policies are not applied again."""
+    preview_of: str = ""
+    """The change creates the preview of a pull request for this stack."""
 
     @classmethod
     def from_observed_state(

@@ -14,23 +14,36 @@ from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefus
 VARIABLES_MAX, VARIABLES_BYTES_MAX = 500, 128 << 10
 
 
-def list_variable_layers(state: ClusterState, stack: StackName) -> list[StackVariables]:
-    """Return the variables of a clone's ancestors and then the stack's own. Later ones take precedence."""
-    lineage, table = [stack], state.tables[STACK_VARIABLES].objects
-    while (clone := state.clones.get(lineage[-1])) and clone.value.parent not in lineage:
-        lineage.append(clone.value.parent)
-    return [table[name].value for name in reversed(lineage) if name in table]
+def list_variable_names(state: ClusterState, stack: StackName) -> tuple[str, ...]:
+    """Return the sorted names of a stack's stored variables."""
+    stored = state.tables[STACK_VARIABLES].objects.get(stack)
+    return stored.value.names if stored else ()
 
 
 def decrypt_variables(state: ClusterState, vault: Vault, stack: StackName) -> dict[str, str]:
     """Return the stored variables that a deploy uses. Raises `NoDataKey`, or `AdmissionError` if a value is lost."""
-    variables: dict[str, str] = {}
-    for layer in list_variable_layers(state, stack):
-        values = _decrypt_layer(state, vault, layer)
-        if lost := [name for name in layer.names if name not in values]:
-            raise _refuse(layer.stack, f"has lost {format_name_list(lost)} in a restore: use 'swarmlet stack env set'")
-        variables |= values
-    return variables
+    stored = state.tables[STACK_VARIABLES].objects.get(stack)
+    if stored is None:
+        return {}
+    values = _decrypt_values(state, vault, stored.value)
+    if lost := [name for name in stored.value.names if name not in values]:
+        raise _refuse(stack, f"has lost {format_name_list(lost)} in a restore: use 'swarmlet stack env set'")
+    return values
+
+
+def build_variables_copy(state: ClusterState, vault: Vault, parent: StackName, clone: StackName) -> Transaction:
+    """Return the transaction that gives a new clone its parent's variables, except those that were set for it.
+
+    Raises `NoDataKey` or `AdmissionError`.
+    """
+    own_names = list_variable_names(state, clone)
+    parent_values = decrypt_variables(state, vault, parent)
+    copied_values = {name: value for name, value in parent_values.items() if name not in own_names}
+    # A new time would make Git deploy a new preview twice.
+    stored = state.tables[STACK_VARIABLES].objects.get(clone)
+    changed_at = stored.value.changed_at if stored else 0.0
+    transaction, _ = build_variables_change(state, vault, clone, copied_values, changed_at)
+    return transaction
 
 
 def build_variables_change(
@@ -38,7 +51,7 @@ def build_variables_change(
 ) -> tuple[Transaction, list[str]]:
     """Return the transaction that sets variables, or unsets those that are None, and the names that it changes."""
     stored = state.tables[STACK_VARIABLES].objects.get(stack)
-    own, before = (set(stored.value.names), _decrypt_layer(state, vault, stored.value)) if stored else (set(), {})
+    own, before = (set(stored.value.names), _decrypt_values(state, vault, stored.value)) if stored else (set(), {})
     values = {name: value for name, value in {**before, **changes}.items() if value is not None}
     names, plaintext = (own - changes.keys()) | values.keys(), json.encode(values)
     changed = sorted((own - names) | {name for name in values if values[name] != before.get(name)})
@@ -52,10 +65,10 @@ def build_variables_change(
     return build_write(after, stored, f"change {format_name_list(changed)} of {stack}").merge(key_step), changed
 
 
-def _decrypt_layer(state: ClusterState, vault: Vault, layer: StackVariables) -> dict[str, str]:
-    if layer.values and not vault.is_data_key_missing(state, layer.values):
-        return json.decode(vault.decrypt(state, layer.values), type=dict[str, str])
-    if layer.values and not vault.is_ready(state):
+def _decrypt_values(state: ClusterState, vault: Vault, variables: StackVariables) -> dict[str, str]:
+    if variables.values and not vault.is_data_key_missing(state, variables.values):
+        return json.decode(vault.decrypt(state, variables.values), type=dict[str, str])
+    if variables.values and not vault.is_ready(state):
         raise NoDataKey
     return {}  # no voter has the key, so any values are lost
 

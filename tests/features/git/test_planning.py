@@ -16,8 +16,12 @@ from swarmlet.model.git import GIT_RUNS, GIT_SOURCES, FollowOptions, GitRun, Git
 from swarmlet.model.ids import StackName
 from swarmlet.model.revisions import RevisionOutcome
 from swarmlet.model.transaction import Transaction, put
-from swarmlet.workloads.admission import AdmissionError
-from swarmlet.workloads.controllers.stacks.commands import Release, build_deploy, build_stack_removal
+from swarmlet.workloads.admission import AdmissionContext, AdmissionError
+from swarmlet.workloads.controllers.stacks.commands import (
+    Release,
+    build_deploy,
+    build_stack_removal,
+)
 from tests.workloads.controllers.certificates_builders import SEALED
 from tests.workloads.controllers.controllers_builders import FakeCluster, a_service, a_stack
 
@@ -68,7 +72,8 @@ class Followed:
     def deploy(self, commit: str, name: str = STACK, author: str = f"git:{STACK}") -> None:
         spec = a_stack(a_service(name=f"web{commit[:1]}")).model_copy(update={"name": name})
         release = Release(author, commit=commit)
-        self.cluster.commit(build_deploy(self.cluster.state, spec, self.cluster.now, release=release))
+        context = AdmissionContext(preview_of=STACK if name == PREVIEW else "")
+        self.cluster.commit(build_deploy(self.cluster.state, spec, self.cluster.now, context, release=release))
 
     def succeed(self, commit: str) -> None:
         self.start(commit)
@@ -310,6 +315,21 @@ def test_only_a_preview_whose_pull_request_is_known_to_be_closed_is_removed(is_p
     assert PREVIEW in followed.cluster.state.stacks
     followed.plan(A)
     assert (PREVIEW in followed.cluster.state.stacks) != is_preview
+
+
+def test_a_preview_does_not_copy_a_later_stack_with_the_name_of_its_data_source() -> None:
+    followed = Followed(previews=PreviewOptions(data_from="staging"))
+    followed.succeed(A)
+    followed.deploy(A, "staging")
+    cluster = followed.cluster
+    followed.store(followed.source.model_copy(update={"data_from_created": cluster.state.stacks["staging"].created}))
+    assert PREVIEW in [run.stack for run in followed.plan(A, a_pull_request()).starts]
+
+    cluster.commit(build_stack_removal(cluster.state, StackName("staging")))
+    followed.deploy(A, "staging")
+
+    assert PREVIEW not in [run.stack for run in followed.plan(A, a_pull_request()).starts]
+    assert "has been replaced by another stack" in followed.source.waiting[PREVIEW]
 
 
 def test_an_expired_preview_returns_only_with_a_push() -> None:

@@ -61,6 +61,15 @@ def is_preview(state: ClusterState, stack: str, source: str) -> bool:
     return stack in state.clones and state.clones[stack].value.preview_of == source
 
 
+def is_data_source_unchanged(state: ClusterState, source: GitSource) -> bool:
+    """Return whether previews would copy the stack that their author was allowed to copy, and not a later one."""
+    previews = source.options.previews
+    if previews is None or previews.data_from in (None, source.stack):  # a source is deleted with its own stack
+        return True
+    stored = state.stacks.get(StackName(previews.data_from))
+    return stored is not None and stored.created == source.data_from_created
+
+
 def build_run_removal(state: ClusterState, stored: Versioned[GitRun]) -> Transaction:
     """Delete a run, and its stack if that is a preview. The clones' duty then deletes the volumes."""
     run, steps = stored.value, [stored.build_delete(), build_revocation(state, stored.value)]
@@ -172,6 +181,8 @@ class SourcePlanner:
             obstacle = f"there are {options.count_max} previews already: see --previews-max"
         elif parent not in self._state.stacks:
             obstacle = f"{parent} has not been deployed yet"
+        elif name not in self._state.clones and not is_data_source_unchanged(self._state, source):
+            obstacle = f"{parent} has been replaced by another stack: run 'swarmlet stack follow' again to copy that"
         if self._consider(name, request.number, ref, commit, obstacle):
             used.add(name)
 
@@ -232,9 +243,8 @@ class SourcePlanner:
             stored = self._state.tables[GIT_RUNS].objects.get(stack)
             if stored and stored.value.commit == commit and stored.value.state is GitRunState.SUCCEEDED:
                 return str(stored.value.inputs)
-        owners = (stack, previews.data_from or source.stack) if number and previews else (stack,)
-        variables = (self._state.tables[STACK_VARIABLES].objects.get(owner) for owner in owners)
-        changed_at = max([source.changed_at, *(stored.value.changed_at for stored in variables if stored)])
+        variables = self._state.tables[STACK_VARIABLES].objects.get(stack)
+        changed_at = max(source.changed_at, variables.value.changed_at if variables else 0.0)
         return f"{changed_at} {commit in source.approved}"
 
     def _is_due_again(self, last: GitRun) -> bool:

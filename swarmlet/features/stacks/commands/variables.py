@@ -43,7 +43,7 @@ def list_variables(
     """List the names of a stack's stored variables."""
     views = connect().call(REVEAL_VARIABLES if reveal else LIST_VARIABLES, stack)
     empty = f"{stack} has no stored variables: run 'swarmlet stack env set {stack} NAME'"
-    show_table(views, "name stack value" if reveal else "name stack", empty=empty)
+    show_table(views, "name value" if reveal else "name", empty=empty)
 
 
 @app.command("set")
@@ -72,7 +72,7 @@ def unset(
     yes: YesOption = False,
     _dry_run: DryRunOption = False,
 ) -> None:
-    """Delete stored variables. A clone then inherits its parent's again."""
+    """Delete stored variables."""
     confirm(f"Delete the stored values of {', '.join(names)} in {stack}?", yes)
     _change(stack, VariablesChange.model_construct(values=dict.fromkeys(names)), "unset")
 

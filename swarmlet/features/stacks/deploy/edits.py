@@ -15,7 +15,7 @@ from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.controllers.stacks.revisions import list_services
 from swarmlet.workloads.encryption.sources import decrypt_source, identify_source
-from swarmlet.workloads.encryption.variables import list_variable_layers
+from swarmlet.workloads.encryption.variables import list_variable_names
 
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
@@ -47,7 +47,7 @@ def complete_edit(
         message = f"{masked[0]} has {HIDDEN} in place of a credential: edit the revealed source, or use a variable"
         raise AdmissionError(AdmissionRefusal("masked-source", STACKS + stack, message))
     # Stored variables override those of the source, as they override `.env`.
-    project, stored = source.project, {name for layer in list_variable_layers(state, stack) for name in layer.names}
+    project, stored = source.project, set(list_variable_names(state, stack))
     variables = {name: value for name, value in source.variables.items() if name not in stored}
     supplied = stored | request.variables.keys()
     kept = {id_: (path, "") for id_, path in project.secret_files.items() if path not in request.contents}

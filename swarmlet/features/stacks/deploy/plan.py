@@ -11,11 +11,12 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.stacks.deploy.distance_warnings import distance_warnings
 from swarmlet.features.stacks.deploy.volume_changes import describe_volume_changes
 from swarmlet.features.volumes.core.forecast import forecast_operations
-from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId
+from swarmlet.model.ids import NodeId, ServiceId, StackName, TaskId, find_governing_stack
 from swarmlet.model.objects import SERVICES, DesiredTaskState, Service, Task
 from swarmlet.model.observed import Phase
 from swarmlet.model.service.container import PullPolicy
 from swarmlet.model.spec import ServiceMode
+from swarmlet.model.stack_variables import STACK_VARIABLES
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.admission.volume_warnings import volume_warnings
@@ -24,7 +25,6 @@ from swarmlet.workloads.controllers.stacks.diff import ServiceChange, diff_servi
 from swarmlet.workloads.controllers.stacks.dry_run import DryRun, simulate_deploy
 from swarmlet.workloads.controllers.view.task import SlotKey, slot_key
 from swarmlet.workloads.encryption.templates import decrypt_spec
-from swarmlet.workloads.encryption.variables import list_variable_layers
 
 if TYPE_CHECKING:
     from swarmlet.compose import ParsedStack
@@ -105,8 +105,12 @@ def _service(simulation: DryRun, change: ServiceChange, reveals: bool) -> Servic
     problem = simulation.problems.get(change.service)
     before, _ = _task_counts(simulation.before, change.before)
     after, desired = _task_counts(simulation.after, change.after)
-    # Any field may hold a stored value.
-    shows_values = reveals or not list_variable_layers(simulation.before, shown.stack)
+    # Any field may hold a stored value. A rehearsal has its parent's, and a new clone gets its own with the change.
+    owner = find_governing_stack(shown.stack)
+    has_variables = any(
+        owner in state.tables[STACK_VARIABLES].objects for state in (simulation.before, simulation.after)
+    )
+    shows_values = reveals or not has_variables
     return ServicePlanView.from_sources(
         change,
         shown.spec,

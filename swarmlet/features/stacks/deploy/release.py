@@ -1,8 +1,8 @@
 """What a deploy records in its stack's history, and how a deploy to a clone stays isolated."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from swarmlet.api.schema.stacks import DeployRequest
 from swarmlet.cluster.pki.envelope import SecretEnvelope
@@ -20,6 +20,7 @@ from swarmlet.model.stack_revisions import STACK_REVISIONS, StackRevision
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
+from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.stacks.commands import Release
 from swarmlet.workloads.controllers.stacks.revisions import (
     SnapshotChoice,
@@ -120,25 +121,41 @@ def warn_about_replaced_edit(state: ClusterState, revision: StackRevision) -> It
         yield f"{cause}: see 'swarmlet stack source {revision.stack} {edited.number}'"
 
 
-def isolate_if_clone(state: ClusterState, vault: Vault, spec: StackSpec) -> tuple[StackSpec, dict[str, SecretEnvelope]]:
-    """Return the spec to deploy, and for a clone its copies of external secrets by id. Raises `AdmissionError`."""
+class IsolatedStack(NamedTuple):
+    """The spec to deploy, which for a clone differs from its files."""
+
+    spec: StackSpec
+    secrets: Mapping[str, SecretEnvelope] = {}
+    """The clone's copies of external secrets, by id."""
+    warnings: Sequence[str] = ()
+
+
+def isolate_if_clone(state: ClusterState, vault: Vault, spec: StackSpec) -> IsolatedStack:
+    """Return what to deploy. A clone stays isolated, and keeps its parent's restrictions. Raises `AdmissionError`."""
     stack, stored = StackName(spec.name), state.clones.get(spec.name)
     if is_rehearsal(stack):
         raise _refuse(stack, "has a name that is reserved for rehearsals: choose another")
     if stored is None:
-        return spec, {}
+        return IsolatedStack(spec)
     if stack not in state.stacks or stored.value.step is not CloneStep.CREATED:
         raise _refuse(stack, "is a clone that is incomplete or being removed: see 'swarmlet stack clones'")
     isolation, envelopes = Isolation(state, stack, stack, clone=stored.value), {}
     for file in (file for service in spec.services.values() for file in service.template.files if file.is_external):
-        own = file.model_copy(update={"source": isolation.rename_secret(file.source)})
+        own = file.model_copy(update={"source": isolation.names.rename_secret(file.source)})
         if (secret := state.tables[SECRETS].objects.get(own.secret_id)) is None:
             raise _refuse(stack, f"is a clone, and cannot get the external {file.kind} {file.source} that it lacks")
         value = state.tables[SECRET_VALUES].objects[secret.value.current].value
         envelopes[own.secret_id] = vault.load_envelope(state, value)
-    copies = isolation.isolate(spec.services)
+    declared = isolation.derive(spec.services)
+    copies = isolation.restrict(spec.services, declared)
     check_names_are_free(state, stack, copies)
-    return StackSpec(name=stack, services=copies), envelopes
+    warnings = []
+    if restricted := [name for name in copies if copies[name] != declared[name]]:
+        warnings.append(
+            f"The clone restricts {format_name_list(restricted)} more than these files do. It keeps the restrictions "
+            f"that {stored.value.parent} had when it was cloned. To lift one, deploy that change there and clone again."
+        )
+    return IsolatedStack(StackSpec(name=stack, services=copies), envelopes, warnings)
 
 
 def _refuse(stack: str, why: str) -> AdmissionError:

@@ -215,7 +215,7 @@ class Deployment:
         self, spec: StackSpec, key: StateKey | None, context: AdmissionContext, snapshot: ClusterSnapshot
     ) -> Transaction:
         state = snapshot.state
-        spec, own_secrets = isolate_if_clone(state, self._agent.vault, spec)
+        spec, own_secrets, clone_warnings = isolate_if_clone(state, self._agent.vault, spec)
         rotated = load_mounted_values(state, self._agent.vault, self._stack, self._kept)  # possibly since `load`
         spec, secret_writes = self._encrypt_secrets(state, spec, key, {**self._secrets, **rotated, **own_secrets})
         release = describe_release(
@@ -226,7 +226,7 @@ class Deployment:
         self._stack_revision, self._awaits_snapshot = revision.number, bool(revision.pending)
         self._revisions = stacks.revisions_after_deploy(state, self._stack, transaction)
         self._volume_warnings = volume_warnings(state, self._stack, transaction)
-        self.protection_warnings = self._find_protection_warnings(snapshot, transaction)
+        self.protection_warnings = [*clone_warnings, *self._find_protection_warnings(snapshot, transaction)]
         if release.snapshots is SnapshotChoice.AUTO:
             self.protection_warnings += warn_about_missing_snapshots(state, revision)
         if self._request is not None and not self._request.edits:

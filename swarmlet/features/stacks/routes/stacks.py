@@ -39,7 +39,7 @@ from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.refusals import require_stack
 from swarmlet.workloads.controllers.stacks import commands as stacks
 from swarmlet.workloads.controllers.stacks import stopping
-from swarmlet.workloads.encryption.variables import build_variables_change, decrypt_variables, list_variable_layers
+from swarmlet.workloads.encryption.variables import build_variables_change, decrypt_variables, list_variable_names
 
 routes = Routes()
 
@@ -103,14 +103,14 @@ async def control_stack(call: Call[ServiceSelection]) -> SelectionReply:
 @routes.handle(endpoints.LIST_VARIABLES)
 @routes.handle(endpoints.REVEAL_VARIABLES, by_voter=True)
 async def list_variables(call: Call) -> list[VariableView]:
-    """List a stack's stored variables, including those that a clone inherits. Only `/values` reveals them."""
+    """List a stack's stored variables. Only `/values` reveals them."""
     await call.catch_up()
     stack, reveals = StackName(call.path["stack"]), call.endpoint is endpoints.REVEAL_VARIABLES
     values = decrypt_variables(call.state, call.agent.vault, stack) if reveals else {}
     if values:  # every build calls this, and an empty reply reveals nothing
         call.audit_read()
-    owners = {name: layer.stack for layer in list_variable_layers(call.state, stack) for name in layer.names}
-    return [VariableView(name=name, stack=owner, value=values.get(name)) for name, owner in sorted(owners.items())]
+    names = list_variable_names(call.state, stack)
+    return [VariableView(name=name, stack=stack, value=values.get(name)) for name in names]
 
 
 @routes.handle(endpoints.CHANGE_VARIABLES)
@@ -128,8 +128,7 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
         current = decrypt_variables(state, call.agent.vault, stack) if request.expected else {}
         if stale := [name for name, value in request.expected.items() if current.get(name) != value]:
             raise web.HTTPConflict(text=f"{stale[0][:128]} has been set or changed meanwhile: review its value first")
-        # An inherited value is kept too, because the data of a clone may depend on it.
-        existing = {name for layer in list_variable_layers(state, stack) for name in layer.names}
+        existing = list_variable_names(state, stack)
         changes = {name: token_hex(32) for name in request.generate if name not in existing} | request.values
         transaction, changed[:] = build_variables_change(state, call.agent.vault, stack, changes, time.time())
         return transaction

@@ -66,6 +66,8 @@ def _find_settled_groups(inputs: ReconcileInput) -> Iterator[tuple[PlacementGrou
         volume = stored.value
         is_replicated = volume.options.replicas > 1 or volume.replica_nodes
         needs_work = is_replicated or _needs_conversion(volume) or _is_draining(inputs, volume.node)
+        if state.find_unsanitized_clone(volume.stack):
+            continue  # a move would interrupt the sanitizer, and leave a copy that it has not seen
         # Without an intact primary, the replicas may be all that is left, and must not be reassigned.
         if needs_work and name not in seen and has_role(inputs, volume.node, volume, CopyRole.PRIMARY):
             usage = usage or VolumeUsage(state)

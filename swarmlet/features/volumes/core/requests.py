@@ -127,6 +127,7 @@ def build_restore(
     existing = [_require_idle(inputs.state, volume) for volume in volumes if volume.epoch]
     for volume in existing:
         _require_managed(volume)
+        _require_sanitized(inputs.state, volume)
         if volume.node != existing[0].node:
             raise _refusal(volume.name, f"it is not on the node of volume {existing[0].name}: move it there first")
     # One lost volume does not take the others away from a node that is up.
@@ -236,6 +237,7 @@ def build_promote(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> 
     state = inputs.state
     volume = _require_idle(state, require_volume(state, name))
     _require_managed(volume)
+    _require_sanitized(state, volume)
     if not _is_data_lost(inputs, volume):
         raise _refusal(name, f"its primary {node_name(state, volume.node)} is up: use 'swarmlet volume move {name}'")
     copies = {other: copy for other in state.nodes if (copy := _find_promotable(inputs, other, volume))}
@@ -379,6 +381,12 @@ def _require_managed(volume: Volume) -> None:
         raise _refusal(volume.name, message, RefusalKind.INVALID)
 
 
+def _require_sanitized(state: ClusterState, volume: Volume) -> None:
+    """Refuse to copy or replace data that a clone's sanitizer must see. A snapshot would outlast the sanitizer."""
+    if state.find_unsanitized_clone(volume.stack):
+        raise _refusal(volume.name, "the sanitizer of its clone has not succeeded: see 'swarmlet stack clones'")
+
+
 def _require_idle(state: ClusterState, volume: Volume) -> Volume:
     if operation := state.operation_of(volume):
         message = f"it has a {operation.kind} in progress: see 'swarmlet volume inspect {volume.name}'"
@@ -389,6 +397,7 @@ def _require_idle(state: ClusterState, volume: Volume) -> Volume:
 def _require_data(inputs: ReconcileInput, volume: Volume) -> Volume:
     """Return the volume if an operation can read its data now."""
     _require_managed(_require_idle(inputs.state, volume))
+    _require_sanitized(inputs.state, volume)
     name, primary = volume.name, node_name(inputs.state, volume.node)
     if not volume.is_provisioned:
         raise _refusal(name, "it has no data yet, because no task has mounted it")

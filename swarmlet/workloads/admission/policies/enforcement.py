@@ -38,6 +38,7 @@ from swarmlet.workloads.admission.policies.host_paths import (
     find_outermost_prefix,
     is_data_path,
 )
+from swarmlet.workloads.admission.policies.inheritance import add_inherited_restrictions, find_inherited_restrictions
 from swarmlet.workloads.admission.policies.requirements import (
     REGISTRIES,
     REQUIREMENTS,
@@ -95,13 +96,16 @@ def stored_policy(state: ClusterState, scope: str) -> SecurityPolicy:
 
 
 def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
-    """Return the stack's policy merged over the cluster's. Test restores and rehearsals have their original's."""
+    """Return the stack's policy merged over the cluster's. Test restores and rehearsals have their original's.
+
+    Any other clone also has the restrictions of its parent's policy (`inheritance`).
+    """
     if test := state.tables[RESTORE_TESTS].objects.get(stack):
         stack = test.value.stack
     stack = find_governing_stack(stack)
     cluster = stored_policy(state, CLUSTER_SCOPE)
     own = SecurityPolicy(scope=stack) if stack == CLUSTER_SCOPE else stored_policy(state, stack)
-    return own.model_copy(
+    policy = own.model_copy(
         update={
             "level": own.level or cluster.level or SecurityLevel.BASELINE,
             "registries": cluster.registries if own.registries is None else own.registries,
@@ -114,6 +118,8 @@ def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
             "image_bytes_max": own.image_bytes_max or cluster.image_bytes_max or IMAGE_BYTES_MAX,
         }
     )
+    inherited = find_inherited_restrictions(state, stack)
+    return policy if inherited is None else add_inherited_restrictions(policy, own, inherited)
 
 
 def count_cel_evaluations(state: ClusterState) -> int:

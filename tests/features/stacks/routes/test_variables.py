@@ -14,11 +14,10 @@ from typer.testing import CliRunner
 
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.main.cli import app
-from swarmlet.model.clones import Clone
-from swarmlet.model.ids import ServiceId, StackName
+from swarmlet.model.ids import ServiceId
 from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.stack_variables import STACK_VARIABLES, StackVariables
-from swarmlet.model.transaction import Transaction, Versioned, build_write
+from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.admission.limits import measure_stored_bytes
 from swarmlet.workloads.encryption.templates import decrypt_spec
 from tests.api.api_builders import a_single_node_agent, an_api, cli_environment
@@ -154,17 +153,27 @@ async def test_file_is_read_without_an_agent_until_it_needs_a_variable(cluster: 
     assert "cannot connect" in await offline("image build")
 
 
-async def test_clone_inherits_below_its_own_and_generates_no_inherited_name(cluster: Cluster) -> None:
-    for name, parent in (("copy", "shop"), ("shop", "copy")):  # a cycle, as after cloning a clone back
-        clone = Clone(name=StackName(name), parent=StackName(parent), author="", created_at=0, data_at=0, step_since=0)
-        await cluster.submit(build_write(clone, None))
+async def test_clone_gets_the_variables_that_were_not_set_for_it(cluster: Cluster) -> None:
     await cluster.run("stack env set shop A=parent B=parent")
+    await cluster.run("stack env set copy B=own")
+    await cluster.run("deploy --detach")
 
-    await cluster.run("stack env set copy B=own --generate A")
+    await cluster.run("stack clone shop copy --detach")
+    await cluster.run("stack env set copy --generate A")
 
     assert await cluster.reveal("copy") == {"A": "parent", "B": "own"}
-    await cluster.run("stack env unset copy A B")
-    assert await cluster.reveal("copy") == {"A": "parent", "B": "parent"}
+
+
+async def test_clone_reads_neither_later_values_nor_those_of_the_next_stack_with_that_name(cluster: Cluster) -> None:
+    await cluster.run("stack env set shop A=old")
+    await cluster.run("deploy --detach")
+    await cluster.run("stack clone shop copy --detach")
+
+    await cluster.run("stack env set shop A=rotated B=added")
+    assert await cluster.reveal("copy") == {"A": "old"}
+    await cluster.api.delete("/v1/stacks/shop")
+    await cluster.run("stack env set shop C=unrelated")
+    assert await cluster.reveal("copy") == {"A": "old"}
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,264 @@
+"""What a copy does with each field of a service's spec: it keeps, rewrites or drops it.
+
+`copy_fields` builds every model of a copy from this table, and fails for a field that the table lacks. A new field is
+therefore neither lost nor copied by accident. Keep a field that restricts anything. Drop one only with a reason why
+its default opens nothing.
+"""
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+from swarmlet.model.backups import BackupPolicy, Retention
+from swarmlet.model.frozen import FieldOf, FrozenModel, ModelT
+from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalePolicy, ScalingRules
+from swarmlet.model.service.balancing import Balancing, ConnectionLimits
+from swarmlet.model.service.callers import AllowedSource
+from swarmlet.model.service.container import ContainerOptions, Device, FileMount, Logging, SecurityOptions, Ulimit
+from swarmlet.model.service.ingress import (
+    BackendTls,
+    ForwardAuth,
+    HttpPolicy,
+    HttpRoute,
+    IngressCanary,
+    PathRewrite,
+    RegexRedirect,
+    RequestRateLimit,
+    SharedMiddleware,
+)
+from swarmlet.model.service.job import JobPolicy
+from swarmlet.model.service.placement import Constraint, NodePreference, Placement, ServiceAffinity, Toleration
+from swarmlet.model.service.rollout import Canary, CanaryAnalysis, RolloutPolicy, UpdatePolicy
+from swarmlet.model.spec import (
+    CommandProbe,
+    ExposedPort,
+    HealthCheck,
+    HttpProbe,
+    ImageHealthCheck,
+    MaxUnavailable,
+    Mount,
+    PublishedPort,
+    Resources,
+    RestartPolicy,
+    ServiceSpec,
+    TaskTemplate,
+    TcpProbe,
+)
+from swarmlet.model.volumes import VolumeOptions
+
+
+class Treatment(Enum):
+    """What a copy does with a field."""
+
+    KEPT = auto()
+    """It has the original's value. Models within that value are copied by their own rules."""
+    REWRITTEN = auto()
+    """The derivation supplies the value."""
+    DROPPED = auto()
+    """It has the field's default."""
+
+
+class FieldRule(NamedTuple):
+    """The treatment of a field, and unless it is kept, why that opens nothing."""
+
+    treatment: Treatment
+    reason: str = ""
+
+
+def _keep(names: str) -> dict[str, FieldRule]:
+    return dict.fromkeys(names.split(), FieldRule(Treatment.KEPT))
+
+
+def _rewrite(names: str, reason: str) -> dict[str, FieldRule]:
+    return dict.fromkeys(names.split(), FieldRule(Treatment.REWRITTEN, reason))
+
+
+def _drop(names: str, reason: str) -> dict[str, FieldRule]:
+    return dict.fromkeys(names.split(), FieldRule(Treatment.DROPPED, reason))
+
+
+_ONE_REPLICA = "It concerns the number or the availability of replicas, and a copy has one."
+_PACING = "It paces a rollout, and admits no client."
+_GRANT = "It grants access to the host, and the default grants none."
+_NO_BACKUPS = "A copy has no backups or replicas, so its data reaches no other place."
+_OWN_NAME = "It names the copy's own counterpart."
+_OWN_SERVICES = "It orders or names services of the stack, and loses those that the copy lacks."
+_SHARED = "It applies to the whole cluster, where the original defines it. A route denies all while it is undefined."
+_CANARY = "All requests go to the route's own service, after the same checks."
+
+FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
+    ServiceSpec: {
+        **_keep("name has_dns_round_robin connections port_names rollout pin_to_data job written_image"),
+        **_rewrite("template placement", "It is copied by its own rules."),
+        **_rewrite("replicas volume_mode", _ONE_REPLICA),
+        **_rewrite("depends_on optional_dependencies links", _OWN_SERVICES),
+        **_rewrite("networks unlisted_networks fixed_addresses", "It joins a shared network only on request."),
+        **_rewrite("isolated", "It is isolated unless the original is not and the clone asks for that."),
+        **_rewrite("allow_from", "The same clients are allowed, with the copy's services for the original's."),
+        **_rewrite("volume_options", "A clone keeps the size limits."),
+        **_rewrite("priority", "It never preempts production."),
+        **_rewrite("ingress", "`route_restrictions` closes the paths of the routes that are left out."),
+        **_drop("mode autoscale idle_s balancing max_unavailable replace_after_s", _ONE_REPLICA),
+        **_drop("restarts_with", _PACING),
+        **_drop("allow_to_nodes", _GRANT),
+        **_drop("middlewares", _SHARED),
+    },
+    TaskTemplate: {
+        **_keep("image signed_by pull_policy entrypoint command environment labels salt"),
+        **_keep("encrypted_environment encrypted_entrypoint encrypted_command encrypted_labels"),
+        **_keep("health_check image_health_check readiness restart stop_grace_period_s drain_s lease_s"),
+        **_keep("user working_dir read_only cap_drop limits proxy_protocol pod"),
+        **_rewrite("options mounts files reservations", "It is copied by its own rules."),
+        **_rewrite("ports ingress_ports exposed_ports", "It has the original's entrances at most."),
+        **_rewrite("cap_add", "It loses the capabilities that reach beyond the container."),
+        **_drop("scraped_ports exclusive", _ONE_REPLICA),
+        **_drop("linked_revisions", "The deploy computes them."),
+    },
+    ContainerOptions: {
+        **_keep("init domainname extra_hosts dns dns_search dns_options ulimits sysctls group_add security"),
+        **_keep("shm_size_bytes cpuset stop_signal tty stdin_open annotations logging"),
+        **_rewrite("hostname", "It is that of the replica whose data the copy has."),
+        **_rewrite("network", "It never shares the host's network."),
+        **_rewrite("cpu_shares oom_score_adj", "It gives way to production."),
+        **_drop("privileged devices host_namespaces", _GRANT),
+    },
+    SecurityOptions: _keep(
+        "no_new_privileges allow_privilege_escalation private_userns seccomp apparmor selinux mask unmask"
+    ),
+    Ulimit: _keep("name soft hard"),
+    Logging: _keep("driver size_bytes_max"),
+    Device: _drop("source target permissions", _GRANT),
+    Resources: {
+        **_keep("cpus memory_bytes pids"),
+        **_drop("devices device_ids", _GRANT),
+    },
+    Mount: {
+        **_keep("target size_bytes mode options seed_value no_copy"),
+        **_rewrite("kind source seed", _OWN_NAME),
+        **_rewrite("read_only", "A read-only mount stays so, and a file of the host becomes so."),
+        **_rewrite("propagation create_source", "It is kept as long as the mount is of a host path."),
+        **_drop("driver_options is_external needs_lease", "The copy's volume is a new, local one."),
+    },
+    FileMount: {
+        **_keep("target content_base64 uid gid mode secret value path is_directory"),
+        **_rewrite("source", _OWN_NAME),
+    },
+    VolumeOptions: {
+        **_keep("size_bytes"),
+        **_rewrite("keep_snapshots_s", "It takes no points in time, which would keep data from before a sanitizer."),
+        **_drop("replicas sync_interval_s max_lag_s lease_s backup is_left_out_of_backups", _NO_BACKUPS),
+        **_drop("btrfs snapshot_interval_s", "It only makes snapshots faster or more frequent."),
+    },
+    BackupPolicy: _drop(
+        "schedule time_zone repository method service dump load exclusions keep test test_interval_s", _NO_BACKUPS
+    ),
+    Retention: _drop("last daily weekly monthly", _NO_BACKUPS),
+    PublishedPort: {
+        **_keep("target host_address protocol"),
+        **_rewrite("published", "It gets a free number, on the same address."),
+        **_drop("choice", "It only chooses the number."),
+    },
+    ExposedPort: _keep("target protocol"),
+    AllowedSource: {
+        **_keep("addresses ports"),
+        **_rewrite("service network", _OWN_NAME),
+    },
+    ConnectionLimits: _keep("count_max idle_s udp_idle_s"),
+    HttpRoute: {
+        **_keep("path port"),
+        **_rewrite("host", _OWN_NAME),
+        **_rewrite("policy", "It is copied by its own rules."),
+    },
+    # A field that restricts clients must also be combined in `route_restrictions.add_restrictions`.
+    HttpPolicy: {
+        **_keep("is_denied is_internal allow_from users rate body_bytes_max middlewares plain"),
+        **_keep("is_exact is_string_prefix strips_path rewrites request_headers response_headers compresses"),
+        **_keep("response_timeout_s is_sticky is_http2 is_https is_passthrough"),
+        **_rewrite("forward_auth", "The copy asks its own counterpart of the service, also about the original's host."),
+        **_rewrite("redirect", "It stays within the copy, or else the path is denied."),
+        **_rewrite("regex_redirects", "The copy denies the requests that the original redirects."),
+        **_rewrite("backend_tls", "It verifies the name that the original verifies."),
+        **_drop("canary", _CANARY),
+    },
+    ForwardAuth: {
+        **_keep("port target request_headers response_headers original_host"),
+        **_rewrite("service", _OWN_NAME),
+    },
+    BackendTls: {
+        **_keep("ca_pem skips_verification"),
+        **_rewrite("server_name", "It is the original's host, for which the tasks have their certificate."),
+    },
+    RegexRedirect: _keep("pattern replacement is_permanent original_host"),
+    PathRewrite: _keep("pattern replacement"),
+    RequestRateLimit: _keep("requests_per_s burst"),
+    IngressCanary: _drop("service percent", _CANARY),
+    SharedMiddleware: {
+        **_drop("is_default is_denied is_internal allow_from users rate body_bytes_max forward_auth", _SHARED),
+        **_drop("regex_redirects rewrites request_headers response_headers compresses", _SHARED),
+    },
+    Placement: {
+        **_keep("constraints platform architectures spread per_node_max tolerations preferences strategy"),
+        **_rewrite("affinities", "Those within the stack only arrange its replicas, and preferences forbid nothing."),
+    },
+    Constraint: _keep("attribute value equal"),
+    Toleration: _keep("key value effect"),
+    ServiceAffinity: _keep("service anti per required weight"),
+    NodePreference: _keep("constraint anti weight"),
+    RolloutPolicy: {
+        **_keep("failure_grace_period_s deadline_s"),
+        **_drop("update rollback canary blue_green", _PACING),
+    },
+    UpdatePolicy: _drop("order parallelism delay_s monitor_s failure_ratio_max failure_action", _PACING),
+    Canary: _drop("steps hold_s analysis", _PACING),
+    CanaryAnalysis: _drop("error_percent_max latency_s_max percentile requests_min", _PACING),
+    MaxUnavailable: _drop("count percent", _ONE_REPLICA),
+    Balancing: _drop("prefer sticky slow_start_s method weight_label", _ONE_REPLICA),
+    Autoscale: _drop(
+        "replicas_min replicas_max cpu_percent memory_percent metrics tolerance scale_up scale_down", _ONE_REPLICA
+    ),
+    PrometheusMetric: _drop("port path name labels target_average", _ONE_REPLICA),
+    ScalingRules: _drop("stabilization_s policies select", _ONE_REPLICA),
+    ScalePolicy: _drop("percent tasks period_s", _ONE_REPLICA),
+    JobPolicy: {
+        **_keep("completions parallelism retries backoff_s deadline_s schedule time_zone concurrency"),
+        **_keep("history_succeeded history_failed"),
+    },
+    HealthCheck: _keep("probe interval_s timeout_s retries start_period_s start_interval_s"),
+    ImageHealthCheck: _keep("enabled interval_s timeout_s retries start_period_s start_interval_s"),
+    CommandProbe: _keep("kind argv"),
+    HttpProbe: _keep("kind port path"),
+    TcpProbe: _keep("kind port"),
+    RestartPolicy: _keep("condition attempts_max on_crash_loop"),
+}
+
+
+def copy_fields(original: ModelT, /, **rewritten: FieldOf[ModelT]) -> ModelT:
+    """Return a model for a copy of a stack, given the values of exactly the fields that are rewritten.
+
+    Raises:
+        TypeError: If a field is not classified, or the values are not those of the rewritten fields.
+    """
+    model = type(original)
+    rules = FIELD_RULES.get(model, {})
+    if unclassified := model.model_fields.keys() - rules.keys():
+        raise TypeError(f"FIELD_RULES does not say what a copy does with {model.__name__}.{min(unclassified)}")
+    expected = {name for name, rule in rules.items() if rule.treatment is Treatment.REWRITTEN}
+    if mismatched := expected ^ rewritten.keys():
+        raise TypeError(f"FIELD_RULES and the derivation disagree about {model.__name__}.{min(mismatched)}")
+    values: dict[str, Any] = dict(rewritten)
+    for name, rule in rules.items():
+        if rule.treatment is Treatment.KEPT:
+            values[name] = _copy_value(getattr(original, name))
+        elif rule.treatment is Treatment.DROPPED:
+            values[name] = model.model_fields[name].get_default(call_default_factory=True)
+    return original.model_copy(update=values)
+
+
+def _copy_value(value: object) -> object:
+    if isinstance(value, FrozenModel):
+        return copy_fields(value)
+    if isinstance(value, tuple):
+        return tuple(map(_copy_value, value))
+    if isinstance(value, dict):
+        return {key: _copy_value(item) for key, item in value.items()}
+    return value

@@ -1,0 +1,262 @@
+"""Record what a stack refuses, and impose that on the services of its copy.
+
+Files that are deployed to a clone decide about the traffic between its own services. They can add restrictions for
+all other clients, and remove none. A service is compared with the original's service of the same name.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from swarmlet.model.clones import OriginalRoute, OriginalService, Restrictions
+from swarmlet.model.host_names import format_stack_label
+from swarmlet.model.ids import StackName, service_id
+from swarmlet.model.service.callers import AllowedSource, intersect_ranges
+from swarmlet.model.service.ingress import ForwardAuth, HttpPolicy, HttpRoute, RegexRedirect, SharedMiddleware
+from swarmlet.model.service.placement import Constraint, Placement, ServiceAffinity
+from swarmlet.model.spec import WILDCARD_ADDRESSES, MountKind, PublishedPort, ServiceSpec, default_network_name
+from swarmlet.model.state import ClusterState
+from swarmlet.model.volumes import VolumeOptions
+from swarmlet.workloads.stack_isolation.names import CopyNames
+from swarmlet.workloads.stack_isolation.route_restrictions import DENIED, add_restrictions
+
+
+def list_public_ports(spec: ServiceSpec) -> list[int]:
+    """Return the TCP ports of a service that the nodes publish on the addresses where they serve the ingress."""
+    ports = [port for port in spec.template.published_ports if port.protocol == "tcp"]
+    return [port.target for port in ports if port.host_address in ("", *WILDCARD_ADDRESSES)]
+
+
+def record_service(original: ServiceSpec, copy: ServiceSpec) -> OriginalService:
+    """Return the restrictions of a service, given the copy that was derived from it."""
+    volumes = [mount.source for mount in copy.template.mounts if mount.kind is MountKind.VOLUME and mount.source]
+    return OriginalService(
+        allow_from=copy.allow_from,
+        isolated=copy.isolated,
+        shared_networks=copy.unlisted_networks,
+        ports=copy.template.ports,
+        public_ports=tuple(list_public_ports(original)),
+        constraints=copy.placement.constraints,
+        affinities=copy.placement.affinities,
+        volumes=tuple(volumes),
+        volume_options=copy.volume_options,
+    )
+
+
+class RouteRecorder:
+    """Records the routes of a stack, with all that the cluster adds to them."""
+
+    def __init__(self, state: ClusterState, stack: StackName, names: CopyNames, hosts: Mapping[str, str]) -> None:
+        """`hosts` has the copy's host name for each one that it serves."""
+        self._state, self._stack = state, stack
+        self._names, self._hosts = names, hosts
+        self._middlewares: dict[str, SharedMiddleware] = {}
+        self._own_middlewares = set[str]()
+        for stored in state.services.values():
+            self._middlewares |= stored.value.spec.middlewares
+            if stored.value.stack == stack:
+                self._own_middlewares.update(stored.value.spec.middlewares)
+
+    def record_routes(self, specs: Mapping[str, ServiceSpec], copied: Collection[str]) -> Iterator[OriginalRoute]:
+        """Yield the routes of services. Those of a service that is not `copied` deny all requests."""
+        for name, spec in specs.items():
+            for route, policy in spec.served_routes:
+                is_served = name in copied and policy.is_proxied
+                restrictions = self._find_restrictions(spec, route, policy) if is_served else DENIED
+                yield self._describe(name, route, policy, restrictions)
+
+    def record_foreign_routes(self, hosts: Collection[str]) -> Iterator[OriginalRoute]:
+        """Yield a denial for each route with which another stack takes a part of these hosts."""
+        for _, stored in sorted(self._state.services.items()):
+            if stored.value.stack == self._stack:
+                continue
+            for route, policy in stored.value.spec.served_routes:
+                if route.host in hosts:
+                    matching = HttpPolicy(is_exact=policy.is_exact, is_string_prefix=policy.is_string_prefix)
+                    yield self._describe("", route, matching, DENIED)
+
+    def _describe(self, service: str, route: HttpRoute, policy: HttpPolicy, restrictions: HttpPolicy) -> OriginalRoute:
+        target = HttpPolicy(
+            is_exact=policy.is_exact,
+            is_string_prefix=policy.is_string_prefix,
+            strips_path=policy.strips_path,
+            rewrites=policy.rewrites,
+            is_passthrough=policy.is_passthrough,
+        )
+        return OriginalRoute(
+            host=route.host,
+            copy_host=self._hosts.get(route.host, ""),
+            path=route.path,
+            service=service,
+            port=route.port,
+            policy=add_restrictions(target, restrictions),
+        )
+
+    def _find_restrictions(self, spec: ServiceSpec, route: HttpRoute, policy: HttpPolicy) -> HttpPolicy:
+        """Return a policy with which the copy's host refuses what a route refuses under its own."""
+        defaults = sorted(name for name, middleware in self._middlewares.items() if middleware.is_default)
+        # A default ends with the stack that defines it, whereas a route that names it then denies all requests.
+        own_defaults = [name for name in defaults if name in self._own_middlewares and name not in policy.middlewares]
+        approvers = [self._rename_approver(auth) for auth in policy.forward_auth]
+
+        # Patterns and auth services decide by the host name, which is another one in the copy.
+        redirects = list(policy.regex_redirects)
+        host_approvers = list(approvers)
+        for name in dict.fromkeys((*defaults, *policy.middlewares)):
+            if middleware := self._middlewares.get(name):
+                redirects += middleware.regex_redirects
+                # The ingress lets an auth service show its login page.
+                exempt = "" if name in policy.middlewares else service_id(self._stack, spec.name)
+                host_approvers += [auth for auth in middleware.forward_auth if auth.service != exempt]
+        if self._hosts.get(route.host) != route.host:
+            host = self._choose_example_host(route.host)
+            redirects = [_bind_redirect(redirect, host) for redirect in redirects]
+            approvers += [_bind_approver(auth, host) for auth in host_approvers if route.host]
+
+        restrictions = policy.model_copy(
+            update={
+                "middlewares": (*own_defaults, *policy.middlewares),
+                "forward_auth": tuple(approvers),
+                "regex_redirects": tuple(redirects),
+                "request_headers": {name: "" for name, value in policy.request_headers.items() if not value},
+            }
+        )
+        return add_restrictions(restrictions, _describe_callers(spec, route.port))
+
+    def _rename_approver(self, auth: ForwardAuth) -> ForwardAuth:
+        return auth.model_copy(update={"service": self._names.rename_service(auth.service)})
+
+    def _choose_example_host(self, pattern: str) -> str:
+        """Return a host name that a route's host matches."""
+        label = format_stack_label(self._names.stack)
+        if not pattern:
+            return self._hosts.get(pattern, label)
+        return pattern.replace("*", label)
+
+
+def restrict_service(stack: StackName, spec: ServiceSpec, restrictions: Restrictions) -> ServiceSpec:
+    """Return a service of the copy `stack` with the original's restrictions, apart from those of routes."""
+    original = restrictions.services.get(spec.name) or _describe_new_service(spec, restrictions.services.values())
+
+    shared_networks = [name for name in spec.unlisted_networks if name in original.shared_networks]
+    closed_networks = set(spec.unlisted_networks) - set(shared_networks)
+    networks = {name: aliases for name, aliases in spec.networks.items() if name not in closed_networks}
+    own_networks = [name for name in networks if name not in shared_networks] or [default_network_name(stack)]
+
+    allowed_ports = set(map(_identify_port, original.ports))
+    ports = [port for port in spec.template.ports if _identify_port(port) in allowed_ports]
+    return spec.model_copy(
+        update={
+            "template": spec.template.model_copy(update={"ports": tuple(ports)}),
+            "networks": networks,
+            "unlisted_networks": tuple(shared_networks),
+            "isolated": spec.isolated or original.isolated,
+            "allow_from": _restrict_callers(stack, spec.allow_from, original.allow_from, own_networks),
+            "placement": _restrict_placement(spec.placement, original),
+            "volume_options": _restrict_volume_sizes(spec, restrictions.services.values()),
+        }
+    )
+
+
+def _describe_new_service(spec: ServiceSpec, originals: Collection[OriginalService]) -> OriginalService:
+    """Return the restrictions of a service that the original lacks. It may be a renamed one, with that one's data."""
+    sources = {mount.source for mount in spec.template.mounts}
+    constraints = _list_common_constraints(originals)
+    affinities: list[ServiceAffinity] = []
+    for original in originals:
+        if not sources.isdisjoint(original.volumes):
+            constraints += original.constraints
+            affinities += original.affinities
+    return OriginalService(
+        isolated=all(original.isolated for original in originals),
+        constraints=tuple(constraints),
+        affinities=tuple(affinities),
+    )
+
+
+def _list_common_constraints(originals: Collection[OriginalService]) -> list[Constraint]:
+    """Return the constraints of a whole stack, which keep its secrets from other nodes."""
+    counts = Counter[Constraint]()
+    for original in originals:
+        counts.update(dict.fromkeys(original.constraints, 1))
+    return [constraint for constraint, count in counts.items() if count == len(originals)]
+
+
+def _restrict_callers(
+    stack: StackName,
+    callers: tuple[AllowedSource, ...] | None,
+    original_callers: tuple[AllowedSource, ...] | None,
+    own_networks: Collection[str],
+) -> tuple[AllowedSource, ...] | None:
+    if original_callers is None or callers == original_callers:
+        return callers
+
+    def is_inside(caller: AllowedSource) -> bool:
+        return caller.service.partition(".")[0] == stack or caller.network in own_networks
+
+    outsiders = [caller for caller in original_callers if not is_inside(caller)]
+    if callers is None:
+        insiders = [AllowedSource(network=network) for network in own_networks]
+        return (*insiders, *outsiders)
+    allowed = []
+    for caller in callers:
+        if is_inside(caller) or caller in original_callers:
+            allowed.append(caller)
+            continue
+        for outsider in outsiders:
+            allowed += _intersect_callers(caller, outsider)
+    return tuple(dict.fromkeys(allowed))
+
+
+def _intersect_callers(first: AllowedSource, second: AllowedSource) -> list[AllowedSource]:
+    """Return entries of `allow_from` for the clients and ports that two entries both allow."""
+    ports = first.ports or second.ports
+    if first.ports and second.ports:
+        ports = tuple(port for port in first.ports if port in second.ports)
+        if not ports:
+            return []
+    if first.addresses and second.addresses:
+        ranges = intersect_ranges([first.addresses], (second.addresses,))
+        return [AllowedSource(addresses=addresses, ports=ports) for addresses in ranges]
+    is_same = (first.service, first.network) == (second.service, second.network)
+    return [first.model_copy(update={"ports": ports})] if is_same else []
+
+
+def _restrict_placement(placement: Placement, original: OriginalService) -> Placement:
+    # If both name a node, no node could satisfy them, and the data is on the original's.
+    decided = {constraint.attribute for constraint in original.constraints if constraint.equal}
+    added = [constraint for constraint in placement.constraints if constraint.attribute not in decided]
+    constraints = dict.fromkeys((*original.constraints, *added))
+    affinities = dict.fromkeys((*original.affinities, *placement.affinities))
+    return placement.model_copy(update={"constraints": tuple(constraints), "affinities": tuple(affinities)})
+
+
+def _restrict_volume_sizes(spec: ServiceSpec, originals: Iterable[OriginalService]) -> dict[str, VolumeOptions]:
+    sources = {mount.source for mount in spec.template.mounts}
+    options = dict(spec.volume_options)
+    for original in originals:
+        for source, limited in original.volume_options.items():
+            if source in sources and limited.size_bytes <= options.get(source, limited).size_bytes:
+                options[source] = limited
+    return options
+
+
+def _identify_port(port: PublishedPort) -> tuple[str, int, str]:
+    return port.host_address, port.target, port.protocol
+
+
+def _describe_callers(spec: ServiceSpec, port: int) -> HttpPolicy:
+    """Return the restriction that a service's `allow_from` puts on its routes to a port."""
+    if spec.allow_from is None:
+        return HttpPolicy()
+    callers = [caller for caller in spec.allow_from if not caller.ports or port in caller.ports]
+    ranges = tuple(caller.addresses for caller in callers if caller.addresses)
+    return HttpPolicy(allow_from=ranges, is_denied=not ranges)
+
+
+def _bind_redirect(redirect: RegexRedirect, host: str) -> RegexRedirect:
+    return redirect.model_copy(update={"original_host": redirect.original_host or host})
+
+
+def _bind_approver(auth: ForwardAuth, host: str) -> ForwardAuth:
+    # The request gets its headers from the approval for the copy's own host.
+    return auth.model_copy(update={"original_host": auth.original_host or host, "response_headers": ()})

@@ -1,0 +1,325 @@
+"""Impose the restrictions of an original's routes on the routes of its copy, request by request.
+
+A request to the copy must also pass the route that the original would choose for it. Comparing routes pairwise would
+not do, because a route for `/admin` closes a part of the route for `/`. So this module matches sample paths against
+both tables, as the ingress does (`dataplane.ingress.matching`). Each location has a sample for every way in which a
+path can continue after it, so any request is matched like one of the samples.
+
+A request that the original would not send to the same place is new. It must pass all routes of the original at once,
+and is denied if its service could not be reached at all.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from functools import cached_property
+from typing import Generic, NamedTuple, TypeVar
+from urllib.parse import unquote_to_bytes
+
+from swarmlet.model.clones import OriginalRoute, Restrictions
+from swarmlet.model.ids import StackName
+from swarmlet.model.objects import STACKS
+from swarmlet.model.service.callers import intersect_ranges
+from swarmlet.model.service.ingress import HttpPolicy, HttpRoute, PlainHttpMode, RequestRateLimit
+from swarmlet.model.spec import ServiceSpec
+from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
+
+COMPARISONS_MAX = 50_000
+"""Each new host is compared with each host of the original, so the work can grow with the square of their number."""
+OPEN, DENIED = HttpPolicy(), HttpPolicy(is_denied=True)
+OTHER_TEXT = b"\0"
+"""Continues a sample path in a way that no route does."""
+T = TypeVar("T")
+
+
+class _Matching(IntEnum):
+    """How a route matches paths. Of two prefixes with the same length, the higher one wins."""
+
+    STRING = 0
+    SEGMENTS = 1
+    EXACT = 2
+
+
+class _Location(NamedTuple):
+    """The paths that a route matches."""
+
+    path: bytes
+    matching: _Matching
+
+    @classmethod
+    def of(cls, path: str, policy: HttpPolicy) -> "_Location":
+        decoded = unquote_to_bytes(path)
+        if policy.is_exact:
+            return cls(decoded, _Matching.EXACT)
+        if policy.is_string_prefix and decoded != b"/":
+            return cls(decoded, _Matching.STRING)
+        return cls(decoded.rstrip(b"/"), _Matching.SEGMENTS)
+
+    @property
+    def specificity(self) -> tuple[bool, int, int]:
+        return self.matching is _Matching.EXACT, len(self.path), self.matching
+
+    @property
+    def samples(self) -> list[bytes]:
+        """Paths that it matches. No shorter route matches the last one without matching the others too."""
+        if self.matching is _Matching.EXACT:
+            return [self.path]
+        samples = [self.path or b"/", self.path + b"/" + OTHER_TEXT]
+        if self.matching is _Matching.STRING:
+            samples.append(self.path + OTHER_TEXT)
+        return samples
+
+
+class _Table(Generic[T]):
+    """The routes of one host, by location."""
+
+    def __init__(self) -> None:
+        self.entries: dict[_Location, list[T]] = {}
+        """`/a` and `/a/` are one location. Which of their routes wins depends on the age of the services."""
+        self._lengths: set[int] = set()
+
+    def add(self, location: _Location, entry: T) -> None:
+        self.entries.setdefault(location, []).append(entry)
+        self._lengths.add(len(location.path))
+
+    def match(self, path: bytes) -> list[T]:
+        """Return the routes of the most specific location that matches a path."""
+        if exact := self.entries.get(_Location(path, _Matching.EXACT)):
+            return exact
+        for length in sorted(self._lengths, reverse=True):
+            prefix, rest = path[:length], path[length:]
+            ends_segment = rest[:1] in (b"", b"/")
+            if ends_segment and (entries := self.entries.get(_Location(prefix, _Matching.SEGMENTS))):
+                return entries
+            if entries := self.entries.get(_Location(prefix, _Matching.STRING)):
+                return entries
+        return []
+
+
+@dataclass
+class _CopiedRoute:
+    """A route of the copy, whose policy grows stricter."""
+
+    service: str
+    route: HttpRoute
+    policy: HttpPolicy
+
+    @property
+    def location(self) -> _Location:
+        return _Location.of(self.route.path, self.policy)
+
+
+def restrict_routes(
+    stack: StackName, copies: Mapping[str, ServiceSpec], hosts: Mapping[str, str], restrictions: Restrictions
+) -> dict[str, ServiceSpec]:
+    """Return a copy's services with routes that admit only what an original admits.
+
+    Args:
+        hosts: The copy's host names, by the names that they were derived from.
+
+    Raises:
+        AdmissionError: If there are too many routes to compare.
+    """
+    routes_by_host = defaultdict[str, list[_CopiedRoute]](list)
+    for name, spec in copies.items():
+        for route, policy in spec.served_routes:
+            routes_by_host[route.host].append(_CopiedRoute(name, route, policy))
+    source_hosts = defaultdict[str, list[str]](list)
+    for source_host, host in hosts.items():
+        source_hosts[host].append(source_host)
+
+    original = _Original(restrictions)
+    comparisons = 0
+    ingress = defaultdict[str, list[HttpRoute]](list)
+    for host, routes in routes_by_host.items():
+        for original_host in original.select_hosts(host, source_hosts[host]):
+            comparisons += len(routes) + len(original.list_routes(original_host))
+            if comparisons > COMPARISONS_MAX:
+                message = f"the copy {stack} has too many routes to compare with its original's: pass --no-routes"
+                raise AdmissionError(AdmissionRefusal("stack-copy", STACKS + stack, message))
+            _restrict_host(routes, original, original_host)
+        for copied in routes:
+            ingress[copied.service].append(copied.route.model_copy(update={"policy": copied.policy}))
+    return {name: spec.model_copy(update={"ingress": tuple(ingress[name])}) for name, spec in copies.items()}
+
+
+def add_restrictions(policy: HttpPolicy, other: HttpPolicy) -> HttpPolicy:
+    """Return a policy that also refuses the requests that another one refuses."""
+    is_denied = policy.is_denied or other.is_denied
+    # An empty list allows everyone, so an empty intersection must become a denial.
+    allow_from = policy.allow_from or other.allow_from
+    if policy.allow_from and other.allow_from and policy.allow_from != other.allow_from:
+        allow_from = intersect_ranges(policy.allow_from, other.allow_from)
+        is_denied = is_denied or not allow_from
+    users = policy.users or other.users
+    if policy.users and other.users:
+        users = {name: digest for name, digest in policy.users.items() if other.users.get(name) == digest}
+        is_denied = is_denied or not users
+    rates = [rate for rate in (policy.rate, other.rate) if rate is not None]
+    rate = None
+    if rates:
+        requests_per_s = min(rate.requests_per_s for rate in rates)
+        rate = RequestRateLimit(requests_per_s=requests_per_s, burst=min(rate.burst for rate in rates))
+    body_limits = [limit for limit in (policy.body_bytes_max, other.body_bytes_max) if limit]
+    # A service may trust a header because the route removes the client's.
+    own_headers = {name.lower() for name in policy.request_headers}
+    removed_headers = {name: "" for name in other.request_headers if name.lower() not in own_headers}
+    return policy.model_copy(
+        update={
+            "is_denied": is_denied,
+            "is_internal": policy.is_internal or other.is_internal,
+            "allow_from": allow_from,
+            "users": users,
+            "rate": rate,
+            "body_bytes_max": min(body_limits, default=0),
+            "forward_auth": _unite(policy.forward_auth, other.forward_auth),
+            "regex_redirects": _unite(other.regex_redirects, policy.regex_redirects),
+            "middlewares": _unite(other.middlewares, policy.middlewares),
+            "request_headers": policy.request_headers | removed_headers,
+            "plain": PlainHttpMode.REDIRECT if other.plain is PlainHttpMode.REDIRECT else policy.plain,
+        }
+    )
+
+
+class _Original:
+    """The routes of an original, as the ingress would match them."""
+
+    def __init__(self, restrictions: Restrictions) -> None:
+        self._restrictions = restrictions
+        self._tables = defaultdict[str, _Table[OriginalRoute]](_Table)
+        self._hosts_by_copy = defaultdict[str, set[str]](set)
+        for route in restrictions.routes:
+            self._tables[route.host].add(_Location.of(route.path, route.policy), route)
+            self._hosts_by_copy[route.copy_host].add(route.host)
+        self._proxied = [route for route in restrictions.routes if route.policy.is_proxied]
+        self._routed_services = {route.service for route in self._proxied}
+        self._proxied_hosts = {route.host for route in self._proxied}
+        self._known_hosts = set(self._tables)
+
+    def select_hosts(self, host: str, source_hosts: Iterable[str]) -> list[str]:
+        """Return the original's hosts that a host of the copy stands for. A new host stands for all of them."""
+        counterparts = self._hosts_by_copy[host] | self._known_hosts.intersection(source_hosts)
+        return sorted(counterparts or self._proxied_hosts or {host})
+
+    def list_routes(self, host: str) -> list[OriginalRoute]:
+        """Return the routes that may serve a host."""
+        routes = []
+        for table in self._list_tables(host):
+            for entries in table.entries.values():
+                routes += entries
+        return routes
+
+    def match(self, host: str, path: bytes) -> list[OriginalRoute]:
+        """Return the routes that may get a request."""
+        for table in self._list_tables(host):
+            if routes := table.match(path):
+                return routes
+        return []
+
+    def restrict(self, copied: _CopiedRoute, matched: Sequence[OriginalRoute]) -> HttpPolicy:
+        """Return the policy that a route of the copy needs for requests that the original gives to `matched`."""
+        policy = copied.policy
+        if policy.redirect:
+            return policy
+        if not any(_has_same_target(copied, route) for route in matched):
+            policy = add_restrictions(policy, self._find_policy_for_new_target(copied))
+        for route in matched:
+            policy = add_restrictions(policy, route.policy)
+        return policy
+
+    def _list_tables(self, host: str) -> list[_Table[OriginalRoute]]:
+        patterns = dict.fromkeys((host, "*." + host.partition(".")[2], ""))
+        return [self._tables[pattern] for pattern in patterns if pattern in self._known_hosts]
+
+    def _find_policy_for_new_target(self, copied: _CopiedRoute) -> HttpPolicy:
+        service = self._restrictions.services.get(copied.service)
+        if service is not None and copied.route.port in service.public_ports:
+            return OPEN  # only the service's `allow_from` restricts that port, and it applies to routes too
+        if service is not None and copied.service not in self._routed_services:
+            return DENIED
+        return self._strictest_policy
+
+    @cached_property
+    def _strictest_policy(self) -> HttpPolicy:
+        policy = OPEN if self._proxied else DENIED
+        for route in self._proxied:
+            policy = add_restrictions(policy, route.policy)
+        return policy
+
+
+def _restrict_host(routes: list[_CopiedRoute], original: _Original, original_host: str) -> None:
+    """Restrict the routes of one host of the copy by those of one host of the original. It may add routes."""
+    original_routes = original.list_routes(original_host)
+    routes += list(_split_routes(routes, original, original_host))
+    table = _build_table(routes)
+    locations = [*table.entries, *(_Location.of(route.path, route.policy) for route in original_routes)]
+    for location in dict.fromkeys(locations):
+        for path in location.samples:
+            matched = original.match(original_host, path)
+            for copied in table.match(path):
+                copied.policy = original.restrict(copied, matched)
+    # With TLS passthrough the ingress sees no path, so one route gets the requests of all.
+    has_passthrough = any(route.policy.is_passthrough for route in original_routes if route.host == original_host)
+    for copied in routes:
+        if copied.policy.is_passthrough and not has_passthrough:
+            copied.policy = original.restrict(copied, original_routes)
+
+
+def _split_routes(routes: Sequence[_CopiedRoute], original: _Original, original_host: str) -> Iterator[_CopiedRoute]:
+    """Yield a route for each restricted location that the copy lacks, so that a broader route can stay as it is."""
+    table = _build_table(routes)
+    taken = {(copied.route.path, copied.policy.is_exact) for copied in routes}
+    for part in original.list_routes(original_host):
+        location = _Location.of(part.path, part.policy)
+        path = location.samples[-1]
+        matched = original.match(original_host, path)
+        if part not in matched or (part.path, part.policy.is_exact) in taken:
+            continue
+        broader = next(iter(table.match(path)), None)
+        if broader is not None and broader.location.specificity >= location.specificity:
+            continue
+        policy = _choose_policy_of_part(original, broader, matched)
+        if policy is None:
+            continue
+        taken.add((part.path, part.policy.is_exact))
+        matching = {"is_exact": part.policy.is_exact, "is_string_prefix": part.policy.is_string_prefix}
+        owner = broader or routes[0]
+        route = owner.route.model_copy(update={"path": part.path})
+        yield _CopiedRoute(owner.service, route, policy.model_copy(update=matching))
+
+
+def _choose_policy_of_part(
+    original: _Original, broader: _CopiedRoute | None, matched: Sequence[OriginalRoute]
+) -> HttpPolicy | None:
+    """Return the policy for a location of the original that the copy lacks, or None if it needs no route."""
+    if broader is None:
+        # The ingress refuses a path like `/./public` only if its literal reading has a restricted route.
+        is_restricted = any(add_restrictions(OPEN, route.policy) != OPEN for route in matched)
+        return DENIED if is_restricted else None
+    policy = original.restrict(broader, matched)
+    if policy == broader.policy:
+        return None
+    # Neither works the same under a longer path.
+    return DENIED if policy.strips_path or policy.is_passthrough else policy
+
+
+def _build_table(routes: Iterable[_CopiedRoute]) -> _Table[_CopiedRoute]:
+    table = _Table[_CopiedRoute]()
+    for copied in routes:
+        table.add(copied.location, copied)
+    return table
+
+
+def _has_same_target(copied: _CopiedRoute, route: OriginalRoute) -> bool:
+    """Return whether two routes send a request to the same path and port of the same service."""
+    if (copied.service, copied.route.port) != (route.service, route.port):
+        return False
+    own, other = copied.policy, route.policy
+    if (own.rewrites, own.strips_path, own.is_passthrough) != (other.rewrites, other.strips_path, other.is_passthrough):
+        return False
+    return not own.strips_path or copied.route.path == route.path
+
+
+def _unite(first: Iterable[T], second: Iterable[T]) -> tuple[T, ...]:
+    return tuple(dict.fromkeys((*first, *second)))
