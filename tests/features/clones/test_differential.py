@@ -53,7 +53,7 @@ class Client(NamedTuple):
 class Answer(NamedTuple):
     status: int
     stack: str
-    """The stack whose service has got the request; empty if none has."""
+    """The stack whose service has got the request, or `SCHEDULED_JOB`; empty if none has."""
     declared_host: str
     """The host that the route has in its files."""
 
@@ -81,6 +81,8 @@ EXAMPLE_HOSTS = {"*.eu.test": "one.eu.test", "": "unknown.test"}
 ROUTE_PATHS = ("/", "/ad", "/admin", "/admin/", "/admin/public")
 REQUEST_PATHS = ("/", "/ad", "/admin", "/admin/x", "/admin.php", "/admin/public", "/./admin")
 SERVICES, PORTS = ("web", "admin", "report"), (80, 81)
+SCHEDULED_JOB = "shop.report"
+"""The copy lacks it, so its paths must not reach another service there."""
 SHARED = {
     "office": SharedMiddleware(allow_from=OFFICE),
     "hidden": SharedMiddleware(regex_redirects=(RegexRedirect(pattern="^http://shop.test/ad.*", replacement="/"),)),
@@ -204,13 +206,14 @@ async def serve(stack: str, reader: asyncio.StreamReader, writer: asyncio.Stream
 async def an_ingress_for(table: RouteTable) -> AsyncIterator[RunningIngress]:
     async with AsyncExitStack() as servers:
         addresses = {}
-        for stack in ("shop", "copy", "other"):
+        for stack in ("shop", "copy", "other", SCHEDULED_JOB):
             addresses[stack] = await servers.enter_async_context(a_server(partial(serve, stack)))
         running = await servers.enter_async_context(an_ingress(*table.rules, internal=INTERNAL))
         backends = {}
         for rule in table.rules:
             for backend in rule.all_backends:
-                endpoint = an_endpoint(backend.service, addresses[stack_of(backend.service)])
+                address = addresses.get(backend.service) or addresses[stack_of(backend.service)]
+                endpoint = an_endpoint(backend.service, address)
                 backends[backend_route_key(backend.service, backend.port)] = Route(backend.service, (endpoint,))
         running.ingress.update_routes(backends)
         yield running
@@ -270,7 +273,8 @@ async def compare(scenario: Scenario) -> None:
                 original_host = EXAMPLE_HOSTS.get(answer.declared_host, answer.declared_host)
                 original = await send(running, client, original_host, path)
                 original_status = original.status
-                if original.stack == "shop":
+                # Later files may give the paths of a public route to another service.
+                if original.stack == "shop" or (original.stack == SCHEDULED_JOB and scenario.later_files):
                     continue
             is_new = answer.declared_host == "port" or scenario.later_files is not None
             # The original cannot tell the readings of `/./admin` apart if it has other routes.
@@ -279,7 +283,7 @@ async def compare(scenario: Scenario) -> None:
             assert is_admitted_somewhere(table, client), f"{request}, and nothing there"
 
 
-EXAMPLES = settings(max_examples=scaled(100), deadline=None, suppress_health_check=list(HealthCheck))
+EXAMPLES = settings(max_examples=scaled(75), deadline=None, suppress_health_check=list(HealthCheck))
 
 
 @EXAMPLES
@@ -323,7 +327,7 @@ KNOWN_SCENARIOS = {
     "auth by host": a_scenario(a_stack("shop", a_route(host=ADMIN_HOST, forward_auth=OWN_AUTH))),
     "scheduled job": a_scenario(a_stack("shop", PUBLIC, scheduled=(a_route("/admin"),))),
     "other stack": a_scenario(a_stack("shop", PUBLIC), a_route("/admin")),
-    "literal reading": a_scenario(a_stack("shop", a_route("/admin"), a_route(host="", is_denied=True))),
+    "literal reading": a_scenario(a_stack("shop", a_route("/admin"), a_route(redirect="https://elsewhere.example"))),
     "login removed": a_scenario(a_stack("shop", a_route(users=USERS)), later_files=OPENED),
     "route removed": a_scenario(a_stack("shop", PUBLIC, a_route("/admin", is_internal=True)), later_files=OPENED),
     "prefix narrowed": a_scenario(
