@@ -24,7 +24,7 @@ class RuleDispatcher:
         self.active = ActiveRule(rule, internal, budgets)
         self.authorizers: Sequence[Authorizer] = [
             ForwardAuthClient(
-                auth, RuleDispatcher(Rule(rule.host, rule.path, (backend,)), [pool], (), budgets)
+                auth, RuleDispatcher(Rule(rule.host, rule.path, (backend,)), [pool], (), budgets), rule.original_hosts
             ).authorize
             for auth, backend, pool in zip(
                 rule.auth_services, rule.all_backends[len(rule.backends) :], pools[len(rule.backends) :], strict=True

@@ -3,11 +3,13 @@
 - Only a complete response with a 2xx status approves. Any other response goes to the client, and so does a failure.
 - The service must approve each reading of an ambiguous path, because the backend may use either.
 - It sees the host that selected the route, even if a trusted proxy names another: many pass on the client's claim.
-  A copy of a stack also asks about its original's host.
+- For a copy of a stack, it must also approve the request under the original's host, by which its rules decide.
 - The request to the service is an ordinary exchange, with the same load balancing, pooling and retries.
 """
 
 import asyncio
+from collections.abc import Iterable
+from itertools import product
 
 from swarmlet.dataplane.ingress.exchange import Dispatcher, HttpExchange
 from swarmlet.dataplane.ingress.forwarding import ForwardingInfo
@@ -33,27 +35,30 @@ ORIGINAL_REQUEST_HEADERS = frozenset(
 class ForwardAuthClient:
     """The client of one auth service."""
 
-    def __init__(self, auth: AuthService, dispatcher: Dispatcher) -> None:
+    def __init__(self, auth: AuthService, dispatcher: Dispatcher, original_hosts: Iterable[str] = ()) -> None:
         """Create a client. `dispatcher` leads to the auth service."""
+        self._original_hosts = [host.encode() for host in original_hosts]
         self._service, self._dispatcher = auth.service, dispatcher
         self._authority = f"{auth.service.partition('.')[2]}:{auth.port}".encode()
         path, mark, query = auth.target.encode().partition(b"?")
         self._path, self._query = path, mark + query
         self._sent_names = {name.lower().encode() for name in auth.request_headers}
         self._copied_names = {name.lower().encode() for name in auth.response_headers}
-        self._original_host = auth.original_host.encode()
 
     async def authorize(self, exchange: HttpExchange, forwarded: ForwardingInfo) -> Fields:
         """Request approval, and return the headers to copy from it. Raises `IngressGeneratedResponse`."""
-        path, *others = list_path_readings(exchange.request.path)
-        approved = await self._request_approval(exchange, forwarded, path)
+        hosts = [exchange.request.host, *self._original_hosts]
+        first, *others = product(hosts, list_path_readings(exchange.request.path))
+        approved = await self._request_approval(exchange, forwarded, *first)
         for other in others:
             if not exchange.is_finished:
-                await self._request_approval(exchange, forwarded, other)
+                await self._request_approval(exchange, forwarded, *other)
         return approved
 
-    async def _request_approval(self, exchange: HttpExchange, forwarded: ForwardingInfo, path: bytes) -> Fields:
-        request, response = self._build_request(exchange.request, forwarded, path), _BufferedResponse()
+    async def _request_approval(
+        self, exchange: HttpExchange, forwarded: ForwardingInfo, host: bytes, path: bytes
+    ) -> Fields:
+        request, response = self._build_request(exchange.request, forwarded, host, path), _BufferedResponse()
         subrequest = exchange.start_subrequest(self._dispatcher, request, response)
         try:
             async with asyncio.timeout(TIMEOUT_S):
@@ -71,7 +76,7 @@ class ForwardAuthClient:
             raise RelayedResponse(response.head, bytes(response.body))
         return [field for field in response.head.fields if field[0].lower() in self._copied_names]
 
-    def _build_request(self, original: RequestHead, forwarded: ForwardingInfo, path: bytes) -> RequestHead:
+    def _build_request(self, original: RequestHead, forwarded: ForwardingInfo, host: bytes, path: bytes) -> RequestHead:
         own = [field for field in original.fields if not self._sent_names or field[0].lower() in self._sent_names]
         fields = [
             field
@@ -81,7 +86,7 @@ class ForwardAuthClient:
         port = original.authority[len(original.host) :].lstrip(b".")
         fields += (
             (b"X-Forwarded-Method", original.method),
-            (b"X-Forwarded-Host", (self._original_host or original.host) + port),
+            (b"X-Forwarded-Host", host + port),
             (b"X-Forwarded-Uri", path + original.query),
         )
         return RequestHead(b"GET", original.host, self._authority, self._path, self._query, fields, {})

@@ -3,6 +3,7 @@
 A pattern that cannot be evaluated stops the request, because a redirect may be all that protects a path.
 """
 
+import re
 import time
 from functools import lru_cache
 
@@ -16,29 +17,27 @@ from swarmlet.dataplane.ingress.targets import check_derived_path, decode_unrese
 
 FREE_CPU_S = 0.0001
 """Cheaper matches are not charged, so that ordinary patterns never exhaust the budget under load."""
+REDIRECTED_BY_ORIGINAL = "the original of this copy redirects this URL"
+URL_HOST = re.compile(rb"https?://([A-Za-z0-9._-]+)")
 
 _compile = lru_cache(maxsize=256)(Substitution)
 """Rules share this cache instead of keeping their patterns, which bounds the memory."""
 
 
 def redirect_by_pattern(rule: Rule, request: RequestHead, client: ClientInfo, budget: CpuBudget) -> None:
-    """Raise `IngressGeneratedResponse` for the rule's first redirect that changes the request's URL."""
-    urls = _list_urls(request, client, request.host, request.authority)
-    for pattern, replacement, is_permanent in rule.regex_redirects:
-        location = _find_redirect(pattern, replacement, urls, budget)
-        if location is not None:
-            statuses = (302, 301) if request.method == b"GET" else (307, 308)
-            raise IngressGeneratedResponse(statuses[is_permanent], "moved", (b"Location", location))
+    """Raise `IngressGeneratedResponse` for the rule's first redirect that changes the request's URL.
 
-
-def deny_by_pattern(rule: Rule, request: RequestHead, client: ClientInfo, budget: CpuBudget) -> None:
-    """Raise `IngressGeneratedResponse` for a request to a copy of a stack that its original would redirect."""
-    port = request.authority[len(request.host) :]
-    for pattern, replacement, original_host in rule.denied_urls:
-        host = original_host.encode()
-        urls = _list_urls(request, client, host, host + port)
-        if _find_redirect(pattern, replacement, urls, budget) is not None:
-            raise IngressGeneratedResponse(403, "the stack that this is a copy of redirects this URL")
+    A copy of a stack denies the requests that its original would redirect, and sends no client to its original.
+    """
+    if redirect := _find_redirect(rule, _list_urls(request, client, request.host), budget):
+        location, is_permanent = redirect
+        if _parse_url_host(location) in rule.original_hosts:
+            raise IngressGeneratedResponse(403, REDIRECTED_BY_ORIGINAL)
+        statuses = (302, 301) if request.method == b"GET" else (307, 308)
+        raise IngressGeneratedResponse(statuses[is_permanent], "moved", (b"Location", location))
+    for host in rule.original_hosts:
+        if _find_redirect(rule, _list_urls(request, client, host.encode()), budget):
+            raise IngressGeneratedResponse(403, REDIRECTED_BY_ORIGINAL)
 
 
 def rewrite_path(rule: Rule, path: bytes, budget: CpuBudget) -> bytes:
@@ -51,20 +50,31 @@ def rewrite_path(rule: Rule, path: bytes, budget: CpuBudget) -> bytes:
     return path
 
 
-def _list_urls(request: RequestHead, client: ClientInfo, host: bytes, authority: bytes) -> list[bytes]:
-    """Return a request's URL as it was sent and, if that differs, in its canonical form."""
+def _list_urls(request: RequestHead, client: ClientInfo, host: bytes) -> list[bytes]:
+    """Return a request's URL under a host name as it was sent and, if that differs, in its canonical form."""
     scheme = b"https://" if client.is_secure else b"http://"
+    authority = request.authority if host == request.host else host + request.authority[len(request.host) :]
     # The canonical form keeps `/./admin` or `HOST.:80` from evading a pattern.
     canonical = host + list_path_readings(request.path)[-1] + decode_unreserved(request.query)
     return [scheme + rest for rest in dict.fromkeys((authority + request.path + request.query, canonical))]
 
 
-def _find_redirect(pattern: str, replacement: str, urls: list[bytes], budget: CpuBudget) -> bytes | None:
-    for url in urls:
-        location = _substitute(pattern, replacement, url, budget)
-        if location is not None:
-            return None if location in (url, urls[0]) else location
+def _find_redirect(rule: Rule, urls: list[bytes], budget: CpuBudget) -> tuple[bytes, bool] | None:
+    """Return the location of the first redirect that changes a URL, and whether it is permanent."""
+    for pattern, replacement, is_permanent in rule.regex_redirects:
+        for url in urls:
+            location = _substitute(pattern, replacement, url, budget)
+            if location is None:
+                continue
+            if location in (url, urls[0]):
+                break
+            return location, is_permanent
     return None
+
+
+def _parse_url_host(url: bytes) -> str:
+    match = URL_HOST.match(url)
+    return match[1].decode().lower() if match else ""
 
 
 def _substitute(pattern: str, replacement: str, text: bytes, budget: CpuBudget) -> bytes | None:

@@ -17,7 +17,7 @@ from swarmlet.dataplane.ingress.heads import (
     RequestHead,
     normalize_header_name,
 )
-from swarmlet.dataplane.ingress.patterns import deny_by_pattern, redirect_by_pattern
+from swarmlet.dataplane.ingress.patterns import redirect_by_pattern
 from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse, permanent_redirect
 from swarmlet.dataplane.ingress.rules import RateLimit, Rule
 from swarmlet.dataplane.ingress.targets import strip_path_prefix
@@ -62,8 +62,6 @@ class RequestPolicies:
             raise IngressGeneratedResponse(429, "too many requests", (b"Retry-After", b"%d" % (wait_s + 1)))
         if 0 < rule.body_bytes_max < request.body_bytes:
             raise body_too_large_reply(rule)
-        if rule.denied_urls:
-            deny_by_pattern(rule, request, client, self._budget)
         if rule.regex_redirects:
             redirect_by_pattern(rule, request, client, self._budget)
         if rule.redirect:

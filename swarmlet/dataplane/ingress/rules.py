@@ -39,7 +39,6 @@ class AuthService(NamedTuple):
     target: str = "/"
     request_headers: tuple[str, ...] = ()
     response_headers: tuple[str, ...] = ()
-    original_host: str = ""
 
 
 class TaskTls(NamedTuple):
@@ -107,8 +106,8 @@ class Rule(NamedTuple):
     """Names of shared middlewares. The agent merges their settings into the other fields."""
     owner: str = ""
     """The service that declares a rule without backends."""
-    denied_urls: tuple[tuple[str, str, str], ...] = ()
-    """For a copy of a stack: the pattern, replacement and host of each of the original's `regex_redirects`."""
+    original_hosts: tuple[str, ...] = ()
+    """In a copy of a stack: a request must also pass `regex_redirects` and `auth_services` under these host names."""
 
     @property
     def stack(self) -> str:
@@ -119,7 +118,7 @@ class Rule(NamedTuple):
     def restricts_access(self) -> bool:
         """Whether the rule keeps some requests from its service."""
         checks = self.denial, self.allow_from, self.is_internal, self.users, self.auth_services
-        return any((*checks, self.redirect, self.regex_redirects, self.denied_urls))
+        return any((*checks, self.redirect, self.regex_redirects))
 
     @property
     def all_backends(self) -> tuple[Backend, ...]:

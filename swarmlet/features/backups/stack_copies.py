@@ -35,6 +35,7 @@ from swarmlet.model.volumes import OperationKind, RestoreSource, RestoreSourceKi
 from swarmlet.workloads.admission import AdmissionContext
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import ANONYMOUS_RELEASE, Release, build_deploy, services_of_stack
+from swarmlet.workloads.encryption.clones import decrypt_restrictions
 from swarmlet.workloads.encryption.templates import decrypt_spec, decrypt_text, encrypt_templates, encrypt_text
 from swarmlet.workloads.stack_isolation import CopiedVolume, Isolation, check_names_are_free, select_services
 
@@ -50,6 +51,11 @@ class SourceCluster(NamedTuple):
         if (stored := self.state.tables[SECRET_VALUES].objects.get(value)) is None:
             raise BackupFailed("a secret or config of the stack was removed")
         return self.vault.load_envelope(self.state, stored.value)
+
+    def build_isolation(self, request: "CopyRequest") -> Isolation:
+        """Return the mapping from the decrypted services of a stack to its copy."""
+        clone = request.clone and decrypt_restrictions(self.state, self.vault, request.clone)
+        return Isolation(self.state, request.stack, request.name, request.replicas, clone)
 
     def decrypt_services(
         self, stack: StackName, specs: Mapping[str, ServiceSpec] | None = None
@@ -125,7 +131,7 @@ class StackCopier:
         state, name = self._inputs.state, request.name
         if name in state.stacks or any(stored.value.stack == name for stored in state.volumes.values()):
             raise refuse(name, f"stack {name} or its volumes exist: choose another name, or remove them")
-        isolation = Isolation(source.state, request.stack, name, request.replicas, request.clone)
+        isolation = source.build_isolation(request)
         specs = source.decrypt_services(request.stack, request.specs)
         copies = isolation.isolate(
             {key: specs[key] for key in (specs if request.services is None else request.services)}
@@ -143,7 +149,7 @@ class StackCopier:
 
     def build_update(self, source: SourceCluster, request: CopyRequest) -> Transaction:
         """Deploy other services to an existing copy. A failed rollout pauses, so that its cause can be examined."""
-        isolation = Isolation(source.state, request.stack, request.name, clone=request.clone)
+        isolation = source.build_isolation(request)
         pausing = {"update": UpdatePolicy(failure_action=FailureAction.PAUSE)}
         copies = {
             name: spec.model_copy(update={"rollout": spec.rollout.model_copy(update=pausing)})

@@ -48,8 +48,6 @@ class ForwardAuth(FrozenModel):
     """The client's headers to send to the service. Empty sends all."""
     response_headers: tuple[str, ...] = ()
     """Headers to copy from an approval to the request, or `Set-Cookie` to the response. The client's are removed."""
-    original_host: str = ""
-    """In a copy of a stack: the host to ask about in place of the request's."""
 
 
 class BackendTls(FrozenModel):
@@ -75,8 +73,6 @@ class RegexRedirect(FrozenModel):
     pattern: str
     replacement: str
     is_permanent: bool = False
-    original_host: str = ""
-    """In a copy of a stack: deny the requests that would be redirected if they were for this host."""
 
 
 class HttpMiddleware(FrozenModel):
@@ -141,6 +137,8 @@ class HttpPolicy(HttpMiddleware):
     is_passthrough: bool = False
     """Select the route by SNI, and let the tasks terminate TLS."""
     canary: IngressCanary | None = None
+    original_hosts: tuple[str, ...] = ()
+    """In a copy of a stack: a request must also pass `regex_redirects` and `forward_auth` under these host names."""
 
     @property
     def is_proxied(self) -> bool:

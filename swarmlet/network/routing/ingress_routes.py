@@ -14,14 +14,7 @@ from msgspec import Struct
 from swarmlet.dataplane.ingress.rules import ANY_HOST, AuthService, Backend, RateLimit, Rule, TaskTls
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.service.callers import intersect_ranges
-from swarmlet.model.service.ingress import (
-    BackendTls,
-    ForwardAuth,
-    HttpMiddleware,
-    HttpPolicy,
-    HttpRoute,
-    SharedMiddleware,
-)
+from swarmlet.model.service.ingress import BackendTls, HttpMiddleware, HttpPolicy, HttpRoute, SharedMiddleware
 from swarmlet.model.spec import ServiceSpec
 
 FULL_SHARE_PERCENT = 100
@@ -65,7 +58,7 @@ def apply_shared_middlewares(rule: Rule, shared: Mapping[str, SharedMiddleware])
             others = tuple(auth for auth in middleware.forward_auth if auth.service != rule.service)
             middleware = middleware.model_copy(update={"forward_auth": others})
         rule = _prepend_middleware(rule, middleware)
-    if rule.is_passthrough and (rule.users or rule.auth_services or rule.regex_redirects or rule.denied_urls):
+    if rule.is_passthrough and (rule.users or rule.auth_services or rule.regex_redirects):
         rule = rule._replace(denial="a middleware needs decrypted requests, which TLS passthrough lacks")
     return rule._replace(middlewares=names) if names else rule
 
@@ -97,6 +90,7 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
         is_passthrough=policy.is_passthrough,
         middlewares=policy.middlewares,
         owner="" if policy.is_proxied else service,
+        original_hosts=policy.original_hosts,
     )
     if spec.allow_from is not None:
         callers = [caller.addresses for caller in spec.allow_from if not caller.ports or route.port in caller.ports]
@@ -117,13 +111,11 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
         users = tuple(user for user in rule.users if user in middleware.users.items())
         denial = denial if users else "the route's lists of users have no entry in common"
     rates = [rate for rate in (rule.rate, middleware.rate) if rate is not None]
-    auth_services = map(_build_auth_service, middleware.forward_auth)
-    redirects, denied_urls = [], []
-    for step in middleware.regex_redirects:
-        if step.original_host:
-            denied_urls.append((step.pattern, step.replacement, step.original_host))
-        else:
-            redirects.append((step.pattern, step.replacement, step.is_permanent))
+    auth_services = (
+        AuthService(ServiceId(auth.service), auth.port, auth.target, auth.request_headers, auth.response_headers)
+        for auth in middleware.forward_auth
+    )
+    redirects = ((step.pattern, step.replacement, step.is_permanent) for step in middleware.regex_redirects)
     return rule._replace(
         denial=denial,
         is_internal=rule.is_internal or middleware.is_internal,
@@ -135,17 +127,11 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
         body_bytes_max=min(filter(None, (rule.body_bytes_max, middleware.body_bytes_max)), default=0),
         auth_services=(*auth_services, *rule.auth_services),
         regex_redirects=(*redirects, *rule.regex_redirects),
-        denied_urls=(*denied_urls, *rule.denied_urls),
         rewrites=(*((step.pattern, step.replacement) for step in middleware.rewrites), *rule.rewrites),
         request_headers=(*middleware.request_headers.items(), *rule.request_headers),
         response_headers=(*middleware.response_headers.items(), *rule.response_headers),
         compresses=rule.compresses or middleware.compresses,
     )
-
-
-def _build_auth_service(auth: ForwardAuth) -> AuthService:
-    service = ServiceId(auth.service)
-    return AuthService(service, auth.port, auth.target, auth.request_headers, auth.response_headers, auth.original_host)
 
 
 def _backends(service: ServiceId, route: HttpRoute, policy: HttpPolicy) -> Iterator[Backend]:

@@ -121,8 +121,6 @@ def _steps(table: RouteTable, tasks: EndpointTracer, request: TracedRequest) -> 
         yield TraceStep("tls", "connections are passed through, so clients see the task's own certificate")
     for pattern, replacement, _ in rule.regex_redirects:
         yield TraceStep("redirect", f"URLs that match {pattern} are redirected to {replacement}")
-    for pattern, _, original_host in rule.denied_urls:
-        yield TraceStep("requires", f"a URL that does not match {pattern} with the host {original_host}")
     for condition in _conditions(rule):
         yield TraceStep("requires", condition)
     if rule.redirect:

@@ -262,15 +262,7 @@ class Isolation:
         if policy.is_https:
             declared = policy.backend_tls or BackendTls()
             tls = copy_fields(declared, server_name=declared.server_name or route.host)
-        # Patterns for another host would not match. `RouteRecorder` turns them into denials.
-        regex_redirects = policy.regex_redirects if host == route.host else ()
-        copied_policy = copy_fields(
-            policy,
-            forward_auth=tuple(approvers),
-            redirect=redirect,
-            regex_redirects=tuple(map(copy_fields, regex_redirects)),
-            backend_tls=tls,
-        )
+        copied_policy = copy_fields(policy, forward_auth=tuple(approvers), redirect=redirect, backend_tls=tls)
         return copy_fields(route, host=host, policy=copied_policy)
 
     def _isolate_template(self, original: Service, replica: Replica, template: TaskTemplate) -> TaskTemplate:

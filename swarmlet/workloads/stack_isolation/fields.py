@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from swarmlet.model.backups import BackupPolicy, Retention
-from swarmlet.model.frozen import FieldOf, FrozenModel, ModelT
+from swarmlet.model.frozen import FrozenModel, ModelT
 from swarmlet.model.service.autoscale import Autoscale, PrometheusMetric, ScalePolicy, ScalingRules
 from swarmlet.model.service.balancing import Balancing, ConnectionLimits
 from swarmlet.model.service.callers import AllowedSource
@@ -172,23 +172,23 @@ FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
     # A field that restricts clients must also be combined in `route_restrictions.add_restrictions`.
     HttpPolicy: {
         **_keep("is_denied is_internal allow_from users rate body_bytes_max middlewares plain"),
+        **_keep("regex_redirects original_hosts"),
         **_keep("is_exact is_string_prefix strips_path rewrites request_headers response_headers compresses"),
         **_keep("response_timeout_s is_sticky is_http2 is_https is_passthrough"),
         **_rewrite("forward_auth", "The copy asks its own counterpart of the service, also about the original's host."),
         **_rewrite("redirect", "It stays within the copy, or else the path is denied."),
-        **_rewrite("regex_redirects", "The copy denies the requests that the original redirects."),
         **_rewrite("backend_tls", "It verifies the name that the original verifies."),
         **_drop("canary", _CANARY),
     },
     ForwardAuth: {
-        **_keep("port target request_headers response_headers original_host"),
+        **_keep("port target request_headers response_headers"),
         **_rewrite("service", _OWN_NAME),
     },
     BackendTls: {
         **_keep("ca_pem skips_verification"),
         **_rewrite("server_name", "It is the original's host, for which the tasks have their certificate."),
     },
-    RegexRedirect: _keep("pattern replacement is_permanent original_host"),
+    RegexRedirect: _keep("pattern replacement is_permanent"),
     PathRewrite: _keep("pattern replacement"),
     RequestRateLimit: _keep("requests_per_s burst"),
     IngressCanary: _drop("service percent", _CANARY),
@@ -232,7 +232,7 @@ FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
 }
 
 
-def copy_fields(original: ModelT, /, **rewritten: FieldOf[ModelT]) -> ModelT:
+def copy_fields(original: ModelT, /, **rewritten: object) -> ModelT:
     """Return a model for a copy of a stack, given the values of exactly the fields that are rewritten.
 
     Raises:

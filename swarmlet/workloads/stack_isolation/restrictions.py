@@ -9,9 +9,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from swarmlet.model.clones import OriginalRoute, OriginalService, Restrictions
 from swarmlet.model.host_names import format_stack_label
-from swarmlet.model.ids import StackName, service_id
+from swarmlet.model.ids import StackName
 from swarmlet.model.service.callers import AllowedSource, intersect_ranges
-from swarmlet.model.service.ingress import ForwardAuth, HttpPolicy, HttpRoute, RegexRedirect, SharedMiddleware
+from swarmlet.model.service.ingress import ForwardAuth, HttpPolicy, HttpRoute, SharedMiddleware
 from swarmlet.model.service.placement import Constraint, Placement, ServiceAffinity
 from swarmlet.model.spec import WILDCARD_ADDRESSES, MountKind, PublishedPort, ServiceSpec, default_network_name
 from swarmlet.model.state import ClusterState
@@ -99,24 +99,17 @@ class RouteRecorder:
         approvers = [self._rename_approver(auth) for auth in policy.forward_auth]
 
         # Patterns and auth services decide by the host name, which is another one in the copy.
-        redirects = list(policy.regex_redirects)
-        host_approvers = list(approvers)
-        for name in dict.fromkeys((*defaults, *policy.middlewares)):
-            if middleware := self._middlewares.get(name):
-                redirects += middleware.regex_redirects
-                # The ingress lets an auth service show its login page.
-                exempt = "" if name in policy.middlewares else service_id(self._stack, spec.name)
-                host_approvers += [auth for auth in middleware.forward_auth if auth.service != exempt]
-        if self._hosts.get(route.host) != route.host:
-            host = self._choose_example_host(route.host)
-            redirects = [_bind_redirect(redirect, host) for redirect in redirects]
-            approvers += [_bind_approver(auth, host) for auth in host_approvers if route.host]
+        shared = [self._middlewares[name] for name in (*defaults, *policy.middlewares) if name in self._middlewares]
+        depends_on_host = any(middleware.regex_redirects or middleware.forward_auth for middleware in (policy, *shared))
+        original_hosts = policy.original_hosts
+        if depends_on_host and self._hosts.get(route.host) != route.host:
+            original_hosts += (self._choose_example_host(route.host),)
 
         restrictions = policy.model_copy(
             update={
                 "middlewares": (*own_defaults, *policy.middlewares),
                 "forward_auth": tuple(approvers),
-                "regex_redirects": tuple(redirects),
+                "original_hosts": original_hosts,
                 "request_headers": {name: "" for name, value in policy.request_headers.items() if not value},
             }
         )
@@ -251,12 +244,3 @@ def _describe_callers(spec: ServiceSpec, port: int) -> HttpPolicy:
     callers = [caller for caller in spec.allow_from if not caller.ports or port in caller.ports]
     ranges = tuple(caller.addresses for caller in callers if caller.addresses)
     return HttpPolicy(allow_from=ranges, is_denied=not ranges)
-
-
-def _bind_redirect(redirect: RegexRedirect, host: str) -> RegexRedirect:
-    return redirect.model_copy(update={"original_host": redirect.original_host or host})
-
-
-def _bind_approver(auth: ForwardAuth, host: str) -> ForwardAuth:
-    # The request gets its headers from the approval for the copy's own host.
-    return auth.model_copy(update={"original_host": auth.original_host or host, "response_headers": ()})

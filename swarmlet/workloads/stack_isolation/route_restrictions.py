@@ -27,6 +27,8 @@ from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal
 
 COMPARISONS_MAX = 50_000
 """Each new host is compared with each host of the original, so the work can grow with the square of their number."""
+ORIGINAL_HOSTS_MAX = 10
+"""An auth service is asked once for each of them, so a route that stands for more denies all requests."""
 OPEN, DENIED = HttpPolicy(), HttpPolicy(is_denied=True)
 OTHER_TEXT = b"\0"
 """Continues a sample path in a way that no route does."""
@@ -162,6 +164,8 @@ def add_restrictions(policy: HttpPolicy, other: HttpPolicy) -> HttpPolicy:
         requests_per_s = min(rate.requests_per_s for rate in rates)
         rate = RequestRateLimit(requests_per_s=requests_per_s, burst=min(rate.burst for rate in rates))
     body_limits = [limit for limit in (policy.body_bytes_max, other.body_bytes_max) if limit]
+    original_hosts = _unite(policy.original_hosts, other.original_hosts)
+    is_denied = is_denied or len(original_hosts) > ORIGINAL_HOSTS_MAX
     # A service may trust a header because the route removes the client's.
     own_headers = {name.lower() for name in policy.request_headers}
     removed_headers = {name: "" for name in other.request_headers if name.lower() not in own_headers}
@@ -175,6 +179,7 @@ def add_restrictions(policy: HttpPolicy, other: HttpPolicy) -> HttpPolicy:
             "body_bytes_max": min(body_limits, default=0),
             "forward_auth": _unite(policy.forward_auth, other.forward_auth),
             "regex_redirects": _unite(other.regex_redirects, policy.regex_redirects),
+            "original_hosts": original_hosts[:ORIGINAL_HOSTS_MAX],
             "middlewares": _unite(other.middlewares, policy.middlewares),
             "request_headers": policy.request_headers | removed_headers,
             "plain": PlainHttpMode.REDIRECT if other.plain is PlainHttpMode.REDIRECT else policy.plain,

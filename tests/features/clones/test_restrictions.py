@@ -1,12 +1,15 @@
 """A clone has the restrictions of its parent, also after other files have been deployed to it."""
 
+from pathlib import Path
 from typing import Any
 
+import bcrypt
 import pytest
 
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.features.clones.lifecycle import advance_clones
 from swarmlet.features.stacks.deploy.release import isolate_if_clone
+from swarmlet.model.clones import CloneStep
 from swarmlet.model.ids import NodeId, StackName
 from swarmlet.model.policy import PolicyException, SecurityLevel, SecurityPolicy
 from swarmlet.model.service.callers import AllowedSource
@@ -17,6 +20,9 @@ from swarmlet.workloads.admission.policies.enforcement import effective_policy
 from swarmlet.workloads.admission.policies.inheritance import build_policy_copy, find_restrictions_to_inherit
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal
+from swarmlet.workloads.encryption.templates import decrypt_spec
+from tests.api.access.access_builders import a_guarded_api
+from tests.api.api_builders import TOKEN
 from tests.features.clones.clone_builders import create_clone, deploy_to_clone, list_specs, parse_compose
 from tests.workloads.controllers.controllers_builders import FakeCluster
 
@@ -175,6 +181,24 @@ def test_rehearsal_ends_with_its_stack_although_another_takes_the_name() -> None
         assert cluster.commit(transaction)
 
     assert list(cluster.state.stacks) == ["shop"]
+
+
+async def test_login_of_the_parent_is_stored_for_later_deploys(tmp_path: Path) -> None:
+    password_hash = bcrypt.hashpw(b"secret", bcrypt.gensalt(4)).decode()
+    users = f"basic_auth: {{ada: '{password_hash.replace('$', '$$')}'}}"
+    protected = f"x-swarmlet: {{ingress: [{{host: shop.test, port: 80, {users}}}]}}"
+    async with a_guarded_api(tmp_path) as api:
+        consensus, state = api.agent.consensus, api.agent.consensus.replica.state
+        assert (await api.deploy(TOKEN, "shop", protected))[0] == 200
+        assert (await api.ask(TOKEN, "POST /v1/stacks/shop/clones", json={"name": "copy"}))[0] == 200
+        await consensus.submit(state.clones["copy"].build_update(step=CloneStep.CREATED))
+
+        for later_files in (protected, f"x-swarmlet: {{{ROUTE}}}"):
+            assert (await api.deploy(TOKEN, "copy", later_files))[0] == 200
+
+            web = state.services["copy.web"].value
+            ((_, policy),) = decrypt_spec(state, api.vault, web.id, web.spec).served_routes
+            assert policy.users == {"ada": password_hash} and not policy.is_denied
 
 
 def store_policy(cluster: FakeCluster, **fields: Any) -> None:

@@ -68,6 +68,7 @@ def test_every_restriction_of_a_route_is_imposed_on_later_files() -> None:
         "forward_auth": (ForwardAuth(service="shop.auth", port=80),),
         "request_headers": {"X-User": ""},
         "middlewares": ("office",),
+        "original_hosts": ("shop.test",),
         "plain": "redirect",
     }
     matching = {"is_exact", "is_string_prefix"}

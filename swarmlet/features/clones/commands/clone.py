@@ -53,8 +53,8 @@ def clone(
     """Start an isolated copy of a running stack, with its data.
 
     The clone has one replica of each service, and no outbound network, published ports, schedules, shared networks or
-    backups. It stays isolated if you deploy to it. 'swarmlet stack rm' removes it with its volumes, and so does the
-    cluster if their disk runs full.
+    backups. It stays isolated, and keeps the stack's restrictions, if you deploy to it.
+    'swarmlet stack rm' removes it with its volumes, and so does the cluster if their disk runs full.
     """
     request = build_validated_request(
         CloneRequest,

@@ -29,6 +29,7 @@ from swarmlet.workloads.controllers.stacks.revisions import (
     list_volume_groups,
     next_revision_number,
 )
+from swarmlet.workloads.encryption.clones import decrypt_restrictions
 from swarmlet.workloads.encryption.sources import ProjectInputs, decrypt_source, describe_source, encrypt_source
 from swarmlet.workloads.stack_isolation import Isolation, check_names_are_free
 
@@ -139,7 +140,8 @@ def isolate_if_clone(state: ClusterState, vault: Vault, spec: StackSpec) -> Isol
         return IsolatedStack(spec)
     if stack not in state.stacks or stored.value.step is not CloneStep.CREATED:
         raise _refuse(stack, "is a clone that is incomplete or being removed: see 'swarmlet stack clones'")
-    isolation, envelopes = Isolation(state, stack, stack, clone=stored.value), {}
+    isolation = Isolation(state, stack, stack, clone=decrypt_restrictions(state, vault, stored.value))
+    envelopes = {}
     for file in (file for service in spec.services.values() for file in service.template.files if file.is_external):
         own = file.model_copy(update={"source": isolation.names.rename_secret(file.source)})
         if (secret := state.tables[SECRETS].objects.get(own.secret_id)) is None:
