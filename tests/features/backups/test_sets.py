@@ -21,8 +21,10 @@ from swarmlet.features.volumes.protection import records
 from swarmlet.features.volumes.protection.problems import STATE_OVERDUE_AFTER_S
 from swarmlet.features.volumes.protection.records import repositories_of
 from swarmlet.model.backups import BackupMethod, BackupPolicy, BackupRequest, RestoreTestMode, Retention, VolumeBackups
+from swarmlet.model.clones import Clone, CloneStep, Sanitizer
 from swarmlet.model.ids import NO_NODE, StackName, VolumeId
 from swarmlet.model.secrets import Ciphertext, DataKeyId, StateKey
+from swarmlet.model.service.job import OneOffOverrides
 from swarmlet.model.service.placement import Constraint, Placement
 from swarmlet.model.transaction import build_write
 from swarmlet.model.volumes import VolumeOptions
@@ -253,6 +255,19 @@ def test_a_set_that_has_lost_a_part_is_replaced_and_not_used_for_a_recovery() ->
 
     found = find_stack_volumes(sim.state, sim.volume().stack, [record(sim), record(sim, OTHER)])
     assert [backups[-1].id for _, backups in found] == [whole.id, whole.id]
+    assert lead(sim).run is not None
+
+
+def test_a_clone_is_not_dumped_before_its_sanitizer_has_succeeded() -> None:
+    sim = cluster_with(HOOK)
+    stack, sanitizer = sim.volume().stack, Sanitizer(service="db", overrides=OneOffOverrides())
+    clone = Clone(name=stack, parent="live", author="ada", created_at=0, data_at=0, step_since=0, sanitizer=sanitizer)
+    sim.commit(build_write(clone, None))
+    sim.commit(build_backup_request(sim.state, DATA, BackupRequest(), sim.now))
+    assert lead(sim).run is None
+
+    sim.commit(sim.state.clones[stack].build_update(step=CloneStep.CREATED))
+
     assert lead(sim).run is not None
 
 

@@ -200,6 +200,8 @@ class _Pass:
 
     def _is_free(self, stack: StackName, members: Sequence[Volume]) -> bool:
         """Return whether a run may start on the volumes and their node."""
+        if any(self._state.find_unsanitized_clone(member.stack) for member in members):
+            return False  # a backup would outlast the sanitizer
         records = [self._record_of(member) for member in members]
         if any(record.run or record.is_pruning or record.pending_restore for record in records):
             return False
