@@ -202,10 +202,12 @@ class _Original:
         self._proxied_hosts = {route.host for route in self._proxied}
         self._known_hosts = set(self._tables)
 
-    def select_hosts(self, host: str, source_hosts: Iterable[str]) -> list[str]:
+    def select_hosts(self, host: str, source_hosts: Sequence[str]) -> list[str]:
         """Return the original's hosts that a host of the copy stands for. A new host stands for all of them."""
         counterparts = self._hosts_by_copy[host] | self._known_hosts.intersection(source_hosts)
-        return sorted(counterparts or self._proxied_hosts or {host})
+        # The original may serve a host without naming it, through a wildcard or a route for any host.
+        served_hosts = {source_host for source_host in source_hosts if self._list_tables(source_host)}
+        return sorted((counterparts or self._proxied_hosts or {host}) | served_hosts)
 
     def list_routes(self, host: str) -> list[OriginalRoute]:
         """Return the routes that may serve a host."""

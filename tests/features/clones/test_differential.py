@@ -334,6 +334,10 @@ KNOWN_SCENARIOS = {
         a_stack("shop", PUBLIC, a_route("/admin", is_string_prefix=True, is_denied=True)),
         later_files=a_stack("copy", PUBLIC, a_route("/admin", is_denied=True)),
     ),
+    "host of a catch-all": a_scenario(
+        a_stack("shop", PUBLIC, a_route("/admin", host="", is_denied=True)),
+        later_files=a_stack("copy", PUBLIC, a_route(host=ADMIN_HOST)),
+    ),
     "host renamed": a_scenario(
         a_stack("shop", a_route(allow_from=OFFICE)), later_files=a_stack("copy", PUBLIC, a_route(host=ADMIN_HOST))
     ),
