@@ -106,6 +106,8 @@ class Rule(NamedTuple):
     """Names of shared middlewares. The agent merges their settings into the other fields."""
     owner: str = ""
     """The service that declares a rule without backends."""
+    original_hosts: tuple[str, ...] = ()
+    """In a copy of a stack: a request must also pass `regex_redirects` and `auth_services` under these host names."""
 
     @property
     def stack(self) -> str:

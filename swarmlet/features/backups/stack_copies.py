@@ -35,6 +35,7 @@ from swarmlet.model.volumes import OperationKind, RestoreSource, RestoreSourceKi
 from swarmlet.workloads.admission import AdmissionContext
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import ANONYMOUS_RELEASE, Release, build_deploy, services_of_stack
+from swarmlet.workloads.encryption.clones import decrypt_restrictions
 from swarmlet.workloads.encryption.templates import decrypt_spec, decrypt_text, encrypt_templates, encrypt_text
 from swarmlet.workloads.stack_isolation import CopiedVolume, Isolation, check_names_are_free, select_services
 
@@ -50,6 +51,11 @@ class SourceCluster(NamedTuple):
         if (stored := self.state.tables[SECRET_VALUES].objects.get(value)) is None:
             raise BackupFailed("a secret or config of the stack was removed")
         return self.vault.load_envelope(self.state, stored.value)
+
+    def build_isolation(self, request: "CopyRequest") -> Isolation:
+        """Return the mapping from the decrypted services of a stack to its copy."""
+        clone = request.clone and decrypt_restrictions(self.state, self.vault, request.clone)
+        return Isolation(self.state, request.stack, request.name, request.replicas, clone)
 
     def decrypt_services(
         self, stack: StackName, specs: Mapping[str, ServiceSpec] | None = None
@@ -125,22 +131,25 @@ class StackCopier:
         state, name = self._inputs.state, request.name
         if name in state.stacks or any(stored.value.stack == name for stored in state.volumes.values()):
             raise refuse(name, f"stack {name} or its volumes exist: choose another name, or remove them")
-        isolation = Isolation(source.state, request.stack, name, request.replicas, request.clone)
+        isolation = source.build_isolation(request)
         specs = source.decrypt_services(request.stack, request.specs)
         copies = isolation.isolate(
             {key: specs[key] for key in (specs if request.services is None else request.services)}
         )
         check_names_are_free(state, name, copies)
-        mapping = {volume: CopiedVolume(isolation.rename(volume)) for volume in required}
+        mapping = {volume: CopiedVolume(isolation.names.rename(volume)) for volume in required}
         filled = {*request.backups, *request.snapshots}
         mapping |= {volume: copy for volume, copy in isolation.map_volumes(specs, copies) if volume in filled}
         deploy = self._build_deploy(source, request, copies) if copies else Transaction((), ())
-        restores = merge_all(self._build_restores(source, request, mapping, deploy))
+        limited = set[str]()
+        for spec in copies.values():
+            limited.update(spec.volume_options)
+        restores = merge_all(self._build_restores(source, request, mapping, limited, deploy))
         return replace(deploy.merge(restores), reason=f"restore a copy of stack {request.stack} as {name}")
 
     def build_update(self, source: SourceCluster, request: CopyRequest) -> Transaction:
         """Deploy other services to an existing copy. A failed rollout pauses, so that its cause can be examined."""
-        isolation = Isolation(source.state, request.stack, request.name, clone=request.clone)
+        isolation = source.build_isolation(request)
         pausing = {"update": UpdatePolicy(failure_action=FailureAction.PAUSE)}
         copies = {
             name: spec.model_copy(update={"rollout": spec.rollout.model_copy(update=pausing)})
@@ -170,9 +179,14 @@ class StackCopier:
         return writes.merge_into(build_deploy(state, stack, now, self._context, salt, request.starts, request.release))
 
     def _build_restores(
-        self, source: SourceCluster, request: CopyRequest, mapping: Mapping[str, CopiedVolume], deploy: Transaction
+        self,
+        source: SourceCluster,
+        request: CopyRequest,
+        mapping: Mapping[str, CopiedVolume],
+        limited: Collection[str],
+        deploy: Transaction,
     ) -> Iterator[Transaction]:
-        """Yield one operation for each placement group of the copy."""
+        """Yield one operation for each placement group of the copy. `limited` has its volumes with a size limit."""
         inputs, volumes = self._inputs, dict[str, tuple[str, Volume]]()
         for original, copy in mapping.items():
             is_backup = original in request.backups
@@ -180,13 +194,14 @@ class StackCopier:
                 check_readable(inputs, original, request.backups[original])
             if copy.name in volumes:
                 raise BackupFailed(f"volumes {original} and {volumes[copy.name][0]} would have one name in a copy")
+            restored_class = VolumeClass.BTRFS if copy.name in limited else VolumeClass.LOCAL
             fields = {
                 "service": copy.service,
                 "target": copy.target,
                 "slot": int(bool(copy.service)),
                 "is_external": False,
                 # A snapshot is instant only within btrfs.
-                "volume_class": VolumeClass.LOCAL if is_backup else inputs.state.volumes[original].value.volume_class,
+                "volume_class": restored_class if is_backup else inputs.state.volumes[original].value.volume_class,
             }
             volumes[copy.name] = original, new_volume(inputs, copy.name, request.name).model_copy(update=fields)
         planned = merge_all([deploy, *(build_write(volume, None) for _, volume in volumes.values())])

@@ -136,6 +136,8 @@ class HttpPolicy(HttpMiddleware):
     is_passthrough: bool = False
     """Select the route by SNI, and let the tasks terminate TLS."""
     canary: IngressCanary | None = None
+    original_hosts: tuple[PublicLocation, ...] = ()
+    """In a copy of a stack: a request must also pass `regex_redirects` and `forward_auth` under these host names."""
 
     @property
     def is_proxied(self) -> bool:

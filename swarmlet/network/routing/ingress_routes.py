@@ -8,13 +8,13 @@
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from ipaddress import ip_network
 
 from msgspec import Struct
 
 from swarmlet.dataplane.ingress.rules import ANY_HOST, AuthService, Backend, RateLimit, Rule, TaskTls
 from swarmlet.model.encrypted_fields import is_encrypted_text
 from swarmlet.model.ids import ServiceId
+from swarmlet.model.service.callers import intersect_ranges
 from swarmlet.model.service.ingress import BackendTls, HttpMiddleware, HttpPolicy, HttpRoute, SharedMiddleware
 from swarmlet.model.spec import ServiceSpec
 
@@ -92,10 +92,11 @@ def _build_rule(service: ServiceId, spec: ServiceSpec, route: HttpRoute, policy:
         is_passthrough=policy.is_passthrough,
         middlewares=policy.middlewares,
         owner="" if policy.is_proxied else service,
+        original_hosts=policy.original_hosts,
     )
     if spec.allow_from is not None:
         callers = [caller.addresses for caller in spec.allow_from if not caller.ports or route.port in caller.ports]
-        allowed = _intersect_ranges(filter(None, callers), ())
+        allowed = intersect_ranges(filter(None, callers), ())
         # Without the rule, a shorter prefix would serve its paths.
         rule = rule._replace(allow_from=allowed, denial="" if allowed else NO_CLIENT_ALLOWED)
     return _prepend_middleware(rule, policy)
@@ -121,7 +122,7 @@ def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
     denial = "this route denies all requests" if middleware.is_denied else rule.denial
     allowed, users = rule.allow_from or middleware.allow_from, rule.users or tuple(middleware.users.items())
     if rule.allow_from and middleware.allow_from:
-        allowed = _intersect_ranges(rule.allow_from, middleware.allow_from)
+        allowed = intersect_ranges(rule.allow_from, middleware.allow_from)
         denial = denial if allowed else NO_CLIENT_ALLOWED
     if rule.users and middleware.users:
         users = _intersect_users(rule.users, middleware.users)
@@ -155,16 +156,6 @@ def _backends(service: ServiceId, route: HttpRoute, policy: HttpPolicy) -> Itera
     yield Backend(service, route.port, FULL_SHARE_PERCENT - share)
     if policy.canary is not None:
         yield Backend(ServiceId(policy.canary.service), route.port, share)
-
-
-def _intersect_ranges(callers: Iterable[str], allowed: tuple[str, ...]) -> tuple[str, ...]:
-    """Intersect two lists of CIDR ranges. An empty `allowed` imposes no restriction."""
-    caller_ranges = [ip_network(cidr) for cidr in callers]
-    allowed_ranges = [ip_network(cidr) for cidr in allowed]
-    if not allowed_ranges:
-        return tuple(map(str, caller_ranges))
-    pairs = ((a, b) for a in caller_ranges for b in allowed_ranges if a.version == b.version and a.overlaps(b))
-    return tuple(dict.fromkeys(str(max(pair, key=lambda network: network.prefixlen)) for pair in pairs))
 
 
 def drop_missing_canary(rule: Rule, existing: Collection[ServiceId]) -> Rule:

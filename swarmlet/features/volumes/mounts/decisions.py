@@ -7,7 +7,7 @@ restarts without the leader, and because only the node knows whether a container
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.ids import ServiceId, service_id
 from swarmlet.model.objects import Task
 from swarmlet.model.policy import POLICIES, SecurityLevel
 from swarmlet.model.spec import Mount, MountKind, TaskTemplate
@@ -111,6 +111,11 @@ def _is_confined(state: ClusterState, service: ServiceId, mount: Mount, path: st
 
 def _may_mount_any_path(state: ClusterState, service: ServiceId) -> bool:
     stack, _, service_name = service.partition(".")
+    # A clone reads the files that its parent was allowed to mount, such as a certificate behind a link.
+    clone = state.clones.get(stack)
+    parent = state.find_parent(clone.value) if clone else None
+    if parent is not None and _may_mount_any_path(state, service_id(parent, service_name)):
+        return True
     policy = effective_policy(state, stack)
     if policy.level is SecurityLevel.PRIVILEGED:
         return True

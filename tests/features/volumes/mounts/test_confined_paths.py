@@ -6,7 +6,8 @@ from swarmlet.features.volumes.mounts.decisions import select_confined_paths
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.policy import PolicyException, SecurityLevel, SecurityPolicy
 from swarmlet.model.spec import Mount, MountKind
-from swarmlet.model.transaction import Transaction, put
+from swarmlet.model.transaction import Transaction, build_write, put
+from tests.features.clones.clone_builders import create_clone, parse_compose
 from tests.workloads.controllers.policy_builders import a_cluster_with_policies
 
 PRIVILEGED = SecurityPolicy(scope="web", level=SecurityLevel.PRIVILEGED)
@@ -59,3 +60,15 @@ def test_exception_releases_only_its_own_service() -> None:
 @pytest.mark.parametrize("path", ["/etc/localtime", "/var/run/docker.sock"])
 def test_system_links_that_other_rules_allow_are_followed(path: str) -> None:
     assert confined_path(bind(path)) is None
+
+
+@pytest.mark.parametrize(("level", "is_confined"), [(SecurityLevel.PRIVILEGED, False), (SecurityLevel.BASELINE, True)])
+def test_clone_follows_links_only_where_its_parent_does(level: SecurityLevel, is_confined: bool) -> None:
+    cluster = a_cluster_with_policies()
+    cluster.deploy(parse_compose("shop", "services: {app: {image: 'app:1'}}"))
+    cluster.commit(build_write(SecurityPolicy(scope="shop", level=level), None))
+    create_clone(cluster, "copy")
+
+    paths = select_confined_paths(cluster.state, ServiceId("copy.app"), [bind("/etc/letsencrypt/live/a/key.pem")])
+
+    assert bool(paths) == is_confined
