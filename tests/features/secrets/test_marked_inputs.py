@@ -14,8 +14,9 @@ from tests.e2e.marked_inputs import COMPOSE, MARKER, REQUESTS, STACK, VARIABLES
 
 UNMARKED_IN_SPECS = {
     "a deploy sets it": (
-        "FileMount.value Mount.seed_value Placement.architectures ServiceSpec.unlisted_networks "
-        "ServiceSpec.written_image TaskTemplate.linked_revisions TaskTemplate.salt TaskTemplate.signed_by"
+        "FileMount.value HttpPolicy.original_hosts Mount.seed_value Placement.architectures "
+        "ServiceSpec.unlisted_networks ServiceSpec.written_image TaskTemplate.linked_revisions TaskTemplate.salt "
+        "TaskTemplate.signed_by"
     ),
     "its syntax has no room for a word": (
         "AllowedSource.addresses BackendTls.ca_pem BackupPolicy.schedule BackupPolicy.time_zone "
