@@ -5,12 +5,13 @@
 - Each kind of client has its own quota, so a flood of one kind does not affect the others. Within a quota, each
   stack and each port is limited to its share (`shares`).
 - A client whose quota is exhausted is refused immediately. Refusals are counted and reported in `status`.
-- Buffers shrink as the number of connections grows, which bounds memory.
+- A descriptor says little about memory, which has its own budget (`memory_budget`).
 - Timeouts are set by the code that does the I/O.
 """
 
 from msgspec import Struct
 
+from swarmlet._util.memory_budget import BASE_BYTES, MemoryBudget
 from swarmlet._util.shares import SharedLimit, is_within_share
 
 DESCRIPTORS_USED_MAX = 65_536
@@ -27,8 +28,6 @@ PORT_FACTOR = 3
 """A port may take three quarters of what the other ports have left."""
 WARNING_DURATION_S = 30.0
 """How long `status` reports a refused connection."""
-BUFFERED_BYTES = 64 << 20
-BUFFER_BYTES_MAX, BUFFER_BYTES_MIN = 256 << 10, 16 << 10
 
 
 class DescriptorReservation:
@@ -104,7 +103,7 @@ class DescriptorQuota(SharedLimit):
 
 
 class ConnectionBudget(Struct, frozen=True):
-    """The file descriptor quotas for all kinds of incoming connections."""
+    """The file descriptor quotas for all kinds of incoming connections, and their memory budget."""
 
     api: DescriptorQuota
     published: DescriptorQuota
@@ -117,9 +116,11 @@ class ConnectionBudget(Struct, frozen=True):
     """Like `relays`, but for UDP, where one sender can create a flow per source port."""
     strangers: DescriptorQuota
     """Connections to the peer port that have not authenticated yet."""
+    memory: MemoryBudget
+    """In the agent, for anonymous API clients. In the data plane, for all user traffic."""
 
     @classmethod
-    def from_descriptor_limit(cls, descriptors: int) -> "ConnectionBudget":
+    def from_descriptor_limit(cls, descriptors: int, memory_bytes_max: int = BASE_BYTES) -> "ConnectionBudget":
         """Divide the process's descriptor limit (RLIMIT_NOFILE) into quotas."""
         total = min(descriptors, DESCRIPTORS_USED_MAX)
         outside = total - min(int(total * CONTROL_PART), CONTROL_MAX)
@@ -135,14 +136,12 @@ class ConnectionBudget(Struct, frozen=True):
             relays=DescriptorQuota("clients that other nodes relay here", relays),
             datagrams=DescriptorQuota("clients of UDP ports that other nodes relay here", datagrams),
             strangers=DescriptorQuota("unauthenticated clients on the peer port", strangers),
+            memory=MemoryBudget(memory_bytes_max),
         )
 
     def problems(self, now: float) -> list[str]:
-        """Return warnings about recent refusals. Refused unauthenticated connections are harmless and omitted."""
+        """Return warnings about recent refusals and shedding. Refused strangers are harmless and omitted."""
         accounts = (self.api, self.published, self.peers, self.relays, self.datagrams)
-        return [problem for account in accounts if (problem := account.refusal_warning(now)) is not None]
-
-
-def compute_buffer_limit(connections: int) -> int:
-    """Return the write buffer limit for a new connection, given the number already open."""
-    return max(BUFFER_BYTES_MIN, min(BUFFER_BYTES_MAX, BUFFERED_BYTES // (connections + 1)))
+        warnings = [account.refusal_warning(now) for account in accounts]
+        warnings.append(self.memory.shedding_warning(now))
+        return [warning for warning in warnings if warning is not None]

@@ -5,6 +5,7 @@
 - The Unix socket has its own limit, so remote clients cannot lock out local users.
 - A connection has `REQUEST_TIMEOUT_S` to authenticate and to send each body. Idle connections are kept for
   `IDLE_TIMEOUT_S`.
+- Until it has authenticated, a connection is charged to a memory budget (`anonymous`).
 - The port serves both TLS and plain HTTP, detected by the first byte, so a client that forgot TLS gets a response.
 """
 
@@ -16,9 +17,11 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from swarmlet._util.connection_budget import DescriptorQuota
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.api.access.authentication import Authenticator
 from swarmlet.api.access.limits import ConnectionLimiter
+from swarmlet.api.anonymous import AnonymousClients
 from swarmlet.api.authorization import PRINCIPAL, HandlerT
 from swarmlet.api.problems import RETRY_AFTER_S
 from swarmlet.api.schema import PROBLEM_TYPE, Problem
@@ -32,7 +35,6 @@ IDLE_TIMEOUT_S = 75.0
 REJECTIONS_MAX = 16
 """The limit on connections being sent a 503 at once. Further ones are reset."""
 REJECTION_TIMEOUT_S = 1.0
-HANDSHAKE_TIMEOUT_S = 10.0
 TLS_HANDSHAKE = b"\x16"
 """The TLS record type of a handshake (RFC 8446, section 5.1)."""
 
@@ -45,6 +47,7 @@ class ApiListener:
         listener: socket.socket,
         server: Callable[[], asyncio.Protocol],
         account: DescriptorQuota,
+        memory: MemoryBudget,
         gate: Authenticator | None = None,
     ) -> None:
         """Wrap a listener. `gate` is None for the Unix socket, which file permissions protect."""
@@ -56,6 +59,7 @@ class ApiListener:
         self._gate = gate
         self._owners = gate.connections if gate is not None else ConnectionLimiter()
         self._owners.limit = account.limit
+        self._anonymous = AnonymousClients(memory, self._owners, self._scope)
         self._deadlines: dict[int, asyncio.TimerHandle] = {}
         """Authentication deadlines by file descriptor, which bounds their number."""
         self._rejections = TaskScope("api farewells")
@@ -93,10 +97,11 @@ class ApiListener:
             first = await peek_first_bytes(accepted, REQUEST_TIMEOUT_S)
             if self._gate is None:
                 self._owners.assign_principal(accepted.fileno(), "", is_limited=False)
+                await asyncio.get_running_loop().connect_accepted_socket(self._server, accepted)
             elif first.startswith(TLS_HANDSHAKE):
                 await self._serve_tls(accepted, address, self._gate)
-                return
-            await asyncio.get_running_loop().connect_accepted_socket(self._server, accepted)
+            else:
+                await self._anonymous.serve(accepted, self._server())
         except OSError:
             accepted.close()  # disconnected, silent or failed handshake
 
@@ -109,13 +114,7 @@ class ApiListener:
             accepted.close()
             return
         try:
-            await asyncio.get_running_loop().connect_accepted_socket(
-                self._server,
-                accepted,
-                ssl=context,
-                ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
-                ssl_shutdown_timeout=REQUEST_TIMEOUT_S,
-            )
+            await self._anonymous.serve(accepted, self._server(), context)
         except OSError as error:
             gate.count_handshake(address, error)
             raise

@@ -15,6 +15,7 @@ from weakref import WeakSet
 from aiohttp import web
 
 from swarmlet._util.connection_budget import DescriptorQuota
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet.api.access.auditing import audit_middleware
 from swarmlet.api.access.authentication import AUTHENTICATOR, Authenticator
 from swarmlet.api.access.browser_sessions import BrowserSessions
@@ -88,11 +89,16 @@ def create_api_app(
 
 @asynccontextmanager
 async def serve_api(
-    app: web.Application, listen: Address, unix: Path | None, account: DescriptorQuota
+    app: web.Application,
+    listen: Address,
+    unix: Path | None,
+    account: DescriptorQuota,
+    memory: MemoryBudget | None = None,
 ) -> AsyncIterator[Callable[[], None]]:
     """Bind the API's sockets and yield a function that starts accepting connections.
 
-    Until it is called, clients wait in the listen backlog. Raises `CannotListen`.
+    Until it is called, clients wait in the listen backlog. `memory` is the budget for anonymous clients.
+    Raises `CannotListen`.
     """
     app[LISTEN_ADDRESS] = listen
     runner = web.AppRunner(
@@ -112,16 +118,17 @@ async def serve_api(
         app[NETWORK].serve(API_SESSION, forwarded.serve_session)
         app[NETWORK].serve(API_TRANSFER, forwarded.serve_transfer)
     listeners: list[ApiListener] = []
+    memory = memory or MemoryBudget()
 
     def open_doors() -> None:
         for listener in listeners:
             listener.open()
 
     try:
-        listeners.append(ApiListener(open_listener(listen), runner.server, account, app[AUTHENTICATOR]))
+        listeners.append(ApiListener(open_listener(listen), runner.server, account, memory, app[AUTHENTICATOR]))
         if unix is not None:
             local = DescriptorQuota("local API clients", LOCAL_CONNECTIONS_MAX)
-            listeners.append(ApiListener(_private_socket(unix), runner.server, local))
+            listeners.append(ApiListener(_private_socket(unix), runner.server, local, memory))
         yield open_doors
     finally:
         for listener in listeners:

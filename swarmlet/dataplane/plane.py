@@ -5,6 +5,7 @@ The data plane makes no decisions. It is configured by the control messages that
 """
 
 import asyncio
+import os
 import socket
 import time
 from collections import Counter
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from swarmlet._util import interpreter
 from swarmlet._util.connection_budget import ConnectionBudget
 from swarmlet._util.counters import flatten_counters
+from swarmlet._util.memory_budget import compute_bytes_max
 from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
 from swarmlet.cluster.transport import CannotListen, PeerNetwork
@@ -60,7 +62,9 @@ class DataPlane:
     def __init__(self, start: StartupState) -> None:
         self._setup = start.setup
         self._shared = frozenset(Address(*address) for address in start.shared)
-        self._budget = ConnectionBudget.from_descriptor_limit(interpreter.raise_descriptor_limit())
+        host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        memory_bytes_max = compute_bytes_max(host_bytes, start.setup.cores)
+        self._budget = ConnectionBudget.from_descriptor_limit(interpreter.raise_descriptor_limit(), memory_bytes_max)
         self._subnet = ""
         self._contexts = PeerTlsContexts(*start.certificates)
         self._nodes = NodeConnector(start.setup.node, self._serving_nodes)
@@ -85,7 +89,9 @@ class DataPlane:
         self._table, self._local_endpoints = RoutingTable(), dict[tuple[TaskId, int], Address]()
         self._serving_nodes_cache: tuple[object, set[NodeId]] = None, set()
         """A cache: the routes, and the nodes that have serving tasks according to them."""
-        self.proxy = Proxy(node, host, self._nodes.open_relay, published, inherited, shared=self._shared)
+        self.proxy = Proxy(
+            node, host, self._nodes.open_relay, published, inherited, shared=self._shared, memory=self._budget.memory
+        )
         self._relays = RelayServer(self._endpoint, self._budget, self.proxy.tasks.here, self._nodes.forward_relay)
         self._guard = RelayPolicyChecker(self._table)
         self._relays.admits, self.proxy.tasks.caller_at = self._guard.is_allowed, self._guard.service_of_task_ip
@@ -308,6 +314,7 @@ class DataPlane:
         """Return the current counters and problems."""
         counters = flatten_counters(self.proxy.counters) | flatten_counters(self._network.counters.relays, "relays_")
         counters["datagrams_dropped"] += self._relays.replies_dropped
+        counters["shed_for_memory"] = self._budget.memory.shed_count
         problems = self._budget.problems(time.monotonic())
         if self._task_network is not None:
             counters |= self._task_network.counters
@@ -327,6 +334,7 @@ class DataPlane:
         """Run periodic housekeeping. Call about once a second."""
         if has_agent and self._task_network is not None:
             self._task_network.mark_agent_connected()
+        self._budget.memory.tick()
         sleepers = self.proxy.busy_scale_to_zero_services()
         if self._ingress is not None:
             self._ingress.tick()

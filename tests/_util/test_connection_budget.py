@@ -5,12 +5,9 @@ from functools import partial
 import pytest
 
 from swarmlet._util.connection_budget import (
-    BUFFER_BYTES_MAX,
-    BUFFER_BYTES_MIN,
     WARNING_DURATION_S,
     ConnectionBudget,
     DescriptorQuota,
-    compute_buffer_limit,
 )
 
 
@@ -86,10 +83,3 @@ def test_recent_refusals_produce_a_warning_that_expires() -> None:
     assert account.refused == 2
     assert "API: 2 connections were refused" in str(account.refusal_warning(111.0))
     assert account.refusal_warning(110.0 + WARNING_DURATION_S + 1) is None
-
-
-def test_the_buffer_limit_shrinks_as_connections_increase() -> None:
-    sizes = [compute_buffer_limit(count) for count in (0, 100, 1_000, 100_000)]
-
-    assert sizes == sorted(sizes, reverse=True)
-    assert (sizes[0], sizes[-1]) == (BUFFER_BYTES_MAX, BUFFER_BYTES_MIN)

@@ -18,7 +18,7 @@ from swarmlet.dataplane.protocol.messages import (
     read_messages,
     short_socket_path,
 )
-from swarmlet.model.ids import Address
+from swarmlet.model.ids import Address, NodeId
 from tests.network.network_builders import ALICE, DEADLINE_S, until
 
 Said = AsyncGenerator[tuple[str, tuple[Any, ...]], None]
@@ -27,11 +27,18 @@ Said = AsyncGenerator[tuple[str, tuple[Any, ...]], None]
 class DataPlaneHost:
     """A data directory and the data plane processes started for it."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, node: NodeId = ALICE) -> None:
         self.directory = directory
-        self.setup = DataPlaneConfig("1", ALICE, "127.0.0.1", Address("127.0.0.1", a_free_port()), 60.0, 1_024)
+        self.setup = DataPlaneConfig("1", node, "127.0.0.1", Address("127.0.0.1", a_free_port()), 60.0, 1_024)
         self.started: list[subprocess.Popen[bytes]] = []
-        self._credentials = CA.credentials(ALICE)
+        self._credentials = CA.credentials(node)
+
+    def another(self, node: NodeId) -> "DataPlaneHost":
+        """Return a second node, whose processes end with this one's."""
+        other = DataPlaneHost(self.directory / node, node)
+        other.directory.mkdir()
+        other.started = self.started
+        return other
 
     def start(self) -> subprocess.Popen[bytes]:
         start = StartupState(self.setup, self._credentials.pem)

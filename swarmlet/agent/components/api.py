@@ -43,7 +43,8 @@ class ApiComponent(AgentComponent):
 
     @override
     async def start(self, resources: AsyncExitStack) -> None:
-        server = serve_api(self._app, self._config.api.listen, self._config.api.unix, self._cluster.budget.api)
+        budget = self._cluster.budget
+        server = serve_api(self._app, self._config.api.listen, self._config.api.unix, budget.api, budget.memory)
         self._accept_requests = await resources.enter_async_context(server)
 
     @override

@@ -169,6 +169,7 @@ class ClusterComponent(AgentComponent):
         return {
             "datagrams": flatten_counters(self._datagrams.counters),
             "peers": flatten_counters(self.network.counters),
+            "api": {"shed_for_memory": self.budget.memory.shed_count},
             "gossip": flatten_counters(self.membership.counters),
             "records": {"undecodable": self.membership.undecodable, "unpublishable": self.membership.unpublishable},
             "storage": self.consensus.counters,

@@ -23,6 +23,7 @@ from swarmlet.cluster.transport.errors import (
     describe_os_error,
 )
 from swarmlet.cluster.transport.protocol import PeerProtocol
+from swarmlet.cluster.transport.tls_transport import TlsTransport
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import Address
 
@@ -74,11 +75,12 @@ async def dial(
     bars: Callable[[AuthenticatedPeer], PeerRejection | None],
     *,
     is_patient: bool = True,
+    is_relay: bool = False,
 ) -> None:
     """Connect to a peer, authenticate it and attach the protocol to the connection.
 
     `bars` returns a reason to reject the peer, if any. Without `is_patient`, the handshake gets the same short timeout
-    as the TCP connect.
+    as the TCP connect. A relay carries users' traffic, so it gets the TLS transport whose memory is bounded.
 
     Raises:
         PeerUnavailable: On any failure, within the two timeouts.
@@ -98,7 +100,7 @@ async def dial(
             if plain.is_closing():
                 raise ConnectionResetError("it closed the connection immediately")
             async with asyncio.timeout(handshake_s):
-                transport, proof = await _tls_handshake(plain, context)
+                transport, proof = await _tls_handshake(plain, context, is_relay)
         except BaseException:
             plain.abort()
             raise
@@ -125,12 +127,17 @@ async def dial(
 
 
 async def _tls_handshake(
-    plain: asyncio.Transport, context: ssl.SSLContext
+    plain: asyncio.Transport, context: ssl.SSLContext, is_relay: bool
 ) -> tuple[asyncio.Transport, AuthenticatedPeer]:
     """Perform the TLS handshake and identify the peer. Raises `OSError` or `UnknownPeer`."""
-    transport = await asyncio.get_running_loop().start_tls(
-        plain, plain.get_protocol(), context, ssl_shutdown_timeout=SHUTDOWN_TIMEOUT_S
-    )
+    protocol = cast(asyncio.Protocol, plain.get_protocol())
+    transport: asyncio.Transport | None
+    if is_relay:
+        transport = TlsTransport(protocol, context, is_server=False, shutdown_timeout_s=SHUTDOWN_TIMEOUT_S)
+        await transport.start(plain, HANDSHAKE_TIMEOUT_S)
+    else:
+        loop = asyncio.get_running_loop()
+        transport = await loop.start_tls(plain, protocol, context, ssl_shutdown_timeout=SHUTDOWN_TIMEOUT_S)
     if transport is None or (connection := transport.get_extra_info("ssl_object")) is None:
         raise ConnectionResetError("it closed the connection immediately")
     return transport, identify_peer(connection)

@@ -23,6 +23,7 @@ from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.pki.peer_gate import PeerRejection
 from swarmlet.cluster.pki.peer_tls import (
     ALPN_JOIN,
+    ALPN_RELAY,
     ALPN_RPC,
     AuthenticatedPeer,
     PeerTlsContexts,
@@ -38,6 +39,7 @@ from swarmlet.cluster.transport.relays.server import RelayServer
 from swarmlet.cluster.transport.rpc.handlers import RemovedNodeHandlers, RpcHandlers
 from swarmlet.cluster.transport.rpc.server import RpcServer
 from swarmlet.cluster.transport.sockets import reject_connection
+from swarmlet.cluster.transport.tls_transport import TlsTransport
 from swarmlet.model.ids import Address, NodeId
 
 FIRST_BYTES_TIMEOUT_S = 2.0
@@ -302,7 +304,7 @@ class PeerListener:
                 await self.on_join(connection.accepted, handshake.host)
                 self._drop(connection)
                 return
-            await self._take_over(connection)
+            await self._take_over(connection, is_relay=ALPN_RELAY.encode() in hello)
         except ClosedWithoutData:
             self.counters.empty_connections += 1
             self._drop(connection)
@@ -323,9 +325,14 @@ class PeerListener:
             if len(self._authenticated_hosts) > AUTHENTICATED_HOSTS_MAX:
                 del self._authenticated_hosts[next(iter(self._authenticated_hosts))]
 
-    async def _take_over(self, connection: InboundConnection) -> None:
+    async def _take_over(self, connection: InboundConnection, *, is_relay: bool) -> None:
         """Run the server side of the mTLS handshake. Raises `OSError` or `UnknownPeer` for non-members."""
         loop, accepted = asyncio.get_running_loop(), connection.accepted
+        if is_relay:  # it carries users' traffic, which must not decide the size of its buffers
+            context = self._credentials.server_context
+            tls = TlsTransport(connection, context, is_server=True, shutdown_timeout_s=SHUTDOWN_TIMEOUT_S)
+            await tls.accept(accepted, HANDSHAKE_TIMEOUT_S)
+            return
         await loop.connect_accepted_socket(
             lambda: connection,
             accepted,

@@ -88,7 +88,7 @@ class ConnectionOffers:
         check = credentials.check_rpc_peer if self._is_rpc else credentials.check_peer
         self._dials += 1
         try:
-            await dial(peer, address, context, connection, check)
+            await dial(peer, address, context, connection, check, is_relay=not self._is_rpc)
         except PeerUnavailable:
             return False
         finally:

@@ -31,6 +31,8 @@ SMOOTHED_RTT = struct.Struct("=68xI")
 """The field tcpi_rtt, in microseconds."""
 CONGESTION_WINDOW = struct.Struct("=16xI60xI")
 """The fields tcpi_snd_mss and tcpi_snd_cwnd."""
+LAST_DATA = struct.Struct("=44xI4xI")
+"""The fields tcpi_last_data_sent and tcpi_last_data_recv, in milliseconds ago."""
 TCP_CLOSE = 7
 RESOURCE_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL})
 ACCEPT_BACKLOG = 1024
@@ -116,6 +118,21 @@ def min_round_trip_s(connected: HasDescriptor) -> float:
 def smoothed_round_trip_s(connected: HasDescriptor) -> float:
     """Return the kernel's average of recent round-trip times, which includes queues. Raises `OSError`."""
     return _read_duration_s(connected, SMOOTHED_RTT)
+
+
+def measure_silence_s(connected: HasDescriptor | None) -> float:
+    """Return how long a TCP connection has carried no data in either direction, or 0 if that is unknown.
+
+    The kernel sees a slow reader's progress long before its send buffer has room again.
+    """
+    if connected is None or connected.fileno() < 0:
+        return 0.0
+    try:
+        with borrow_socket(connected) as connection:
+            tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, LAST_DATA.size)
+    except OSError:  # not TCP
+        return 0.0
+    return int(min(LAST_DATA.unpack(tcp_info))) / 1000
 
 
 def _read_duration_s(connected: HasDescriptor, field: struct.Struct) -> float:

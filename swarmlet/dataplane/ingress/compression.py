@@ -13,7 +13,8 @@ COMPRESSIBLE_TYPE = re.compile(
 )
 ACCEPTS_GZIP = re.compile(rb"(?:^|,) ?gzip(?! ?; ?q=0(?:\.0{0,3})? ?(?:,|$)) ?(?:[,;]|$)")
 GZIP_WINDOW_BITS, MEMORY_LEVEL = 16 + 14, 6
-"""About 100 kB of state per response."""
+COMPRESSOR_BYTES = 104 << 10
+"""The state of one response with these settings."""
 ETAG_END = b'-ingress-gzip"'
 """Marks the strong entity tag of a compressed response. A weak tag would never satisfy `If-Match`."""
 PRECONDITION_HEADERS = frozenset({b"if", b"if-match", b"if-none-match"})

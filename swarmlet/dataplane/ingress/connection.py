@@ -2,23 +2,20 @@
 
 import asyncio
 from abc import ABC, abstractmethod
-from typing import Protocol, cast
+from typing import Protocol
 
 from swarmlet._util.connection_budget import DescriptorReservation
+from swarmlet._util.memory_budget import MemoryAccount
 from swarmlet.cluster.transport.sockets import has_unread_input
 from swarmlet.dataplane.ingress.exchange import Downstream, Upstream
 from swarmlet.dataplane.ingress.rules import TaskTls
 from swarmlet.dataplane.proxy.balancer import EndpointLoad
 from swarmlet.dataplane.proxy.pipe import WatchedConnection
+from swarmlet.dataplane.proxy.sized_reads import size_reads
 
 
 class HttpConnection(WatchedConnection):
     """Base class for HTTP connections to clients and tasks."""
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Store the transport of the new connection."""
-        # uvloop's transports have the methods but do not inherit from the class.
-        self.transport = cast(asyncio.Transport, transport)
 
     def close(self) -> None:
         """Close the connection after buffered data has been sent."""
@@ -60,6 +57,8 @@ class TaskConnection(HttpConnection, ABC):
         """The client connection that may reuse an authenticated connection."""
         self.tls: TaskTls | None = None
         """The settings of the handshake. Only requests that ask for the same name and verification may reuse it."""
+        self.account: MemoryAccount | None = None
+        """The account of the latest request's client, which is charged for the response."""
 
     async def handshake(self, timeout_s: float) -> None:
         """Prepare a new connection for its first request. Raises `OSError` and `UnverifiedBackend`."""
@@ -90,10 +89,15 @@ class TaskConnection(HttpConnection, ABC):
             grant.release()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Send the PROXY protocol header, if there is one."""
+        """Let the memory budget choose the size of reads, and send the PROXY protocol header, if there is one."""
         super().connection_made(transport)
-        if self._proxy_header and self.transport is not None:
+        assert self.transport is not None
+        size_reads(self.transport, self._is_memory_tight)
+        if self._proxy_header:
             self.transport.write(self._proxy_header)
+
+    def _is_memory_tight(self) -> bool:
+        return self.account is not None and self.account.is_tight
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Release the descriptor reservation and remove the connection from its pool."""

@@ -68,7 +68,9 @@ class Ingress:
         self.scope = TaskScope("ingress")
         self.upstreams: set[TaskConnection] = set()
         """Connections to tasks."""
-        self._pool_resources = PoolResources(proxy.tasks, self.scope, account, proxy.counters, self.upstreams)
+        self._pool_resources = PoolResources(
+            proxy.tasks, self.scope, account, proxy.memory, proxy.counters, self.upstreams
+        )
         trusted = [ip_network(network) for network in setup.trusted_proxies]
         self._context = ExchangeContext(self._match_rule, self._record_request, trusted, self.canaries, self.scope)
         self._stamp: StateVersion | None = None
@@ -134,7 +136,9 @@ class Ingress:
         return factories
 
     def _create_port(self, tls: ssl.SSLContext | None) -> IngressPort:
-        return IngressPort(self.account, self._proxy.counters, self._context, self._passthrough, tls)
+        return IngressPort(
+            self.account, self._proxy.memory, self._proxy.counters, self._context, self._passthrough, tls
+        )
 
     # Request handling
 

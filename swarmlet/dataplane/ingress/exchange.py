@@ -9,6 +9,7 @@
 - After a 101 response, raw bytes are relayed until both sides have closed.
 """
 
+import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from typing import Protocol
@@ -17,12 +18,13 @@ import structlog
 from msgspec import Struct
 
 from swarmlet._util.http_date import http_date
+from swarmlet._util.memory_budget import MemoryAccount
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.dataplane.ingress.active_rule import ActiveRule
 from swarmlet.dataplane.ingress.canary_counter import CanaryCounter
-from swarmlet.dataplane.ingress.compression import Compressor
+from swarmlet.dataplane.ingress.compression import COMPRESSOR_BYTES, Compressor
 from swarmlet.dataplane.ingress.forwarding import ClientInfo, ForwardingInfo, Networks, resolve_forwarding
-from swarmlet.dataplane.ingress.heads import Fields, RequestHead, ResponseHead, has_body
+from swarmlet.dataplane.ingress.heads import Fields, RequestHead, ResponseHead, has_body, measure_fields
 from swarmlet.dataplane.ingress.policies import body_too_large_reply
 from swarmlet.dataplane.ingress.replies import (
     INVALID_RESPONSE,
@@ -47,6 +49,10 @@ CLIENT_CLOSED_STATUS = 499
 """nginx's status, for metrics and logs, for a client that disconnected before the response."""
 SWITCHING_PROTOCOLS, FINAL_STATUS_MIN = 101, 200
 NEVER = float("inf")
+EXCHANGE_BYTES = 10 << 10
+"""The objects of one request, including its stream and the task that connects it."""
+STEPS_MAX = 1_000
+"""With more background steps than this, an attempt to connect ends with its client."""
 
 Authorizer = Callable[["HttpExchange", ForwardingInfo], Awaitable[Fields]]
 """Asks an auth service to approve a request, and returns the headers to copy. Raises `IngressGeneratedResponse`."""
@@ -103,6 +109,9 @@ class Upstream(ExchangeSide, Protocol):
 
     load: EndpointLoad
 
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that this side holds, with its connection."""
+
     def send_request(self, exchange: "HttpExchange", head: RequestHead) -> None:
         """Send a request's method, target and headers to the task."""
 
@@ -135,6 +144,27 @@ class ExchangeContext(Struct):
     http2_problem: str = ""
 
 
+class DiscardingDownstream:
+    """A client side that ignores everything (`Downstream`)."""
+
+    def respond(self, head: ResponseHead) -> None:
+        """Ignore a response's status and headers."""
+
+    def write(self, data: bytes) -> None:
+        """Ignore body data."""
+
+    def end(self, trailers: Fields) -> None:
+        """Ignore the end of the response."""
+
+    def flush(self) -> None:
+        """Do nothing, because there is no connection."""
+
+    close = reset = pause_reading = resume_reading = flush
+
+
+_NO_CLIENT = DiscardingDownstream()
+
+
 class HttpExchange:
     """The state of one proxied request and its response."""
 
@@ -143,11 +173,13 @@ class HttpExchange:
         "_body_bytes",
         "_buffered_body",
         "_compressor",
+        "_connecting",
         "_context",
         "_deadline",
         "_dispatcher",
         "_downstream",
         "_has_sent_body",
+        "_head_bytes",
         "_is_complete",
         "_peer",
         "_sent_at",
@@ -155,6 +187,7 @@ class HttpExchange:
         "_trailers",
         "_tried",
         "_upstream",
+        "account",
         "client",
         "is_finished",
         "path",
@@ -171,9 +204,18 @@ class HttpExchange:
     )
 
     def __init__(
-        self, context: ExchangeContext, downstream: Downstream, peer: ClientInfo, request: RequestHead
+        self,
+        context: ExchangeContext,
+        downstream: Downstream,
+        peer: ClientInfo,
+        request: RequestHead,
+        account: MemoryAccount,
     ) -> None:
-        """Create an exchange. `peer` is the directly connected client or proxy."""
+        """Create an exchange. `peer` is the directly connected client or proxy, and `account` is its connection's."""
+        self.account = account
+        self._head_bytes = 0
+        """The memory of the request's head, once it has been measured."""
+        self._connecting: asyncio.Task[None] | None = None
         self._context, self._downstream, self._peer = context, downstream, peer
         self.request, self.client, self.request_id = request, peer, ""
         self.rule: ActiveRule | None = None
@@ -223,6 +265,25 @@ class HttpExchange:
         if tls is None or tls.server_name:
             return tls
         return tls._replace(server_name=derive_server_name(self.request.authority).decode())
+
+    @property
+    def is_streaming(self) -> bool:
+        """True from the task's response head until the end of the exchange."""
+        return not self.is_finished and (self.status >= FINAL_STATUS_MIN or self.status == SWITCHING_PROTOCOLS)
+
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that the exchange holds, with its task's side but without its client's."""
+        self._head_bytes = self._head_bytes or self.request.measure_memory()
+        size_bytes = EXCHANGE_BYTES + self._head_bytes + len(self._buffered_body)
+        if self._trailers:
+            size_bytes += measure_fields(self._trailers)
+        if self._upstream is not None:
+            size_bytes += self._upstream.measure_memory()
+        if self._compressor is not None:
+            size_bytes += COMPRESSOR_BYTES
+        if self._subrequest is not None:
+            size_bytes += self._subrequest.measure_memory() + self._subrequest.sent_bytes  # its response is buffered
+        return size_bytes
 
     # Events from the client
 
@@ -280,6 +341,7 @@ class HttpExchange:
 
     def client_lost(self, error: Exception | None) -> None:
         """Finish the exchange after the client has disconnected."""
+        self.detach_client()
         if self.is_finished:
             return
         if self._subrequest is not None:
@@ -288,11 +350,22 @@ class HttpExchange:
         if self.rule is not None and not self._dispatcher.is_sticky:
             self._avoid_silent_task(time.monotonic(), ABANDONED_AFTER_S)
         upstream, self._upstream = self._upstream, None
+        connecting = self._connecting
         self.status = self.status or CLIENT_CLOSED_STATUS
         self.took_s = self.took_s or time.monotonic() - self.started_at
         self._finish()
         if upstream is not None:
             _close_or_reset(upstream, is_proper=self.status == SWITCHING_PROTOCOLS and error is None)
+        # A background step can keep this exchange for seconds, during which no account pays for it.
+        self.request.path = self.request.query = self.path = b""
+        self.request.fields, self.request.apart, self._trailers = [], {}, []
+        # Otherwise the attempt goes on, because its result tells the load balancer about the task.
+        if connecting is not None and len(self._context.scope) > STEPS_MAX:
+            connecting.cancel()
+
+    def detach_client(self) -> None:
+        """Forget a closed client side. In a cycle, their memory would wait for the garbage collector."""
+        self._downstream = _NO_CLIENT
 
     def tick(self, now: float) -> None:
         """Retry the request or respond with 504 if the response deadline has passed. Call about once a second."""
@@ -333,6 +406,8 @@ class HttpExchange:
                 load = self._upstream.load
                 load.record_response(now)
                 self._compressor = self.rule.edit_response(head, self.request, self.client, load.endpoint.task)
+                if self._compressor is not None:
+                    self.account.charge_later(COMPRESSOR_BYTES)
             head.fields += self._auth_cookies
         self._downstream.respond(head)
 
@@ -354,6 +429,7 @@ class HttpExchange:
             return
         if self._compressor is not None:
             self._downstream.write(self._compressor.finish())
+            self._compressor = None
         self._upstream = None
         self._finish()
         self._downstream.end(trailers)
@@ -396,7 +472,12 @@ class HttpExchange:
 
     # Dispatch
 
-    def spawn_step(self, steps: Coroutine[object, None, None]) -> None:
+    def spawn_connect(self, steps: Coroutine[object, None, None]) -> None:
+        """Connect to a task in the background, and send the client an error response if that fails."""
+        self._connecting = self.spawn_step(steps)
+        self._connecting.add_done_callback(lambda _: steps.close())  # it may be cancelled before it starts
+
+    def spawn_step(self, steps: Coroutine[object, None, None]) -> asyncio.Task[None]:
         """Run a slow step of the request in the background, and send the client an error response if it fails."""
 
         async def answered() -> None:
@@ -408,7 +489,7 @@ class HttpExchange:
                 log.exception("request_failed", request=self.request_id)
                 self.send_local_reply(IngressGeneratedResponse(500, "see this node's log for details"))
 
-        self._context.scope.spawn(answered())
+        return self._context.scope.spawn(answered())
 
     async def _authenticate_and_forward(self, rule: ActiveRule, forwarded: ForwardingInfo) -> None:
         """Check the password and the auth services, then forward the request. Raises `IngressGeneratedResponse`."""
@@ -429,7 +510,8 @@ class HttpExchange:
 
     def start_subrequest(self, dispatcher: Dispatcher, request: RequestHead, receiver: Downstream) -> "HttpExchange":
         """Send a request without a body on behalf of this one. It is aborted if the client disconnects."""
-        subrequest = self._subrequest = HttpExchange(self._context, receiver, self._peer, request)
+        subrequest = self._subrequest = HttpExchange(self._context, receiver, self._peer, request, self.account)
+        self.account.charge_later(EXCHANGE_BYTES)
         subrequest._dispatcher, subrequest.rule = dispatcher, dispatcher.active
         subrequest.client, subrequest.request_id = self.client, self.request_id
         subrequest.end_request([])
@@ -490,6 +572,7 @@ class HttpExchange:
     def _finish(self) -> None:
         self.is_finished, self._deadline = True, NEVER
         self._buffered_body.clear()
+        self._connecting = None
         self._context.on_finished(self)
 
 

@@ -8,7 +8,7 @@
 
 import asyncio
 
-from swarmlet.dataplane.ingress.exchange import Dispatcher, HttpExchange
+from swarmlet.dataplane.ingress.exchange import DiscardingDownstream, Dispatcher, HttpExchange
 from swarmlet.dataplane.ingress.forwarding import ForwardingInfo
 from swarmlet.dataplane.ingress.heads import Fields, RequestHead, ResponseHead, normalize_header_name
 from swarmlet.dataplane.ingress.replies import (
@@ -85,7 +85,7 @@ class ForwardAuthClient:
         return RequestHead(b"GET", original.host, self._authority, self._path, self._query, fields, {})
 
 
-class _BufferedResponse:
+class _BufferedResponse(DiscardingDownstream):
     """The client side of a subrequest (`exchange.Downstream`), which keeps the response in memory."""
 
     def __init__(self) -> None:
@@ -106,8 +106,3 @@ class _BufferedResponse:
     def reset(self) -> None:
         self.head = None
         self.has_ended.set()
-
-    def flush(self) -> None:
-        """Do nothing, because there is no connection."""
-
-    close = pause_reading = resume_reading = flush

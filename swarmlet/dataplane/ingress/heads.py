@@ -5,6 +5,7 @@
 """
 
 import re
+from collections.abc import Iterable
 from itertools import product
 
 from msgspec import Struct
@@ -68,6 +69,9 @@ GRPC = b"application/grpc"
 
 CONNECTION_AUTH = re.compile(rb"(?i)\s*(ntlm|negotiate|kerberos)")
 
+FIELD_BYTES = 160
+"""The objects of one header, apart from its text. An empty header costs a client one byte in HTTP/2."""
+
 UNKNOWN_LENGTH = -1
 """The length of a body whose size is not known in advance."""
 
@@ -101,6 +105,10 @@ class RequestHead(Struct, gc=False):
         """Return a header by lowercase name, or empty if absent. Repeated headers are joined with commas."""
         return b", ".join([value for field_name, value in self.fields if field_name.lower() == name])
 
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that the head holds."""
+        return len(self.path) + len(self.query) + measure_fields(self.fields) + measure_fields(self.apart.items())
+
     @property
     def authenticates_connection(self) -> bool:
         """True if the request has NTLM or Negotiate credentials, which log in its whole connection (RFC 4559, 6)."""
@@ -125,6 +133,14 @@ class ResponseHead(Struct, gc=False):
     def is_final(self) -> bool:
         """True unless this is an interim response. 101 counts as final."""
         return self.status >= 200 or self.status == 101
+
+
+def measure_fields(fields: Iterable[tuple[bytes, bytes]]) -> int:
+    """Return an estimate of the bytes that headers hold."""
+    size_bytes = 0
+    for name, value in fields:
+        size_bytes += FIELD_BYTES + len(name) + len(value)
+    return size_bytes
 
 
 def has_body(method: bytes, status: int) -> bool:

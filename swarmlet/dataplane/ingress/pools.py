@@ -17,6 +17,7 @@ import structlog
 from msgspec import Struct
 
 from swarmlet._util.connection_budget import DescriptorQuota
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.transport.proxy_protocol import encode_proxy_header
 from swarmlet.dataplane.ingress.connection import TaskConnection
@@ -49,6 +50,7 @@ class PoolResources(Struct, frozen=True):
     tasks: TaskConnector
     scope: TaskScope
     account: DescriptorQuota
+    memory: MemoryBudget
     counters: ProxyCounters
     upstreams: set[TaskConnection]
 
@@ -87,7 +89,9 @@ class UpstreamPool:
         """Return the TCP proxy to this service port, for TLS passthrough."""
         if self._relay is None:
             shared = self._shared
-            self._relay = ProxyListener(self.route, 0, shared.tasks, shared.scope, shared.account, shared.counters)
+            self._relay = ProxyListener(
+                self.route, 0, shared.tasks, shared.scope, shared.account, shared.memory, shared.counters
+            )
         return self._relay
 
     def update(self, route: Route) -> None:
@@ -135,7 +139,7 @@ class UpstreamPool:
             load = choose(now, tried, client, has_waited=False) or choose(now, (), client, has_waited=False)
         kept = self._take_idle(load, exchange, now) if load is not None else None
         if kept is None:
-            exchange.spawn_step(self._connect(exchange, tried, load))
+            exchange.spawn_connect(self._connect(exchange, tried, load))
             return
         if self.route.scales_to_zero:
             self._shared.tasks.on_use(self.route.service)
@@ -144,6 +148,7 @@ class UpstreamPool:
     def _send(self, exchange: HttpExchange, connection: TaskConnection) -> None:
         if exchange.request.authenticates_connection:
             connection.is_authenticated, connection.owner = True, exchange.client_connection
+        connection.account = exchange.account
         exchange.send(connection.upstream(), self.service)
 
     def _take_idle(self, load: EndpointLoad, exchange: HttpExchange, now: float) -> TaskConnection | None:

@@ -1,17 +1,21 @@
 """A listening HTTP or HTTPS port of the ingress.
 
-Each client and each open connection to a task uses one file descriptor of the budget.
+Each client and each open connection to a task uses one file descriptor of the budget. Each client has an account in the
+memory budget, which passes from its handshake to its HTTP/1 or HTTP/2 protocol.
 """
 
 import asyncio
 import socket
 import ssl
 import time
+from contextlib import suppress
 
 import structlog
 
-from swarmlet._util.connection_budget import DescriptorQuota, DescriptorReservation, compute_buffer_limit
-from swarmlet.cluster.transport.sockets import CHECKS_PER_ITERATION
+from swarmlet._util.connection_budget import DescriptorQuota, DescriptorReservation
+from swarmlet._util.memory_budget import MemoryBudget
+from swarmlet.cluster.transport.sockets import CHECKS_PER_ITERATION, measure_silence_s
+from swarmlet.cluster.transport.tls_transport import HANDSHAKE_BYTES, TlsTransport
 from swarmlet.dataplane.ingress import limits
 from swarmlet.dataplane.ingress.exchange import ExchangeContext
 from swarmlet.dataplane.ingress.forwarding import ClientInfo
@@ -22,7 +26,7 @@ from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
 from swarmlet.dataplane.protocol.callers import unmap_ipv4
 from swarmlet.dataplane.protocol.port_stats import EndpointStats
 from swarmlet.dataplane.protocol.table import Route
-from swarmlet.dataplane.proxy.pipe import WatchedConnection
+from swarmlet.dataplane.proxy.pipe import CONNECTION_BYTES, WatchedConnection
 from swarmlet.dataplane.proxy.proxy import INGRESS_ROUTE
 from swarmlet.dataplane.proxy.tcp_listener import ProxyCounters, ProxyListener, TcpPort
 
@@ -35,6 +39,24 @@ HttpClient = Http1Downstream | Http2Downstream
 log = structlog.get_logger()
 
 
+class _Arrival:
+    """A client until its HTTP protocol is connected (`MemoryHolder`)."""
+
+    def __init__(self, accepted: socket.socket) -> None:
+        self.accepted = accepted
+        self.tls: TlsTransport | None = None
+
+    def measure_memory(self) -> int:
+        return 2 * CONNECTION_BYTES + (0 if self.tls is None else self.tls.measure_memory())
+
+    def measure_stall_s(self) -> float:
+        return measure_silence_s(self.accepted)
+
+    def shed(self) -> None:
+        with suppress(OSError):  # already disconnected
+            self.accepted.shutdown(socket.SHUT_RDWR)  # its reader sees EOF and cleans up
+
+
 class IngressPort(TcpPort):
     """A listening HTTP or HTTPS port and its client connections."""
 
@@ -43,6 +65,7 @@ class IngressPort(TcpPort):
     def __init__(
         self,
         account: DescriptorQuota,
+        memory: MemoryBudget,
         counters: ProxyCounters,
         context: ExchangeContext,
         passthrough: PassthroughRules,
@@ -51,6 +74,7 @@ class IngressPort(TcpPort):
         """Create the port. `tls` is the TLS context, or None for plain HTTP."""
         super().__init__(account, counters)
         self._context, self._passthrough, self._tls = context, passthrough, tls
+        self._memory = memory
         self._clients: dict[HttpClient, DescriptorReservation] = {}
         self._server_names = ServerNameReader()
         self._relays: set[ProxyListener] = set()
@@ -68,15 +92,18 @@ class IngressPort(TcpPort):
         """Serve an accepted client, or reset it if the descriptor budget is exhausted."""
         grant = self._reserve_descriptors(accepted, 1, left=int(self._account.limit_for("") * RESERVED_FRACTION))
         if grant is not None:
-            client = Http1Downstream(self, self._context, compute_buffer_limit(self._counters.active))
+            arrival = _Arrival(accepted)
+            client = Http1Downstream(self, self._context, self._memory.open_account(arrival))
             self._clients[client] = grant
-            self._context.scope.spawn(self._serve(client, accepted))
+            self._context.scope.spawn(self._serve(client, arrival))
+            client.account.charge(2 * CONNECTION_BYTES)
 
-    async def _serve(self, client: Http1Downstream, accepted: socket.socket) -> None:
+    async def _serve(self, client: Http1Downstream, arrival: _Arrival) -> None:
         """Set up a client connection, and clean up if that fails."""
+        accepted = arrival.accepted
         try:
             if self._tls is None or not (self._passthrough and await self._pass_through(accepted)):
-                await self._connect(client, accepted)
+                await self._connect(client, arrival)
         except OSError:  # failed TLS handshakes are routine with scanners and old clients
             self._counters.failed += 1
         finally:
@@ -99,15 +126,21 @@ class IngressPort(TcpPort):
             relay.serve_client(socket.socket(fileno=accepted.detach()))
         return True
 
-    async def _connect(self, client: Http1Downstream, accepted: socket.socket) -> None:
+    async def _connect(self, client: Http1Downstream, arrival: _Arrival) -> None:
         """Attach the socket to its protocol and perform the TLS handshake. Raises `OSError`."""
-        limit_s = None if self._tls is None else limits.HANDSHAKE_TIMEOUT_S
-        await self._loop.connect_accepted_socket(lambda: client, accepted, ssl=self._tls, ssl_handshake_timeout=limit_s)
+        if self._tls is None:
+            await self._loop.connect_accepted_socket(lambda: client, arrival.accepted)
+            return
+        arrival.tls = TlsTransport(
+            client, self._tls, is_server=True, shutdown_timeout_s=limits.TLS_SHUTDOWN_TIMEOUT_S, account=client.account
+        )
+        client.account.charge(HANDSHAKE_BYTES)
+        await arrival.tls.accept(arrival.accepted, limits.HANDSHAKE_TIMEOUT_S)
 
     def switch_to_http2(self, client: Http1Downstream, peer: ClientInfo) -> Http2Downstream:
         """Hand a connection over to the HTTP/2 protocol before its first request."""
         assert client.transport is not None
-        switched = Http2Downstream(self, self._context, peer)
+        switched = Http2Downstream(self, self._context, peer, client.account)
         self._clients[switched] = self._clients.pop(client)
         client.transport.set_protocol(switched)
         switched.connection_made(client.transport)
@@ -126,11 +159,12 @@ class IngressPort(TcpPort):
         return None
 
     def remove_client(self, client: HttpClient) -> None:
-        """Forget a disconnected client and release its descriptor."""
+        """Forget a disconnected client and release its descriptor and its account."""
         grant = self._clients.pop(client, None)
         if grant is not None:
             self._counters.active -= 1
             grant.release()
+            client.account.close()
 
     async def _tick(self) -> None:
         while not self.is_draining or self._clients:

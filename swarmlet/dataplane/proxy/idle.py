@@ -5,14 +5,9 @@ and forwarding has no overhead. Keepalive probes do not count as data.
 """
 
 import asyncio
-import socket
-import struct
 from collections.abc import Callable
 
-from swarmlet.cluster.transport.sockets import HasDescriptor, borrow_socket
-
-LAST_DATA = struct.Struct("=44xI4xI")
-"""tcpi_last_data_sent and tcpi_last_data_recv of `struct tcp_info` (linux/tcp.h), in milliseconds ago."""
+from swarmlet.cluster.transport.sockets import HasDescriptor, measure_silence_s
 
 
 class IdleTimer:
@@ -29,9 +24,7 @@ class IdleTimer:
     def _check(self) -> None:
         if self._client.fileno() < 0:
             return  # closed, but the owner has not been notified yet
-        with borrow_socket(self._client) as connection:
-            tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, LAST_DATA.size)
-        left_s = self._idle_s - min(LAST_DATA.unpack(tcp_info)) / 1000
+        left_s = self._idle_s - measure_silence_s(self._client)
         if left_s > 0:
             self._timer = asyncio.get_running_loop().call_later(left_s, self._check)
         else:

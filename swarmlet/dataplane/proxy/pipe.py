@@ -5,25 +5,70 @@
 - A FIN is forwarded as a half-close. Once both directions have ended, both sides close after flushing. A reset of one
   side resets the other.
 - A side is not read until it is joined, so early client data waits in the kernel.
+- Each side has an account in the memory budget, for the data that it has yet to send.
 """
 
 import asyncio
 from collections.abc import Callable
 from typing import cast
 
-from swarmlet._util.connection_budget import BUFFER_BYTES_MAX
-from swarmlet.cluster.transport.sockets import HasDescriptor, is_connection_lost, reset_on_close
+from swarmlet._util.memory_budget import MemoryAccount, MemoryBudget
+from swarmlet.cluster.transport.sockets import HasDescriptor, is_connection_lost, measure_silence_s, reset_on_close
+from swarmlet.cluster.transport.tls_transport import TLS_BYTES
+from swarmlet.dataplane.proxy.sized_reads import size_reads
 from swarmlet.dataplane.proxy.sockets import enable_keepalive
+
+WRITE_BUFFER_BYTES = 32 << 10
+"""The high-water mark of a write buffer, which one read may exceed. The kernel's buffer keeps the network busy."""
+CONNECTION_BYTES = 4 << 10
+"""The objects of an idle connection."""
+WRITE_OVERHEAD_BYTES = 768
+"""What uvloop keeps for each write that the kernel has not taken, however small it is."""
 
 
 class WatchedConnection(asyncio.Protocol):
     """A connection to a client or task that is monitored for a silently vanished peer."""
 
-    __slots__ = ("_has_keepalive", "transport")
+    __slots__ = ("_has_keepalive", "_queued_bytes", "transport")
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
         self._has_keepalive = False
+        self._queued_bytes = 0
+        """The memory of the writes since the write buffer was last empty. A partly sent write is kept whole."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Store the transport of the new connection, and limit its write buffer."""
+        # uvloop's transports have the methods but do not inherit from the class.
+        self.transport = cast(asyncio.Transport, transport)
+        self.transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES, low=0)
+
+    def write_to_transport(self, data: bytes | bytearray) -> None:
+        """Write data, unless the connection is closing, and keep track of the memory that it takes."""
+        transport = self.transport
+        if transport is None or transport.is_closing():
+            return
+        if not transport.get_write_buffer_size():
+            self._queued_bytes = 0
+        self._queued_bytes += len(data) + WRITE_OVERHEAD_BYTES
+        transport.write(data)
+
+    @property
+    def has_unsent_data(self) -> bool:
+        """True if the kernel has not taken all data that was written."""
+        return self.transport is not None and self.transport.get_write_buffer_size() > 0
+
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that the connection holds."""
+        if self.transport is None:
+            return CONNECTION_BYTES
+        tls_bytes: int = self.transport.get_extra_info(TLS_BYTES, 0)
+        unsent_bytes = self._queued_bytes if self.has_unsent_data else 0
+        return CONNECTION_BYTES + tls_bytes + unsent_bytes
+
+    def measure_silence_s(self) -> float:
+        """Return how long the connection has carried no data."""
+        return 0.0 if self.transport is None else measure_silence_s(self.transport.get_extra_info("socket"))
 
     def reset(self) -> None:
         """Abort the connection with a TCP reset, if it is open."""
@@ -47,58 +92,69 @@ class Pipe(WatchedConnection):
 
     __slots__ = (
         "__weakref__",
+        "_account",
         "_early_data",
         "_ended",
+        "_has_sized_reads",
+        "_memory",
         "_on_lost",
         "_other",
         "_proxy_header",
         "_waits_for",
-        "buffer_bytes",
         "was_reset",
     )
 
     def __init__(
         self,
         on_lost: Callable[["Pipe"], None],
+        memory: MemoryBudget,
         waits_for: "Pipe | None" = None,
-        buffer_bytes: int = BUFFER_BYTES_MAX,
         greeting: bytes = b"",
     ) -> None:
         """Create one side. With `waits_for`, it joins that side as soon as it is connected.
 
-        `buffer_bytes` is the write buffer limit, which one uvloop read may exceed. `greeting` is written before any
-        other data.
+        `greeting` is written before any other data.
         """
         super().__init__()
         self._on_lost = on_lost
         self._waits_for, self._proxy_header = waits_for, greeting
-        self._other: asyncio.Transport | None = None
+        self._other: Pipe | None = None
         self._early_data: list[bytes] = []
         """One or two reads that arrived before reading was paused, kept until the join."""
         self._ended = self.was_reset = False
-        self.buffer_bytes = buffer_bytes
+        self._memory = memory
+        self._account: MemoryAccount | None = None
+        """Open while this side is connected."""
+        self._has_sized_reads = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Pause reading, send the PROXY header if any, and join the side that is waiting."""
-        # uvloop's transports have the methods but do not inherit from the class.
-        self.transport = cast(asyncio.Transport, transport)
-        self.transport.set_write_buffer_limits(high=self.buffer_bytes)
+        super().connection_made(transport)
+        assert self.transport is not None
+        self._account = self._memory.open_account(self)
+        self._size_reads_if_tight()
         self.transport.pause_reading()
         if self._proxy_header:
             self.transport.write(self._proxy_header)
         waits_for, self._waits_for = self._waits_for, None
         if waits_for is not None:
             join_pipes(waits_for, self)
+        self._account.charge(CONNECTION_BYTES)
 
     def data_received(self, data: bytes) -> None:
         """Forward data to the other side of the proxied connection, or buffer it until that side is connected."""
         other = self._other
         if other is not None:
-            other.write(data)
-            return
-        self._early_data.append(data)
-        if self.transport is not None:
-            self.transport.pause_reading()
+            other.write_to_transport(data)
+        else:
+            self._early_data.append(data)
+            if self.transport is not None:
+                self.transport.pause_reading()
+        if self._memory.is_tight:
+            self._size_reads_if_tight()
+        account = (other or self)._account
+        if account is not None:
+            account.charge(len(data) + WRITE_OVERHEAD_BYTES)
 
     def eof_received(self) -> bool:
         """Forward a half-close to the other side."""
@@ -107,18 +163,22 @@ class Pipe(WatchedConnection):
 
     def pause_writing(self) -> None:
         """Pause reading from the other side."""
-        if self._other is not None:
-            self._other.pause_reading()
+        if self._other is not None and self._other.transport is not None:
+            self._other.transport.pause_reading()
 
     def resume_writing(self) -> None:
         """Resume reading from the other side."""
-        if self._other is not None and not self._other.is_closing():
-            self._other.resume_reading()
+        other = self._other_transport()
+        if other is not None:
+            other.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Close or reset the other side, and notify the owner."""
-        other, self._other, self.transport = self._other, None, None
-        if other is not None and not other.is_closing():
+        other = self._other_transport()
+        self._other = self.transport = None
+        if self._account is not None:
+            self._account.close()
+        if other is not None:
             if exc is not None:
                 self.was_reset = not self._ended  # after a FIN, a reset only rejects late data
                 reset_transport(other)
@@ -130,19 +190,48 @@ class Pipe(WatchedConnection):
             waits_for.reset()
         self._on_lost(self)
 
-    def _forward_early_data(self, other: asyncio.Transport) -> None:
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that this side holds."""
+        return super().measure_memory() + sum(map(len, self._early_data))
+
+    def measure_stall_s(self) -> float:
+        """Return how long this side's peer has not read the data that waits for it."""
+        return self.measure_silence_s() if self.has_unsent_data else 0.0
+
+    def shed(self) -> None:
+        """Reset both sides, so that neither peer takes the end for a complete transfer."""
+        self._early_data = []
+        if self._other is not None:
+            self._other.reset()
+        self.reset()
+
+    def _other_transport(self) -> asyncio.Transport | None:
+        """Return the other side's transport, or None if it is not joined or is closing."""
+        transport = None if self._other is None else self._other.transport
+        return None if transport is None or transport.is_closing() else transport
+
+    def _size_reads_if_tight(self) -> None:
+        """Let the budget choose the size of reads. That costs two calls per read, so it waits for a shortage."""
+        memory = self._memory
+        if memory.is_tight and not self._has_sized_reads and self.transport is not None:
+            self._has_sized_reads = True
+            size_reads(self.transport, lambda: memory.is_tight)
+
+    def _forward_early_data(self, other: "Pipe") -> None:
         early, self._early_data = self._early_data, []
         for data in early:
-            other.write(data)
+            other.write_to_transport(data)
+            if other._account is not None:
+                other._account.charge_later(len(data))
 
-    def _forward_eof(self, other: asyncio.Transport) -> bool:
+    def _forward_eof(self, other: "Pipe") -> bool:
         """Forward EOF. Returns False if both directions have ended and this side must close too."""
-        if cast(Pipe, other.get_protocol())._ended:
-            other.close()  # flushes buffered data first
-            return False
-        if not other.is_closing():
-            other.write_eof()
-        return True
+        transport = self._other_transport()
+        if transport is not None and other._ended:
+            transport.close()  # flushes buffered data first
+        elif transport is not None:
+            transport.write_eof()
+        return not other._ended
 
 
 def join_pipes(one: Pipe, two: Pipe) -> None:
@@ -151,14 +240,14 @@ def join_pipes(one: Pipe, two: Pipe) -> None:
         one.reset()
         two.reset()
         return
-    one._other, two._other = two.transport, one.transport
+    one._other, two._other = two, one
     for transport in (one.transport, two.transport):
         if not transport.is_closing():
             transport.resume_reading()
     # Do this after resuming: early data may fill a buffer, and its sender must then stay paused.
-    one._forward_early_data(two.transport)
-    two._forward_early_data(one.transport)
-    for side, other in ((one, two.transport), (two, one.transport)):
+    one._forward_early_data(two)
+    two._forward_early_data(one)
+    for side, other in ((one, two), (two, one)):
         if side._ended:
             side._forward_eof(other)
 

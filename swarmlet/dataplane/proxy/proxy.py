@@ -18,6 +18,7 @@ from functools import partial
 import structlog
 
 from swarmlet._util.connection_budget import DescriptorQuota, DescriptorReservation
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet._util.shares import SharedLimit
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.transport.errors import CannotListen
@@ -74,17 +75,19 @@ class Proxy:
         inherited: Mapping[Address, socket.socket] | None = None,
         *,
         shared: Collection[Address] = (),
+        memory: MemoryBudget | None = None,
     ) -> None:
         """Create a proxy whose ports and clients are charged to the descriptor budget `account`.
 
         `inherited` holds the predecessor process's listening sockets, of which the first table reuses those it needs.
-        `shared` lists the predecessor's UDP ports.
+        `shared` lists the predecessor's UDP ports. Without `memory`, the proxy has a memory budget of its own.
         """
         self._listen_host = listen_host
         self.tasks = TaskConnector(open_relay)
         self.port_checker = PortChecker(self._resolve_cluster_address, self.tasks)
         self.balancer_offset = zlib.crc32(local.encode())
         self._account = account
+        self.memory = memory or MemoryBudget()
         self._scope = TaskScope("proxy")
         self._routes: dict[PublishedAddress, Route] = {}
         """Includes the service IP ports that clients have used, which have no listening socket."""
@@ -435,7 +438,9 @@ class Proxy:
 
     def _create_udp_forwarder(self, route: Route, answer: SendReply) -> UdpForwarder:
         self.counters.ports += 1
-        return UdpForwarder(route, self.balancer_offset, answer, self.tasks, self._scope, self._account, self.counters)
+        return UdpForwarder(
+            route, self.balancer_offset, answer, self.tasks, self._scope, self._account, self.memory, self.counters
+        )
 
     def _create_tcp_port(self, published: PublishedAddress, route: Route) -> TcpPort:
         self.counters.ports += 1
@@ -447,6 +452,7 @@ class Proxy:
             self.tasks,
             self._scope,
             self._account,
+            self.memory,
             self.counters,
             port=published.port,
         )

@@ -14,7 +14,7 @@ from weakref import WeakSet
 
 import msgpack
 
-from swarmlet._util.connection_budget import ConnectionBudget, DescriptorReservation, compute_buffer_limit
+from swarmlet._util.connection_budget import ConnectionBudget, DescriptorReservation
 from swarmlet.cluster.transport.time_limits import CoarseTimeouts
 from swarmlet.dataplane.protocol.table import TCP, UDP, trim_default_fields
 from swarmlet.dataplane.proxy.local_connector import LocalTaskConnector, probe_port
@@ -155,6 +155,7 @@ class RelayServer:
         self._open_relay = open_relay
         self._local_endpoint, self._local_connector = local_endpoint, tasks_here or LocalTaskConnector()
         self._account = budget.relays
+        self._memory = budget.memory
         self._near_side = UdpRelayResources(self._local_connector, budget.datagrams, self._count_dropped_reply)
         self._datagrams: WeakSet[UdpRelayServer] = WeakSet()
         self._forwarded_udp_relays: WeakSet[Pipe] = WeakSet()
@@ -236,7 +237,7 @@ class RelayServer:
             if isinstance(error, OSError):
                 raise RelayRefused(task, f"{address}: {error.strerror or 'no response'}") from error
             raise
-        return Pipe(lambda _: None, waits_for=local, buffer_bytes=local.buffer_bytes)
+        return Pipe(lambda _: None, self._memory, waits_for=local)
 
     def _decode_and_authorize(self, sender: NodeId, header: bytes) -> RelayHeader:
         request = decode_header(header)
@@ -257,7 +258,7 @@ class RelayServer:
         grant = self._account.reserve(1, asyncio.get_running_loop().time(), self.stack_of_task(task))
         if grant is None:
             raise RelayRefused(task, "this node has no file descriptor left for another relay")
-        pipe = Pipe(self._lost, buffer_bytes=compute_buffer_limit(len(self._pipes)))
+        pipe = Pipe(self._lost, self._memory)
         self._pipes[pipe] = grant
         return pipe
 
@@ -277,7 +278,7 @@ class RelayServer:
         except BaseException:
             self._lost(far)
             raise
-        return Pipe(lambda _: None, waits_for=far, buffer_bytes=far.buffer_bytes)
+        return Pipe(lambda _: None, self._memory, waits_for=far)
 
     def _lost(self, local: Pipe) -> None:
         grant = self._pipes.pop(local, None)

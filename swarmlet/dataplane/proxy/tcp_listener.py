@@ -17,7 +17,8 @@ from functools import partial
 
 from msgspec import Struct
 
-from swarmlet._util.connection_budget import DescriptorQuota, DescriptorReservation, compute_buffer_limit
+from swarmlet._util.connection_budget import DescriptorQuota, DescriptorReservation
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.transport.accepting import Acceptor
 from swarmlet.cluster.transport.proxy_protocol import encode_proxy_header
@@ -167,12 +168,14 @@ class ProxyListener(TcpPort):
         tasks: TaskConnector,
         scope: TaskScope,
         account: DescriptorQuota,
+        memory: MemoryBudget,
         counters: ProxyCounters,
         *,
         port: int = 0,
     ) -> None:
         super().__init__(account, counters)
         self._tasks, self._scope = tasks, scope
+        self._memory = memory
         self._endpoints = EndpointConnector(route, first_turn, tasks, port)
         self._clients: dict[Pipe, DescriptorReservation] = {}
         self._upstreams: dict[Pipe, tuple[EndpointLoad, DescriptorReservation]] = {}
@@ -223,7 +226,7 @@ class ProxyListener(TcpPort):
         if grant is None:
             self._record_failure()
             return
-        client = Pipe(self._client_lost, buffer_bytes=compute_buffer_limit(self._counters.active))
+        client = Pipe(self._client_lost, self._memory)
         self._clients[client] = grant
         serving = self._scope.spawn(self._serve(client, accepted, _client_address(accepted)))
         serving.add_done_callback(lambda _: self._close_if_unowned(client, accepted))
@@ -263,7 +266,7 @@ class ProxyListener(TcpPort):
             return None  # the client disconnected in this loop iteration
         endpoint = load.endpoint
         greeting = _build_proxy_header(client) if endpoint.target_port in endpoint.proxy_protocol_ports else b""
-        upstream = Pipe(self._upstream_lost, buffer_bytes=client.buffer_bytes, greeting=greeting)
+        upstream = Pipe(self._upstream_lost, self._memory, greeting=greeting)
         self._upstreams[upstream] = load, grant.add_reference()
         load.active += 1
         try:

@@ -6,6 +6,7 @@
   scaled up from zero may start listening a moment later.
 - When the descriptor budget is exhausted, a new client evicts the least recently used one. Clients beyond their
   service's limit get no reply.
+- Each client has an account in the memory budget, because its unanswered datagram can have 64 kB.
 """
 
 import asyncio
@@ -15,6 +16,7 @@ from functools import partial
 from typing import Protocol
 
 from swarmlet._util.connection_budget import DescriptorQuota, DescriptorReservation
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.dataplane.protocol.callers import unmap_ipv4
 from swarmlet.dataplane.protocol.port_stats import EndpointStats
@@ -31,6 +33,8 @@ from swarmlet.model.ids import NodeId, stack_of
 RELAY_OPEN_TIMEOUT_S = 3.0
 RETRY_DELAY_S = 0.2
 """Retry delay, the same as for TCP connections."""
+FLOW_BYTES = 3 << 10
+"""The objects of one flow."""
 WAITING_MAX, WAKE_TIMEOUT_S = 1_000, 60.0
 SendReply = Callable[[bytes, DatagramOrigin], None]
 """Sends a reply datagram to a client. Raises `OSError`."""
@@ -49,16 +53,37 @@ class UdpFlow(Protocol):
 class DatagramClient:
     """The state of one UDP client: its endpoint and its last unanswered datagram."""
 
-    __slots__ = ("flow", "grant", "is_retry_scheduled", "load", "origin", "tried", "unanswered")
+    __slots__ = ("_end", "account", "flow", "grant", "is_retry_scheduled", "load", "origin", "tried", "unanswered")
 
-    def __init__(self, origin: DatagramOrigin, grant: DescriptorReservation) -> None:
+    def __init__(
+        self,
+        origin: DatagramOrigin,
+        grant: DescriptorReservation,
+        memory: MemoryBudget,
+        end: Callable[[DatagramOrigin], None],
+    ) -> None:
+        """Create a client. `end` removes it from its forwarder."""
         self.origin, self.grant = origin, grant
+        self.account = memory.open_account(self)
+        self._end = end
         self.load: EndpointLoad | None = None
         self.flow: UdpFlow | None = None
         self.tried: set[EndpointLoad] = set()
         self.unanswered: bytes | None = None
         self.is_retry_scheduled = False
         """True while a retry is scheduled."""
+
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that the flow holds."""
+        return FLOW_BYTES + len(self.unanswered or b"")
+
+    def measure_stall_s(self) -> float:
+        """Return 0, because a flow without replies may be a healthy one-way stream."""
+        return 0.0
+
+    def shed(self) -> None:
+        """End the flow. The client's next datagram starts a new one."""
+        self._end(self.origin)
 
 
 class UdpForwarder:
@@ -72,11 +97,13 @@ class UdpForwarder:
         tasks: TaskConnector,
         scope: TaskScope,
         account: DescriptorQuota,
+        memory: MemoryBudget,
         counters: ProxyCounters,
     ) -> None:
         """Create a forwarder whose clients are charged to the descriptor budget `account`."""
         self._send_back, self._tasks, self._scope = answer, tasks, scope
         self._account, self._counters = account, counters
+        self._memory = memory
         self._balancer = Balancer(first_turn)
         self._clients: UdpFlowTable[DatagramOrigin, DatagramClient] = UdpFlowTable()
         self._waiting: dict[DatagramClient, float] = {}
@@ -131,6 +158,7 @@ class UdpForwarder:
         client.unanswered = data
         client.tried.clear()
         self._send(client)
+        client.account.charge(FLOW_BYTES + len(data))
 
     def _should_keep_endpoint(self, load: EndpointLoad, has_answered: bool) -> bool:
         """Return whether a client should stay with its endpoint.
@@ -151,7 +179,7 @@ class UdpForwarder:
         if grant is None:
             self._counters.over_limit += 1
             return None
-        client = DatagramClient(origin, grant)
+        client = DatagramClient(origin, grant, self._memory, self._end_flow)
         self._clients.add(origin, client, now)
         self._counters.datagram_clients += 1
         return client
@@ -241,11 +269,17 @@ class UdpForwarder:
         if flow is not None:
             flow.close()
 
+    def _end_flow(self, origin: DatagramOrigin) -> None:
+        client = self._clients.end(origin)
+        if client is not None:
+            self._remove_client(client)
+
     def _remove_client(self, client: DatagramClient) -> None:
         self._waiting.pop(client, None)
         client.unanswered = None
         self._detach_endpoint(client)
         client.grant.release()
+        client.account.close()
         self._counters.datagram_clients -= 1
 
     def _tick(self) -> None:

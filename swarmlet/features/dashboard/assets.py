@@ -54,7 +54,7 @@ async def serve_file(request: web.Request) -> web.Response:
     request.app[AUTHENTICATOR].check_connection(request[CALLER])  # offer no login form that would leak a token
     path = STATIC / request.match_info.get("file", "index.html")
     try:
-        content = await asyncio.to_thread(path.read_bytes)
+        content = await asyncio.to_thread(_read_shared, path)
     except OSError:
         raise NotFound("the dashboard has no such file: reload the page") from None
     headers = PAGE_HEADERS | {"ETag": f'W/"{hashlib.sha256(content).hexdigest()[:32]}"'}
@@ -64,6 +64,16 @@ async def serve_file(request: web.Request) -> web.Response:
         content, headers["Content-Encoding"] = await asyncio.to_thread(_compress, content), "gzip"
     media_type = MEDIA_TYPES.get(path.suffix, "text/plain")
     return web.Response(body=content, headers=headers, content_type=media_type, charset="utf-8")
+
+
+def _read_shared(path: Path) -> bytes:
+    """Read a file into an object that all responses share, since any number of anonymous clients may ask at once."""
+    return _intern(path.read_bytes())
+
+
+@lru_cache(32)
+def _intern(content: bytes) -> bytes:
+    return content
 
 
 _compress = lru_cache(32)(gzip.compress)

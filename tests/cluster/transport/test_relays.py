@@ -220,9 +220,9 @@ def handshakes_go_on(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     """Return an event that blocks all inbound handshakes while it is clear."""
     go_on, take_over = asyncio.Event(), listener.PeerListener._take_over
 
-    async def later(*given: Any) -> None:
+    async def later(*given: Any, **options: Any) -> None:
         await go_on.wait()
-        await take_over(*given)
+        await take_over(*given, **options)
 
     monkeypatch.setattr(listener.PeerListener, "_take_over", later)
     for module, name in (dial, "CONNECT_TIMEOUT_S"), (listener, "HANDSHAKE_TIMEOUT_S"), (listener, "HELLO_TIMEOUT_S"):

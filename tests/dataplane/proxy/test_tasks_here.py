@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet.cluster.transport.sockets import reject_connection
 from swarmlet.dataplane.proxy.local_connector import attach_socket
 from swarmlet.dataplane.proxy.pipe import Pipe
@@ -160,7 +161,7 @@ async def test_a_socket_that_is_reset_before_its_greeting_is_closed_only_once() 
     reset.register(connected, select.POLLERR)
     assert reset.poll(1000 * DEADLINE_S)
 
-    await attach_socket(connected, Pipe(lost.append, greeting=b"PROXY"))
+    await attach_socket(connected, Pipe(lost.append, MemoryBudget(), greeting=b"PROXY"))
 
     await until(lambda: bool(lost))
     assert connected.detach() == -1

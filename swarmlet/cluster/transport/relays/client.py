@@ -241,9 +241,8 @@ class RelayPool:
         self.connections.add(fresh)
         try:
             # Use the short timeout: a client is waiting, and another route (the agent's port, a third node) may work.
-            await dial(
-                target, address, credentials.context_for(ALPN_RELAY), fresh, credentials.check_peer, is_patient=False
-            )
+            context = credentials.context_for(ALPN_RELAY)
+            await dial(target, address, context, fresh, credentials.check_peer, is_patient=False, is_relay=True)
         except BaseException:
             fresh.abort()
             self.connections.discard(fresh)

@@ -8,9 +8,6 @@ from swarmlet.dataplane.ingress.heads import Fields
 from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
 from swarmlet.errors import SwarmletError
 
-COALESCE_BYTES_MAX = 16 << 10
-"""Smaller writes are coalesced. Copying larger ones costs more than it saves."""
-
 log = structlog.get_logger()
 
 
@@ -34,14 +31,9 @@ class Http1Connection(HttpConnection):
     def flush(self) -> None:
         """Send the buffered data."""
         chunks, self._write_buffer = self._write_buffer, []
-        if not chunks or self.transport is None or self.transport.is_closing():
-            return
-        if len(chunks) == 1:
-            self.transport.write(chunks[0])
-        elif sum(map(len, chunks)) <= COALESCE_BYTES_MAX:
-            self.transport.write(b"".join(chunks))
-        else:
-            self.transport.writelines(chunks)
+        if chunks:
+            # The transport would keep a hundred bytes for each piece, and a client can send chunks of one byte.
+            self.write_to_transport(chunks[0] if len(chunks) == 1 else b"".join(chunks))
 
     def _end_body(self, trailers: Fields) -> None:
         if self._is_chunked:

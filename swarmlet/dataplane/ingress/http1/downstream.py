@@ -15,10 +15,12 @@ from typing import Protocol
 
 from httptools import HttpParserError, HttpParserInvalidURLError, HttpParserUpgrade, HttpRequestParser
 
+from swarmlet._util.memory_budget import MemoryAccount
 from swarmlet.dataplane.ingress import limits
-from swarmlet.dataplane.ingress.exchange import SWITCHING_PROTOCOLS, ExchangeContext, HttpExchange
+from swarmlet.dataplane.ingress.exchange import EXCHANGE_BYTES, SWITCHING_PROTOCOLS, ExchangeContext, HttpExchange
 from swarmlet.dataplane.ingress.forwarding import ClientInfo
 from swarmlet.dataplane.ingress.heads import (
+    FIELD_BYTES,
     REQUEST_CONTROL_HEADERS,
     UNKNOWN_LENGTH,
     ControlHeaders,
@@ -32,6 +34,7 @@ from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
 from swarmlet.dataplane.ingress.requests import HTTP_1_0, build_request_head, closes_connection
 from swarmlet.dataplane.ingress.targets import encode_non_ascii
 from swarmlet.dataplane.protocol.callers import unmap_ipv4
+from swarmlet.dataplane.proxy.pipe import WRITE_OVERHEAD_BYTES
 
 PIPELINED_REQUESTS_MAX = 64
 """Maximum number of queued pipelined requests."""
@@ -66,10 +69,11 @@ class _PendingRequest:
 class Http1Downstream(Http1Connection):
     """The server side of an HTTP/1 client connection."""
 
-    def __init__(self, port: Http1Port, context: ExchangeContext, buffer_bytes: int) -> None:
-        """Create the protocol. `buffer_bytes` is the high-water mark of the write buffer."""
+    def __init__(self, port: Http1Port, context: ExchangeContext, account: MemoryAccount) -> None:
+        """Create the protocol, which takes over `account` once it is connected."""
         super().__init__()
-        self._port, self._context, self._buffer_bytes = port, context, buffer_bytes
+        self._port, self._context = port, context
+        self.account = account
         self._peer = ClientInfo("", is_secure=False, port=0)
         self._parser = HttpRequestParser(self)
         self._target = b""
@@ -77,6 +81,8 @@ class Http1Downstream(Http1Connection):
         self._control_headers: ControlHeaders = {}
         self._bytes_since_progress = 0
         """Bytes received since the parser last completed an element."""
+        self._carried_bytes = 0
+        """The size of the read in which it did so. The parser may hold nearly all of it as an unfinished header."""
         self._current: _PendingRequest | None = None
         """The request being answered."""
         self._waiting: deque[_PendingRequest] = deque()
@@ -92,10 +98,10 @@ class Http1Downstream(Http1Connection):
         self._has_progressed, self._stalled_since, self._unsent_bytes = False, self._idle_deadline, 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Set the write buffer limit and identify the client."""
+        """Take over the account and identify the client."""
         super().connection_made(transport)
         assert self.transport is not None
-        self.transport.set_write_buffer_limits(high=self._buffer_bytes)
+        self.account.hand_over(self)
         peer, own = self.transport.get_extra_info("peername"), self.transport.get_extra_info("sockname")
         if peer and own:
             is_secure = self.transport.get_extra_info("ssl_object") is not None
@@ -110,8 +116,10 @@ class Http1Downstream(Http1Connection):
         self._has_progressed = True
         is_first, self._is_new = self._is_new, False
         if is_first and self._speaks_http2(data) and not self._context.http2_problem:
+            self._drop_requests(None)  # frees the parser
             self._port.switch_to_http2(self, self._peer).data_received(data)
-        elif self._is_upgraded and self._current is not None:
+            return
+        if self._is_upgraded and self._current is not None:
             self._current.exchange.on_request_body(data)
             self._current.exchange.flush_request()
         elif self._is_switching:
@@ -125,6 +133,7 @@ class Http1Downstream(Http1Connection):
                 if self._incoming is self._current:
                     self._current.exchange.flush_request()
                 self._pause_for_pipeline(bool(self._waiting))
+        self.account.charge(len(data) + WRITE_OVERHEAD_BYTES + FIELD_BYTES * len(self._fields))
 
     def _speaks_http2(self, first: bytes) -> bool:
         tls = self.transport.get_extra_info("ssl_object") if self.transport is not None else None
@@ -140,6 +149,8 @@ class Http1Downstream(Http1Connection):
         except HttpParserError as error:
             if not (isinstance(error, HttpParserInvalidURLError) and self._parse_with_encoded_target(data)):
                 self._refuse(reply_for_parser_error(error))
+        if not self._bytes_since_progress:
+            self._carried_bytes = len(data)
         if rest is not None:
             self._after_upgrade(rest)
         elif self._bytes_since_progress > limits.HEAD_BYTES_MAX:
@@ -200,7 +211,8 @@ class Http1Downstream(Http1Connection):
         self._bytes_since_progress = 0
         version = parser.get_http_version()
         head = build_request_head(parser.get_method(), version, target, fields, apart)
-        exchange = HttpExchange(self._context, self, self._peer, head)
+        exchange = HttpExchange(self._context, self, self._peer, head, self.account)
+        self.account.charge_later(EXCHANGE_BYTES + FIELD_BYTES * len(fields))
         self._incoming = _PendingRequest(
             exchange, is_last=closes_connection(version, apart), is_old=version == HTTP_1_0
         )
@@ -221,6 +233,8 @@ class Http1Downstream(Http1Connection):
         incoming, self._incoming = self._incoming, None
         trailers, self._fields, self._control_headers = self._fields, [], {}
         self._bytes_since_progress, self._discards_input = 0, incoming.is_last
+        if trailers:
+            self.account.charge_later(FIELD_BYTES * len(trailers))
         incoming.exchange.end_request(trailers)
 
     def _refuse(self, reply: IngressGeneratedResponse) -> None:
@@ -228,9 +242,11 @@ class Http1Downstream(Http1Connection):
         if self._discards_input:
             return
         self._discards_input = True
+        reply.with_traceback(None)  # its frames hold the rejected headers
+        reply.__context__ = None
         incoming, self._incoming = self._incoming, None
         if incoming is None:
-            exchange = HttpExchange(self._context, self, self._peer, RequestHead.placeholder())
+            exchange = HttpExchange(self._context, self, self._peer, RequestHead.placeholder(), self.account)
             self._waiting.append(_PendingRequest(exchange, is_last=True, is_old=False, refusal=reply))
             return
         incoming.is_last, incoming.refusal = True, reply
@@ -267,9 +283,44 @@ class Http1Downstream(Http1Connection):
         """Notify the port and all pending exchanges of the disconnect."""
         self.transport = None
         self._port.remove_client(self)
-        for turn in (self._current, *self._waiting):
-            if turn is not None:
-                turn.exchange.client_lost(exc)
+        self._drop_requests(exc)
+
+    def _drop_requests(self, error: Exception | None) -> None:
+        """End all exchanges and free what they and the parser hold."""
+        turns = self._list_turns()
+        self._current = self._incoming = None
+        self._waiting.clear()
+        self._discards_input, self._is_switching = True, False
+        self._parser = HttpRequestParser(None)  # the old parser's callbacks would keep this object in a cycle
+        self._target = self._rest = b""
+        self._fields, self._control_headers = [], {}
+        for turn in turns:
+            turn.exchange.client_lost(error)
+
+    def _list_turns(self) -> list[_PendingRequest]:
+        return list(self._waiting) if self._current is None else [self._current, *self._waiting]
+
+    # Calls from the memory budget
+
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that the connection and its requests hold."""
+        size_bytes = super().measure_memory() + len(self._rest) + self._bytes_since_progress
+        if self._target or self._incoming is not None or self._discards_input:
+            size_bytes += self._carried_bytes + FIELD_BYTES * len(self._fields)
+        for turn in self._list_turns():
+            size_bytes += turn.exchange.measure_memory()
+        return size_bytes
+
+    def measure_stall_s(self) -> float:
+        """Return how long the client has been silent, or 0 if it only waits for more of a streamed response."""
+        is_streaming = self._current is not None and self._current.exchange.is_streaming
+        is_blocked = self.has_unsent_data or self._is_paused
+        return 0.0 if is_streaming and not is_blocked else self.measure_silence_s()
+
+    def shed(self) -> None:
+        """Reset the connection and end its requests."""
+        self.reset()
+        self._drop_requests(ConnectionAbortedError("the client holds too much memory"))
 
     # Calls from the exchange
 

@@ -9,6 +9,7 @@ import ssl
 from functools import lru_cache
 
 from swarmlet._util.connection_budget import DescriptorReservation
+from swarmlet.cluster.transport.tls_transport import STATE_BYTES
 from swarmlet.dataplane.ingress.connection import ConnectionPool
 from swarmlet.dataplane.ingress.http1.upstream import Http1Upstream
 from swarmlet.dataplane.ingress.replies import UnverifiedBackend
@@ -44,6 +45,12 @@ class TlsUpstream(Http1Upstream):
         self._handshake_ended = asyncio.Event()
         self._has_started, self._rejection = False, ""
         """Whether `_tls` exists, and why the task's certificate was not accepted."""
+        self._largest_read_bytes = self._largest_write_bytes = 0
+
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that the connection holds. A memory BIO never shrinks."""
+        buffer_bytes = (self._largest_read_bytes + self._largest_write_bytes) * 4 // 3
+        return super().measure_memory() + STATE_BYTES + buffer_bytes
 
     async def handshake(self, timeout_s: float) -> None:
         """Perform the TLS handshake, and close the connection if it fails. Raises `OSError` and `UnverifiedBackend`."""
@@ -71,6 +78,7 @@ class TlsUpstream(Http1Upstream):
     def flush(self) -> None:
         """Encrypt and send the buffered data."""
         plain, self._write_buffer = b"".join(self._write_buffer), []
+        self._largest_write_bytes = max(self._largest_write_bytes, len(plain))
         try:
             if plain:
                 self._tls.write(plain)
@@ -81,6 +89,7 @@ class TlsUpstream(Http1Upstream):
     def data_received(self, data: bytes) -> None:
         """Continue the handshake, or decrypt received bytes and parse them."""
         self._incoming.write(data)
+        self._largest_read_bytes = max(self._largest_read_bytes, len(data))
         if not self._has_started:
             return
         chunks, has_ended = [], True
@@ -109,8 +118,8 @@ class TlsUpstream(Http1Upstream):
         super().connection_lost(exc)
 
     def _send_records(self) -> None:
-        if self._outgoing.pending and self.transport is not None and self.is_open and not self._has_sent_eof:
-            self.transport.write(self._outgoing.read())
+        if self._outgoing.pending and not self._has_sent_eof:
+            self.write_to_transport(self._outgoing.read())
 
     def _abort(self) -> None:
         """Drop the connection. Unlike `reset`, this reports the loss to the exchange."""

@@ -19,6 +19,7 @@ from swarmlet.dataplane.ingress.heads import (
 )
 from swarmlet.dataplane.ingress.http1.connection import Http1Connection, reply_for_parser_error
 from swarmlet.dataplane.proxy.balancer import EndpointLoad
+from swarmlet.dataplane.proxy.pipe import WRITE_OVERHEAD_BYTES
 
 HEAD_BYTES_MAX = 256 << 10
 """Maximum size of a response head, the same as in browsers."""
@@ -50,6 +51,10 @@ class Http1Upstream(TaskConnection, Http1Connection):
     def upstream(self) -> "Http1Upstream":
         """Return this connection, since HTTP/1 has no streams."""
         return self
+
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that the connection holds."""
+        return super().measure_memory() + len(self._unparsed_head)
 
     # Calls from the exchange
 
@@ -118,6 +123,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
             self._end_response()
         elif self._exchange is exchange:
             exchange.flush_response()
+        exchange.account.charge(len(data) + WRITE_OVERHEAD_BYTES)
 
     def _parse(self, exchange: HttpExchange, data: bytes) -> None:
         self._bytes_since_progress += len(data)
@@ -243,6 +249,7 @@ class Http1Upstream(TaskConnection, Http1Connection):
     def connection_lost(self, exc: Exception | None) -> None:
         """Finish a response that is delimited by close, or report the failure to the exchange."""
         super().connection_lost(exc)
+        self._parser = HttpResponseParser(None)  # the old parser's callbacks would keep this object in a cycle
         exchange = self._detach_exchange()
         if exchange is None:
             return

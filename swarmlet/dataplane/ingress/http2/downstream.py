@@ -1,6 +1,7 @@
 """A client connection over HTTP/2, with one exchange per concurrent stream.
 
-- A stream is charged to the descriptor budget like an HTTP/1 client, because it can hold as much memory.
+- A stream is charged to the descriptor budget like an HTTP/1 client, because it needs a connection to a task.
+- HPACK turns one byte into a header of 4 kB, so the memory budget is charged for headers after decompression.
 - A request starts after all frames received with it are handled, so streams that are reset at once never reach a task.
 - Connections end with GOAWAY. Open streams finish, and the client knows which requests to retry.
 - gRPC calls may be idle indefinitely. Other requests must keep sending their bodies.
@@ -10,8 +11,9 @@ import time
 from typing import Protocol
 
 from swarmlet._util.connection_budget import DescriptorReservation
+from swarmlet._util.memory_budget import MemoryAccount
 from swarmlet.dataplane.ingress import limits
-from swarmlet.dataplane.ingress.exchange import NEVER, ExchangeContext, HttpExchange
+from swarmlet.dataplane.ingress.exchange import EXCHANGE_BYTES, NEVER, ExchangeContext, HttpExchange
 from swarmlet.dataplane.ingress.forwarding import ClientInfo
 from swarmlet.dataplane.ingress.heads import GRPC, Fields, RequestHead, ResponseHead
 from swarmlet.dataplane.ingress.http2 import events
@@ -21,6 +23,7 @@ from swarmlet.dataplane.ingress.http2.messages import MalformedMessage, build_re
 from swarmlet.dataplane.ingress.http2.session import Http2Session
 from swarmlet.dataplane.ingress.http2.streams import Http2Connection, Http2Stream
 from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
+from swarmlet.dataplane.proxy.pipe import WRITE_OVERHEAD_BYTES
 
 SLICE_BYTES, TIME_SLICE_S = 4_096, 0.005
 """One read can contain 25,000 frames, so it is handled in slices with other clients served in between."""
@@ -39,8 +42,12 @@ class Http2Port(Protocol):
 class Http2Downstream(Http2Connection["ClientStream"]):
     """The server side of an HTTP/2 client connection."""
 
-    def __init__(self, port: Http2Port, context: ExchangeContext, peer: ClientInfo) -> None:
+    def __init__(self, port: Http2Port, context: ExchangeContext, peer: ClientInfo, account: MemoryAccount) -> None:
         super().__init__()
+        self.account = account
+        account.hand_over(self)
+        self.heads_bytes = 0
+        """The size of the open streams' request headers."""
         self.session, self.flood_guard = Http2Session(is_client=False), FloodGuard(is_client=False)
         self._last_stream_id = 0
         self._port, self.context, self.peer = port, context, peer
@@ -53,6 +60,7 @@ class Http2Downstream(Http2Connection["ClientStream"]):
         is_waiting, self._unread = bool(self._unread), self._unread + data
         if not is_waiting:
             self._process_slices()
+        self.account.charge(len(data))
 
     def _process_slices(self) -> None:
         until, done = time.monotonic() + TIME_SLICE_S, 0
@@ -68,6 +76,8 @@ class Http2Downstream(Http2Connection["ClientStream"]):
                 return
             super().data_received(self._unread[done : done + SLICE_BYTES])
             done += SLICE_BYTES
+            self.account.charge(self.session.take_header_bytes() + WRITE_OVERHEAD_BYTES)
+        self._unread = b""
 
     def _on_event(self, event: events.Event) -> "ClientStream | None":
         if isinstance(event, events.PingAcknowledged) and self._is_draining and not self.streams:
@@ -84,13 +94,37 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             self.reset_stream(event.stream_id, ErrorCode.PROTOCOL_ERROR)
             return None
         except IngressGeneratedResponse as reply:
-            head, refusal = RequestHead.placeholder(), reply
-        grant = None if self._is_draining else self._port.reserve_stream(is_first=not self.streams)
+            head, refusal = RequestHead.placeholder(), reply.with_traceback(None)  # its frames hold the headers
+        is_full = self.heads_bytes + event.size_bytes > limits.HEADS_BYTES_MAX
+        grant = None if self._is_draining or is_full else self._port.reserve_stream(is_first=not self.streams)
         if grant is None:
             self.reset_stream(event.stream_id, ErrorCode.REFUSED_STREAM)
             return None
-        stream = self.streams[event.stream_id] = ClientStream(self, event.stream_id, grant, head, refusal)
+        stream = self.streams[event.stream_id] = ClientStream(
+            self, event.stream_id, grant, head, refusal, event.size_bytes
+        )
+        self.heads_bytes += event.size_bytes
+        self.account.charge_later(EXCHANGE_BYTES)
         return stream
+
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that the connection and its streams hold."""
+        size_bytes = super().measure_memory() + len(self._unread)
+        for stream in self.streams.values():
+            size_bytes += stream.measure_memory()
+        return size_bytes
+
+    def measure_stall_s(self) -> float:
+        """Return how long the client has been silent, or 0 if it only waits for more of streamed responses."""
+        is_streaming = bool(self.streams) and all(stream.is_streaming_freely for stream in self.streams.values())
+        return 0.0 if is_streaming and not self.has_unsent_data else self.measure_silence_s()
+
+    def shed(self) -> None:
+        """Reset the connection and end its requests."""
+        self.reset()
+        self._unread = b""
+        self.session.close()
+        self._fail_streams(ConnectionAbortedError("the client holds too much memory"))
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all streams and notify the port."""
@@ -138,13 +172,27 @@ class ClientStream(Http2Stream):
         grant: DescriptorReservation,
         head: RequestHead,
         refusal: IngressGeneratedResponse | None,
+        head_bytes: int,
     ) -> None:
         super().__init__(connection, stream_id)
         self._connection, self._grant, self._refusal = connection, grant, refusal
-        self._exchange = HttpExchange(connection.context, self, connection.peer, head)
+        self._exchange = HttpExchange(connection.context, self, connection.peer, head, connection.account)
+        self._head_bytes = head_bytes
         self._announced_bytes, self._has_final_head = head.body_bytes, True
         self._has_started, self._lingers_until = False, NEVER
         self._progress, self._stalled_since = (0, 0), self._exchange.started_at
+
+    @property
+    def is_streaming_freely(self) -> bool:
+        """True if the response has begun, and neither direction is blocked."""
+        return self._exchange.is_streaming and not self.queue and not self._is_paused
+
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that the stream and its exchange hold."""
+        size_bytes = self._exchange.measure_memory()
+        if self.queue:
+            size_bytes += self.measure_queue()
+        return size_bytes
 
     def respond(self, head: ResponseHead) -> None:
         """Queue a response's status and headers for sending to the client."""
@@ -212,4 +260,6 @@ class ClientStream(Http2Stream):
 
     def _on_closed(self) -> None:
         self._grant.release()
+        self._exchange.detach_client()
+        self._connection.heads_bytes -= self._head_bytes
         self._connection.restart_idle_timer()

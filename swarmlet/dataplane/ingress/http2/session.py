@@ -20,7 +20,7 @@ from typing import Any
 import structlog
 
 from swarmlet.dataplane.ingress import limits
-from swarmlet.dataplane.ingress.heads import Fields
+from swarmlet.dataplane.ingress.heads import FIELD_BYTES, Fields
 from swarmlet.dataplane.ingress.http2 import events, library
 from swarmlet.dataplane.ingress.http2.events import ErrorCode
 from swarmlet.errors import SwarmletError
@@ -37,6 +37,8 @@ CONNECTION_WINDOW_BYTES = 1 << 30
 """Large enough that no stalled stream blocks another. The stream windows limit memory."""
 SENT_BLOCK_BYTES_MAX = 16 << 20
 """More than any head that the ingress accepts, because the library silently drops a larger block."""
+SESSION_BYTES = 32 << 10
+"""The library's buffers and HPACK tables."""
 FATAL_CODES = {
     library.BAD_CLIENT_MAGIC: ErrorCode.PROTOCOL_ERROR,
     library.FLOODED: ErrorCode.ENHANCE_YOUR_CALM,
@@ -64,6 +66,9 @@ class Http2Session:
         self._block: Fields = []
         self._block_bytes = self._interim_bytes = 0
         """The sizes of the current header block, and of all interim responses in the current call of `receive`."""
+        self._header_bytes = 0
+        self._unframed_bytes = 0
+        """Bytes received since the last complete frame, which the library may hold as an unfinished header."""
         self._sending_stream_id, self._unsent_body = 0, memoryview(b"")
         self._callback_error: BaseException | None = None
         self._frame_address = ctypes.c_void_p()
@@ -98,9 +103,20 @@ class Http2Session:
         """The ID with which a client's `send_headers` opens a stream."""
         return self.last_stream_id + 2 if self.last_stream_id else 1
 
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that the session holds, including an unfinished header block."""
+        block_bytes = self._block_bytes + FIELD_BYTES * len(self._block) if self._block else 0
+        return SESSION_BYTES + len(self.output) + block_bytes + 2 * self._unframed_bytes  # Huffman codes expand
+
+    def take_header_bytes(self) -> int:
+        """Return the memory of the headers that were decompressed since the last call."""
+        size_bytes, self._header_bytes = self._header_bytes, 0
+        return size_bytes
+
     def receive(self, data: bytes) -> list[events.Event]:
         """Parse received bytes into events. After a protocol error, `is_finished` is true and `output` has a GOAWAY."""
         self._events, self._interim_bytes = [], 0
+        self._unframed_bytes += len(data)
         self._submit(self._library.nghttp2_session_mem_recv, data, len(data))
         received, self._events = self._events, []
         return received
@@ -157,6 +173,7 @@ class Http2Session:
     def close(self) -> None:
         """Free the session. Its methods do nothing afterwards."""
         self._is_freed = True
+        self._block = []
         self._free()
 
     def _submit(self, function: Callable[..., int], *arguments: object) -> None:
@@ -189,6 +206,7 @@ class Http2Session:
 
     def _on_header(self, _frame: int, name: bytes, name_bytes: int, value: bytes, value_bytes: int, _flags: int) -> int:
         self._block_bytes += name_bytes + value_bytes + FIELD_OVERHEAD_BYTES
+        self._header_bytes += name_bytes + value_bytes + FIELD_BYTES
         if self._block_bytes > RECEIVED_BLOCK_BYTES_MAX:
             raise _BlockTooLarge
         # ctypes has copied both strings up to their first NUL. Padding keeps a field with an early NUL invalid.
@@ -202,6 +220,7 @@ class Http2Session:
 
     def _on_frame(self, frame: Any) -> int:
         header = frame.contents
+        self._unframed_bytes = 0
         kind, stream_id, flags = header.type, header.stream_id, header.flags
         if kind == HEADERS:
             # One read can hold thousands of compressed interim responses. The number of streams limits other blocks.

@@ -13,7 +13,7 @@ from collections import deque
 from typing import Generic, TypeVar
 
 from swarmlet.dataplane.ingress.connection import HttpConnection
-from swarmlet.dataplane.ingress.heads import UNKNOWN_LENGTH, Fields
+from swarmlet.dataplane.ingress.heads import UNKNOWN_LENGTH, Fields, measure_fields
 from swarmlet.dataplane.ingress.http2 import events
 from swarmlet.dataplane.ingress.http2.events import ErrorCode
 from swarmlet.dataplane.ingress.http2.floods import (
@@ -25,8 +25,9 @@ from swarmlet.dataplane.ingress.http2.floods import (
 from swarmlet.dataplane.ingress.http2.messages import MalformedMessage, parse_trailers
 from swarmlet.dataplane.ingress.http2.session import Http2Session
 
+QUEUE_ENTRY_BYTES = 400
 COALESCE_BYTES_MAX = 1_024
-"""Smaller chunks are coalesced, because each queue entry has 400 bytes of overhead."""
+"""Smaller chunks are coalesced, because of the overhead of a queue entry."""
 
 S = TypeVar("S", bound="Http2Stream")
 
@@ -93,8 +94,12 @@ class Http2Connection(HttpConnection, ABC, Generic[S]):
 
     def _write(self) -> None:
         data, self.session.output, self._is_write_scheduled = self.session.output, bytearray(), False
-        if data and self.transport is not None and not self.transport.is_closing():
-            self.transport.write(data)
+        if data:
+            self.write_to_transport(data)
+
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that the connection holds, without its streams."""
+        return super().measure_memory() + self.session.measure_memory()
 
     def close(self) -> None:
         """Write the pending frames and close the connection."""
@@ -140,6 +145,13 @@ class Http2Stream(ABC):
         self._has_ended_locally = self._has_peer_ended = self._has_final_head = False
         self._announced_bytes, self._body_bytes, self._unacknowledged_bytes = UNKNOWN_LENGTH, 0, 0
         self._trailers: Fields = []
+
+    def measure_queue(self) -> int:
+        """Return an estimate of the bytes that wait to be sent. A partly sent chunk is kept whole."""
+        size_bytes = QUEUE_ENTRY_BYTES * len(self.queue)
+        for item in self.queue:
+            size_bytes += measure_fields(item) if isinstance(item, list) else memoryview(item.obj).nbytes
+        return size_bytes
 
     # Calls from the exchange
 

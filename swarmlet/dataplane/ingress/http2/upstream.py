@@ -15,6 +15,7 @@ from swarmlet.dataplane.ingress.http2.messages import build_request_block, parse
 from swarmlet.dataplane.ingress.http2.session import Http2Session
 from swarmlet.dataplane.ingress.http2.streams import Http2Connection, Http2Stream
 from swarmlet.dataplane.proxy.balancer import EndpointLoad
+from swarmlet.dataplane.proxy.pipe import WRITE_OVERHEAD_BYTES
 
 REPLAYED_BYTES_MAX = 64 << 10
 """Bodies up to this size are kept for a retry if the task refuses the stream (RFC 9113, 8.7)."""
@@ -39,9 +40,12 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
     def data_received(self, data: bytes) -> None:
         """Handle received frames. Only the frames of one read can be a flood: a task may ping a stream for weeks."""
         self.flood_guard.add_credit(CREDIT_MAX)
+        account = self.account  # the response may end, and the connection then serves another client
         super().data_received(data)
         if self.transport is not None and self.transport.get_write_buffer_size() > limits.UNSENT_BYTES_MAX:
             self.reset()
+        if account is not None:
+            account.charge(len(data) + WRITE_OVERHEAD_BYTES)
 
     def _on_event(self, event: events.Event) -> None:
         self._has_received_frame = True  # the first frame is SETTINGS
@@ -77,6 +81,10 @@ class TaskStream(Http2Stream):
         self._exchange = exchange
         self.load.active += 1
         self.queue.append(build_request_block(head))
+
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that the stream and its connection hold."""
+        return self._connection.measure_memory() + self.measure_queue() + len(self._sent or b"")
 
     def write(self, data: bytes) -> None:
         """Queue body data, and keep a copy of small bodies for a retry."""
