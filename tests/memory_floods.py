@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import cast
 
 from swarmlet._util.interpreter import raise_descriptor_limit
+from swarmlet.model.ids import Address
 from tests.network.network_builders import DEADLINE_S
 
 GROWTH_BYTES_MAX = 100 * 1000 * 1000
@@ -54,18 +55,19 @@ class Flood:
     def __init__(self) -> None:
         self.transports: list[asyncio.Transport] = []
 
-    async def connect(self, port: int, count: int, tls: ssl.SSLContext | None, server_name: str) -> None:
-        for _ in range(count // CONNECT_BATCH):
-            await asyncio.gather(*(self._connect(port, tls, server_name) for _ in range(CONNECT_BATCH)))
+    async def connect(self, address: Address, count: int, tls: ssl.SSLContext | None, server_name: str) -> None:
+        for start in range(0, count, CONNECT_BATCH):
+            batch = range(min(CONNECT_BATCH, count - start))
+            await asyncio.gather(*(self._connect(address, tls, server_name) for _ in batch))
 
-    async def _connect(self, port: int, tls: ssl.SSLContext | None, server_name: str) -> None:
+    async def _connect(self, address: Address, tls: ssl.SSLContext | None, server_name: str) -> None:
         loop = asyncio.get_running_loop()
         client = socket.socket()
         client.setblocking(False)
         # With loopback's defaults, the kernel would take megabytes before the process has to hold anything.
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)
-        await loop.sock_connect(client, ("127.0.0.1", port))
+        await loop.sock_connect(client, address)
         with suppress(ConnectionError):  # it was shed during its handshake
             hostname = server_name if tls else None
             transport, _ = await loop.create_connection(_Deaf, sock=client, ssl=tls, server_hostname=hostname)
@@ -91,12 +93,12 @@ class _Deaf(asyncio.Protocol):
 
 @asynccontextmanager
 async def a_flood(
-    port: int, count: int, tls: ssl.SSLContext | None = None, server_name: str = ""
+    address: Address, count: int, tls: ssl.SSLContext | None = None, server_name: str = ""
 ) -> AsyncIterator[Flood]:
     raise_descriptor_limit()
     flood = Flood()
     try:
-        await flood.connect(port, count, tls, server_name)
+        await flood.connect(address, count, tls, server_name)
         yield flood
     finally:
         for transport in flood.transports:

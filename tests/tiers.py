@@ -47,7 +47,7 @@ EXPECTED_SKIPS = (
 AREAS = {
     # Core packages.
     "agent": "boot libraries machines systemd upgrade",
-    "api": "connections openapi",
+    "api": "api_memory connections openapi",
     "cli": "terminal",
     "client": "client ssh_addresses",
     "cluster": "addresses formation gossip identity internet join machines nat recovery stolen_node wide_area",

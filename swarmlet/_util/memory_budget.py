@@ -3,8 +3,8 @@
 - Each connection has an account, and charges it with an upper bound whenever it may have grown. Nothing is refunded.
   Instead, the charged connections are measured after every `MEASURE_INTERVAL_BYTES`. A charge therefore costs one
   addition, and a forgotten refund cannot leak.
-- The limit grows by an allowance for each connection, up to a maximum that suits the host. Many modest clients fit,
-  and a few greedy ones get no more on a large host than on a small one.
+- The limit is the sum of the connections' allowances, between `BASE_BYTES` and a maximum that suits the host. Many
+  modest clients fit, and a few greedy ones get no more on a large host than on a small one.
 - From half of the limit on, connections read in small pieces, so that a slow client holds less than its allowance.
 - At the limit, the connections that hold most and have stalled longest are shed. Refusing new ones instead would let
   the first clients lock out all others. Addresses play no role: an attacker may have many, or share a victim's.
@@ -12,8 +12,10 @@
 
 from typing import Protocol
 
-BASE_BYTES, ALLOWANCE_BYTES = 32 << 20, 128 << 10
-"""The limit without connections, and what each connection adds to it."""
+BASE_BYTES = 40 << 20
+"""The lowest limit. The process can grow by twice as much, since Python and malloc do not share freed memory."""
+ALLOWANCE_BYTES = 224 << 10
+"""Enough for a slow HTTP/2 download from a task on another node."""
 HOST_PART = 0.1
 """The part of a host's memory that the clients of all its data plane processes may hold."""
 ACCOUNT_BYTES_MAX = 24 << 20
@@ -45,10 +47,11 @@ class MemoryHolder(Protocol):
 class MemoryAccount:
     """One connection's part of a budget."""
 
-    __slots__ = ("_budget", "held_bytes")
+    __slots__ = ("_budget", "allowance_bytes", "held_bytes")
 
-    def __init__(self, budget: "MemoryBudget") -> None:
+    def __init__(self, budget: "MemoryBudget", allowance_bytes: int) -> None:
         self._budget = budget
+        self.allowance_bytes = allowance_bytes
         self.held_bytes = 0
         """The result of the last measurement."""
 
@@ -92,6 +95,7 @@ class MemoryBudget:
         self.charged: set[MemoryAccount] = set()
         """The accounts that may have grown since they were measured, by `unmeasured_bytes` in total."""
         self.unmeasured_bytes = 0
+        self._allowances_bytes = 0
         self.held_bytes = 0
         self.is_tight = False
         self.shed_count = 0
@@ -101,11 +105,12 @@ class MemoryBudget:
     @property
     def limit_bytes(self) -> int:
         """The limit for the current number of connections."""
-        return min(BASE_BYTES + ALLOWANCE_BYTES * len(self._holders), self._bytes_max)
+        return min(max(BASE_BYTES, self._allowances_bytes), self._bytes_max)
 
-    def open_account(self, holder: MemoryHolder) -> MemoryAccount:
+    def open_account(self, holder: MemoryHolder, allowance_bytes: int = ALLOWANCE_BYTES) -> MemoryAccount:
         """Add a connection. Its holder must close the account when the connection ends."""
-        account = MemoryAccount(self)
+        account = MemoryAccount(self, allowance_bytes)
+        self._allowances_bytes += allowance_bytes
         self._holders[account] = holder
         return account
 
@@ -118,6 +123,7 @@ class MemoryBudget:
         """Remove a connection, unless it was removed before."""
         if self._holders.pop(account, None) is not None:
             self.held_bytes -= account.held_bytes
+            self._allowances_bytes -= account.allowance_bytes
             account.held_bytes = 0
         self.charged.discard(account)
 
@@ -134,7 +140,7 @@ class MemoryBudget:
     def tick(self) -> None:
         """Notice connections that have drained since their last charge. Call about once a second."""
         for account in self._holders:
-            if self.is_tight or account.held_bytes > ALLOWANCE_BYTES:
+            if self.is_tight or account.held_bytes > account.allowance_bytes:
                 self.charged.add(account)
         self.enforce()
 
@@ -174,7 +180,7 @@ class MemoryBudget:
     def _rank(self, account: MemoryAccount) -> tuple[bool, float]:
         """Return a key by which the first connection to shed is the greatest."""
         stall_s = min(self._holders[account].measure_stall_s(), STALL_MAX_S)
-        return account.held_bytes > ALLOWANCE_BYTES, account.held_bytes * (1 + stall_s)
+        return account.held_bytes > account.allowance_bytes, account.held_bytes * (1 + stall_s)
 
     def _shed(self, account: MemoryAccount) -> None:
         holder = self._holders.get(account)

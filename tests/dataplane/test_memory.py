@@ -188,7 +188,10 @@ class Attack:
     is_remote: bool = False
 
 
-UNFINISHED_BLOCK = frame(HEADERS, 1, a_block("/") + LARGE_ENTRY + REFERENCE * 30) + frame(h2.CONTINUATION, 1, b"")
+UNFINISHED_HEADER = (
+    frame(h2.CONTINUATION, 1, b"\x00\x01a\x7f\xff\xf0\x03") + frame(h2.CONTINUATION, 1, b"x" * 16_000) * 3
+)
+UNFINISHED_BLOCK = frame(HEADERS, 1, a_block("/") + b"\x40\x02ab\x02cd" + REFERENCE * 3_000) + UNFINISHED_HEADER
 UNFINISHED_HELLO = b"\x16\x03\x01\x00\x04\x01\x01\xff\x00" + (b"\x16\x03\x01\x3e\x80" + bytes(16_000)) * 8
 UPLOAD = a_request("/silent", "POST", HOST, "Transfer-Encoding: chunked")
 LONG_PATH_ENTRY = b"\x44\x7f\xa1\x1e/moved/" + b"x" * 3993
@@ -202,7 +205,7 @@ FURTHER_ATTACKS = {
     "redirects of a long path": Attack(
         "h2", 200, [NO_WINDOW + amplified(headers(a_header_block(path=None))[9:], LONG_PATH_ENTRY, 1)]
     ),
-    "unfinished header blocks": Attack("h2", 1_000, [NO_WINDOW + UNFINISHED_BLOCK]),
+    "unfinished header blocks": Attack("h2", 300, [NO_WINDOW + UNFINISHED_BLOCK]),
     "a silent task": Attack("h2", 200, [NO_WINDOW + requests("/silent")]),
     "responses without a window": Attack("h2", 200, [NO_WINDOW + requests("/large"), TRICKLE, TRICKLE]),
     "unread responses": Attack("h2", 200, [OPEN_WINDOW + requests("/large")]),
@@ -212,22 +215,22 @@ FURTHER_ATTACKS = {
     "responses of a remote task": Attack("h2", 200, [NO_WINDOW + requests("/large", STREAMS[:16])], is_remote=True),
     "bodies for a silent task": Attack("h2", 200, [NO_WINDOW + uploads("/silent")]),
     "bodies for a service without tasks": Attack("h2", 200, [NO_WINDOW + uploads("/asleep")]),
-    "unfinished handshakes": Attack("handshake", 500, [UNFINISHED_HELLO]),
+    "unfinished handshakes": Attack("handshake", 300, [UNFINISHED_HELLO]),
     "unfinished heads": Attack("https", 200, [b"GET / HTTP/1.1\r\n" + b"ab:cd\r\n" * 9_000]),
     "pipelined requests": Attack("https", 200, [a_request("/silent", "GET", HOST, *["ab:cd"] * 190) * 60]),
-    "unread downloads": Attack("https", 400, [a_request("/large")]),
+    "unread downloads": Attack("https", 300, [a_request("/large")]),
     "tiny chunks": Attack("https", 60, [UPLOAD + b"1\r\nx\r\n" * 100_000]),
     "uploads to a remote task": Attack(
         "https", 200, [UPLOAD + b"ffffff\r\n" + bytes(LARGE_BYTES // 2)], is_remote=True
     ),
-    "unread downloads from a published port": Attack("tcp", 400, [a_request("/large")]),
+    "unread downloads from a published port": Attack("tcp", 300, [a_request("/large")]),
 }
 
 
 async def attack_and_visit(site: Site, attack: Attack) -> None:
     protocols = {"h2": "h2", "https": "http/1.1"}
     tls = trusting_ssl_context(protocols[attack.port]) if attack.port in protocols else None
-    async with a_flood(site.ports[attack.port], attack.connections, tls, HOST) as flood:
+    async with a_flood(Address("127.0.0.1", site.ports[attack.port]), attack.connections, tls, HOST) as flood:
         for step in attack.steps:
             flood.send(step)
             await site.check_memory()

@@ -51,7 +51,7 @@ SWITCHING_PROTOCOLS, FINAL_STATUS_MIN = 101, 200
 NEVER = float("inf")
 EXCHANGE_BYTES = 10 << 10
 """The objects of one request, including its stream and the task that connects it."""
-STEPS_MAX = 1_000
+STEPS_MAX = 256
 """With more background steps than this, an attempt to connect ends with its client."""
 
 Authorizer = Callable[["HttpExchange", ForwardingInfo], Awaitable[Fields]]

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable
 from typing import cast
 
-from swarmlet._util.memory_budget import MemoryAccount, MemoryBudget
+from swarmlet._util.memory_budget import ALLOWANCE_BYTES, MemoryAccount, MemoryBudget
 from swarmlet.cluster.transport.sockets import HasDescriptor, is_connection_lost, measure_silence_s, reset_on_close
 from swarmlet.cluster.transport.tls_transport import TLS_BYTES
 from swarmlet.dataplane.proxy.sized_reads import size_reads
@@ -131,7 +131,7 @@ class Pipe(WatchedConnection):
         """Pause reading, send the PROXY header if any, and join the side that is waiting."""
         super().connection_made(transport)
         assert self.transport is not None
-        self._account = self._memory.open_account(self)
+        self._account = self._memory.open_account(self, ALLOWANCE_BYTES // 2)  # a client has two sides
         self._size_reads_if_tight()
         self.transport.pause_reading()
         if self._proxy_header:

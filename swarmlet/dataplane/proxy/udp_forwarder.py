@@ -64,7 +64,7 @@ class DatagramClient:
     ) -> None:
         """Create a client. `end` removes it from its forwarder."""
         self.origin, self.grant = origin, grant
-        self.account = memory.open_account(self)
+        self.account = memory.open_account(self, allowance_bytes=2 * FLOW_BYTES)
         self._end = end
         self.load: EndpointLoad | None = None
         self.flow: UdpFlow | None = None

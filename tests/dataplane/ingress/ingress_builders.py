@@ -11,6 +11,7 @@ from types import MappingProxyType
 
 from lab.ports import a_free_port
 from swarmlet._util.connection_budget import DescriptorQuota
+from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet.dataplane.ingress.engine import Ingress
 from swarmlet.dataplane.ingress.rules import Backend, Rule
 from swarmlet.dataplane.protocol.messages import DataPlaneConfig
@@ -142,13 +143,14 @@ async def an_ingress(
     internal: tuple[str, ...] | None = None,
     descriptors: int = 1_024,
     proxy: Proxy | None = None,
+    memory: MemoryBudget | None = None,
 ) -> AsyncIterator[RunningIngress]:
     http, https = a_free_port(), a_free_port() if certificates else 0
     setup = DataPlaneConfig("1", ALICE, "127.0.0.1", Address("127.0.0.1", 1), 60.0, 1_024)
     setup = setup._replace(http_port=http, https_port=https, trusted_proxies=trusted)
     setup = setup._replace(internal_networks=internal)
     account = DescriptorQuota("published ports", descriptors)
-    proxy = proxy or Proxy(ALICE, "127.0.0.1", no_relay, account)
+    proxy = proxy or Proxy(ALICE, "127.0.0.1", no_relay, account, memory=memory)
     ingress = Ingress(setup, proxy, account)
     ingress.certificates.apply_update(certificates)
     served = RunningIngress(ingress, proxy, http, https)

@@ -86,6 +86,9 @@ class Http2Downstream(Http2Connection["ClientStream"]):
         if not isinstance(event, events.HeadersReceived) or event.stream_id <= self._last_stream_id:
             return None
         self._last_stream_id, refusal = event.stream_id, None
+        if self.heads_bytes + event.size_bytes > limits.HEADS_BYTES_MAX:
+            self.reset_stream(event.stream_id, ErrorCode.REFUSED_STREAM)
+            return None
         try:
             if event.size_bytes > limits.HEAD_BYTES_MAX:
                 raise IngressGeneratedResponse(431, f"the request headers exceed {limits.HEAD_BYTES_MAX} bytes")
@@ -95,8 +98,7 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             return None
         except IngressGeneratedResponse as reply:
             head, refusal = RequestHead.placeholder(), reply.with_traceback(None)  # its frames hold the headers
-        is_full = self.heads_bytes + event.size_bytes > limits.HEADS_BYTES_MAX
-        grant = None if self._is_draining or is_full else self._port.reserve_stream(is_first=not self.streams)
+        grant = None if self._is_draining else self._port.reserve_stream(is_first=not self.streams)
         if grant is None:
             self.reset_stream(event.stream_id, ErrorCode.REFUSED_STREAM)
             return None
