@@ -37,12 +37,16 @@ class ProcessMemory:
         async with asyncio.timeout(4 * DEADLINE_S):
             while True:
                 self.check()
-                state, *fields = Path(f"/proc/{self._pid}/stat").read_text().rpartition(")")[2].split()
-                ticks = int(fields[10]) + int(fields[11])
+                state, ticks = self._read_cpu_use()
                 if state == "S" and ticks - previous_ticks <= 1:
                     return
                 previous_ticks = ticks
                 await asyncio.sleep(IDLE_CHECK_S)
+
+    def _read_cpu_use(self) -> tuple[str, int]:
+        """Return the scheduler's state of the process, and its CPU time in ticks (proc(5))."""
+        state, *fields = Path(f"/proc/{self._pid}/stat").read_text().rpartition(")")[2].split()
+        return state, int(fields[10]) + int(fields[11])
 
     def _read_bytes(self, name: str) -> int:
         status = Path(f"/proc/{self._pid}/status").read_text()

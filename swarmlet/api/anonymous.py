@@ -21,7 +21,11 @@ HANDSHAKE_TIMEOUT_S, SHUTDOWN_TIMEOUT_S = 10.0, 30.0
 CONNECTION_BYTES = 12 << 10
 """The objects of a connection and of one small request."""
 COPIES = 2
-"""aiohttp keeps each header as bytes and as text, and a response both in its handler and in the write buffer."""
+"""aiohttp keeps each header as bytes and as text."""
+WRITE_BUFFER_BYTES = 16 << 10
+"""The high-water mark at which a response is charged."""
+WRITE_AHEAD_BYTES = 80 << 10
+"""What aiohttp may still write after it was told to pause."""
 LINE_BYTES = 256
 """The objects of one header or chunk, however short it is."""
 LINES_MAX = 8_192
@@ -78,6 +82,7 @@ class _MeteredConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
+        self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self._server.connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
@@ -101,7 +106,7 @@ class _MeteredConnection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._server.pause_writing()
         if self._transport is not None and self._is_anonymous:
-            self.account.charge(COPIES * self._transport.get_write_buffer_size())
+            self.account.charge(self._transport.get_write_buffer_size() + WRITE_AHEAD_BYTES)
 
     def resume_writing(self) -> None:
         self._server.resume_writing()
@@ -139,8 +144,9 @@ class _MeteredConnection(asyncio.Protocol):
         size_bytes = CONNECTION_BYTES + len(self._waiting_data) + _estimate_bytes(self._received_bytes, self._lines)
         if self._tls is not None:
             size_bytes += self._tls.measure_memory()
-        if self._transport is not None:
-            size_bytes += COPIES * self._transport.get_write_buffer_size()
+        unsent_bytes = 0 if self._transport is None else self._transport.get_write_buffer_size()
+        if unsent_bytes:
+            size_bytes += unsent_bytes + WRITE_AHEAD_BYTES
         return size_bytes
 
     def measure_stall_s(self) -> float:

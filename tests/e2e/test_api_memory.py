@@ -9,6 +9,7 @@ from contextlib import closing
 import pytest
 
 from lab.cluster import Agent, cluster, eventually
+from swarmlet.features.dashboard.assets import STATIC
 from swarmlet.model.ids import Address
 from tests.memory_floods import ProcessMemory, a_flood
 from tests.network.network_builders import DEADLINE_S
@@ -18,7 +19,8 @@ pytestmark = pytest.mark.cluster
 API_PORT = 8420
 REGISTRY_REQUEST = b"GET /v2/ HTTP/1.1\r\nHost: localhost\r\n"
 UNFINISHED_HEAD = REGISTRY_REQUEST + (b"a: " + b"x" * 8_000 + b"\r\n") * 120
-LARGE_FILE = b"GET /ui/app.js HTTP/1.1\r\nHost: localhost\r\n\r\n"
+LARGEST_ASSET = max(STATIC.iterdir(), key=lambda path: path.stat().st_size)
+LARGE_FILE = f"GET /ui/{LARGEST_ASSET.name} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
 SMALL_HEADERS = REGISTRY_REQUEST + b"ab: cd\r\n" * 120 + b"\r\n"
 UPLOAD = b"POST /v2/shop/web/blobs/uploads/ HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9999999\r\n\r\n"
 

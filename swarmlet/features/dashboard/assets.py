@@ -6,6 +6,7 @@ Browsers revalidate each file by a digest of its content, so an upgrade takes ef
 import asyncio
 import gzip
 import hashlib
+from collections.abc import AsyncIterator
 from functools import lru_cache
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from swarmlet.api.problems import NotFound
 
 STATIC = Path(__file__).with_name("static")
 MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+PIECE_BYTES = 16 << 10
 PAGE_HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
@@ -63,7 +65,15 @@ async def serve_file(request: web.Request) -> web.Response:
     if "gzip" in request.headers.get("Accept-Encoding", ""):
         content, headers["Content-Encoding"] = await asyncio.to_thread(_compress, content), "gzip"
     media_type = MEDIA_TYPES.get(path.suffix, "text/plain")
-    return web.Response(body=content, headers=headers, content_type=media_type, charset="utf-8")
+    headers["Content-Length"] = str(len(content))
+    return web.Response(body=_yield_pieces(content), headers=headers, content_type=media_type, charset="utf-8")
+
+
+async def _yield_pieces(content: bytes) -> AsyncIterator[bytes]:
+    """Yield a file in pieces, so that a client that does not read holds no copy of all of it."""
+    for start in range(0, len(content), PIECE_BYTES):
+        yield content[start : start + PIECE_BYTES]
+        await asyncio.sleep(0)  # lets the memory budget free the connections that it has shed
 
 
 def _read_shared(path: Path) -> bytes:

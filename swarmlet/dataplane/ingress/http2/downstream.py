@@ -50,6 +50,7 @@ class Http2Downstream(Http2Connection["ClientStream"]):
         """The size of the open streams' request headers."""
         self.session, self.flood_guard = Http2Session(is_client=False), FloodGuard(is_client=False)
         self._last_stream_id = 0
+        self._is_start_scheduled = False
         self._port, self.context, self.peer = port, context, peer
         self._is_draining, self._unread = False, b""
         self._idle_deadline = time.monotonic() + limits.HEAD_TIMEOUT_S
@@ -108,6 +109,20 @@ class Http2Downstream(Http2Connection["ClientStream"]):
         self.heads_bytes += event.size_bytes
         self.account.charge_later(EXCHANGE_BYTES)
         return stream
+
+    def start_streams_soon(self) -> None:
+        """Start the new streams in the next iteration of the event loop, unless the connection is shed first.
+
+        A started request has an asyncio task, which shedding cannot free within the same iteration.
+        """
+        if not self._is_start_scheduled:
+            self._is_start_scheduled = True
+            self._loop.call_soon(self._start_streams)
+
+    def _start_streams(self) -> None:
+        self._is_start_scheduled = False
+        for stream in list(self.streams.values()):
+            stream.start()
 
     def measure_memory(self) -> int:
         """Return an estimate of the bytes that the connection and its streams hold."""
@@ -238,10 +253,19 @@ class ClientStream(Http2Stream):
 
     def forward_received(self) -> None:
         """Start proxying the request on the first call, and flush its body data on later calls."""
-        has_started, self._has_started = self._has_started, True
-        if has_started:
+        if self._has_started:
             self._exchange.flush_request()
-        elif self._refusal is not None:
+        elif self._connection.account.is_tight:
+            self._connection.start_streams_soon()
+        else:
+            self.start()
+
+    def start(self) -> None:
+        """Start proxying the request, unless it has started or ended."""
+        if self._has_started or self.is_closed:
+            return
+        self._has_started = True
+        if self._refusal is not None:
             self._exchange.send_local_reply(self._refusal)
         else:
             self._exchange.start()
