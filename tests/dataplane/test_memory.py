@@ -175,7 +175,6 @@ async def a_site(host: DataPlaneHost, *, is_remote: bool = False) -> AsyncIterat
         await site.visit()
         site.memories = [ProcessMemory(pid) for pid in pids]
         yield site
-        print("GROWTH", [m.growth_bytes >> 20 for m in site.memories])
 
 
 @dataclass

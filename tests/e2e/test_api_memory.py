@@ -49,7 +49,6 @@ async def attack_and_upload(agent: Agent, connections: int, data: bytes, tls: ss
         await memory.check_until_idle()
         assert await asyncio.to_thread(upload_as_admin, agent) == 202
         await memory.check_until_idle()
-        print("GROWTH", memory.growth_bytes >> 20)
 
 
 def test_unfinished_heads_are_bounded_and_reported(agent: Agent) -> None:

@@ -12,6 +12,8 @@ from swarmlet.dataplane.ingress.exchange import HttpExchange
 
 ENTRIES_PER_SECOND_MAX = 200
 """Rate limit for log entries, which the agent has to write in addition to its other work."""
+PATH_BYTES_MAX = 2_048
+"""Longer paths are cut, or their entries would pile up by megabytes per second while the agent is busy."""
 
 log = structlog.get_logger()
 
@@ -46,7 +48,7 @@ def log_request(exchange: HttpExchange) -> None:
         client=exchange.client.address,
         method=exchange.request.method.decode("latin-1"),
         host=exchange.request.host.decode("latin-1"),
-        path=exchange.path.decode("latin-1"),
+        path=exchange.path[:PATH_BYTES_MAX].decode("latin-1"),
         status=exchange.status,
         took_ms=round(exchange.took_s * 1000, 1),
         sent_bytes=exchange.sent_bytes,

@@ -11,7 +11,7 @@ from swarmlet.dataplane.ingress.exchange import Downstream, Upstream
 from swarmlet.dataplane.ingress.rules import TaskTls
 from swarmlet.dataplane.proxy.balancer import EndpointLoad
 from swarmlet.dataplane.proxy.pipe import WatchedConnection
-from swarmlet.dataplane.proxy.sized_reads import size_reads
+from swarmlet.dataplane.proxy.sized_reads import SizedReader, size_reads
 
 
 class HttpConnection(WatchedConnection):
@@ -57,8 +57,7 @@ class TaskConnection(HttpConnection, ABC):
         """The client connection that may reuse an authenticated connection."""
         self.tls: TaskTls | None = None
         """The settings of the handshake. Only requests that ask for the same name and verification may reuse it."""
-        self.account: MemoryAccount | None = None
-        """The account of the latest request's client, which is charged for the response."""
+        self._reader: SizedReader | None = None
 
     async def handshake(self, timeout_s: float) -> None:
         """Prepare a new connection for its first request. Raises `OSError` and `UnverifiedBackend`."""
@@ -92,16 +91,18 @@ class TaskConnection(HttpConnection, ABC):
         """Let the memory budget choose the size of reads, and send the PROXY protocol header, if there is one."""
         super().connection_made(transport)
         assert self.transport is not None
-        size_reads(self.transport, self._is_memory_tight)
+        self._reader = size_reads(self.transport, None)
         if self._proxy_header:
             self.transport.write(self._proxy_header)
 
-    def _is_memory_tight(self) -> bool:
-        return self.account is not None and self.account.is_tight
+    def size_reads_for(self, account: MemoryAccount) -> None:
+        """Read the next response in small pieces while its client's account is tight."""
+        if self._reader is not None:
+            self._reader.gauge = account
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Release the descriptor reservation and remove the connection from its pool."""
-        self.transport = None
+        self.transport = self._reader = None
         self.release_descriptor()
         self._pool.remove_connection(self)
         super().connection_lost(exc)

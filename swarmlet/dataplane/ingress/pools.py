@@ -148,7 +148,7 @@ class UpstreamPool:
     def _send(self, exchange: HttpExchange, connection: TaskConnection) -> None:
         if exchange.request.authenticates_connection:
             connection.is_authenticated, connection.owner = True, exchange.client_connection
-        connection.account = exchange.account
+        connection.size_reads_for(exchange.account)
         exchange.send(connection.upstream(), self.service)
 
     def _take_idle(self, load: EndpointLoad, exchange: HttpExchange, now: float) -> TaskConnection | None:

@@ -212,10 +212,9 @@ class Pipe(WatchedConnection):
 
     def _size_reads_if_tight(self) -> None:
         """Let the budget choose the size of reads. That costs two calls per read, so it waits for a shortage."""
-        memory = self._memory
-        if memory.is_tight and not self._has_sized_reads and self.transport is not None:
+        if self._memory.is_tight and not self._has_sized_reads and self.transport is not None:
             self._has_sized_reads = True
-            size_reads(self.transport, lambda: memory.is_tight)
+            size_reads(self.transport, self._memory)
 
     def _forward_early_data(self, other: "Pipe") -> None:
         early, self._early_data = self._early_data, []

@@ -64,7 +64,6 @@ async def test_a_slow_browser_may_load_a_hundred_large_files() -> None:
     ):
         browser.send(NO_WINDOW + requests("/large", STREAMS[:100]))
         upstreams = served.ingress.upstreams
-        await until(lambda: bool(upstreams) and all(upstream._queued_bytes for upstream in upstreams))
         await until(lambda: sum(not upstream.transport.is_reading() for upstream in upstreams) == 100)  # type: ignore[union-attr]
         memory.tick()
 

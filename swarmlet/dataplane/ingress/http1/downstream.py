@@ -35,6 +35,7 @@ from swarmlet.dataplane.ingress.requests import HTTP_1_0, build_request_head, cl
 from swarmlet.dataplane.ingress.targets import encode_non_ascii
 from swarmlet.dataplane.protocol.callers import unmap_ipv4
 from swarmlet.dataplane.proxy.pipe import WRITE_OVERHEAD_BYTES
+from swarmlet.dataplane.proxy.sized_reads import size_reads
 
 PIPELINED_REQUESTS_MAX = 64
 """Maximum number of queued pipelined requests."""
@@ -81,8 +82,8 @@ class Http1Downstream(Http1Connection):
         self._control_headers: ControlHeaders = {}
         self._bytes_since_progress = 0
         """Bytes received since the parser last completed an element."""
-        self._carried_bytes = 0
-        """The size of the read in which it did so. The parser may hold nearly all of it as an unfinished header."""
+        self._carried_bytes = self._non_body_bytes = 0
+        """What is not body, in the read in which it did so and in the current read. It may be an unfinished header."""
         self._current: _PendingRequest | None = None
         """The request being answered."""
         self._waiting: deque[_PendingRequest] = deque()
@@ -133,6 +134,8 @@ class Http1Downstream(Http1Connection):
                 if self._incoming is self._current:
                     self._current.exchange.flush_request()
                 self._pause_for_pipeline(bool(self._waiting))
+        if self._is_paused and self.account.is_tight and self.transport is not None:
+            size_reads(self.transport, self.account)  # an upload waits for its task
         self.account.charge(len(data) + WRITE_OVERHEAD_BYTES + FIELD_BYTES * len(self._fields))
 
     def _speaks_http2(self, first: bytes) -> bool:
@@ -141,6 +144,7 @@ class Http1Downstream(Http1Connection):
 
     def _parse(self, data: bytes) -> None:
         self._bytes_since_progress += len(data)
+        self._non_body_bytes = len(data)
         rest = None
         try:
             self._parser.feed_data(data)
@@ -150,7 +154,7 @@ class Http1Downstream(Http1Connection):
             if not (isinstance(error, HttpParserInvalidURLError) and self._parse_with_encoded_target(data)):
                 self._refuse(reply_for_parser_error(error))
         if not self._bytes_since_progress:
-            self._carried_bytes = len(data)
+            self._carried_bytes = self._non_body_bytes
         if rest is not None:
             self._after_upgrade(rest)
         elif self._bytes_since_progress > limits.HEAD_BYTES_MAX:
@@ -223,6 +227,7 @@ class Http1Downstream(Http1Connection):
     def on_body(self, data: bytes) -> None:
         """Pass a chunk of the request body to its exchange."""
         self._bytes_since_progress = 0
+        self._non_body_bytes -= len(data)
         if self._incoming is not None:
             self._incoming.exchange.on_request_body(data)
 

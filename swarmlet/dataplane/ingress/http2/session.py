@@ -105,13 +105,16 @@ class Http2Session:
 
     def measure_memory(self) -> int:
         """Return an estimate of the bytes that the session holds, including an unfinished header block."""
-        block_bytes = self._block_bytes + FIELD_BYTES * len(self._block) if self._block else 0
-        return SESSION_BYTES + len(self.output) + block_bytes + 2 * self._unframed_bytes  # Huffman codes expand
+        unparsed_bytes = 2 * self._unframed_bytes  # Huffman codes expand
+        return SESSION_BYTES + len(self.output) + self._measure_block() + unparsed_bytes
+
+    def _measure_block(self) -> int:
+        return self._block_bytes + FIELD_BYTES * len(self._block) if self._block else 0
 
     def take_header_bytes(self) -> int:
-        """Return the memory of the headers that were decompressed since the last call."""
+        """Return the memory of the header blocks received since the last call, including an unfinished one."""
         size_bytes, self._header_bytes = self._header_bytes, 0
-        return size_bytes
+        return size_bytes + self._measure_block()
 
     def receive(self, data: bytes) -> list[events.Event]:
         """Parse received bytes into events. After a protocol error, `is_finished` is true and `output` has a GOAWAY."""
@@ -206,7 +209,6 @@ class Http2Session:
 
     def _on_header(self, _frame: int, name: bytes, name_bytes: int, value: bytes, value_bytes: int, _flags: int) -> int:
         self._block_bytes += name_bytes + value_bytes + FIELD_OVERHEAD_BYTES
-        self._header_bytes += name_bytes + value_bytes + FIELD_BYTES
         if self._block_bytes > RECEIVED_BLOCK_BYTES_MAX:
             raise _BlockTooLarge
         # ctypes has copied both strings up to their first NUL. Padding keeps a field with an early NUL invalid.
@@ -229,6 +231,7 @@ class Http2Session:
             if self._interim_bytes > RECEIVED_BLOCK_BYTES_MAX:
                 raise _BlockTooLarge
             self.last_stream_id = max(self.last_stream_id, stream_id)
+            self._header_bytes += self._measure_block()
             has_ended = bool(flags & END_STREAM)
             self._events.append(events.HeadersReceived(stream_id, self._block, has_ended, self._block_bytes))
             self._block = []

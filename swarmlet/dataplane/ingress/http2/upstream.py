@@ -5,6 +5,7 @@ makes a task close the connection affects no other client.
 """
 
 from swarmlet._util.connection_budget import DescriptorReservation
+from swarmlet._util.memory_budget import MemoryAccount
 from swarmlet.dataplane.ingress import limits
 from swarmlet.dataplane.ingress.connection import ConnectionPool, TaskConnection
 from swarmlet.dataplane.ingress.exchange import HttpExchange
@@ -40,11 +41,11 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
     def data_received(self, data: bytes) -> None:
         """Handle received frames. Only the frames of one read can be a flood: a task may ping a stream for weeks."""
         self.flood_guard.add_credit(CREDIT_MAX)
-        account = self.account  # the response may end, and the connection then serves another client
+        accounts = [stream.account for stream in self.streams.values()]  # the response may end meanwhile
         super().data_received(data)
         if self.transport is not None and self.transport.get_write_buffer_size() > limits.UNSENT_BYTES_MAX:
             self.reset()
-        if account is not None:
+        for account in accounts:
             account.charge(len(data) + WRITE_OVERHEAD_BYTES)
 
     def _on_event(self, event: events.Event) -> None:
@@ -75,6 +76,11 @@ class TaskStream(Http2Stream):
         super().__init__(connection, stream_id)
         self._connection, self.load = connection, connection.load
         self._sent: bytearray | None = bytearray()
+
+    @property
+    def account(self) -> MemoryAccount:
+        """The account of the request's client."""
+        return self._exchange.account
 
     def send_request(self, exchange: HttpExchange, head: RequestHead) -> None:
         """Queue a request's method, target and headers for sending to the task over HTTP/2."""
