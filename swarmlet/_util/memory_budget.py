@@ -170,11 +170,13 @@ class MemoryBudget:
 
     def _shed_to_limit(self) -> None:
         self._measure(list(self._holders))  # no connection may be shed for memory that another has already freed
-        if self.held_bytes <= self.limit_bytes * KEPT_PART:
+        # Fixed beforehand: the limit falls with each shed connection, and following it could shed nearly all.
+        target_bytes = self.limit_bytes * KEPT_PART
+        if self.held_bytes <= target_bytes:
             return
         for account in sorted(self._holders, key=self._rank, reverse=True):
             self._shed(account)
-            if self.held_bytes <= self.limit_bytes * KEPT_PART:
+            if self.held_bytes <= target_bytes:
                 return
 
     def _rank(self, account: MemoryAccount) -> tuple[bool, float]:
