@@ -6,6 +6,7 @@ Browsers revalidate each file by a digest of its content, so an upgrade takes ef
 import asyncio
 import gzip
 import hashlib
+from collections.abc import AsyncIterator
 from functools import lru_cache
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from swarmlet.api.problems import NotFound
 
 STATIC = Path(__file__).with_name("static")
 MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+PIECE_BYTES = 16 << 10
 PAGE_HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
@@ -54,7 +56,7 @@ async def serve_file(request: web.Request) -> web.Response:
     request.app[AUTHENTICATOR].check_connection(request[CALLER])  # offer no login form that would leak a token
     path = STATIC / request.match_info.get("file", "index.html")
     try:
-        content = await asyncio.to_thread(path.read_bytes)
+        content = await asyncio.to_thread(_read_shared, path)
     except OSError:
         raise NotFound("the dashboard has no such file: reload the page") from None
     headers = PAGE_HEADERS | {"ETag": f'W/"{hashlib.sha256(content).hexdigest()[:32]}"'}
@@ -63,7 +65,25 @@ async def serve_file(request: web.Request) -> web.Response:
     if "gzip" in request.headers.get("Accept-Encoding", ""):
         content, headers["Content-Encoding"] = await asyncio.to_thread(_compress, content), "gzip"
     media_type = MEDIA_TYPES.get(path.suffix, "text/plain")
-    return web.Response(body=content, headers=headers, content_type=media_type, charset="utf-8")
+    headers["Content-Length"] = str(len(content))
+    return web.Response(body=_yield_pieces(content), headers=headers, content_type=media_type, charset="utf-8")
+
+
+async def _yield_pieces(content: bytes) -> AsyncIterator[bytes]:
+    """Yield a file in pieces, so that a client that does not read holds no copy of all of it."""
+    for start in range(0, len(content), PIECE_BYTES):
+        yield content[start : start + PIECE_BYTES]
+        await asyncio.sleep(0)  # lets the memory budget free the connections that it has shed
+
+
+def _read_shared(path: Path) -> bytes:
+    """Read a file into an object that all responses share, since any number of anonymous clients may ask at once."""
+    return _intern(path.read_bytes())
+
+
+@lru_cache(32)
+def _intern(content: bytes) -> bytes:
+    return content
 
 
 _compress = lru_cache(32)(gzip.compress)

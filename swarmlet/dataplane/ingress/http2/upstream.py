@@ -5,6 +5,7 @@ makes a task close the connection affects no other client.
 """
 
 from swarmlet._util.connection_budget import DescriptorReservation
+from swarmlet._util.memory_budget import MemoryAccount
 from swarmlet.dataplane.ingress import limits
 from swarmlet.dataplane.ingress.connection import ConnectionPool, TaskConnection
 from swarmlet.dataplane.ingress.exchange import HttpExchange
@@ -15,6 +16,7 @@ from swarmlet.dataplane.ingress.http2.messages import build_request_block, parse
 from swarmlet.dataplane.ingress.http2.session import Http2Session
 from swarmlet.dataplane.ingress.http2.streams import Http2Connection, Http2Stream
 from swarmlet.dataplane.proxy.balancer import EndpointLoad
+from swarmlet.dataplane.proxy.pipe import WRITE_OVERHEAD_BYTES
 
 REPLAYED_BYTES_MAX = 64 << 10
 """Bodies up to this size are kept for a retry if the task refuses the stream (RFC 9113, 8.7)."""
@@ -39,9 +41,12 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
     def data_received(self, data: bytes) -> None:
         """Handle received frames. Only the frames of one read can be a flood: a task may ping a stream for weeks."""
         self.flood_guard.add_credit(CREDIT_MAX)
+        accounts = [stream.account for stream in self.streams.values()]  # the response may end meanwhile
         super().data_received(data)
         if self.transport is not None and self.transport.get_write_buffer_size() > limits.UNSENT_BYTES_MAX:
             self.reset()
+        for account in accounts:
+            account.charge(len(data) + WRITE_OVERHEAD_BYTES)
 
     def _on_event(self, event: events.Event) -> None:
         self._has_received_frame = True  # the first frame is SETTINGS
@@ -72,11 +77,20 @@ class TaskStream(Http2Stream):
         self._connection, self.load = connection, connection.load
         self._sent: bytearray | None = bytearray()
 
+    @property
+    def account(self) -> MemoryAccount:
+        """The account of the request's client."""
+        return self._exchange.account
+
     def send_request(self, exchange: HttpExchange, head: RequestHead) -> None:
         """Queue a request's method, target and headers for sending to the task over HTTP/2."""
         self._exchange = exchange
         self.load.active += 1
         self.queue.append(build_request_block(head))
+
+    def measure_memory(self) -> int:
+        """Return an estimate of the bytes that the stream and its connection hold."""
+        return self._connection.measure_memory() + self.measure_queue() + len(self._sent or b"")
 
     def write(self, data: bytes) -> None:
         """Queue body data, and keep a copy of small bodies for a retry."""
