@@ -165,10 +165,9 @@ class StackRemovalReply(WriteReply):
 
 
 class VariableView(ApiModel):
-    """A stored variable, and the stack that stores it. Only the listing of values has `value`."""
+    """A stored variable. Only the listing of values has `value`."""
 
     name: str
-    stack: str
     value: str | None = Field(default=None, repr=False)
 
 

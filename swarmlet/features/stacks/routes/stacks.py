@@ -110,7 +110,7 @@ async def list_variables(call: Call) -> list[VariableView]:
     if values:  # every build calls this, and an empty reply reveals nothing
         call.audit_read()
     names = list_variable_names(call.state, stack)
-    return [VariableView(name=name, stack=stack, value=values.get(name)) for name in names]
+    return [VariableView(name=name, value=values.get(name)) for name in names]
 
 
 @routes.handle(endpoints.CHANGE_VARIABLES)

@@ -4,7 +4,7 @@ import { addVariable, changeVariable, createSecret, rotateSecret } from "../acti
 import type { SecretKind, SecretView, VariableView } from "../api/schema";
 import { Card, Loaded } from "../components/layout";
 import { Table, timeColumn } from "../components/Table";
-import { Badge, Link, Links } from "../components/values";
+import { Badge, Links } from "../components/values";
 import { stackOf } from "../logic/format";
 import { matchesStack } from "../logic/permissions";
 import { pageUrl } from "../logic/urls";
@@ -29,13 +29,12 @@ export function Variables({ stack, followsGit }: { stack: string; followsGit: bo
               columns={[
                 { title: "Name", value: ({ name }) => name, cell: ({ name }) => <code>{name}</code> },
                 { title: "Value", cell: () => <span class="muted">••••••••</span> },
-                { title: "Stored with", cell: (variable) => <Link to="stacks" id={variable.stack} /> },
                 {
                   title: "Actions",
-                  cell: ({ name, stack: owner }) => (
+                  cell: ({ name }) => (
                     <span class="row">
                       <ActionButton action={changeVariable(stack, name, "Edit")} />
-                      {owner === stack && <ActionButton action={changeVariable(stack, name, "Remove")} />}
+                      <ActionButton action={changeVariable(stack, name, "Remove")} />
                     </span>
                   ),
                 },
