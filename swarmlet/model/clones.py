@@ -19,7 +19,7 @@ from swarmlet.model.service.ingress import HttpPolicy
 from swarmlet.model.service.job import OneOffOverrides
 from swarmlet.model.service.placement import Constraint, ServiceAffinity
 from swarmlet.model.spec import PublishedPort
-from swarmlet.model.texts import EncryptedText, PublicLocation, PublicName
+from swarmlet.model.texts import EncryptedSpecText, EncryptedText, PublicLocation, PublicName
 from swarmlet.model.volumes import VolumeOptions
 
 CLONES = "clones/"
@@ -84,11 +84,27 @@ class OriginalRoute(FrozenModel):
     """How it matches and forwards, and what it refuses. A route that the clone cannot serve denies all requests."""
 
 
+class PasswordRotation(FrozenModel):
+    """A password hash that the parent has replaced, and that the clone's files and revisions may still have."""
+
+    user: PublicName
+    former_hash: EncryptedSpecText
+    present_hash: EncryptedSpecText
+
+
 class Restrictions(FrozenModel):
-    """What a stack refused when it was cloned (`workloads.stack_isolation`). The default refuses everything."""
+    """What a clone's parent refuses (`workloads.stack_isolation`). The default refuses everything.
+
+    Its texts are stored like those of the clone's specs, so that a rollback can compare them without a key.
+    """
 
     services: dict[PublicName, OriginalService] = Field(default_factory=dict)
     routes: tuple[OriginalRoute, ...] = ()
+    rotations: tuple[PasswordRotation, ...] = ()
+    denies_new_routes: bool = False
+    """A route that the parent lacks must pass all of the parent's, and the parent has removed a restricted one."""
+    is_closed: bool = False
+    """The parent's present restrictions could not be applied, so the clone admits no client from outside."""
 
 
 class Clone(StoredModel, key=CLONES + "{name}"):

@@ -1,5 +1,6 @@
-"""The leader's duty that completes, expires and removes clones."""
+"""The leader's duties that complete, restrict, expire and remove clones."""
 
+import asyncio
 from functools import partial
 from math import inf
 
@@ -7,15 +8,23 @@ from typing_extensions import override
 
 from swarmlet.agent.component import AgentComponent
 from swarmlet.api.agent_context import AgentContext
-from swarmlet.cluster.duty import LeaderDuty, StepResult, Term
+from swarmlet.cluster.duty import INTERRUPTED, LeaderDuty, StepResult, Term
+from swarmlet.cluster.pki.vault import NoDataKey
+from swarmlet.errors import SwarmletError
+from swarmlet.features.clones.following import plan_closure, plan_updates
 from swarmlet.features.clones.lifecycle import advance_clones
+from swarmlet.model.state import ClusterState
 from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.encryption.templates import ensure_state_key
 
 PAUSE_S, INTERVAL_S = 0.05, 2.0
+FOLLOWING_PAUSE_S = 0.25
+RETRY_S = 60.0
+"""How often a clone with a problem is tried again, since a node's labels or a limit may have changed."""
 
 
 class ClonesComponent(AgentComponent):
-    """Runs `advance_clones` while this node leads."""
+    """Runs `advance_clones` and `plan_updates` while this node leads."""
 
     def __init__(self, agent: AgentContext) -> None:
         self._agent = agent
@@ -30,9 +39,64 @@ class ClonesComponent(AgentComponent):
             pause_s=PAUSE_S,
             interval_s=INTERVAL_S,
         )
-        return [duty]
+        following = LeaderDuty(
+            name="clone_restrictions",
+            purpose="give clones the restrictions of their parents",
+            begin=lambda term: _ParentFollower(self._agent, term).step,
+            has_work=lambda state: state.clones and not state.unreadable,
+            pause_s=FOLLOWING_PAUSE_S,
+            interval_s=RETRY_S,
+        )
+        return [duty, following]
 
     async def _step(self, term: Term) -> StepResult:
         observed, jumped_at = self._agent.membership.observed(), term.clocks.clock_jumped_at
         decisions = advance_clones(ReconcileInput(term.state, observed, term.now(), clock_jumped_at=jumped_at))
         return StepResult(decisions.transactions, min(decisions.wake_at, default=inf), faults=decisions.faults)
+
+
+class _ParentFollower:
+    """Updates the clones whenever a service or a clone has changed. Any stack can take a part of a parent's host."""
+
+    def __init__(self, agent: AgentContext, term: Term) -> None:
+        self._agent, self._term = agent, term
+        self._handled_version: tuple[int, int] | None = None
+        self._result = StepResult()
+
+    async def step(self) -> StepResult:
+        agent, term = self._agent, self._term
+        if _compute_version(term.state) == self._handled_version and term.now() < self._result.wake_at:
+            return self._result
+        # Texts that this node cannot decrypt yet would look like other passwords.
+        if not agent.vault.is_ready(term.state):
+            raise NoDataKey
+        key = await ensure_state_key(agent.consensus, agent.vault)
+        state = term.state.copy()
+        inputs = ReconcileInput(state, agent.membership.observed(), term.now())
+        problems = []
+        for update in await asyncio.to_thread(plan_updates, inputs, agent.vault, key):
+            problem = update.problem
+            try:
+                # A conflict needs no retry here, because the other write has changed the version.
+                if update.transaction.operations:
+                    await term.submit(update.transaction)
+            except INTERRUPTED:
+                raise
+            except SwarmletError as error:
+                closure = await asyncio.to_thread(plan_closure, state, update.clone, str(error))
+                problem = closure.problem
+                if closure.transaction.operations and not await term.commit(closure.transaction):
+                    problem = f"the clone {update.clone.value.name} may be more open than its parent: remove it"
+            if problem:
+                problems.append(problem)
+        self._handled_version = _compute_version(state)
+        self._result = StepResult(problems=problems, wake_at=term.now() + RETRY_S if problems else inf)
+        return self._result
+
+
+def _compute_version(state: ClusterState) -> tuple[int, int]:
+    """Return a value that changes with every write or deletion of a stack, a service or a clone."""
+    revisions = []
+    for table in (state.stacks, state.services, state.clones):
+        revisions += [stored.revision for stored in table.values()]
+    return len(revisions), max(revisions, default=0)

@@ -15,6 +15,7 @@ from swarmlet.model.secrets import StateKey
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.model.volumes import VOLUME_OPERATIONS
 from swarmlet.workloads.admission.tenancy import check_tenant_isolation
+from swarmlet.workloads.encryption.clones import reencrypt_restrictions
 from swarmlet.workloads.encryption.variables import build_variables_copy
 
 
@@ -32,8 +33,9 @@ class CloneBuilder:
         """Return the transaction. Its cost grows with the stack, so run it in a thread. Raises `AdmissionError`."""
         state, inputs, request = snapshot.state, snapshot.reconcile_input, self._request
         planned = plan_clone(inputs, self._parent, request, self._principal.name, preview_of, domain)
-        clone = planned.clone
-        assert clone is not None
+        assert planned.clone is not None
+        clone = reencrypt_restrictions(state, self._vault, self._key, planned.clone)
+        planned = planned._replace(clone=clone)
         copier = StackCopier(inputs, self._vault, self._key, replace(self._context, preview_of=preview_of))
         copy = copier.build_copy(SourceCluster(state, self._vault), planned)
         if not is_rehearsal(clone.name):  # its deploys are made for the parent, with the parent's variables

@@ -156,3 +156,5 @@ class HttpRoute(FrozenModel):
     """Container port."""
     policy: HttpPolicy | None = None
     """None if nodes do not serve the route; it is then used only for exports."""
+    source_host: PublicLocation | None = None
+    """In a copy of a stack: the host in the files, from which `host` was derived."""

@@ -4,7 +4,7 @@ A value that the service has or once had keeps its stored form, so redeploying t
 """
 
 from base64 import b64decode, b64encode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 
@@ -63,11 +63,8 @@ def encrypt_template_fields(
 
 def encrypt_templates(state: ClusterState, vault: Vault, key: StateKey | None, stack: StackSpec) -> StackSpec:
     """Encrypt the private fields of a stack for a deploy. Without a key (dry run), new values stay plaintext."""
-    services, stored_texts = {}, _find_stored_texts(state, vault, stack.name)
-
-    def encrypt(text: str) -> str:
-        return stored_texts.get(text) or (encrypt_text(state, vault, key, stack.name, text) if key else text)
-
+    services = {}
+    encrypt = build_text_encryptor(state, vault, key, stack.name)
     for name, spec in convert_sensitive_texts(stack.services, encrypt).items():
         service = service_id(StackName(stack.name), name)
         update = encrypt_template_fields(state, vault, key, service, spec.template) if key else {}
@@ -75,6 +72,16 @@ def encrypt_templates(state: ClusterState, vault: Vault, key: StateKey | None, s
         update["mounts"] = tuple(_encrypt_mount(state, vault, key, mount) for mount in spec.template.mounts)
         services[name] = spec.model_copy(update={"template": spec.template.model_copy(update=update)})
     return stack.model_copy(update={"services": services})
+
+
+def build_text_encryptor(state: ClusterState, vault: Vault, key: StateKey | None, stack: str) -> Callable[[str], str]:
+    """Return a function that gives a stack's text its stored form. Without a key, a new text stays plaintext."""
+    stored_texts = _find_stored_texts(state, vault, stack)
+
+    def encrypt(text: str) -> str:
+        return stored_texts.get(text) or (encrypt_text(state, vault, key, stack, text) if key else text)
+
+    return encrypt
 
 
 def _encrypt_mount(state: ClusterState, vault: Vault, key: StateKey | None, mount: Mount) -> Mount:

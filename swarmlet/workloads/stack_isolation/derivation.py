@@ -29,14 +29,13 @@ from swarmlet.model.spec import (
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import SLOT_PLACEHOLDER, Replica, anonymous_claim, claims_of, path_label
 from swarmlet.model.volumes import VolumeOptions
-from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 from swarmlet.workloads.stack_isolation.fields import copy_fields
 from swarmlet.workloads.stack_isolation.names import CopyNames
 from swarmlet.workloads.stack_isolation.restrictions import (
     RouteRecorder,
+    impose_restrictions,
     list_public_ports,
     record_service,
-    restrict_service,
 )
 from swarmlet.workloads.stack_isolation.route_restrictions import restrict_routes
 
@@ -57,12 +56,19 @@ class CopiedVolume(NamedTuple):
     target: str = ""
 
 
+def collect_specs(state: ClusterState, stack: StackName) -> dict[str, ServiceSpec]:
+    """Return the stored specs of a stack's services, sorted by name."""
+    ids = sorted(id_ for id_, stored in state.services.items() if stored.value.stack == stack)
+    specs = [state.services[id_].value.spec for id_ in ids]
+    return {spec.name: spec for spec in specs}
+
+
 def select_services(state: ClusterState, stack: StackName, tested: Collection[ServiceId]) -> set[str]:
     """Return the names of the services that must run for some to start.
 
     A database needs only what it declares. Other services often use a database without declaring it.
     """
-    specs = {stored.value.spec.name: stored.value.spec for stored in services_of_stack(state, stack).values()}
+    specs = collect_specs(state, stack)
     pending = [name for name in specs if service_id(stack, name) in tested]
     if not all(identify_image(specs[name].template.image) for name in pending):
         pending = [name for name, spec in specs.items() if spec.job is None]
@@ -108,23 +114,20 @@ class Isolation:
 
         The copies have the restrictions of `specs`, and those in the clone's record. Raises `AdmissionError`.
         """
-        return self.restrict(specs, self.derive(specs))
+        return self.restrict(self.derive(specs))
 
     def derive(self, specs: Mapping[str, ServiceSpec]) -> dict[str, ServiceSpec]:
         """Return the copies of services with their own restrictions alone. Raises `AdmissionError`."""
         originals, hosts = self._select(specs)
         copies = {name: self._isolate_service(spec, originals, hosts) for name, spec in originals.items()}
         own_restrictions = self._record(specs, copies)
-        return restrict_routes(self._name, copies, hosts, own_restrictions)
+        return restrict_routes(self._name, copies, own_restrictions)
 
-    def restrict(self, specs: Mapping[str, ServiceSpec], copies: Mapping[str, ServiceSpec]) -> dict[str, ServiceSpec]:
+    def restrict(self, copies: Mapping[str, ServiceSpec]) -> dict[str, ServiceSpec]:
         """Return the result of `derive` with the restrictions in the clone's record. Raises `AdmissionError`."""
         if self._clone is None:
             return dict(copies)
-        restrictions = self._clone.restrictions
-        _, hosts = self._select(specs)
-        restricted = {name: restrict_service(self._name, spec, restrictions) for name, spec in copies.items()}
-        return restrict_routes(self._name, restricted, hosts, restrictions)
+        return impose_restrictions(self._name, copies, self._clone.restrictions)
 
     def record_restrictions(self, specs: Mapping[str, ServiceSpec]) -> Restrictions:
         """Return what a running stack refuses, for its clone's record. Raises `AdmissionError`."""
@@ -263,7 +266,7 @@ class Isolation:
             declared = policy.backend_tls or BackendTls()
             tls = copy_fields(declared, server_name=declared.server_name or route.host)
         copied_policy = copy_fields(policy, forward_auth=tuple(approvers), redirect=redirect, backend_tls=tls)
-        return copy_fields(route, host=host, policy=copied_policy)
+        return copy_fields(route, host=host, source_host=route.host, policy=copied_policy)
 
     def _isolate_template(self, original: Service, replica: Replica, template: TaskTemplate) -> TaskTemplate:
         claimed = [claim.mount for claim in claims_of(self._state, original, replica.slot, replica.node)]

@@ -167,6 +167,7 @@ FIELD_RULES: Mapping[type[FrozenModel], Mapping[str, FieldRule]] = {
     HttpRoute: {
         **_keep("path port"),
         **_rewrite("host", _OWN_NAME),
+        **_rewrite("source_host", "It tells which of the original's routes restrict this one."),
         **_rewrite("policy", "It is copied by its own rules."),
     },
     # A field that restricts clients must also be combined in `route_restrictions.add_restrictions`.

@@ -17,7 +17,12 @@ from swarmlet.model.spec import WILDCARD_ADDRESSES, MountKind, PublishedPort, Se
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import VolumeOptions
 from swarmlet.workloads.stack_isolation.names import CopyNames
-from swarmlet.workloads.stack_isolation.route_restrictions import DENIED, add_restrictions
+from swarmlet.workloads.stack_isolation.route_restrictions import (
+    DENIED,
+    add_restrictions,
+    follow_routes,
+    restrict_routes,
+)
 
 
 def list_public_ports(spec: ServiceSpec) -> list[int]:
@@ -126,9 +131,51 @@ class RouteRecorder:
         return pattern.replace("*", label)
 
 
+def follow_restrictions(former: Restrictions, present: Restrictions, *, moves_tasks: bool) -> Restrictions:
+    """Return a clone's next record, given what its parent refuses now. Both must be decrypted.
+
+    The clone may still have a service or route that the parent has removed, so a removal never opens anything.
+
+    Args:
+        moves_tasks: Whether to follow the parent's placement constraints.
+    """
+    services = {}
+    for name, removed in former.services.items():
+        if name not in present.services:
+            services[name] = removed.model_copy(update={"ports": (), "public_ports": (), "shared_networks": ()})
+    for name, service in present.services.items():
+        before = former.services.get(name) or _describe_new_service(service.volumes, former.services.values())
+        # A new affinity could keep a task from its data, and a lower size limit could cut off its writes.
+        kept_fields = {"affinities": before.affinities, "volume_options": before.volume_options}
+        constraints = service.constraints if moves_tasks else before.constraints
+        services[name] = service.model_copy(update={**kept_fields, "constraints": constraints})
+    return follow_routes(former, present).model_copy(update={"services": services})
+
+
+def impose_restrictions(
+    stack: StackName, copies: Mapping[str, ServiceSpec], restrictions: Restrictions
+) -> dict[str, ServiceSpec]:
+    """Return the services of the clone `stack` with the restrictions of its record. Raises `AdmissionError`.
+
+    The services may have been restricted before. Their texts and the record's must be both decrypted or both stored.
+    """
+    restricted = {name: restrict_service(stack, spec, restrictions) for name, spec in copies.items()}
+    return restrict_routes(stack, restricted, restrictions)
+
+
+def close_service(stack: StackName, spec: ServiceSpec) -> ServiceSpec:
+    """Return a service of the copy `stack` that only the copy's tasks can reach. That closes its routes and ports."""
+    own_networks = [name for name in spec.networks if name not in spec.unlisted_networks]
+    callers = _restrict_callers(stack, spec.allow_from, (), own_networks or [default_network_name(stack)])
+    return spec.model_copy(update={"allow_from": callers})
+
+
 def restrict_service(stack: StackName, spec: ServiceSpec, restrictions: Restrictions) -> ServiceSpec:
     """Return a service of the copy `stack` with the original's restrictions, apart from those of routes."""
-    original = restrictions.services.get(spec.name) or _describe_new_service(spec, restrictions.services.values())
+    if restrictions.is_closed:
+        spec = close_service(stack, spec)
+    sources = {mount.source for mount in spec.template.mounts}
+    original = restrictions.services.get(spec.name) or _describe_new_service(sources, restrictions.services.values())
 
     shared_networks = [name for name in spec.unlisted_networks if name in original.shared_networks]
     closed_networks = set(spec.unlisted_networks) - set(shared_networks)
@@ -150,13 +197,12 @@ def restrict_service(stack: StackName, spec: ServiceSpec, restrictions: Restrict
     )
 
 
-def _describe_new_service(spec: ServiceSpec, originals: Collection[OriginalService]) -> OriginalService:
+def _describe_new_service(sources: Collection[str], originals: Collection[OriginalService]) -> OriginalService:
     """Return the restrictions of a service that the original lacks. It may be a renamed one, with that one's data."""
-    sources = {mount.source for mount in spec.template.mounts}
     constraints = _list_common_constraints(originals)
     affinities: list[ServiceAffinity] = []
     for original in originals:
-        if not sources.isdisjoint(original.volumes):
+        if any(volume in sources for volume in original.volumes):
             constraints += original.constraints
             affinities += original.affinities
     return OriginalService(

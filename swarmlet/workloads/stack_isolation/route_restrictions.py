@@ -17,7 +17,7 @@ from functools import cached_property
 from typing import Generic, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
-from swarmlet.model.clones import OriginalRoute, Restrictions
+from swarmlet.model.clones import OriginalRoute, PasswordRotation, Restrictions
 from swarmlet.model.ids import StackName
 from swarmlet.model.objects import STACKS
 from swarmlet.model.service.callers import intersect_ranges
@@ -29,6 +29,8 @@ COMPARISONS_MAX = 50_000
 """Each new host is compared with each host of the original, so the work can grow with the square of their number."""
 ORIGINAL_HOSTS_MAX = 10
 """An auth service is asked once for each of them, so a route that stands for more denies all requests."""
+ROTATIONS_MAX = 100
+"""A user whose rotation is forgotten cannot log in to the clone until its files have the present hash."""
 OPEN, DENIED = HttpPolicy(), HttpPolicy(is_denied=True)
 OTHER_TEXT = b"\0"
 """Continues a sample path in a way that no route does."""
@@ -113,28 +115,27 @@ class _CopiedRoute:
 
 
 def restrict_routes(
-    stack: StackName, copies: Mapping[str, ServiceSpec], hosts: Mapping[str, str], restrictions: Restrictions
+    stack: StackName, copies: Mapping[str, ServiceSpec], restrictions: Restrictions
 ) -> dict[str, ServiceSpec]:
     """Return a copy's services with routes that admit only what an original admits.
-
-    Args:
-        hosts: The copy's host names, by the names that they were derived from.
 
     Raises:
         AdmissionError: If there are too many routes to compare.
     """
     routes_by_host = defaultdict[str, list[_CopiedRoute]](list)
+    source_hosts = defaultdict[str, list[str]](list)
     for name, spec in copies.items():
         for route, policy in spec.served_routes:
-            routes_by_host[route.host].append(_CopiedRoute(name, route, policy))
-    source_hosts = defaultdict[str, list[str]](list)
-    for source_host, host in hosts.items():
-        source_hosts[host].append(source_host)
+            rotated = _rotate_passwords(policy, restrictions.rotations)
+            routes_by_host[route.host].append(_CopiedRoute(name, route, rotated))
+            if route.source_host is not None:
+                source_hosts[route.host].append(route.source_host)
 
     original = _Original(restrictions)
     comparisons = 0
     ingress = defaultdict[str, list[HttpRoute]](list)
-    for host, routes in routes_by_host.items():
+    # The order must not depend on that of the services, or restricting them again would count as a change.
+    for host, routes in sorted(routes_by_host.items()):
         for original_host in original.select_hosts(host, source_hosts[host]):
             comparisons += len(routes) + len(original.list_routes(original_host))
             if comparisons > COMPARISONS_MAX:
@@ -144,6 +145,29 @@ def restrict_routes(
         for copied in routes:
             ingress[copied.service].append(copied.route.model_copy(update={"policy": copied.policy}))
     return {name: spec.model_copy(update={"ingress": tuple(ingress[name])}) for name, spec in copies.items()}
+
+
+def follow_routes(former: Restrictions, present: Restrictions) -> Restrictions:
+    """Return an original's present restrictions, with what a copy must remember of its former routes."""
+    original = _Original(present)
+    denials = []
+    denies_new_routes = former.denies_new_routes
+    for route in former.routes:
+        is_restricted = add_restrictions(OPEN, route.policy) != OPEN
+        successors = original.list_successors(route)
+        if successors:
+            has_moved = not any(_leads_to(route.service, route, route.policy, other) for other in successors)
+            denies_new_routes |= is_restricted and has_moved
+        elif is_restricted or not original.still_serves(route):
+            # The copy's name for a removed host may pass to another one.
+            denials.append(route.model_copy(update={"copy_host": "", "policy": _deny_location(route.policy)}))
+            denies_new_routes |= is_restricted and route.policy.is_proxied
+    fields = {
+        "routes": (*present.routes, *denials),
+        "rotations": _list_rotations(former, present, original),
+        "denies_new_routes": denies_new_routes,
+    }
+    return present.model_copy(update=fields)
 
 
 def add_restrictions(policy: HttpPolicy, other: HttpPolicy) -> HttpPolicy:
@@ -224,12 +248,26 @@ class _Original:
                 return routes
         return []
 
+    def list_successors(self, former: OriginalRoute) -> list[OriginalRoute]:
+        """Return the routes with the host and the location of a former one."""
+        if former.host not in self._known_hosts:
+            return []
+        return self._tables[former.host].entries.get(_Location.of(former.path, former.policy), [])
+
+    def still_serves(self, former: OriginalRoute) -> bool:
+        """Return whether other routes send the requests of a removed one to the same place."""
+        for path in _Location.of(former.path, former.policy).samples:
+            matched = self.match(former.host, path)
+            if not any(_leads_to(former.service, former, former.policy, route) for route in matched):
+                return False
+        return True
+
     def restrict(self, copied: _CopiedRoute, matched: Sequence[OriginalRoute]) -> HttpPolicy:
         """Return the policy that a route of the copy needs for requests that the original gives to `matched`."""
         policy = copied.policy
         if policy.redirect:
             return policy
-        if not any(_has_same_target(copied, route) for route in matched):
+        if not any(_leads_to(copied.service, copied.route, policy, route) for route in matched):
             policy = add_restrictions(policy, self._find_policy_for_new_target(copied))
         for route in matched:
             policy = add_restrictions(policy, route.policy)
@@ -243,6 +281,8 @@ class _Original:
         service = self._restrictions.services.get(copied.service)
         if service is not None and copied.route.port in service.public_ports:
             return OPEN  # only the service's `allow_from` restricts that port, and it applies to routes too
+        if self._restrictions.denies_new_routes:
+            return DENIED
         if service is not None and copied.service not in self._routed_services:
             return DENIED
         return self._strictest_policy
@@ -318,14 +358,49 @@ def _build_table(routes: Iterable[_CopiedRoute]) -> _Table[_CopiedRoute]:
     return table
 
 
-def _has_same_target(copied: _CopiedRoute, route: OriginalRoute) -> bool:
-    """Return whether two routes send a request to the same path and port of the same service."""
-    if (copied.service, copied.route.port) != (route.service, route.port):
+def _leads_to(service: str, route: HttpRoute | OriginalRoute, own: HttpPolicy, target: OriginalRoute) -> bool:
+    """Return whether a service's route sends a request to the same path, port and service as `target`."""
+    if (service, route.port) != (target.service, target.port):
         return False
-    own, other = copied.policy, route.policy
+    other = target.policy
     if (own.rewrites, own.strips_path, own.is_passthrough) != (other.rewrites, other.strips_path, other.is_passthrough):
         return False
-    return not own.strips_path or copied.route.path == route.path
+    return not own.strips_path or route.path == target.path
+
+
+def _deny_location(policy: HttpPolicy) -> HttpPolicy:
+    return HttpPolicy(is_denied=True, is_exact=policy.is_exact, is_string_prefix=policy.is_string_prefix)
+
+
+def _list_rotations(former: Restrictions, present: Restrictions, original: _Original) -> tuple[PasswordRotation, ...]:
+    """Return the hashes that the original no longer has, each with the one that its user has now."""
+    replacements = {}
+    for route in former.routes:
+        for successor in original.list_successors(route):
+            for user, former_hash in route.policy.users.items():
+                if successor.policy.users.get(user, former_hash) != former_hash:
+                    replacements[user, former_hash] = successor.policy.users[user]
+    present_hashes = {}
+    for rotation in former.rotations:
+        latest_hash = replacements.get((rotation.user, rotation.present_hash), rotation.present_hash)
+        present_hashes[rotation.user, rotation.former_hash] = latest_hash
+    present_hashes |= replacements
+    for route in present.routes:
+        for login in route.policy.users.items():
+            present_hashes.pop(login, None)
+    rotations = []
+    for (user, former_hash), present_hash in present_hashes.items():
+        rotations.append(PasswordRotation(user=user, former_hash=former_hash, present_hash=present_hash))
+    return tuple(rotations[-ROTATIONS_MAX:])
+
+
+def _rotate_passwords(policy: HttpPolicy, rotations: Iterable[PasswordRotation]) -> HttpPolicy:
+    """Return a policy with the original's present passwords. A former one would leave its user with none."""
+    users = dict(policy.users)
+    for rotation in rotations:
+        if policy.users.get(rotation.user) == rotation.former_hash:
+            users[rotation.user] = rotation.present_hash
+    return policy.model_copy(update={"users": users})
 
 
 def _unite(first: Iterable[T], second: Iterable[T]) -> tuple[T, ...]:

@@ -6,6 +6,7 @@ from swarmlet.cluster.pki.vault import Vault
 from swarmlet.compose import ComposeInputs, ComposeSource, parse_stack
 from swarmlet.features.backups.stack_copies import SourceCluster, StackCopier
 from swarmlet.features.clones.endpoints import CloneRequest
+from swarmlet.features.clones.following import plan_updates
 from swarmlet.features.clones.requests import plan_clone
 from swarmlet.features.stacks.deploy.release import isolate_if_clone
 from swarmlet.model.clones import CloneStep
@@ -16,6 +17,8 @@ from swarmlet.workloads.admission import AdmissionContext
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.revisions import list_services
 from tests.workloads.controllers.controllers_builders import FakeCluster
+
+ROUNDS_MAX = 5
 
 
 def parse_compose(stack: str, compose: str) -> StackSpec:
@@ -37,6 +40,18 @@ def create_clone(
 
 def deploy_to_clone(cluster: FakeCluster, spec: StackSpec) -> None:
     cluster.deploy(isolate_if_clone(cluster.state, Vault(), spec)[0])
+
+
+def follow_parents(cluster: FakeCluster) -> list[str]:
+    """Run the leader's duty until it writes nothing more, and return its problems."""
+    for _ in range(ROUNDS_MAX):
+        updates = plan_updates(ReconcileInput(cluster.state, cluster.observed, cluster.now), Vault(), None)
+        transactions = [update.transaction for update in updates if update.transaction.operations]
+        if not transactions:
+            return [update.problem for update in updates if update.problem]
+        for transaction in transactions:
+            assert cluster.commit(transaction)
+    raise AssertionError("the clones do not settle")
 
 
 def list_specs(cluster: FakeCluster, stack: str = "copy") -> dict[str, ServiceSpec]:

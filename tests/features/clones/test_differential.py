@@ -1,8 +1,8 @@
 """A copy admits no request that its original refuses.
 
-Generated stacks are cloned, and may then get other files. The real routing table goes to a real ingress, and requests
-come from several loopback addresses. A published port admits all of loopback, so its clients are checked with the
-data plane's function for that.
+Generated stacks are cloned, and then both may get other files. The real routing table goes to a real ingress, and
+requests come from several loopback addresses. A published port admits all of loopback, so its clients are checked with
+the data plane's function for that.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import bcrypt
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 
 from swarmlet.dataplane.ingress.cpu_budget import StackBudgets
@@ -24,7 +24,7 @@ from swarmlet.dataplane.ingress.policies import RequestPolicies
 from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
 from swarmlet.dataplane.protocol.callers import is_caller_allowed
 from swarmlet.dataplane.protocol.table import ANY_PORT, Route, backend_route_key
-from swarmlet.model.ids import NodeId, stack_of
+from swarmlet.model.ids import NodeId, StackName, stack_of
 from swarmlet.model.service.callers import AllowedSource
 from swarmlet.model.service.ingress import (
     ForwardAuth,
@@ -37,8 +37,9 @@ from swarmlet.model.service.ingress import (
 from swarmlet.model.service.job import JobPolicy
 from swarmlet.model.spec import PublishedPort, ServiceSpec, StackSpec, TaskTemplate
 from swarmlet.network.routing.routes import RouteTable
+from swarmlet.workloads.controllers.stacks.rollback import build_rollback, plan_rollback
 from tests.dataplane.ingress.ingress_builders import RunningIngress, a_request, a_server, an_ingress
-from tests.features.clones.clone_builders import create_clone, deploy_to_clone
+from tests.features.clones.clone_builders import create_clone, deploy_to_clone, follow_parents, list_specs
 from tests.network.network_builders import DEADLINE_S, an_endpoint
 from tests.tiers import scaled
 from tests.workloads.controllers.controllers_builders import FakeCluster
@@ -63,10 +64,15 @@ class Scenario(NamedTuple):
     neighbour: StackSpec
     later_files: StackSpec | None
     domain: str
+    later_original: StackSpec | None = None
+    """Deployed after the copy has got its files."""
+    rolls_back: bool = False
+    """The copy then returns to its first revision."""
 
 
 OFFICE, VPN, INTERNAL = ("127.1.0.0/16", "192.0.2.0/24"), ("127.2.0.0/16", "198.51.100.0/24"), ("127.3.0.0/16",)
 USERS = {name: bcrypt.hashpw(b"secret", bcrypt.gensalt(4)).decode() for name in ("ada", "bob")}
+ROTATED_USERS = {"ada": bcrypt.hashpw(b"rotated", bcrypt.gensalt(4)).decode()}
 ADA = f"Authorization: Basic {b64encode(b'ada:secret').decode()}"
 CLIENTS = (
     Client("127.9.0.1", "203.0.113.1"),
@@ -99,6 +105,7 @@ def list_restrictions(stack: str, host: str) -> list[dict[str, Any]]:
         {"allow_from": (*OFFICE, *VPN)},
         {"users": USERS},
         {"users": {"bob": USERS["bob"]}},
+        {"users": ROTATED_USERS},
         {"redirect": "https://elsewhere.example"},
         {"redirect": f"https://{MAIN_HOST}/login"},
         {"regex_redirects": (RegexRedirect(pattern=pattern, replacement="https://elsewhere.example"),)},
@@ -179,6 +186,30 @@ def scenarios(draw: st.DrawFn, *, has_later_files: bool) -> Scenario:
     return Scenario(original, StackSpec(name="other", services={"auth": neighbour}), later_files, domain)
 
 
+@st.composite
+def changed_stacks(draw: st.DrawFn, stack: StackSpec) -> StackSpec:
+    """Return a stack in which some routes have another restriction or are gone, and callers and ports may differ."""
+    other = draw(stacks(stack.name))
+    services = {}
+    for name, spec in stack.services.items():
+        kept_routes = []
+        for route, policy in spec.served_routes:
+            change = draw(st.sampled_from([{}, None, None, *list_restrictions(stack.name, route.host)]))
+            if change is not None:
+                kept_routes.append(route.model_copy(update={"policy": policy.model_copy(update=change)}))
+        base = draw(st.sampled_from([spec, other.services[name]]))
+        services[name] = base.model_copy(update={"ingress": tuple(kept_routes)})
+    return StackSpec(name=stack.name, services=services)
+
+
+@st.composite
+def scenarios_with_later_original(draw: st.DrawFn) -> Scenario:
+    scenario = draw(scenarios(has_later_files=draw(st.booleans())))
+    later_original = draw(changed_stacks(scenario.original) | stacks("shop"))
+    assume(set(map(locate, list_routes(later_original))).isdisjoint(map(locate, list_routes(scenario.neighbour))))
+    return scenario._replace(later_original=later_original, rolls_back=draw(st.booleans()))
+
+
 def build_table(scenario: Scenario) -> RouteTable:
     cluster = FakeCluster.of("n1")
     cluster.deploy(scenario.neighbour)
@@ -186,6 +217,16 @@ def build_table(scenario: Scenario) -> RouteTable:
     create_clone(cluster, domain=scenario.domain, allowances=["ports"])
     if scenario.later_files is not None:
         deploy_to_clone(cluster, scenario.later_files)
+    specs = list_specs(cluster)
+    assert not follow_parents(cluster)
+    assert list_specs(cluster) == specs, "an unchanged original changes no copy"
+    if scenario.later_original is not None:
+        cluster.deploy(scenario.later_original)
+        assert not follow_parents(cluster)
+    if scenario.rolls_back:
+        first = cluster.state.stack_revisions[StackName("copy")][1].value
+        planned = plan_rollback(cluster.state, cluster.observed, first, cluster.now)
+        assert cluster.commit(build_rollback(cluster.state, planned, cluster.now))
     table = RouteTable.from_state(cluster.state, cluster.observed, NodeId("n1"))
     assert not table.faults
     return table
@@ -258,6 +299,7 @@ def is_admitted_somewhere(table: RouteTable, client: Client) -> bool:
 
 async def compare(scenario: Scenario) -> None:
     table = build_table(scenario)
+    has_other_files = scenario.later_files is not None or scenario.later_original is not None
     for client in CLIENTS:
         assert list_open_ports(table, "copy", client) <= list_open_ports(table, "shop", client)
     copy_hosts = sorted({rule.host for rule in table.rules if rule.stack == "copy"})
@@ -274,11 +316,11 @@ async def compare(scenario: Scenario) -> None:
                 original = await send(running, client, original_host, path)
                 original_status = original.status
                 # Later files may give the paths of a public route to another service.
-                if original.stack == "shop" or (original.stack == SCHEDULED_JOB and scenario.later_files):
+                if original.stack == "shop" or (original.stack == SCHEDULED_JOB and has_other_files):
                     continue
             is_new = answer.declared_host == "port" or scenario.later_files is not None
             # The original cannot tell the readings of `/./admin` apart if it has other routes.
-            is_ambiguous = scenario.later_files is not None and original_status == 400
+            is_ambiguous = has_other_files and original_status == 400
             assert is_ambiguous or (is_new and original_status == 404), f"{request}, but {original_status} there"
             assert is_admitted_somewhere(table, client), f"{request}, and nothing there"
 
@@ -295,6 +337,12 @@ def test_copy_admits_nothing_that_its_original_refuses(scenario: Scenario) -> No
 @EXAMPLES
 @given(scenarios(has_later_files=True))
 def test_files_deployed_to_a_copy_admit_nothing_that_its_original_refuses(scenario: Scenario) -> None:
+    asyncio.run(compare(scenario))
+
+
+@EXAMPLES
+@given(scenarios_with_later_original())
+def test_copy_admits_nothing_that_its_original_has_since_refused(scenario: Scenario) -> None:
     asyncio.run(compare(scenario))
 
 

@@ -14,7 +14,7 @@ from tests.e2e.marked_inputs import COMPOSE, MARKER, REQUESTS, STACK, VARIABLES
 
 UNMARKED_IN_SPECS = {
     "a deploy sets it": (
-        "FileMount.value HttpPolicy.original_hosts Mount.seed_value Placement.architectures "
+        "FileMount.value HttpPolicy.original_hosts HttpRoute.source_host Mount.seed_value Placement.architectures "
         "ServiceSpec.unlisted_networks ServiceSpec.written_image TaskTemplate.linked_revisions TaskTemplate.salt "
         "TaskTemplate.signed_by"
     ),

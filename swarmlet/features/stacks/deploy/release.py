@@ -149,13 +149,13 @@ def isolate_if_clone(state: ClusterState, vault: Vault, spec: StackSpec) -> Isol
         value = state.tables[SECRET_VALUES].objects[secret.value.current].value
         envelopes[own.secret_id] = vault.load_envelope(state, value)
     declared = isolation.derive(spec.services)
-    copies = isolation.restrict(spec.services, declared)
+    copies = isolation.restrict(declared)
     check_names_are_free(state, stack, copies)
     warnings = []
     if restricted := [name for name in copies if copies[name] != declared[name]]:
         warnings.append(
             f"The clone restricts {format_name_list(restricted)} more than these files do. It keeps the restrictions "
-            f"that {stored.value.parent} had when it was cloned. To lift one, deploy that change there and clone again."
+            f"of {stored.value.parent}. To lift one, deploy that change there first."
         )
     return IsolatedStack(StackSpec(name=stack, services=copies), envelopes, warnings)
 

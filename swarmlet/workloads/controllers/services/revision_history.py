@@ -33,6 +33,7 @@ from swarmlet.workloads.admission.policies.summary import summarize_policy
 from swarmlet.workloads.admission.refusals import require_service
 from swarmlet.workloads.controllers.scaling.autoscale import replicas_after_deploy
 from swarmlet.workloads.controllers.view.pods import services_by_pod
+from swarmlet.workloads.stack_isolation import restrict_earlier_service
 
 HISTORY_MAX = 10
 """Revisions kept per service besides the last healthy one. Each is a full spec with configs and secrets."""
@@ -161,7 +162,7 @@ def build_rollback(
     stored = state.rollouts.get(before.id)
     # The replica count is not part of a revision, so keep any scaling done since the rollout began.
     keeps = keep_replicas or (stored is not None and stored.value.replicas != before.spec.replicas)
-    spec = target.value.spec
+    spec = restrict_earlier_service(state, before.stack, target.value.spec)
     spec = spec.model_copy(update={"replicas": _replicas_after(state, before, spec, keeps=keeps)})
     may_stop = spec.max_unavailable.count_for(spec.replicas) > 0
     if spec.has_overlapping_writes and may_stop and before.spec.rollout.update.order is UpdateOrder.STOP_FIRST:

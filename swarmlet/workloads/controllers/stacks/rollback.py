@@ -35,6 +35,7 @@ from swarmlet.workloads.controllers.services import revision_history
 from swarmlet.workloads.controllers.services.upgraded_data import may_have_started, may_have_upgraded_files
 from swarmlet.workloads.controllers.stacks import revisions
 from swarmlet.workloads.controllers.stacks.commands import admit_stack, build_service_writes
+from swarmlet.workloads.stack_isolation import restrict_earlier_stack
 
 RESTORE_HOLD = "waits until the tasks from before the restore have stopped"
 
@@ -127,7 +128,7 @@ def build_rollback(state: ClusterState, revision: StackRevision, now: float, why
     """
     stack, restarts = revision.stack, bool(revision.data_at)
     who = Initiator.PERSON if revision.author and not revision.operations else Initiator.CLUSTER
-    spec = StackSpec(name=stack, services=revision.services)
+    spec = StackSpec(name=stack, services=restrict_earlier_stack(state, stack, revision.services))
     specs, guards = admit_stack(state, spec, now, EMPTY_ADMISSION_CONTEXT, who=who)
     after, changed, rollouts = {}, {}, list[Transaction]()
     for id_, admitted in specs.items():

@@ -1,0 +1,154 @@
+"""The leader's decisions that give each clone the restrictions that its parent has now.
+
+A clone's record follows its parent in both directions, but its services only become stricter: what their files allow is
+not stored. One transaction writes both. It needs no admission, since no policy may keep a clone open.
+"""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import NamedTuple
+
+import structlog
+from msgspec.structs import replace
+
+from swarmlet.cluster.pki.vault import Vault
+from swarmlet.features.volumes.core.cluster import may_hold_data, node_name
+from swarmlet.model.clones import Clone, Restrictions
+from swarmlet.model.encrypted_fields import convert_sensitive_texts, decrypt_texts
+from swarmlet.model.ids import StackName, is_rehearsal, service_id
+from swarmlet.model.revision_links import link_service_revisions
+from swarmlet.model.secrets import StateKey
+from swarmlet.model.service.ingress import HttpRoute
+from swarmlet.model.spec import ServiceSpec, StackSpec
+from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Transaction, Versioned, merge_all
+from swarmlet.model.volume_claims import VolumeUsage
+from swarmlet.workloads.admission import AdmissionError
+from swarmlet.workloads.controllers.outcome import ReconcileInput
+from swarmlet.workloads.encryption.clones import decrypt_restrictions
+from swarmlet.workloads.encryption.templates import build_text_encryptor, decrypt_text
+from swarmlet.workloads.stack_isolation import (
+    Isolation,
+    close_service,
+    collect_specs,
+    follow_restrictions,
+    impose_restrictions,
+)
+
+log = structlog.get_logger()
+
+
+class CloneUpdate(NamedTuple):
+    """What one clone needs. The transaction has no operations if the clone is up to date."""
+
+    clone: Versioned[Clone]
+    transaction: Transaction
+    problem: str = ""
+
+
+def plan_updates(inputs: ReconcileInput, vault: Vault, key: StateKey | None) -> list[CloneUpdate]:
+    """Return the update of each clone. Its cost grows with the stacks, so run it in a thread.
+
+    A clone of a clone gets its update after its parent's has been committed.
+    """
+    updates = []
+    for name, stored in inputs.state.clones.items():
+        # No client can reach a rehearsal, and a change would falsify its result.
+        if name not in inputs.state.stacks or is_rehearsal(name):
+            continue
+        try:
+            updates.append(_plan_update(inputs, vault, key, stored))
+        except AdmissionError as error:
+            updates.append(plan_closure(inputs.state, stored, str(error)))
+        except Exception as error:
+            log.exception("clone_not_restricted", clone=name)
+            # Every user can read problems, and the text of an unexpected error may quote a tenant's data.
+            updates.append(plan_closure(inputs.state, stored, f"internal error: {type(error).__name__}"))
+    return updates
+
+
+def plan_closure(state: ClusterState, stored: Versioned[Clone], cause: str) -> CloneUpdate:
+    """Return the update that closes a clone to all outside clients, because its own update has failed."""
+    clone = stored.value
+    specs = collect_specs(state, clone.name)
+    closed = {name: close_service(clone.name, spec) for name, spec in specs.items()}
+    record = clone.restrictions.model_copy(update={"is_closed": True})
+    problem = (
+        f"the clone {clone.name} admits no client, because it cannot get the restrictions of {clone.parent} "
+        f"({cause}): remove it with 'swarmlet stack rm {clone.name}'"
+    )
+    return CloneUpdate(stored, _build_writes(state, stored, record, closed), problem)
+
+
+def _plan_update(inputs: ReconcileInput, vault: Vault, key: StateKey | None, stored: Versioned[Clone]) -> CloneUpdate:
+    state = inputs.state
+    clone = decrypt_restrictions(state, vault, stored.value)
+    find = partial(decrypt_text, state, vault)
+    decrypt = partial(decrypt_texts, stack=clone.name, find=find)
+    encrypt = partial(convert_sensitive_texts, convert=build_text_encryptor(state, vault, key, clone.name))
+    specs = {name: _convert_routes(spec, decrypt) for name, spec in collect_specs(state, clone.name).items()}
+
+    def build(record: Restrictions) -> Transaction:
+        restricted = impose_restrictions(clone.name, specs, record)
+        changed = {}
+        for name, spec in restricted.items():
+            if spec != specs[name]:
+                changed[name] = _convert_routes(spec, encrypt)
+        return _build_writes(state, stored, encrypt(record), changed)
+
+    parent = state.find_parent(clone)
+    if parent is None:
+        return CloneUpdate(stored, build(clone.restrictions))
+    recorded = Isolation(state, parent, clone.name, clone=clone).record_restrictions(collect_specs(state, parent))
+    present = decrypt_texts(recorded, parent, find)
+    transaction = build(follow_restrictions(clone.restrictions, present, moves_tasks=True))
+    excluded_node = _find_stranded_data(inputs, clone.name, transaction)
+    if not excluded_node:
+        return CloneUpdate(stored, transaction)
+    problem = (
+        f"the clone {clone.name} has data on {excluded_node}, which the placement constraints of {parent} now exclude: "
+        f"remove it with 'swarmlet stack rm {clone.name}', and clone again"
+    )
+    return CloneUpdate(stored, build(follow_restrictions(clone.restrictions, present, moves_tasks=False)), problem)
+
+
+def _convert_routes(
+    spec: ServiceSpec, convert: Callable[[tuple[HttpRoute, ...]], tuple[HttpRoute, ...]]
+) -> ServiceSpec:
+    """Return a spec with its routes encrypted or decrypted. Its template must keep its form, or tasks are replaced."""
+    return spec.model_copy(update={"ingress": convert(spec.ingress)})
+
+
+def _build_writes(
+    state: ClusterState, stored: Versioned[Clone], record: Restrictions, changed: Mapping[str, ServiceSpec]
+) -> Transaction:
+    """Return the writes of a clone's record and services. Only a withdrawn published port replaces tasks."""
+    stack = stored.value.name
+    stored_specs = collect_specs(state, stack)
+    specs = stored_specs | dict(changed)
+    if any(spec.template != stored_specs[name].template for name, spec in changed.items()):
+        specs = link_service_revisions(StackSpec(name=stack, services=specs)).services
+    steps = []
+    guards = [stored.unchanged_precondition, state.stacks[stack].unchanged_precondition]
+    for name, spec in specs.items():
+        service = state.services[service_id(stack, name)]
+        guards.append(service.unchanged_precondition)
+        if spec != service.value.spec:
+            steps.append(service.build_update(spec=spec, revision=spec.template.revision()))
+    if record != stored.value.restrictions:
+        steps.append(stored.build_update(restrictions=record))
+    reason = f"clone {stack}: the restrictions of {stored.value.parent}"
+    return merge_all(steps, reason).with_preconditions(*guards)
+
+
+def _find_stranded_data(inputs: ReconcileInput, stack: StackName, transaction: Transaction) -> str:
+    """Return the name of a node with a stack's data that a transaction newly excludes; empty if there is none."""
+    if not transaction.operations:
+        return ""
+    after = replace(inputs, state=inputs.state.after(transaction))
+    usage = VolumeUsage(inputs.state)
+    for volume in inputs.state.volumes_of_stack(stack):
+        group = usage.group_of(volumes=(volume.name,))
+        if may_hold_data(inputs, group, volume.node) and not may_hold_data(after, group, volume.node):
+            return node_name(inputs.state, volume.node)
+    return ""

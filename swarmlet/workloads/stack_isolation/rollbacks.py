@@ -1,0 +1,43 @@
+"""Keep a rollback from reopening a clone, whose earlier revisions lack the restrictions that its parent has added.
+
+The leader rolls back without keys, so these functions compare stored texts. Two forms of one hash, which a rotation of
+the key can leave behind, lock its user out.
+"""
+
+from collections.abc import Mapping
+
+from swarmlet.model.ids import StackName, service_id
+from swarmlet.model.objects import SERVICES
+from swarmlet.model.spec import ServiceSpec
+from swarmlet.model.state import ClusterState
+from swarmlet.workloads.admission import AdmissionError, AdmissionRefusal, RefusalKind
+from swarmlet.workloads.stack_isolation.derivation import collect_specs
+from swarmlet.workloads.stack_isolation.restrictions import impose_restrictions
+
+
+def restrict_earlier_stack(
+    state: ClusterState, stack: StackName, specs: Mapping[str, ServiceSpec]
+) -> dict[str, ServiceSpec]:
+    """Return a stack's earlier specs, with the present restrictions if it is a clone. Raises `AdmissionError`."""
+    stored = state.clones.get(stack)
+    if stored is None:
+        return dict(specs)
+    return impose_restrictions(stack, specs, stored.value.restrictions)
+
+
+def restrict_earlier_service(state: ClusterState, stack: StackName, spec: ServiceSpec) -> ServiceSpec:
+    """Return one service's earlier spec, with the present restrictions if its stack is a clone.
+
+    Raises:
+        AdmissionError: If that would change its template, which identifies the revision, or another service.
+    """
+    if stack not in state.clones:
+        return spec
+    specs = collect_specs(state, stack) | {spec.name: spec}
+    restricted = restrict_earlier_stack(state, stack, specs)
+    changes_others = any(restricted[name] != specs[name] for name in specs if name != spec.name)
+    if changes_others or restricted[spec.name].template != spec.template:
+        id_ = service_id(stack, spec.name)
+        message = f"that revision of '{id_}' is more open than its parent: use 'swarmlet stack rollback {stack}'"
+        raise AdmissionError(AdmissionRefusal("stack-copy", SERVICES + id_, message, RefusalKind.CONFLICT))
+    return restricted[spec.name]
