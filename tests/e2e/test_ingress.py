@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator
 from http.client import HTTPConnection
 
+import bcrypt
 import pytest
 
 from lab.cluster import Cluster, cluster, eventually
@@ -56,6 +57,33 @@ def test_every_node_serves_requests_even_without_a_local_task(hosts_lab: Cluster
     for address in hosts_lab.addresses:
         eventually("it answers", lambda address=address: status(address, NAME) == 200)
         assert status(address, "other.example.org") == 404
+
+
+def test_clone_refuses_the_clients_that_its_parent_refuses_later(hosts_lab: Cluster) -> None:
+    name, agent = "crm.example.org", hosts_lab.agents[0]
+
+    def deploy(**restrictions: object) -> None:
+        route = {"host": name, "port": 8080, **restrictions}
+        web = {"image": "swarmlet-demo:latest", "command": ["web"], "x-swarmlet": {"ingress": route}}
+        hosts_lab.deploy("crm", json.dumps({"services": {"web": web}}))
+
+    def expect(code: int) -> None:
+        eventually(f"the clone responds with {code}", lambda: status(agent.host.address, f"trial.{name}") == code)
+
+    deploy()
+    agent.request("POST", "/v1/stacks/crm/clones", {"name": "trial"})
+    hosts_lab.wait_converged("trial")
+    expect(200)
+    tasks = [task["id"] for task in hosts_lab.tasks("trial.web")]
+
+    deploy(basic_auth={"ada": bcrypt.hashpw(b"secret", bcrypt.gensalt(4)).decode().replace("$", "$$")})
+    expect(401)
+    deploy(allow_from=["192.0.2.0/24"])
+    expect(403)
+
+    assert [task["id"] for task in hosts_lab.tasks("trial.web")] == tasks
+    agent.cli("stack", "rm", "trial")
+    agent.cli("stack", "rm", "crm")
 
 
 @pytest.mark.full
