@@ -1,7 +1,7 @@
 """Clones: isolated copies of running stacks, with their data.
 
 A clone is an ordinary stack with a `Clone` record of the same name. The record keeps the stack isolated across
-deploys, and outlives it until its volumes are deleted.
+deploys and rollbacks, and outlives it until its volumes are deleted.
 
 Another stack can take the parent's name. So a clone owns all that it got from its parent, and only
 `ClusterState.find_parent` leads from a clone to a stack.
