@@ -12,10 +12,11 @@ from swarmlet.model.activity import Activity, ActivityKind
 from swarmlet.model.alerts import AlertRule, AlertSeverity, Incident
 from swarmlet.model.authority import JoinToken
 from swarmlet.model.backups import BackupRepository, RestoreTestMode, RestoreTestRun, RestoreTestStep, VolumeBackups
-from swarmlet.model.clones import Clone
+from swarmlet.model.clones import Clone, CloneStep, OriginalService, Restrictions
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.git import GitRun
 from swarmlet.model.identity import NodeRole
+from swarmlet.model.ids import ServiceId
 from swarmlet.model.images import ImageBlob
 from swarmlet.model.machines import MachineOffer, NodePool, ProviderKind
 from swarmlet.model.objects import Stack
@@ -68,6 +69,19 @@ async def a_revision_without_an_outcome(_leader: Agent, now: float) -> Work:
 
 async def a_removed_clone(_leader: Agent, now: float) -> Work:
     return deletion_of(Clone(name="copy", parent="shop", author="ada", created_at=now, data_at=now, step_since=now))
+
+
+async def a_clone_that_is_too_open(leader: Agent, now: float) -> Work:
+    service = ServiceSpec(name="web", template=TaskTemplate(image="web:1"), replicas=0)
+    deploy = build_deploy(leader.cluster.state, StackSpec(name="open", services={"web": service}), now)
+    restrictions = Restrictions(services={"web": OriginalService(allow_from=())})
+    times = {"created_at": now, "data_at": now, "step_since": now}
+    clone = Clone(name="open", parent="shop", restrictions=restrictions, author="ada", step=CloneStep.CREATED, **times)
+
+    def is_restricted(state: ClusterState) -> bool:
+        return state.services[ServiceId("open.web")].value.spec.allow_from is not None
+
+    return Work(deploy.merge(storing(clone)), "open.web", is_restricted)
 
 
 async def a_run_without_a_source(_leader: Agent, now: float) -> Work:
@@ -166,6 +180,7 @@ async def an_unused_secret(_leader: Agent, _now: float) -> Work:
 SCENARIOS: dict[str, Callable[[Agent, float], Awaitable[Work]]] = {
     "stack_revisions": a_revision_without_an_outcome,
     "clones": a_removed_clone,
+    "clone_restrictions": a_clone_that_is_too_open,
     "git": a_run_without_a_source,
     "leader": a_new_service,
     "members": no_feature_level,

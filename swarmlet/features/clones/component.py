@@ -11,16 +11,19 @@ from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import INTERRUPTED, LeaderDuty, StepResult, Term
 from swarmlet.cluster.pki.vault import NoDataKey
 from swarmlet.errors import SwarmletError
-from swarmlet.features.clones.following import plan_closure, plan_updates
+from swarmlet.features.clones.following import CloneUpdate, plan_closure, plan_updates
 from swarmlet.features.clones.lifecycle import advance_clones
+from swarmlet.model.clones import Clone
 from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Versioned
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.encryption.templates import ensure_state_key
 
 PAUSE_S, INTERVAL_S = 0.05, 2.0
 FOLLOWING_PAUSE_S = 0.25
 RETRY_S = 60.0
-"""How often a clone with a problem is tried again, since a node's labels or a limit may have changed."""
+"""How often a clone with a problem is tried again, since a node's labels may have changed."""
+REFUSAL_RETRY_S = 2.0
 
 
 class ClonesComponent(AgentComponent):
@@ -74,24 +77,38 @@ class _ParentFollower:
         state = term.state.copy()
         inputs = ReconcileInput(state, agent.membership.observed(), term.now())
         problems = []
+        retry_s = inf
         for update in await asyncio.to_thread(plan_updates, inputs, agent.vault, key):
-            problem = update.problem
-            try:
-                # A conflict needs no retry here, because the other write has changed the version.
-                if update.transaction.operations:
-                    await term.submit(update.transaction)
-            except INTERRUPTED:
-                raise
-            except SwarmletError as error:
-                closure = await asyncio.to_thread(plan_closure, state, update.clone, str(error))
-                problem = closure.problem
-                if closure.transaction.operations and not await term.commit(closure.transaction):
-                    problem = f"the clone {update.clone.value.name} may be more open than its parent: remove it"
-            if problem:
-                problems.append(problem)
+            if refusal := await self._commit(update):
+                problems.append(await self._close(state, update.clone, refusal))
+                retry_s = REFUSAL_RETRY_S
+            elif update.problem:
+                problems.append(update.problem)
+                retry_s = min(retry_s, RETRY_S)
         self._handled_version = _compute_version(state)
-        self._result = StepResult(problems=problems, wake_at=term.now() + RETRY_S if problems else inf)
+        self._result = StepResult(problems=problems, wake_at=term.now() + retry_s)
         return self._result
+
+    async def _commit(self, update: CloneUpdate) -> str:
+        """Commit an update, and return why the store has refused it; empty if it has not."""
+        if not update.transaction.operations:
+            return ""
+        try:
+            # A conflict needs no retry here, because the other write has changed the version.
+            await self._term.submit(update.transaction)
+        except INTERRUPTED:
+            raise
+        except SwarmletError as error:
+            return str(error)
+        return ""
+
+    async def _close(self, state: ClusterState, stored: Versioned[Clone], cause: str) -> str:
+        """Close a clone to all outside clients, and return its problem."""
+        closure = await asyncio.to_thread(plan_closure, state, stored, cause)
+        if not closure.transaction.operations or await self._term.commit(closure.transaction):
+            return closure.problem
+        name = stored.value.name
+        return f"the clone {name} may be more open than its parent ({cause}): remove it with 'swarmlet stack rm {name}'"
 
 
 def _compute_version(state: ClusterState) -> tuple[int, int]:
