@@ -22,7 +22,7 @@ from swarmlet.model.texts import Encrypted, Protection, Public, find_protection
 
 TEXT_EXT_TYPE: Final = 2
 """The msgpack extension type of an encrypted text."""
-UNREADABLE_TEXT: Final = "(encrypted for voters)"
+UNREADABLE_TEXT: Final = "(encrypted; read it on a voter)"
 """What a node sees in place of a text whose key it lacks."""
 
 

@@ -191,7 +191,7 @@ UNFINISHED_HEADER = (
     frame(h2.CONTINUATION, 1, b"\x00\x01a\x7f\xff\xf0\x03") + frame(h2.CONTINUATION, 1, b"x" * 16_000) * 3
 )
 UNFINISHED_BLOCK = frame(HEADERS, 1, a_block("/") + b"\x40\x02ab\x02cd" + REFERENCE * 3_000) + UNFINISHED_HEADER
-UNFINISHED_HELLO = b"\x16\x03\x01\x00\x04\x01\x01\xff\x00" + (b"\x16\x03\x01\x3e\x80" + bytes(16_000)) * 8
+UNFINISHED_HELLO = b"\x16\x03\x01\x00\x04\x01\x01\xff\x00" + b"\x16\x03\x01\x3e\x80" + bytes(16_000)
 UPLOAD = a_request("/silent", "POST", HOST, "Transfer-Encoding: chunked")
 LONG_PATH_ENTRY = b"\x44\x7f\xa1\x1e/moved/" + b"x" * 3993
 FURTHER_ATTACKS = {

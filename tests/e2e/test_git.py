@@ -249,7 +249,11 @@ def test_t13_1_and_t13_3_git_reaches_no_refused_address_and_no_unlisted_reposito
     shop.follow()
     assert "--submodule" in shop.wait_for(commit, "failed")["remarks"][0]
 
+    without_token = {"options": {"url": shop.forge.url, "submodules": ["team/private"]}}
+    with pytest.raises(ApiFailure, match="the stored token was not given for the new submodule"):
+        shop.lab.alive()[0].request("PUT", "/v1/stacks/shop/git", without_token)
     shop.follow(submodules=["team/private"])
+    shop.lab.alive()[0].request("PUT", "/v1/stacks/shop/git", without_token)
     shop.wait_for(commit, "succeeded")
     assert shop.variables()["WORD"] == "theirs"
 

@@ -3,7 +3,7 @@
 import asyncio
 import re
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 
@@ -469,11 +469,11 @@ async def test_timed_out_engine_call_is_reported_and_recovered_from() -> None:
 
     plain_start = runtime.start
 
-    async def hang_once(container_id: ContainerId) -> None:
+    async def hang_once(container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
         if not first.is_set():
             first.set()
             await asyncio.Event().wait()
-        await plain_start(container_id)
+        await plain_start(container_id, staged_targets)
 
     runtime.start = hang_once  # type: ignore[method-assign]
     settings = NodeSettings(engine=Backoff(0.01, 0.05), call_timeout_s=0.05)

@@ -3,9 +3,10 @@
 The event loop's own TLS keeps three buffers per connection, which grow to about a megabyte in one burst and never
 shrink. It also reads on while its protocol is paused, and shows nothing of a handshake. This transport instead:
 
-- passes data through OpenSSL in slices, so its buffers stay small;
+- passes data through OpenSSL in small pieces, so its buffers stay small;
 - keeps no plaintext, so flow control and the write buffer are those of the TCP transport;
-- charges the bytes that OpenSSL holds back, such as an endless ClientHello, to the connection's account.
+- charges the bytes that are held back, such as an unfinished record, to the connection's account;
+- bounds the size of the handshake, and the number of records without data.
 
 Like the event loop's TLS, it cannot half-close.
 """
@@ -20,7 +21,14 @@ from typing import Any, cast
 from swarmlet._util.memory_budget import MemoryAccount
 
 RECORD_BYTES_MAX = 16 << 10
+RECORD_HEADER_BYTES = 5
 SLICE_BYTES = 32 << 10
+HANDSHAKE_INPUT_BYTES_MAX = 16 << 10
+"""What a peer may send without finishing the handshake. A browser sends about 2 kB."""
+HANDSHAKE_EXPANSION = 4
+"""OpenSSL keeps the lists of a ClientHello for the whole connection, in up to this many times their size."""
+CONTROL_RECORDS_MAX = 64
+"""Records without data in a connection's life. A KeyUpdate has 27 bytes, and costs a key derivation."""
 STATE_BYTES = 24 << 10
 """What OpenSSL keeps for an established connection."""
 HANDSHAKE_BYTES = 56 << 10
@@ -59,8 +67,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._error: Exception | None = None
         self._is_established = self._is_closing = False
         self._shutdown_timer: asyncio.TimerHandle | None = None
-        self._undelivered_bytes = 0
-        """Bytes received since OpenSSL last returned plaintext or finished the handshake."""
+        self._partial_record = b""
+        self._handshake_input_bytes = 0
+        self._control_records = 0
         self._largest_read_bytes = self._largest_write_bytes = 0
 
     async def accept(self, accepted: socket.socket, timeout_s: float) -> None:
@@ -89,7 +98,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         state_bytes = STATE_BYTES if self._is_established else HANDSHAKE_BYTES
         # A memory BIO keeps a third more than the most that it has ever held.
         slice_bytes = min(self._largest_read_bytes, SLICE_BYTES) + min(self._largest_write_bytes, SLICE_BYTES)
-        return state_bytes + slice_bytes * 4 // 3 + self._undelivered_bytes
+        input_bytes = self._handshake_input_bytes * HANDSHAKE_EXPANSION + len(self._partial_record)
+        return state_bytes + slice_bytes * 4 // 3 + input_bytes
 
     # Events of the TCP transport
 
@@ -103,19 +113,18 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         size_bytes = len(data)
         if size_bytes > self._largest_read_bytes:
             self._largest_read_bytes = size_bytes
-        self._undelivered_bytes += size_bytes
         chunks: list[bytes] = []
         try:
+            if not self._is_established:
+                data = self._continue_handshake(data)
             has_ended = self._decrypt(data, chunks)
         except ssl.SSLError as error:
             self._fail(error)
             return
         if self._outgoing.pending:
             self._send_replies()
-        if chunks:
-            self._undelivered_bytes = 0
-            if not self._is_closing:
-                self._protocol.data_received(b"".join(chunks))
+        if chunks and not self._is_closing:
+            self._protocol.data_received(b"".join(chunks))
         if has_ended:
             self._on_close_notify()
         elif not chunks and self._account is not None:
@@ -238,32 +247,51 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     # Helpers
 
+    def _continue_handshake(self, data: bytes) -> bytes:
+        """Return the bytes that follow the handshake, which start with a record. Raises `ssl.SSLError`."""
+        allowed_bytes = HANDSHAKE_INPUT_BYTES_MAX - self._handshake_input_bytes
+        self._handshake_input_bytes += self._incoming.write(data[:allowed_bytes])
+        try:
+            self._tls.do_handshake()
+        except ssl.SSLWantReadError:
+            if self._handshake_input_bytes == HANDSHAKE_INPUT_BYTES_MAX:
+                raise ssl.SSLError(f"the TLS handshake is larger than {HANDSHAKE_INPUT_BYTES_MAX} bytes") from None
+            return b""
+        unused = self._incoming.read()
+        self._handshake_input_bytes -= len(unused)
+        self._on_established()
+        return unused + data[allowed_bytes:]
+
     def _decrypt(self, data: bytes, chunks: list[bytes]) -> bool:
         """Append the plaintext to `chunks`, and return whether the peer has closed. Raises `ssl.SSLError`."""
-        if len(data) <= SLICE_BYTES:
-            return self._decrypt_slice(data, chunks)
-        view = memoryview(data)
-        for start in range(0, len(view), SLICE_BYTES):
-            if self._decrypt_slice(view[start : start + SLICE_BYTES], chunks):
+        # OpenSSL gets one record at a time, because it would work through any number of control records in one call.
+        data = self._partial_record + data
+        size_bytes = len(data)
+        start = 0
+        while start + RECORD_HEADER_BYTES <= size_bytes:
+            body_bytes = data[start + 3] << 8 | data[start + 4]
+            end = start + RECORD_HEADER_BYTES + body_bytes
+            if end > size_bytes:
+                break
+            self._incoming.write(data[start:end])
+            start = end
+            try:
+                chunk = self._tls.read(RECORD_BYTES_MAX)
+            except ssl.SSLWantReadError:
+                self._count_control_record()
+                continue
+            except ssl.SSLZeroReturnError:
                 return True
+            if not chunk:
+                return True
+            chunks.append(chunk)
+        self._partial_record = data[start:]
         return False
 
-    def _decrypt_slice(self, data: bytes | memoryview, chunks: list[bytes]) -> bool:
-        self._incoming.write(data)
-        try:
-            if not self._is_established:
-                self._tls.do_handshake()
-                self._on_established()
-            while self._incoming.pending:  # each read returns a whole record, so OpenSSL keeps no plaintext
-                chunk = self._tls.read(RECORD_BYTES_MAX)
-                if not chunk:
-                    return True
-                chunks.append(chunk)
-        except ssl.SSLWantReadError:
-            return False
-        except ssl.SSLZeroReturnError:
-            return True
-        return False
+    def _count_control_record(self) -> None:
+        self._control_records += 1
+        if self._control_records > CONTROL_RECORDS_MAX:
+            raise ssl.SSLError(f"the peer sent more than {CONTROL_RECORDS_MAX} TLS records without data")
 
     def _encrypt_slices(self, data: memoryview) -> list[bytes]:
         records = []
@@ -274,7 +302,6 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def _on_established(self) -> None:
         self._is_established = True
-        self._undelivered_bytes = 0
         self._tcp.write(self._outgoing.read())
         self._protocol.connection_made(self)
         self._handshake_ended.set()

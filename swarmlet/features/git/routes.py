@@ -258,6 +258,8 @@ async def _contact_server(call: Call[FollowRequest], stack: str) -> tuple[str, F
         known_hosts = stored.value.known_hosts
         if token is None and request.forge_url is None:
             token, forge = call.agent.vault.decrypt(call.state, stored.value.token).decode(), stored.value.forge
+            if token:
+                _check_token_scope(stored.value.options, request.options)
     if request.checks_access and remote.scheme != "ssh":  # a deploy key can be added only once it is known
         await check_access(call.agent.get(VolumesComponent).store, call.agent.outbound, request.options, token or "")
     if token and forge is None:
@@ -269,6 +271,15 @@ async def _contact_server(call: Call[FollowRequest], stack: str) -> tuple[str, F
     if remote.scheme == "ssh" and not known_hosts:
         known_hosts = await scan_host_keys(call.agent.get(VolumesComponent).store, call.agent.outbound, remote)
     return token or "", forge, known_hosts
+
+
+def _check_token_scope(stored: FollowOptions, requested: FollowOptions) -> None:
+    """Raise `GitFailed` if the stored token would go somewhere new: the caller may not be the one who gave it."""
+    has_new_submodule = not set(requested.submodules) <= set(stored.submodules)
+    has_new_ca = requested.ca not in ("", stored.ca)
+    if has_new_submodule or has_new_ca:
+        change = "submodule" if has_new_submodule else "CA"
+        raise GitFailed(f"the stored token was not given for the new {change}: pass it again with --token-stdin")
 
 
 def _format_host_key(line: str) -> str:

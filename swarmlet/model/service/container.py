@@ -187,8 +187,10 @@ class ContainerOptions(FrozenModel):
     logging: Logging = Logging()
 
 
-def is_kernel_mount_target(target: str) -> bool:
-    """Return whether a mount would replace files that the OCI runtime trusts while it sets a container up."""
+def is_trusted_mount_target(target: str) -> bool:
+    """Return whether a mount would replace files that the engine or OCI runtime trusts while it sets a container up."""
     path = normpath("/" + target.lstrip("/"))
+    if path == "/etc":
+        return True  # Podman opens `passwd` and `group` of such a mount on the host, and follows links
     is_device = path in ("/dev", "/dev/null", "/dev/console", "/dev/ptmx")
     return is_device or f"{path}/".startswith(("/dev/pts/", "/proc/"))

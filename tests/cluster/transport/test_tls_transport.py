@@ -4,13 +4,14 @@ import asyncio
 import os
 import socket
 import ssl
+from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
 
 from swarmlet.cluster.pki.peer_tls import load_chain_from_memory
-from swarmlet.cluster.transport.tls_transport import TlsTransport
+from swarmlet.cluster.transport.tls_transport import CONTROL_RECORDS_MAX, TlsTransport
 from tests.dataplane.ingress.ingress_builders import HOST, PEM, trusting_ssl_context
 from tests.network.network_builders import DEADLINE_S, until
 
@@ -114,3 +115,69 @@ async def test_a_failed_handshake_never_reaches_the_protocol(sent: bytes, error:
         await until(lambda: near.fileno() < 0)
 
     assert not recorder.events
+
+
+async def test_an_oversized_handshake_is_refused() -> None:
+    context = trusting_ssl_context()
+    context.set_alpn_protocols([f"{number:0200}" for number in range(200)])
+    near, far = socket.socketpair()
+    far.settimeout(DEADLINE_S)
+    connecting = asyncio.to_thread(context.wrap_socket, far, server_hostname=HOST)
+    server = a_server(Recorder())
+
+    outcomes = await asyncio.gather(connecting, server.accept(near, DEADLINE_S), return_exceptions=True)
+    server.abort()
+    await until(lambda: near.fileno() < 0)
+
+    assert all(isinstance(outcome, OSError) for outcome in outcomes)
+    assert "handshake is larger" in str(outcomes[1])
+
+
+async def test_a_record_may_arrive_byte_by_byte_right_after_the_handshake() -> None:
+    recorder = Recorder()
+    server = a_server(recorder)
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = trusting_ssl_context().wrap_bio(incoming, outgoing, server_hostname=HOST)
+    near, far = socket.socketpair()
+    far.settimeout(DEADLINE_S)
+    with far:
+        accepting = asyncio.create_task(server.accept(near, DEADLINE_S))
+        while client.version() is None:
+            try:
+                client.do_handshake()
+            except ssl.SSLWantReadError:
+                far.sendall(outgoing.read())
+                incoming.write(await asyncio.to_thread(far.recv, 65536))
+        client.write(b"first")
+        far.sendall(outgoing.read(outgoing.pending - 7))
+        await accepting
+        client.write(b"second")
+        for byte in outgoing.read():
+            server.data_received(bytes([byte]))
+        server.abort()
+        await until(lambda: "lost" in recorder.events)
+
+    assert recorder.data == b"firstsecond"
+
+
+async def test_endless_key_updates_end_the_connection_even_between_data() -> None:
+    recorder = Recorder()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(DEADLINE_S)
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        client = await asyncio.create_subprocess_exec(
+            "openssl", "s_client", "-connect", address, stdin=PIPE, stdout=DEVNULL, stderr=PIPE
+        )
+        accepted, _ = await asyncio.to_thread(listener.accept)
+    assert client.stdin and client.stderr
+    await a_server(recorder).accept(accepted, DEADLINE_S)
+
+    for count in range(1, CONTROL_RECORDS_MAX + 1):
+        client.stdin.write(b"k\n")  # the command for a KeyUpdate
+        await asyncio.wait_for(client.stderr.readuntil(b"KEYUPDATE"), DEADLINE_S)
+        client.stdin.write(b"x")
+        await until(lambda: len(recorder.data) == count)  # noqa: B023
+    await asyncio.wait_for(client.communicate(b"k\n"), DEADLINE_S)
+    await until(lambda: len(recorder.events) > 1)
+
+    assert recorder.events == ["made", "failed"]

@@ -254,7 +254,9 @@ async def test_probes_headers_and_hooks_are_stored_encrypted_and_shown_decrypted
     assert not voter.shows_value()
     plaintexts = {decrypt_text(voter.state, voter.vault, text) for text in texts}
     assert plaintexts == {"ping", VALUE, f"/?{VALUE}", f"dump {VALUE}", f"load {VALUE}"}
-    assert (await voter.read("services/shop.web/config")).count(VALUE) == 6
+    shown = await voter.read("services/shop.web/config")
+    assert shown.count(VALUE) == 5
+    assert r"\"X-Token\": \"(hidden)\"" in shown, "the redactor hides the header's value"
     assert {service["action"] for service in (await voter.deploy(root="/v1/dry-run", compose=TEXTS))["services"]} == {
         "unchanged"
     }

@@ -202,7 +202,7 @@ def _new_name() -> str:
 
 def _stat_if_empty(directory: str) -> os.stat_result | None:
     """Return the status of an empty directory. One that a rootless agent may not read belongs to a task already."""
-    with suppress(PermissionError), os.scandir(directory) as entries:
+    with suppress(PermissionError, NotADirectoryError), os.scandir(directory) as entries:
         return None if any(entries) else os.stat(directory)  # noqa: PTH116
     return None
 

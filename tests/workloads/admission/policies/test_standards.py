@@ -48,6 +48,8 @@ BEYOND_BASELINE = {
     "volumes: [/dev]": "proc-mount",
     "volumes: [/dev/pts/]": "proc-mount",
     "volumes: [/proc/sys]": "proc-mount",
+    "volumes: [/etc]": "proc-mount",
+    "volumes: [/etc/./]": "proc-mount",
     "sysctls: {kernel.msgmax: 1}": "sysctls",
     "sysctls: [net/ipv4/ip_forward=1]": "sysctls",
     "annotations: {org.systemd.property.ExecStartPre: x}": "engine-options",
