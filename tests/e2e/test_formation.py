@@ -21,7 +21,9 @@ def start_from_file(lab: Cluster, agent: Agent, join_token: str = "") -> None:
         text = text.replace(f"10.77.0.{number}:", f"{address}:")
     text = text.replace(f'"/var/lib/swarmlet/{agent.name}"', f'"{agent.data_directory}"')
     text = text.replace('# join_token = "swjoin1-…"', f'join_token = "{join_token}"')
-    text += "".join(f'{key} = "{value}"\n' for key, value in agent.host.settings().items() if key != "address")
+    for key, value in agent.host.settings().items():
+        if key not in ("address", "outbound.allow"):
+            text += f'{key} = "{value}"\n'
     file = agent.host.directory / "node.toml"
     file.write_text(text)
     agent.process = agent.host.start([str(SWARMLET), "agent", "--config", str(file)], "agent.log")
