@@ -26,6 +26,7 @@ class RootCause(StrEnum):
     FAILING_REQUESTS = "failing-requests"
     HOST_FIREWALL = "host-firewall"
     INCOMPATIBLE_VERSION = "incompatible-version"
+    LINKED_MOUNT = "linked-mount"
     MEMORY_LEAK = "memory-leak"
     MISSING_LIBRARY = "missing-library"
     MISSING_MOUNT = "missing-mount"

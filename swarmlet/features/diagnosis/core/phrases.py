@@ -32,6 +32,7 @@ _UNSET = "not set|unset|missing|required|must be|not defined|undefined|empty|not
 
 _TABLE = (
     (RootCause.MISSING_MOUNT, "of the bind mount on…does not exist|does not exist on…: create it"),
+    (RootCause.LINKED_MOUNT, "is a symbolic link on this node"),
     (RootCause.WRONG_ARCHITECTURE, """wrong elf class|no matching manifest for|no image found in…for architecture
         |platform…does not match|cpu does not support|requires a cpu with"""),
     (RootCause.PIDS_LIMIT, """can't fork|cannot fork|could not fork|unable to fork|failed to fork|fork: retry

@@ -11,6 +11,7 @@ from swarmlet.features.diagnosis.core.hypotheses import RootCause
 from swarmlet.features.diagnosis.core.output import quote
 from swarmlet.features.diagnosis.core.rules import diagnose_crash
 from swarmlet.model.objects import Task
+from swarmlet.node.runtime.podman.host_paths import describe_link
 from tests.features.diagnosis.core.diagnosis_builders import (
     FULL,
     MIB,
@@ -81,6 +82,7 @@ FAULTS = [
     ),
     ("out-of-memory", a_crashing_task(*HEAP_IS_FULL, code=139, end={"signal": "SIGSEGV"}, gauges=NEAR_LIMIT)),
     ("disk-full", a_crashing_task("No space left on device", code=135, end={"signal": "SIGBUS"}, disks=[FULL])),
+    ("linked-mount", a_task("pending", {"message": describe_link("/srv/ntfy")})),
     ("missing-mount", a_task("pending", {"message": NO_SOURCE})),
     ("missing-mount", a_task("pending", {"message": "/srv/config does not exist on node1: create it"})),
     ("crash-after-running", a_crashing_task("connection refused", "connected", "panic", ran_s=30, was_ready=True)),

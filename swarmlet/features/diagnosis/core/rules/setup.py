@@ -136,6 +136,8 @@ class RawSocketsRule(TaskDiagnosisRule):
 MESSAGE_RULES = (
     MessageRule(RootCause.MISSING_MOUNT, "mounts a host path that does not exist on its node",
         "create the path on that node, correct it under `volumes`, or send the file along under `configs`"),
+    MessageRule(RootCause.LINKED_MOUNT, "mounts a host path that leads through a symbolic link",
+        "allow and mount the link's target, or a directory that contains both the link and its target"),
     MessageRule(RootCause.WRONG_ARCHITECTURE, "has a program that was built for another CPU architecture",
         "build the image for the node's platform, or set `platform`", _check_exit),
     MessageRule(RootCause.INCOMPATIBLE_VERSION, "has code or data of an incompatible version",
