@@ -74,7 +74,10 @@ async def test_a_worker_uses_a_private_registry_through_a_voter(
                 agents["worker"].cluster,
                 agents["worker"].context.get(ImageServices),
             )
-            await voter.consensus.submit(build_login(voter.state, voter.vault, address, USERNAME, PASSWORD))
+            async with asyncio.timeout(60):
+                # A login rewrites the data key, so it can conflict with the leader's writes. The API retries too.
+                while not find_login(voter.state, voter.vault, address):
+                    await voter.consensus.submit(build_login(voter.state, voter.vault, address, USERNAME, PASSWORD))
             web = ServiceSpec(name="web", mode=ServiceMode.GLOBAL, template=TaskTemplate(image=f"{used.name}:1"))
             await voter.consensus.submit(build_deploy(voter.state, StackSpec(name="shop", services={"web": web}), 0))
             await until(lambda: worker.state.tasks_on(worker.node_id))
