@@ -48,7 +48,12 @@ DEPENDENCIES = {f"ServiceSpec.{name}" for name in ("depends_on", "optional_depen
 TEXTS = sorted(name for name in GROWTHS if name.endswith("(text)") and name.partition("[")[0] not in DEPENDENCIES)
 COLLECTIONS = sorted(name for name in GROWTHS.keys() - DEPENDENCIES if not name.endswith("(text)"))
 COLLECTIONS.remove("PublishedPort.choice")  # a pair
-SET_BY_THE_CLUSTER = {"TaskTemplate.linked_revisions", "Placement.architectures", "ServiceSpec.unlisted_networks"}
+SET_BY_THE_CLUSTER = {
+    "TaskTemplate.linked_revisions",
+    "Placement.architectures",
+    "ServiceSpec.unlisted_networks",
+    "HttpPolicy.original_hosts",
+}
 
 pytestmark = pytest.mark.cluster  # large inputs are slow
 
