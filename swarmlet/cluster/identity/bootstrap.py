@@ -8,6 +8,7 @@ bootstrap starts again.
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 
 from swarmlet._util.atomic_file import write_atomically
@@ -15,6 +16,7 @@ from swarmlet.cluster.pki.authority import parse_node_certificate
 from swarmlet.cluster.pki.join_tokens import JoinTokenOptions, create_join_token
 from swarmlet.cluster.pki.node_key import NodeKey
 from swarmlet.cluster.pki.roots import build_new_root_ca, load_signing_ca
+from swarmlet.cluster.pki.text_keys import StateKeyring, TransactionTexts
 from swarmlet.cluster.pki.trust_file import TrustBundle, load_trust_bundle, save_trust_bundle
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.core.durable import HardState, Membership, RestoredState, Snapshot
@@ -59,6 +61,8 @@ class ClusterBootstrapper:
         """Create the first voter's identity, the data key, the root CA and the node's trust file."""
         key, state = NodeKey.load_or_create(directory.path), self._replica.state
         vault = Vault(key)
+        # Rotating a restored data key rewrites objects, which would otherwise get placeholders for their texts.
+        state.use_text_keys(partial(StateKeyring.load, vault))
         identity = NodeIdentity(
             node=directory.node_id, name=name, role=NodeRole.VOTER, keys=key.public, relay_key=key.public_relay
         )
@@ -87,7 +91,8 @@ class ClusterBootstrapper:
 
     def _apply(self, change: Transaction) -> None:
         self.index += 1
-        result = self._store.apply(self.index, change)
+        encrypted_change = TransactionTexts(change).encrypt(self._replica.state.text_keys)
+        result = self._store.apply(self.index, encrypted_change)
         assert result.succeeded, "nobody else writes"
         self._replica.apply_changes(self._store.last_changes)
 
