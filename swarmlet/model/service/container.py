@@ -187,7 +187,7 @@ class ContainerOptions(FrozenModel):
     logging: Logging = Logging()
 
 
-def is_trusted_mount_target(target: str) -> bool:
+def is_reserved_mount_target(target: str) -> bool:
     """Return whether a mount would replace files that the engine or OCI runtime trusts while it sets a container up."""
     path = normpath("/" + target.lstrip("/"))
     if path == "/etc":

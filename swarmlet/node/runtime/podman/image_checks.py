@@ -13,7 +13,7 @@ An image's variable without a value would get the value that Podman's service ha
 import json
 from typing import TYPE_CHECKING
 
-from swarmlet.model.service.container import is_trusted_mount_target
+from swarmlet.model.service.container import is_reserved_mount_target
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.interface import ContainerFailed
 from swarmlet.node.runtime.podman.responses import ContainerInspection, ImageDetails
@@ -56,7 +56,7 @@ def _check_image(image: ImageDetails) -> None:
             raise ContainerFailed(
                 f"its image's variable {variable!r:.100} has no value, and would get the host's: rebuild the image"
             )
-    for target in filter(is_trusted_mount_target, image.volumes):
+    for target in filter(is_reserved_mount_target, image.volumes):
         raise ContainerFailed(
             f"its image has a volume at {target!r:.100}, over files that the runtime trusts: rebuild the image"
         )

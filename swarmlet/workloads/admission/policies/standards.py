@@ -21,7 +21,7 @@ from swarmlet.model.service.container import (
     NET_RAW,
     Namespace,
     NetworkMode,
-    is_trusted_mount_target,
+    is_reserved_mount_target,
 )
 from swarmlet.model.spec import Mount, MountKind, ServiceSpec
 from swarmlet.workloads.admission.policies.host_paths import CLOCK_FILES, HOST_PATHS, bound_path_of
@@ -197,7 +197,7 @@ def _proc_mount(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for mount in spec.template.mounts:
         # A task cannot plant links in a new tmpfs, and the host's own /dev is a matter for `host-paths`.
         is_harmless = mount.kind is MountKind.TMPFS or (mount.kind is MountKind.BIND and mount.source == mount.target)
-        if is_trusted_mount_target(mount.target) and not is_harmless:
+        if is_reserved_mount_target(mount.target) and not is_harmless:
             yield RuleViolation(
                 f"volumes.{mount.target}",
                 "it mounts over files that the container runtime trusts; write another target",
