@@ -3,6 +3,9 @@
 aiohttp does not tell how much it holds, and allows 32 pipelined requests of 2 MB each. A connection is therefore
 charged for everything that it has sent so far, as if nothing had been freed. That is fair enough, because it has only
 seconds to authenticate, and is exempt afterwards.
+
+While memory is tight, a connection reads one small piece per iteration of the event loop. An honest upload has then
+authenticated before it holds more than the connections of an attacker, and is not the first to be shed.
 """
 
 import asyncio
@@ -14,6 +17,7 @@ from typing import cast
 from swarmlet._util.memory_budget import MemoryBudget
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.api.access.limits import ConnectionLimiter
+from swarmlet.cluster.transport.sized_reads import SizedReader, size_reads
 from swarmlet.cluster.transport.sockets import measure_silence_s
 from swarmlet.cluster.transport.tls_transport import HANDSHAKE_BYTES, TlsTransport
 
@@ -30,7 +34,7 @@ LINE_BYTES = 256
 """The objects of one header or chunk, however short it is."""
 LINES_MAX = 8_192
 """aiohttp pauses before it holds more headers and chunks, so further lines are those of a body."""
-PROMPT_BYTES_MAX = 32 << 10
+PROMPT_BYTES_MAX = 16 << 10
 """While memory is tight, a read that costs more waits for its turn."""
 
 
@@ -60,6 +64,7 @@ class _MeteredConnection(asyncio.Protocol):
         self.account = clients.memory.open_account(self)
         self._tls: TlsTransport | None = None
         self._transport: asyncio.Transport | None = None
+        self._reader: SizedReader | None = None
         self._received_bytes = self._lines = 0
         self._waiting_data = b""
 
@@ -83,6 +88,7 @@ class _MeteredConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
+        self._reader = size_reads(self._transport, self._clients.memory)
         self._server.connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
@@ -90,6 +96,8 @@ class _MeteredConnection(asyncio.Protocol):
             self._waiting_data += data
             self.account.charge(len(data))
         elif not self._is_anonymous:
+            if self._reader is not None:
+                self._reader.gauge = None
             self._server.data_received(data)
         elif self._clients.memory.is_tight and _estimate_bytes(len(data), data.count(b"\n")) > PROMPT_BYTES_MAX:
             assert self._transport is not None
@@ -113,9 +121,11 @@ class _MeteredConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.account.close()
-        self._transport = self._tls = None
+        self._transport = self._tls = self._reader = None
         self._waiting_data = b""
-        self._server.connection_lost(exc)
+        # A delivery that still waits for its turn keeps this adapter alive, and must not keep the parsed requests.
+        server, self._server = self._server, asyncio.Protocol()
+        server.connection_lost(exc)
 
     async def _deliver_in_turn(self, transport: asyncio.Transport) -> None:
         """Deliver the waiting data in an iteration of its own.

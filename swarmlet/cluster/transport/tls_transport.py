@@ -97,7 +97,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         """Return an estimate of the bytes that TLS holds, without the TCP transport's write buffer."""
         state_bytes = STATE_BYTES if self._is_established else HANDSHAKE_BYTES
         # A memory BIO keeps a third more than the most that it has ever held.
-        slice_bytes = min(self._largest_read_bytes, SLICE_BYTES) + min(self._largest_write_bytes, SLICE_BYTES)
+        slice_bytes = min(self._largest_read_bytes, RECORD_BYTES_MAX) + min(self._largest_write_bytes, SLICE_BYTES)
         input_bytes = self._handshake_input_bytes * HANDSHAKE_EXPANSION + len(self._partial_record)
         return state_bytes + slice_bytes * 4 // 3 + input_bytes
 

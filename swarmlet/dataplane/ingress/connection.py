@@ -6,12 +6,12 @@ from typing import Protocol
 
 from swarmlet._util.connection_budget import DescriptorReservation
 from swarmlet._util.memory_budget import MemoryAccount
+from swarmlet.cluster.transport.sized_reads import SizedReader, size_reads
 from swarmlet.cluster.transport.sockets import has_unread_input
 from swarmlet.dataplane.ingress.exchange import Downstream, Upstream
 from swarmlet.dataplane.ingress.rules import TaskTls
 from swarmlet.dataplane.proxy.balancer import EndpointLoad
 from swarmlet.dataplane.proxy.pipe import WatchedConnection
-from swarmlet.dataplane.proxy.sized_reads import SizedReader, size_reads
 
 
 class HttpConnection(WatchedConnection):

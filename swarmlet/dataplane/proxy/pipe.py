@@ -13,9 +13,9 @@ from collections.abc import Callable
 from typing import cast
 
 from swarmlet._util.memory_budget import ALLOWANCE_BYTES, MemoryAccount, MemoryBudget
+from swarmlet.cluster.transport.sized_reads import size_reads
 from swarmlet.cluster.transport.sockets import HasDescriptor, is_connection_lost, measure_silence_s, reset_on_close
 from swarmlet.cluster.transport.tls_transport import TLS_BYTES
-from swarmlet.dataplane.proxy.sized_reads import size_reads
 from swarmlet.dataplane.proxy.sockets import enable_keepalive
 
 WRITE_BUFFER_BYTES = 32 << 10

@@ -16,6 +16,7 @@ from typing import Protocol
 from httptools import HttpParserError, HttpParserInvalidURLError, HttpParserUpgrade, HttpRequestParser
 
 from swarmlet._util.memory_budget import MemoryAccount
+from swarmlet.cluster.transport.sized_reads import size_reads
 from swarmlet.dataplane.ingress import limits
 from swarmlet.dataplane.ingress.exchange import EXCHANGE_BYTES, SWITCHING_PROTOCOLS, ExchangeContext, HttpExchange
 from swarmlet.dataplane.ingress.forwarding import ClientInfo
@@ -35,7 +36,6 @@ from swarmlet.dataplane.ingress.requests import HTTP_1_0, build_request_head, cl
 from swarmlet.dataplane.ingress.targets import encode_non_ascii
 from swarmlet.dataplane.protocol.callers import unmap_ipv4
 from swarmlet.dataplane.proxy.pipe import WRITE_OVERHEAD_BYTES
-from swarmlet.dataplane.proxy.sized_reads import size_reads
 
 PIPELINED_REQUESTS_MAX = 64
 """Maximum number of queued pipelined requests."""

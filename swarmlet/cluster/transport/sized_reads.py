@@ -60,7 +60,7 @@ def size_reads(transport: asyncio.Transport, gauge: MemoryAccount | MemoryBudget
     if isinstance(protocol, SizedReader):  # a relay's connection is reused
         protocol.gauge = gauge
         return protocol
-    assert isinstance(protocol, asyncio.Protocol), "the data plane has no other buffered protocols"
+    assert isinstance(protocol, asyncio.Protocol), "no other protocol is buffered"
     reader = SizedReader(protocol, gauge)
     tcp.set_protocol(reader)
     return reader
