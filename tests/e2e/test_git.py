@@ -14,6 +14,7 @@ from lab import conda_tools
 from lab.cluster import ApiFailure, Cluster, NotYet, cluster, eventually
 from lab.forges import TOKEN, StandInForge, send_webhook
 from lab.workspace import run
+from tests.dataplane.ingress.ingress_builders import AUTHORITY
 
 pytestmark = [pytest.mark.full, pytest.mark.root]
 WITHIN_S = 90.0
@@ -252,6 +253,9 @@ def test_t13_1_and_t13_3_git_reaches_no_refused_address_and_no_unlisted_reposito
     without_token = {"options": {"url": shop.forge.url, "submodules": ["team/private"]}}
     with pytest.raises(ApiFailure, match="the stored token was not given for the new submodule"):
         shop.lab.alive()[0].request("PUT", "/v1/stacks/shop/git", without_token)
+    with_new_ca = {"options": {"url": shop.forge.url, "ca": AUTHORITY}}
+    with pytest.raises(ApiFailure, match="the stored token was not given for the new CA"):
+        shop.lab.alive()[0].request("PUT", "/v1/stacks/shop/git", with_new_ca)
     shop.follow(submodules=["team/private"])
     shop.lab.alive()[0].request("PUT", "/v1/stacks/shop/git", without_token)
     shop.wait_for(commit, "succeeded")

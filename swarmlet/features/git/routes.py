@@ -19,7 +19,7 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema import WriteReply
 from swarmlet.features.git import endpoints
 from swarmlet.features.git.component import GitComponent
-from swarmlet.features.git.core.credentials import list_projects
+from swarmlet.features.git.core.credentials import check_submodules
 from swarmlet.features.git.core.planning import name_preview
 from swarmlet.features.git.core.remotes import GitFailed, Remote
 from swarmlet.features.git.core.runs import build_cancellations, list_runs
@@ -218,7 +218,7 @@ def _check_options(call: Call, stack: StackName, options: FollowOptions) -> None
     if is_reserved or not all(re.fullmatch(NAME_PATTERN, name) for name in (stack, longest)):
         raise GitFailed(f"{stack!r} is reserved, too long, or not a stack's name: use a-z, 0-9, - and _")
     _check_may_build(call, stack, options)
-    list_projects(Remote.parse(options.url), options.submodules)
+    check_submodules(options.submodules)
     if options.check and not options.rehearses:
         raise GitFailed("a check runs in a rehearsal: pass --rehearse")
     if previews:

@@ -199,7 +199,11 @@ async def test_the_variables_of_podman_are_read_from_its_process(runtime: Podman
 @pytest.mark.engine
 @pytest.mark.parametrize(
     ("config", "problem"),
-    [({"Env": ["HOME"]}, "variable 'HOME' has no value"), ({"Volumes": {"/dev/": {}}}, "a volume at '/dev/'")],
+    [
+        ({"Env": ["HOME"]}, "variable 'HOME' has no value"),
+        ({"Volumes": {"/dev/": {}}}, "a volume at '/dev/'"),
+        ({"Volumes": {"/etc": {}}}, "a volume at '/etc'"),
+    ],
 )
 async def test_t9_16_an_image_reads_no_variable_of_the_engine_and_replaces_no_device(
     engine: PodmanService, runtime: PodmanRuntime, config: dict[str, object], problem: str

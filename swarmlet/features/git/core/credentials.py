@@ -28,10 +28,15 @@ fi
 REFUSING_SSH_WRAPPER = f"echo '{UNLISTED_MARK}' >&2\nexit 1\n"
 
 
-def list_projects(remote: Remote, submodules: Sequence[str]) -> list[str]:
-    """Return the paths of the repositories that get the credentials. Raises `GitFailed` for a malformed one."""
+def check_submodules(submodules: Sequence[str]) -> None:
+    """Raise `GitFailed` unless each submodule is given as a repository's path."""
     if not all(map(_PROJECT.fullmatch, submodules)):
         raise GitFailed("--submodule takes a repository's path on the same server, such as team/theme")
+
+
+def list_projects(remote: Remote, submodules: Sequence[str]) -> list[str]:
+    """Return the paths of the repositories that get the credentials. Raises `GitFailed` for a malformed one."""
+    check_submodules(submodules)
     listed = [submodule.strip("/").removesuffix(".git") for submodule in submodules]
     return [remote.project, *listed]
 
