@@ -143,7 +143,7 @@ def _describe_submodule_failure(errors: str) -> SwarmletError:
     path = re.search(rf"(?m)^fatal: clone of .* into submodule path '{ROOT}/(.*)' failed$", errors)
     subject = f"the submodule {quote_for_message(path[1])}" if path else "a submodule"
     if is_access_denied(errors):
-        remedy = "if it is on the same server, give it a relative URL and follow with --submodule OWNER/NAME"
+        remedy = "if it is on the same server, follow with --submodule OWNER/NAME (its URL must be relative)"
         return CommitRejected(
             f"{subject} cannot be read. The token and the key go only to listed repositories: {remedy}"
         )
