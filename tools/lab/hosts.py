@@ -25,6 +25,7 @@ from lab.workspace import (
     end_mount_namespace,
     end_supervised,
     kill_monitored,
+    kill_starting_containers,
     loop_devices,
     lose_secrets,
     run,
@@ -194,6 +195,7 @@ class NamespaceHost(Host):
             end_mount_namespace(self._mounts.pid, start_time(self._mounts.pid))
             self._mounts.wait()
             self._mounts = None
+        kill_starting_containers(loops)
         # Mounting a pool's file a second time at the next boot would corrupt it.
         if busy := detach_loop_devices(loops):
             raise RuntimeError(f"{self.name} still uses {', '.join(busy)} after losing power")

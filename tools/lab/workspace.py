@@ -186,6 +186,19 @@ def loop_devices(path: Path) -> dict[str, str]:
     return {device: file for device in devices if part in (file := _backing_file(device))}
 
 
+def kill_starting_containers(loops: dict[str, str]) -> None:
+    """Kill each `runc init` that has one of a host's loop devices mounted.
+
+    While a container is being created, its first process has its own mount namespace, and no monitor as a parent.
+    """
+    sources = {f"/dev/{device}" for device in loops}
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # it has ended
+            is_starting = (process / "cmdline").read_bytes().endswith(b"runc\0init\0")
+            if is_starting and not sources.isdisjoint((process / "mountinfo").read_text().split()):
+                os.kill(int(process.name), signal.SIGKILL)
+
+
 def detach_loop_devices(loops: dict[str, str]) -> list[str]:
     """Detach the devices from `loop_devices`, wait until the kernel has released them, and return any that remain."""
 
