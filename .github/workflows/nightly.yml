@@ -1,0 +1,27 @@
+# The full tier, which takes hours: the same as `sudo scripts/test --full`.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 1 * * *" # not on the hour, when GitHub drops some scheduled runs
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360 # the most that a hosted runner allows
+    # The lab needs Debian, and root's privileges for Podman. Podman's storage in /tmp must not be on an overlay.
+    container:
+      image: debian:12
+      options: --privileged --init --cgroupns=host
+      volumes: [/tmp]
+    steps:
+      - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates git procps python3 python3-venv
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: {persist-credentials: false}
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with: {micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none}
+      - run: git config --system --add safe.directory "$PWD" && scripts/test --full
