@@ -75,7 +75,7 @@ AREAS = {
     "mcp": "mcp",
     "metrics": "metrics prometheus",
     "nodes": "nodes removal settings",
-    "policies": "limits without_cel",
+    "policies": "limits",
     "pools": "node_pools pools",
     "revisions": "clones rehearsal",
     "scanning": "scanning",

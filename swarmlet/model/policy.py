@@ -1,7 +1,7 @@
 """Security policies that restrict what services may request. Admins set them; Compose files cannot.
 
 The cluster has one policy, and each stack may have one. A stack's level, registries, requirements, vulnerability
-policy and limits override the cluster's when set. Signers, CEL rules and exceptions from both apply.
+policy and limits override the cluster's when set. Signers and exceptions from both apply.
 """
 
 import math
@@ -21,7 +21,6 @@ CLUSTER_SCOPE = "_cluster"
 """No stack can have this name."""
 ENTRIES_MAX = 200
 """Maximum length of each list in a policy."""
-EXPRESSION_CHARS_MAX = 2_000
 TASKS_MAX, STATE_BYTES_MAX, IMAGE_BYTES_MAX = 1_000, 32 << 20, 100 << 30
 """The default limits of a stack."""
 
@@ -70,16 +69,6 @@ class VulnerabilityPolicy(FrozenModel):
     only_fixable: bool = False
 
 
-class CelRule(FrozenModel):
-    """A custom admission rule written in the Common Expression Language (CEL)."""
-
-    name: EntryName
-    expression: EncryptedText = Field(min_length=1, max_length=EXPRESSION_CHARS_MAX)
-    """Must evaluate to true for a service to be admitted."""
-    message: SingleLineText = ""
-    """Tells the user how to fix a violation."""
-
-
 class ImageSigner(FrozenModel):
     """A public key for verifying image signatures."""
 
@@ -118,7 +107,6 @@ class SecurityPolicy(StoredModel, key=POLICIES + "{scope}"):
     required: tuple[PolicyRequirement, ...] | None = None
     vulnerabilities: VulnerabilityPolicy | None = None
     signers: tuple[ImageSigner, ...] = ()
-    rules: tuple[CelRule, ...] = ()
     exceptions: tuple[PolicyException, ...] = ()
     host_paths: tuple[Annotated[SingleLineText, Public.LOCATION], ...] = ()
     """Normalized host paths that the stack may mount, each with everything below it. They do not expire."""

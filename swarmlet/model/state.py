@@ -26,17 +26,13 @@ from swarmlet.model.revisions import HISTORY, ROLLOUTS, Revision, RevisionOutcom
 from swarmlet.model.secrets import DATA_KEYS, STATE_KEYS
 from swarmlet.model.service.autoscale import AUTOSCALING, AutoscalerState
 from swarmlet.model.service.job import JOB_RUNS, JOBS, ONE_OFF_RUNS, Job, JobRun, OneOffRun, RunId
-from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.stack_revisions import STACK_REVISIONS, StackRevision
 from swarmlet.model.stored_texts import TEXT_EXT_TYPE, UNREADABLE_TEXT, NoTextKeys, TextKeys
 from swarmlet.model.tables import REFERENCE_EXT_TYPE, ObjectTable, ReferenceIndex
 from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.model.volumes import VOLUME_OPERATIONS, VOLUMES, Volume, VolumeOperation
 
-__all__ = ["ClusterState", "TemplateDecryptor", "UnreadableObject", "Versioned"]
-
-TemplateDecryptor = Callable[["ClusterState", ServiceId, TaskTemplate], Mapping[str, object]]
-"""Returns a template update that decrypts the encrypted fields for which this peer has the key."""
+__all__ = ["ClusterState", "UnreadableObject", "Versioned"]
 
 
 class UnreadableObject(Struct, frozen=True):
@@ -61,11 +57,9 @@ class ClusterState:
     unreadable: dict[str, UnreadableObject]
     """Objects written by a newer release, by key. Their decodable parts are in the tables as usual."""
 
-    def __init__(self, decrypt_template: TemplateDecryptor | None = None, local_node_name: str = "") -> None:
+    def __init__(self, local_node_name: str = "") -> None:
         self.local_node_name = local_node_name
-        """The node that holds this copy, for errors about what that node lacks. It is not replicated."""
-        self.decrypt_template = decrypt_template
-        """Lets admission policies check encrypted commands and labels."""
+        """The node that holds this copy. It is not replicated."""
         self.text_keys: TextKeys = NoTextKeys()
         self._load_text_keys: Callable[[ClusterState], TextKeys] = lambda _: NoTextKeys()
         self._undecrypted: dict[str, bytes] = {}
@@ -218,7 +212,7 @@ class ClusterState:
 
     def create_empty(self) -> "ClusterState":
         """Return a state of the same node, with its means to decrypt, but without objects."""
-        other = ClusterState(self.decrypt_template, self.local_node_name)
+        other = ClusterState(self.local_node_name)
         other._load_text_keys = self._load_text_keys
         other.text_keys = self.text_keys
         return other

@@ -113,8 +113,6 @@ SCENARIOS = {
     "policy revoke": "bank devices",
     "policy allow-path": "bank /opt",
     "policy revoke-path": "bank /srv",
-    "policy add-rule": "new false",
-    "policy rm-rule": "a --stack spare",
     "policy add-signer": "new --key public.pem",
     "policy rm-signer": "a --stack spare",
 }

@@ -39,7 +39,6 @@ def at(body: object = None, **path: str) -> Valid:
 
 
 OBJECTS = {
-    "policies/{scope}/rules/{name}": at({"expression": "true"}, scope="spare", name="a"),
     "policies/{scope}/signers/{name}": at({"public_key": public_pem()}, scope="spare", name="a"),
     "policies/{scope}/exceptions/{rule}": at({"owner": "ada", "duration_s": 600}, scope="spare", rule="devices"),
     "registry-logins/{registry}": at({"username": "ada", "password": "a"}, registry="127.0.0.1:1"),

@@ -266,11 +266,6 @@ REQUESTS = [
     ),
     Request("PATCH /v1/policies/{scope}", SCOPE, {"registries": [f"{public('allowedregistry')}.test"]}),
     Request(
-        "PUT /v1/policies/{scope}/rules/{name}",
-        (*SCOPE, public("rule")),
-        {"expression": f"service.name != '{private('expression')}'", "message": private("rulemessage")},
-    ),
-    Request(
         "PUT /v1/policies/{scope}/exceptions/{rule}",
         (*SCOPE, "devices"),
         {"service": public("excepted"), "owner": private("owner"), "reason": private("exception"), "duration_s": 600},

@@ -110,10 +110,7 @@ def test_allowed_host_runs_tasks_and_its_user_needs_no_password_afterwards(lab: 
 
 
 def test_optional_libraries_are_unpacked_when_they_are_first_used(lab: ServerLab, server: Server) -> None:
-    assert server.run(f"{LIBRARIES}; find /opt/swarmlet -type d -name botocore -o -name cel_expr_python") == ""
-
-    assert "hello.web" in cli(lab, "policy", "add-rule", "none", "service.replicas == 0")
-    assert server.run(LIBRARIES) == "cel_expr_python"
+    assert server.run(f"{LIBRARIES}; find /opt/swarmlet -type d -name botocore") == ""
 
     server.path("/root/pool.yaml").write_text(EC2_POOL)
     # A provider validates its settings after it has imported its SDK.
@@ -131,7 +128,10 @@ def test_upgrade_needs_no_flag(lab: ServerLab, server: Server, tmp_path: Path) -
     cli(lab, "cluster", "upgrade", f"--release={release.path}", "--settle=1s")
 
     assert server.run("readlink /opt/swarmlet/current") == f"releases/{release.id}"
-    assert "hello.web" in cli(lab, "policy", "add-rule", "again", "service.replicas == 0")
+    # The new release finds its optional libraries too.
+    credentials = "AWS_ACCESS_KEY_ID=unused AWS_SECRET_ACCESS_KEY=unused"
+    refused = f"! {credentials} swarmlet machine pool set cloud -f /root/pool.yaml"
+    assert "ec2 setting" in server.run(f"{refused} 2>&1")
 
 
 def test_uninstall_needs_no_package_manager(server: Server) -> None:

@@ -30,11 +30,10 @@ timeout 600 sh -c 'until swarmlet status; do sleep 10; done'
 mkdir -p /var/lib/swarmlet/images/python/3/bin
 swarmlet deploy hello --timeout 600
 python3 -c 'from urllib.request import urlopen; print(urlopen("http://127.0.0.1:8080/").read().decode())' >page
-swarmlet policy add-rule none 'service.replicas == 0' >violations
 """
 
 
-def test_node_serves_a_task_and_evaluates_a_custom_rule() -> None:
+def test_node_serves_a_task() -> None:
     release = build_release([Target("3.13", "arm64")])
     with arm64_host() as root:
         home = root / "root"
@@ -46,4 +45,3 @@ def test_node_serves_a_task_and_evaluates_a_custom_rule() -> None:
         run_emulated(root, RUN)
 
         assert (home / "page").read_text().strip() == "aarch64"
-        assert "hello.web" in (home / "violations").read_text()

@@ -19,21 +19,18 @@ from swarmlet.cli.output import format_time, is_machine_readable, print_result, 
 from swarmlet.errors import ActionFailed
 from swarmlet.features.policies.endpoints import (
     ADD_IMAGE_SIGNER,
-    ADD_POLICY_RULE,
     ALLOW_HOST_PATH,
     CHECK_POLICIES,
     CONFIGURE_POLICY,
     GRANT_POLICY_EXCEPTION,
     LIST_POLICIES,
     REMOVE_IMAGE_SIGNER,
-    REMOVE_POLICY_RULE,
     REVOKE_HOST_PATH,
     REVOKE_POLICY_EXCEPTION,
     HostPathQuery,
     ServiceQuery,
 )
 from swarmlet.features.policies.schema import (
-    CelRuleRequest,
     HostPathRequest,
     ImageSignerRequest,
     PolicyExceptionRequest,
@@ -242,28 +239,6 @@ def revoke_path(
 
 
 @app.command()
-def add_rule(
-    name: NameArgument,
-    expression: Annotated[str, typer.Argument(help="A CEL expression, such as 'service.replicas <= 10'.")],
-    message: Annotated[str, typer.Option(help="The message shown when the rule rejects a service.")] = "",
-    stack: ScopeOption = CLUSTER_SCOPE,
-    dry_run: PolicyDryRunOption = False,
-) -> None:
-    """Add or replace a CEL rule that every service must satisfy."""
-    request = CelRuleRequest.model_construct(expression=expression, message=message)
-    _print_policy_report(connect().call(ADD_POLICY_RULE, stack, name, body=request, dry_run=dry_run), dry_run)
-
-
-@app.command("rm-rule")
-def remove_rule(
-    name: NameArgument, stack: ScopeOption = CLUSTER_SCOPE, dry_run: PolicyDryRunOption = False, yes: YesOption = False
-) -> None:
-    """Remove a CEL rule."""
-    confirm(f"Remove the rule {name}?", yes or dry_run)
-    _print_policy_report(connect().call(REMOVE_POLICY_RULE, stack, name, dry_run=dry_run), dry_run)
-
-
-@app.command()
 def add_signer(
     name: NameArgument,
     key: Annotated[Path, typer.Option(exists=True, dir_okay=False, help="The public key, such as cosign.pub.")],
@@ -337,7 +312,6 @@ def _format_policy(policy: PolicyView) -> Iterator[str]:
     state, images = format_size(policy.state_bytes_max), format_size(policy.image_bytes_max)
     yield f"  limits per stack: {policy.tasks_max:,} tasks, {state} of state, {images} of images"
     yield from (f"  signer {signer.name}: {signer.images or 'all images'}" for signer in policy.signers)
-    yield from (f"  rule {rule.name}: {rule.expression}" for rule in policy.rules)
     for exception in policy.exceptions:
         yield (
             f"  exception from {exception.rule} for {exception.service or 'all services'}: "

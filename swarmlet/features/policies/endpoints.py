@@ -3,7 +3,6 @@
 from swarmlet.api.endpoint import DryRun, Endpoint, in_any_stack, in_cluster
 from swarmlet.api.queries import Query
 from swarmlet.features.policies.schema import (
-    CelRuleRequest,
     HostPathRequest,
     ImageSignerRequest,
     PolicyExceptionRequest,
@@ -32,19 +31,6 @@ CONFIGURE_POLICY = Endpoint(
     "PATCH /v1/policies/{scope}",
     in_cluster(Permission.ADMINISTER),
     body=PolicySettings,
-    reply=PolicyReport,
-    dry_run=DryRun.REPLY,
-)
-ADD_POLICY_RULE = Endpoint(
-    "PUT /v1/policies/{scope}/rules/{name}",
-    in_cluster(Permission.ADMINISTER),
-    body=CelRuleRequest,
-    reply=PolicyReport,
-    dry_run=DryRun.REPLY,
-)
-REMOVE_POLICY_RULE = Endpoint(
-    "DELETE /v1/policies/{scope}/rules/{name}",
-    in_cluster(Permission.ADMINISTER),
     reply=PolicyReport,
     dry_run=DryRun.REPLY,
 )

@@ -3,7 +3,6 @@
 Each change, and its dry run, responds with the running workloads that violate the resulting policy.
 """
 
-import asyncio
 import re
 import time
 from collections.abc import Callable, Iterator
@@ -18,7 +17,6 @@ from swarmlet.features.images.signing.signatures import ImageUnverified, normali
 from swarmlet.features.policies import endpoints
 from swarmlet.features.policies.endpoints import HostPathQuery, ServiceQuery
 from swarmlet.features.policies.schema import (
-    CelRuleRequest,
     HostPathRequest,
     ImageSignerRequest,
     PolicyExceptionRequest,
@@ -29,12 +27,11 @@ from swarmlet.features.policies.schema import (
 )
 from swarmlet.model.access import Permission
 from swarmlet.model.ids import NAME_PATTERN
-from swarmlet.model.policy import CLUSTER_SCOPE, POLICIES, CelRule, ImageSigner, PolicyException
+from swarmlet.model.policy import CLUSTER_SCOPE, POLICIES, ImageSigner, PolicyException
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.admission.change import DYNAMIC_PORT_RANGE, AdmissionContext
 from swarmlet.workloads.admission.policies import commands, notices
-from swarmlet.workloads.admission.policies.cel_extra import locate_cel
 from swarmlet.workloads.admission.policies.enforcement import PolicyChecker, effective_policy
 
 routes = Routes()
@@ -68,22 +65,6 @@ async def configure_policy(call: Call[PolicySettings]) -> PolicyReport:
     request = call.body
     settings = {name: value for name, value in request if name != "reset" and (request.reset or value is not None)}
     return await _change(call, lambda state, scope: commands.configure_policy(state, scope, **settings))
-
-
-@routes.handle(endpoints.ADD_POLICY_RULE)
-async def add_policy_rule(call: Call[CelRuleRequest]) -> PolicyReport:
-    """Create or replace a custom CEL rule in a policy."""
-    request = call.body
-    rule = CelRule(name=_name(call, "name"), expression=request.expression, message=request.message)
-    await asyncio.to_thread(locate_cel)
-    return await _change(call, lambda state, scope: commands.add_rule(state, scope, rule))
-
-
-@routes.handle(endpoints.REMOVE_POLICY_RULE)
-async def remove_policy_rule(call: Call) -> PolicyReport:
-    """Remove a custom CEL rule from a policy."""
-    name = _name(call, "name")
-    return await _change(call, lambda state, scope: commands.remove_rule(state, scope, name))
 
 
 @routes.handle(endpoints.ADD_IMAGE_SIGNER)
@@ -152,13 +133,10 @@ def _name(call: Call, part: str) -> str:
 async def _change(call: Call, command: Callable[[ClusterState, str], Transaction]) -> PolicyReport:
     scope = CLUSTER_SCOPE if call.path["scope"] == CLUSTER_SCOPE else _name(call, "scope")
 
-    async def make(state: ClusterState) -> Transaction:
-        return await asyncio.to_thread(command, state.copy(), scope)  # it may compile rules
-
     if call.is_dry_run:
-        revision, change = 0, await make((await call.read_snapshot()).state)
+        revision, change = 0, command((await call.read_snapshot()).state, scope)
     else:
-        revision, change = (await call.commit(make)).revision, call.committed
+        revision, change = (await call.commit(lambda state: command(state, scope))).revision, call.committed
 
     def after(snapshot: ClusterSnapshot) -> PolicyReport:
         for key, value in change.final_values().items():

@@ -5,8 +5,6 @@ from pydantic import Field
 from swarmlet.api.schema import ApiModel, RequestModel
 from swarmlet.model.policy import (
     ENTRIES_MAX,
-    EXPRESSION_CHARS_MAX,
-    CelRule,
     ImageScope,
     ImageSigner,
     Limit,
@@ -30,7 +28,6 @@ class PolicyView(ApiModel):
     vulnerabilities: VulnerabilityPolicy | None = None
     """Null means the default, which warns."""
     signers: list[ImageSigner]
-    rules: list[CelRule]
     exceptions: list[PolicyException]
     host_paths: list[str]
     """The host path prefixes that the stack may mount."""
@@ -52,13 +49,6 @@ class PolicySettings(RequestModel):
     state_bytes_max: Limit | None = None
     image_bytes_max: Limit | None = None
     reset: bool = False
-
-
-class CelRuleRequest(RequestModel):
-    """A request to add a custom CEL rule to a policy."""
-
-    expression: str = Field(min_length=1, max_length=EXPRESSION_CHARS_MAX)
-    message: SingleLineText = ""
 
 
 class ImageSignerRequest(RequestModel):

@@ -1,7 +1,5 @@
 """Secrets: key management on the leader, and the calls by which workers get keys from voters."""
 
-from functools import partial
-
 from typing_extensions import override
 
 from swarmlet._util.supervision import Loop
@@ -14,7 +12,6 @@ from swarmlet.features.secrets.calls import TaskKeyProvider, VoterKeyRpc
 from swarmlet.features.secrets.controller import SecretController
 from swarmlet.features.secrets.texts import TextDecryptor
 from swarmlet.node.config import Config
-from swarmlet.workloads.encryption.templates import decrypt_template_fields
 
 
 class SecretsComponent(AgentComponent):
@@ -29,7 +26,6 @@ class SecretsComponent(AgentComponent):
         self.keys = TaskKeyProvider(self.voter_calls, cluster.vault, cache)
         texts = KeyCache(cluster.data.path / "texts.cache", cluster.key)
         self.texts = TextDecryptor(self.voter_calls, cluster.vault, texts)
-        cluster.state.decrypt_template = partial(decrypt_template_fields, cluster.vault)
         self._controller = SecretController(cluster.consensus, cluster.vault)
 
     @override

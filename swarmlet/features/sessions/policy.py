@@ -4,7 +4,6 @@ A debug container sees the task's processes, and through them its files and moun
 task's service were deployed with the debug image, user and capabilities.
 """
 
-import asyncio
 import time
 from collections.abc import Mapping
 
@@ -31,13 +30,11 @@ from swarmlet.workloads.admission.tenancy import may_pull_image
 KEPT_FIELDS = ("image", "signed_by", "entrypoint", "command", "user", "read_only", "cap_add", "cap_drop", "limits")
 
 
-async def admit_exec_user(state: ClusterState, task: Task, user: str) -> None:
+def admit_exec_user(state: ClusterState, task: Task, user: str) -> None:
     """Check that the policy allows exec as `user`, ignoring the task's existing violations. Raises `AdmissionError`."""
-    before = await _findings(state, task, task.template, {})
-    after = await _findings(state, task, task.template.model_copy(update={"user": user}), {})
-    _refuse(
-        [finding for finding in after if finding not in before or finding.key == "user" or not finding.is_evaluated]
-    )
+    before = _findings(state, task, task.template, {})
+    after = _findings(state, task, task.template.model_copy(update={"user": user}), {})
+    _refuse([finding for finding in after if finding not in before or finding.key == "user"])
 
 
 async def admit_debug_container(
@@ -63,7 +60,7 @@ async def admit_debug_container(
     }
     pinner = ImagePinner(agent, principal, stack)
     judged = await pinner.pin_template(own.model_copy(update=changes))
-    _refuse(await _findings(agent.consensus.replica.state, task, judged, pinner.unverified, request.image))
+    _refuse(_findings(agent.consensus.replica.state, task, judged, pinner.unverified, request.image))
     if refusals := list(check_image(agent.consensus.replica.state, task.service, judged.image, time.time(), "1h")):
         raise AdmissionError(*refusals)
     options = ContainerOptions(
@@ -77,16 +74,15 @@ async def admit_debug_container(
     return TaskTemplate(**kept, environment=request.environment, working_dir=request.working_dir or "", options=options)
 
 
-async def _findings(
+def _findings(
     state: ClusterState, task: Task, template: TaskTemplate, unverified: Mapping[str, str], written_image: str = ""
 ) -> list[PolicyFinding]:
     if any(key.startswith(POLICIES) for key in state.unreadable):
         raise SessionFailed("a newer release wrote a security policy: upgrade this node, or use another one")
     spec = require_service(state, task.service).value.spec
     spec = spec.model_copy(update={"template": template, "written_image": written_image or spec.written_image})
-    # CEL rules are slow, and the live state keeps changing.
-    checker = PolicyChecker(state.copy(), AdmissionContext(unverified=unverified))
-    return await asyncio.to_thread(lambda: list(checker.findings(task.service, spec)))
+    checker = PolicyChecker(state, AdmissionContext(unverified=unverified))
+    return list(checker.findings(task.service, spec))
 
 
 def _refuse(findings: list[PolicyFinding]) -> None:

@@ -12,13 +12,11 @@ from swarmlet.cluster.duty import LeaderDuty
 from swarmlet.features.tasks.component import TasksComponent
 from swarmlet.features.volumes.controller import VolumeController
 from swarmlet.node.config import Config
-from swarmlet.workloads.admission.policies.cel_extra import cel_problems
 from swarmlet.workloads.controllers.outcome import ControllerSettings
 from swarmlet.workloads.leader.downtimes import NodeDowntimeTracker
 from swarmlet.workloads.leader.failure_quorum import FailureQuorum, HostProbes
 from swarmlet.workloads.leader.leadership import ServiceController
 from swarmlet.workloads.leader.members import MemberController
-from swarmlet.workloads.leader.policy_rules import keep_cel_rules_compiled
 
 
 class LeaderComponent(AgentComponent):
@@ -28,7 +26,8 @@ class LeaderComponent(AgentComponent):
         cluster, tasks = agent.get(ClusterComponent), agent.get(TasksComponent)
         config = cluster.config
         consensus, membership = cluster.consensus, cluster.membership
-        self._consensus, self._membership, self._ranges = consensus, membership, tasks.ranges
+        self._membership = membership
+        self._ranges = tasks.ranges
         self._failure_quorum = FailureQuorum(consensus, membership, cluster.network)
         self._hosts = HostProbes(membership, config.scheduling.agent_grace, lambda: consensus.is_voter)
         self._volumes = VolumeController(consensus, membership, tasks.exclusive.leases)
@@ -55,7 +54,6 @@ class LeaderComponent(AgentComponent):
             self._failure_quorum.run,
             self._hosts.run,
             partial(self._downtimes.run, self._membership),
-            partial(keep_cel_rules_compiled, self._consensus),
         ]
 
     @override
@@ -64,4 +62,4 @@ class LeaderComponent(AgentComponent):
 
     @override
     def problems(self) -> list[str]:
-        return cel_problems(self._consensus.replica.state) + self._failure_quorum.problems()
+        return self._failure_quorum.problems()

@@ -23,7 +23,6 @@ from swarmlet.model.exclusive import NO_LEASES, ExclusiveTaskLeases
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.observed import ServiceProblem
 from swarmlet.model.transaction import Transaction
-from swarmlet.workloads.admission.policies.enforcement import count_cel_evaluations
 from swarmlet.workloads.controllers import ReconcileResult
 from swarmlet.workloads.controllers.incremental import IncrementalReconciler
 from swarmlet.workloads.controllers.isolation import ServiceFault, ServiceQuarantine
@@ -40,27 +39,19 @@ PASS_PAUSE_MAX_S = 0.1
 
 TASKS_ON_LOOP_MAX = 500
 """A full pass over this many tasks blocks the event loop for about 20 ms. Larger ones run in a thread."""
-RULES_ON_LOOP_MAX = 1_000
-"""CEL evaluations (services times rules) that take about 15 ms. With more, passes run in a thread."""
 
 log = structlog.get_logger()
 
 
 async def run_reconcile_pass(passes: IncrementalReconciler, inputs: ReconcileInput) -> ReconcileResult:
     """Run one reconcile pass, in a thread if it would block the event loop too long. Raises `ServiceFault`."""
-    if count_cel_evaluations(inputs.state) > RULES_ON_LOOP_MAX:
-        return await _in_thread(passes.run_pass, inputs)
     outcome = passes.try_incremental_pass(inputs)
     if outcome is not None:
         return outcome
     if len(inputs.state.tasks) <= TASKS_ON_LOOP_MAX:
         return passes.run_full_pass(inputs)
-    return await _in_thread(passes.run_full_pass, inputs)
-
-
-async def _in_thread(a_pass: Callable[[ReconcileInput], ReconcileResult], inputs: ReconcileInput) -> ReconcileResult:
-    """Run a pass in a thread on a copy of the state. Transaction guards catch stale decisions."""
-    return await asyncio.to_thread(a_pass, replace(inputs, state=inputs.state.copy()))
+    # The thread gets a copy of the state. Transaction guards catch stale decisions.
+    return await asyncio.to_thread(passes.run_full_pass, replace(inputs, state=inputs.state.copy()))
 
 
 class ServiceController:

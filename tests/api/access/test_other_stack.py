@@ -86,7 +86,7 @@ WITHOUT_OBJECTS_HERE = {
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[PopulatedCluster]:
     async with a_populated_cluster(tmp_path_factory.mktemp("cluster")) as populated:
-        await populated.send("PUT policies/bank/rules/never", {"expression": "false"})  # for policy findings
+        await populated.send("PATCH policies/bank", {"required": ["digest"]})  # for policy findings
         yield populated
 
 

@@ -100,22 +100,21 @@ async def test_a_dry_run_says_what_would_be_refused_and_changes_nothing(api: Api
     await typed(api, DEPLOY)
 
     assert "shop.web: host-paths" in await typed(api, "policy set --stack shop --reset --dry-run")
-    assert "shop.web: two" in await typed(api, "policy add-rule two 'service.replicas > 1' --dry-run")
+    assert "shop.web: limits" in await typed(api, "policy set --require limits --dry-run")
     assert await typed(api, "policy inspect") == f"cluster: baseline\n{LIMITS}stack shop: privileged\n{LIMITS}"
 
 
 async def test_every_policy_setting_is_enforced_shown_and_removable(api: Api, tmp_path: Path) -> None:
     (tmp_path / "cosign.pub").write_text(public_pem())
     await typed(api, "policy set --registry example.org/ --require limits")
-    await typed(api, "policy add-rule two 'service.replicas > 1'")
     await typed(api, f"policy add-signer ci --key {tmp_path}/cosign.pub")
 
     refusals = (await (await api.put("/v1/stacks/shop", json={"compose": COMPOSE})).json())["refusals"]
     rules = {refusal["rule"].removeprefix("policy:") for refusal in refusals}
-    assert rules == {"host-paths", "registries", "limits", "two", "signature"}
-    assert len((await typed(api, "policy inspect")).splitlines()) == 6
+    assert rules == {"host-paths", "registries", "limits", "signature"}
+    assert len((await typed(api, "policy inspect")).splitlines()) == 5
 
-    for line in ("set --registry any --require none", "rm-rule two", "rm-signer ci"):
+    for line in ("set --registry any --require none", "rm-signer ci"):
         await typed(api, f"policy {line}")
     assert await typed(api, "policy inspect") == f"cluster: baseline\n{LIMITS}"
 
@@ -127,7 +126,6 @@ async def test_every_policy_setting_is_enforced_shown_and_removable(api: Api, tm
         ("allow shop host-paths --owner '' --for 1h", "owner"),
         ("set --registry shop", "would match no image"),
         ("set --stack Shop --level baseline", "is not a valid name"),
-        ("add-rule privileged true", "built-in rule"),
         ("add-signer ci --key /dev/null", "not an ECDSA public key"),
     ],
 )

@@ -117,25 +117,6 @@ async def test_environment_is_stored_encrypted_and_shown_decrypted(voter: Voter)
         )
 
 
-@pytest.mark.parametrize(
-    "rule", ["!('bad' in service.command)", "!('bad' in service.entrypoint)", "service.labels.token != 'bad'"]
-)
-async def test_policy_rule_sees_the_decrypted_value_not_its_placeholder(voter: Voter, rule: str) -> None:
-    voter.state.decrypt_template = partial(decrypt_template_fields, voter.vault)
-    expected = {"expression": f"service.name != 'init' || {rule}"}
-    await voter.api.put("/v1/policies/shop/rules/good", json=expected, raise_for_status=True)
-
-    await voter.deploy()
-    with pytest.raises(AssertionError, match="rule good: write it so"):
-        await voter.deploy("bad")
-    voter.consensus.replica.reset(voter.consensus.store)  # as when a snapshot is installed
-    scaled = await voter.api.patch(f"/v1/services/{INIT}", json={"replicas": 2})
-    assert scaled.ok, await scaled.text()
-
-    voter.consensus.replica.state.decrypt_template = partial(decrypt_template_fields, Vault())
-    assert "has no key" in await (await voter.api.patch(f"/v1/services/{INIT}", json={"replicas": 3})).text()
-
-
 async def test_changed_fields_are_detected_without_keys(voter: Voter) -> None:
     await voter.deploy()
     before = voter.state.services[INIT].value.spec

@@ -11,10 +11,8 @@ from msgspec.structs import replace
 
 from swarmlet._util.backoff import Backoff
 from swarmlet.cluster.store.limits import OBJECT_SIZE_BYTES_MAX
-from swarmlet.model.frozen import encode
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import Phase, TaskStatus
-from swarmlet.model.policy import CLUSTER_SCOPE, CelRule, SecurityPolicy
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.service.rollout import FailureAction, RolloutPolicy, UpdatePolicy
 from swarmlet.model.spec import ServiceSpec, StackSpec, TaskTemplate
@@ -163,31 +161,6 @@ async def test_large_full_pass_runs_in_a_thread_and_an_incremental_one_does_not(
 
     (thread,) = threads
     assert thread is not threading.current_thread()
-
-
-@pytest.mark.parametrize("scope", [CLUSTER_SCOPE, "web"])
-async def test_passes_run_in_a_thread_when_there_are_many_policy_rules(
-    scope: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    on_loop: list[bool] = []
-
-    class Watched(IncrementalReconciler):
-        def try_incremental_pass(self, reconcile_input: ReconcileInput) -> ReconcileResult | None:
-            on_loop.append(threading.current_thread() is threading.main_thread())
-            return super().try_incremental_pass(reconcile_input)
-
-    monkeypatch.setattr(leadership, "RULES_ON_LOOP_MAX", 3)
-    cluster, passes = FakeCluster.of("n1"), Watched()
-    cluster.deploy(a_stack("one", "two"))
-    cluster.settle()
-    inputs = ReconcileInput(cluster.state, cluster.observed, cluster.now)
-
-    for names in ("a", "ab", "ab"):
-        policy = SecurityPolicy(scope=scope, rules=tuple(CelRule(name=name, expression="true") for name in names))
-        inputs.state.put(policy.key, encode(policy), inputs.state.revision)
-        assert await leadership.run_reconcile_pass(passes, inputs) == IncrementalReconciler().run_full_pass(inputs)
-
-    assert on_loop == [True, False, False]
 
 
 async def test_the_small_transactions_of_several_services_are_proposed_at_once(

@@ -15,7 +15,7 @@ from pathlib import Path
 
 SITE_PACKAGES = f"lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
 LISTING = "wheels.txt"
-PACKED_WHEELS = ("boto3-", "botocore-", "cel_expr_python-", "hcloud-", "s3transfer-")
+PACKED_WHEELS = ("boto3-", "botocore-", "hcloud-", "s3transfer-")
 
 
 def create_environment(archive: Path, listing: str, staging: Path, final: Path) -> None:

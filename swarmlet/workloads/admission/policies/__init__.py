@@ -1,1 +1,1 @@
-"""Security policies: levels (`standards`), additional `requirements`, custom CEL rules and their `enforcement`."""
+"""Security policies: levels (`standards`), additional `requirements` and their `enforcement`."""

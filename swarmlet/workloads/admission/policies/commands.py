@@ -1,8 +1,5 @@
 """Build the transactions that change security policies."""
 
-from collections.abc import Sequence
-from typing import TypeVar
-
 from swarmlet.errors import quote_for_message
 from swarmlet.model.frozen import FieldOf
 from swarmlet.model.image_reference import ImageReference
@@ -10,7 +7,6 @@ from swarmlet.model.policy import (
     CLUSTER_SCOPE,
     ENTRIES_MAX,
     POLICIES,
-    CelRule,
     ImageSigner,
     PolicyException,
     SecurityPolicy,
@@ -18,15 +14,9 @@ from swarmlet.model.policy import (
 from swarmlet.model.scans import is_vulnerability_id
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Delete, RevisionPrecondition, Transaction, put
-from swarmlet.workloads.admission.policies.cel_extra import NEEDS_CEL, missing_cel_message
-from swarmlet.workloads.admission.policies.cel_tree import InvalidExpression
 from swarmlet.workloads.admission.policies.enforcement import BUILT_IN_RULES, effective_policy, stored_policy
 from swarmlet.workloads.admission.policies.host_paths import normalize_host_path
-from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, RefusalKind, not_found_error
-
-EXPRESSIONS_CHARS_MAX = 20_000
-"""Per policy, because a new leader compiles all rules on first use."""
-Named = TypeVar("Named", CelRule, ImageSigner)
+from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, not_found_error
 
 
 def configure_policy(state: ClusterState, scope: str, **settings: object) -> Transaction:
@@ -34,40 +24,20 @@ def configure_policy(state: ClusterState, scope: str, **settings: object) -> Tra
     return _update_policy(state, scope, f"set {', '.join(settings)}", **settings)
 
 
-def add_rule(state: ClusterState, scope: str, rule: CelRule) -> Transaction:
-    """Validate a CEL rule and add it to a policy, replacing one of the same name."""
-    try:
-        from swarmlet.workloads.admission.policies.cel_rules import validate_cel_rules
-    except ImportError as error:
-        message = missing_cel_message(state, error)
-        raise AdmissionError(AdmissionRefusal(NEEDS_CEL, POLICIES + scope, message, RefusalKind.CONFLICT)) from error
-    if rule.name in BUILT_IN_RULES:
-        raise _invalid(scope, f"'{rule.name}' is a built-in rule, write another name")
-    rules = _with(stored_policy(state, scope).rules, rule)
-    if sum(len(rule.expression) for rule in rules) > EXPRESSIONS_CHARS_MAX:
-        raise _invalid(scope, f"a policy's rules have at most {EXPRESSIONS_CHARS_MAX:,} characters, remove some")
-    try:
-        validate_cel_rules(rules if scope == CLUSTER_SCOPE else rules + stored_policy(state, CLUSTER_SCOPE).rules)
-    except InvalidExpression as error:
-        raise _invalid(scope, f"rule {rule.name}: {error}") from error
-    return _update_policy(state, scope, f"add the rule {rule.name}", rules=rules)
-
-
-def remove_rule(state: ClusterState, scope: str, name: str) -> Transaction:
-    """Remove a CEL rule from a policy by name."""
-    rules = _without(stored_policy(state, scope).rules, name, "rule", scope)
-    return _update_policy(state, scope, f"remove the rule {name}", rules=rules)
-
-
 def add_signer(state: ClusterState, scope: str, signer: ImageSigner) -> Transaction:
     """Add a trusted image signer to a policy, replacing one of the same name."""
-    signers = _with(stored_policy(state, scope).signers, signer)
+    signers_by_name = {known.name: known for known in stored_policy(state, scope).signers}
+    signers_by_name[signer.name] = signer
+    signers = tuple(signers_by_name.values())
     return _update_policy(state, scope, f"add the signer {signer.name}", signers=signers)
 
 
 def remove_signer(state: ClusterState, scope: str, name: str) -> Transaction:
     """Remove a trusted image signer from a policy by name."""
-    signers = _without(stored_policy(state, scope).signers, name, "signer", scope)
+    before = stored_policy(state, scope).signers
+    signers = tuple(signer for signer in before if signer.name != name)
+    if signers == before:
+        raise not_found_error("signer", POLICIES + scope, name, [signer.name for signer in before])
     return _update_policy(state, scope, f"remove the signer {name}", signers=signers)
 
 
@@ -76,9 +46,8 @@ def grant_policy_exception(state: ClusterState, stack: str, requested: PolicyExc
     if stack == CLUSTER_SCOPE:
         raise _invalid(stack, "an exception is for a stack or a service, name one")
     policy = effective_policy(state, stack)
-    known = [*(rule.name for rule in policy.rules), *BUILT_IN_RULES]
-    if requested.rule not in known and not is_vulnerability_id(requested.rule):
-        raise not_found_error("rule", POLICIES + stack, requested.rule, known)
+    if requested.rule not in BUILT_IN_RULES and not is_vulnerability_id(requested.rule):
+        raise not_found_error("rule", POLICIES + stack, requested.rule, BUILT_IN_RULES)
     others = (
         exception
         for exception in policy.exceptions
@@ -126,10 +95,7 @@ def _update_policy(state: ClusterState, scope: str, what: str, /, **changes: Fie
     after = before.model_copy(update=changes)
     if before.key in state.unreadable:
         raise _invalid(scope, "a newer release wrote this policy: upgrade this node, or use another node")
-    if (
-        max(map(len, (after.rules, after.signers, after.exceptions, after.host_paths, after.registries or ())))
-        > ENTRIES_MAX
-    ):
+    if max(map(len, (after.signers, after.exceptions, after.host_paths, after.registries or ()))) > ENTRIES_MAX:
         raise _invalid(scope, f"a policy has at most {ENTRIES_MAX} entries of a kind, remove some")
     for images in (*(after.registries or ()), *(signer.images for signer in after.signers if signer.images)):
         example = ImageReference.parse(f"{images}/an/image")
@@ -139,16 +105,6 @@ def _update_policy(state: ClusterState, scope: str, what: str, /, **changes: Fie
     reason = f"policy of {'the cluster' if scope == CLUSTER_SCOPE else scope}: {what}"
     compare = RevisionPrecondition(after.key, state.revision_of(after.key))
     return Transaction((compare,), () if after == before else (operation,), reason=reason)
-
-
-def _with(entries: Sequence[Named], added: Named) -> tuple[Named, ...]:
-    return tuple(({entry.name: entry for entry in entries} | {added.name: added}).values())
-
-
-def _without(entries: Sequence[Named], name: str, what: str, scope: str) -> tuple[Named, ...]:
-    if name not in (names := [entry.name for entry in entries]):
-        raise not_found_error(what, POLICIES + scope, name, names)
-    return tuple(entry for entry in entries if entry.name != name)
 
 
 def _invalid(scope: str, message: str) -> AdmissionError:

@@ -15,7 +15,7 @@ from functools import cached_property
 from msgspec import Struct
 
 from swarmlet.model.backups import RESTORE_TESTS
-from swarmlet.model.ids import ServiceId, StackName, find_governing_stack
+from swarmlet.model.ids import ServiceId, find_governing_stack
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.policy import (
     CLUSTER_SCOPE,
@@ -31,7 +31,6 @@ from swarmlet.model.revision_links import link_service_revisions
 from swarmlet.model.spec import MountKind, ServiceSpec, StackSpec, get_autoscale_settings
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.change import EMPTY_ADMISSION_CONTEXT, AdmissionContext, AdmissionReview
-from swarmlet.workloads.admission.policies.cel_extra import NEEDS_CEL, missing_cel_message
 from swarmlet.workloads.admission.policies.host_paths import (
     HOST_PATHS,
     find_outermost_prefix,
@@ -68,8 +67,6 @@ class PolicyFinding(Struct, frozen=True):
     message: str
     exception: PolicyException | None
     """The matching exception that expires last. It may have expired already."""
-    is_evaluated: bool = True
-    """False if this node lacks the CEL library. The rule then counts as broken."""
     host_path: str = ""
     """The host path prefix that would allow it, if there is one."""
 
@@ -79,9 +76,6 @@ class PolicyFinding(Struct, frozen=True):
 
     def to_refusal(self, command: str) -> AdmissionRefusal:
         """Build the admission refusal for this violation, given the command that allows it."""
-        if not self.is_evaluated:
-            message = f"'{self.service}' is under the policy rule {self.rule}, but {self.message}"
-            return AdmissionRefusal(NEEDS_CEL, SERVICES + self.service, message, RefusalKind.CONFLICT)
         ended = f" The exception of {self.exception.owner} has ended." if self.exception else ""
         explanation = f"'{self.service}' breaks the policy rule {self.rule}: {self.message}.{ended}"
         explanation += f" An admin can allow it: {command}"
@@ -111,7 +105,6 @@ def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
             "required": cluster.required if own.required is None else own.required,
             "vulnerabilities": own.vulnerabilities or cluster.vulnerabilities,
             "signers": cluster.signers + own.signers,
-            "rules": cluster.rules + own.rules,
             "tasks_max": own.tasks_max or cluster.tasks_max or TASKS_MAX,
             "state_bytes_max": own.state_bytes_max or cluster.state_bytes_max or STATE_BYTES_MAX,
             "image_bytes_max": own.image_bytes_max or cluster.image_bytes_max or IMAGE_BYTES_MAX,
@@ -121,19 +114,6 @@ def effective_policy(state: ClusterState, stack: str) -> SecurityPolicy:
     return policy if inherited is None else add_inherited_restrictions(policy, own, inherited)
 
 
-def count_cel_evaluations(state: ClusterState) -> int:
-    """Count the CEL rule evaluations needed to check every service once."""
-    rules = {
-        scope: len(stored.value.rules) for scope, stored in state.tables[POLICIES].objects.items() if stored.value.rules
-    }
-    of_stacks = sum(
-        count * len(state.stacks[StackName(rule)].value.services)
-        for rule, count in rules.items()
-        if rule in state.stacks
-    )
-    return rules.get(CLUSTER_SCOPE, 0) * len(state.services) + of_stacks
-
-
 class PolicyChecker(Struct, frozen=True, dict=True):
     """A checker of services against the security policies in a cluster state."""
 
@@ -141,31 +121,16 @@ class PolicyChecker(Struct, frozen=True, dict=True):
     context: AdmissionContext = EMPTY_ADMISSION_CONTEXT
 
     def findings(self, id_: ServiceId, spec: ServiceSpec) -> Iterator[PolicyFinding]:
-        """Yield a service's violations of built-in and CEL rules, including those with exceptions."""
+        """Yield a service's violations, including those with exceptions."""
         policy = effective_policy(self.state, id_.partition(".")[0])
-        spec = self._decrypted(id_, spec) if policy.rules else spec
-
-        def finding(rule: str, violation: RuleViolation, *, is_evaluated: bool = True) -> PolicyFinding:
+        for rule, violation in self._built_in_violations(policy, spec):
             granted = (
                 exception
                 for exception in policy.exceptions
                 if exception.rule == rule and exception.service in ("", spec.name)
             )
             exception = max(granted, key=lambda exception: exception.ends_at, default=None)
-            return PolicyFinding(
-                id_, rule, violation.key, violation.message, exception, is_evaluated, violation.host_path
-            )
-
-        yield from (finding(*found) for found in self._built_in_violations(policy, spec))
-        if not policy.rules:
-            return
-        try:
-            from swarmlet.workloads.admission.policies import cel_rules
-        except ImportError as error:
-            missing = RuleViolation("", missing_cel_message(self.state, error))
-            yield from (finding(rule.name, missing, is_evaluated=False) for rule in policy.rules)
-        else:
-            yield from (finding(*found) for found in cel_rules.evaluate_cel_rules(policy.rules, policy.scope, spec))
+            yield PolicyFinding(id_, rule, violation.key, violation.message, exception, violation.host_path)
 
     def audit_running_services(
         self, includes_stack: Callable[[str], bool] = lambda _stack: True
@@ -174,13 +139,6 @@ class PolicyChecker(Struct, frozen=True, dict=True):
         for id_, stored in sorted(self.state.services.items()):
             if includes_stack(stored.value.stack):
                 yield from self.findings(id_, stored.value.spec)
-
-    def _decrypted(self, id_: ServiceId, spec: ServiceSpec) -> ServiceSpec:
-        """Decrypt the template for CEL rules, which read commands and label values. Built-in rules read only names."""
-        if self.state.decrypt_template is None:
-            return spec
-        template = spec.template.model_copy(update=self.state.decrypt_template(self.state, id_, spec.template))
-        return spec.model_copy(update={"template": template})
 
     def _built_in_violations(self, policy: SecurityPolicy, spec: ServiceSpec) -> Iterator[tuple[str, RuleViolation]]:
         assert policy.level is not None

@@ -62,7 +62,6 @@ def add_inherited_restrictions(
         required=_unite(policy.required or (), inherited.required or ()) or policy.required,
         vulnerabilities=_choose_stricter(policy.vulnerabilities, inherited.vulnerabilities),
         signers=_unite(policy.signers, inherited.signers),
-        rules=_unite(policy.rules, inherited.rules),
         exceptions=_unite(policy.exceptions, inherited.exceptions),
         host_paths=policy.host_paths,
         tasks_max=own.tasks_max or inherited.tasks_max or policy.tasks_max,
@@ -90,7 +89,6 @@ def _list_added_rules(policy: SecurityPolicy) -> Iterator[str]:
     if policy.vulnerabilities:
         yield VULNERABILITIES
     yield from policy.required or ()
-    yield from (rule.name for rule in policy.rules)
 
 
 def _choose_stricter(

@@ -2,7 +2,7 @@
 
 - It holds only what a viewer of the service's stack may read.
 - An exception is listed until it expires. Renewing it does not change the summary.
-- Short digests stand in for expressions, keys and the tail of long lists.
+- Short digests stand in for keys and the tail of long lists.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -27,7 +27,6 @@ def summarize_policy(state: ClusterState, service: Service, now: float) -> dict[
         "signers": _listed(
             f"{signer.name}#{_digest(signer.public_key + (signer.images or ''))}" for signer in policy.signers
         ),
-        "rules": _listed(f"{rule.name}#{_digest(rule.expression)}" for rule in policy.rules),
         "host paths": _listed(policy.host_paths),
         "exceptions": _listed(exception.rule for exception in own if now < exception.ends_at),
     }

@@ -274,15 +274,13 @@ async def test_a_debug_container_is_pinned_and_cannot_use_another_stack_s_image(
 
 async def test_rules_see_the_name_as_written(deployer: Deployer, repository: Repository) -> None:
     repository.push("latest")
-    await deployer.change("PUT /v1/policies/shop/rules/stable", expression="!service.image.endsWith(':latest')")
-    await deployer.change("PUT /v1/policies/shop/rules/pinned", expression="service.resolved_image.contains('@')")
+    await deployer.change("PATCH /v1/policies/shop", required=["no-latest"])
 
-    assert "rule stable" in await deployer.refusal(f"{repository.name}:latest")
-    await deployer.change("PUT /v1/policies/shop/rules/one", expression="service.image.endsWith(':1')")
+    assert "rule no-latest" in await deployer.refusal(f"{repository.name}:latest")
     task = Task.model_construct(id="a", service="shop.web", template=await deployer.deploy(f"{repository.name}:1"))
     assert build_scale(deployer.state, "shop.web", 2).operations
     debug = DebugRequest(image=f"{repository.name}:latest", command=["sh"])
-    with pytest.raises(AdmissionError, match="rule one"):
+    with pytest.raises(AdmissionError, match="rule no-latest"):
         await admit_debug_container(deployer.agent, DEPLOYER_OF_SHOP, task, debug)
 
 

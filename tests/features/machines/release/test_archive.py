@@ -154,7 +154,7 @@ def test_archive_that_would_write_elsewhere_is_refused(package: Path, name: str)
 def test_lock_has_every_dependency_and_no_marker_that_differs_between_laptop_and_host() -> None:
     """pip evaluates markers for the machine that downloads, even with `--platform`."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = [line for name in ("cel", "ec2", "hetzner") for line in project["optional-dependencies"][name]]
+    extras = [line for name in ("ec2", "hetzner") for line in project["optional-dependencies"][name]]
     lock = (ROOT / "swarmlet" / LOCK).read_text()
 
     required = {re.split(r"[^\w-]", line)[0] for line in (*project["dependencies"], *extras)}

@@ -4,7 +4,7 @@ import msgpack
 import pytest
 
 from swarmlet.model.observed import Liveness
-from swarmlet.model.policy import CLUSTER_SCOPE, CelRule, PolicyException, SecurityLevel
+from swarmlet.model.policy import CLUSTER_SCOPE, PolicyException, PolicyRequirement, SecurityLevel
 from swarmlet.model.state import ClusterState
 from swarmlet.workloads.admission.policies import commands
 from swarmlet.workloads.controllers.jobs import triggers as jobs
@@ -69,12 +69,12 @@ def test_t7_5_grandfathered_privileges_do_not_cover_scale_up_or_rollback(tighten
 
 def test_t7_5_the_autoscaler_is_refused_until_there_is_an_exception() -> None:
     cluster = ScaledCluster.with_service(by_cpu())
-    cluster.commit(commands.add_rule(cluster.state, "web", CelRule(name="one", expression="service.replicas <= 1")))
+    cluster.commit(commands.configure_policy(cluster.state, "web", required=(PolicyRequirement.DIGEST,)))
 
     cluster.live(60, load_milli=300)
-    assert cluster.replicas == 1 and "breaks the policy rule one" in cluster.record.changes[-1].why
+    assert cluster.replicas == 1 and "breaks the policy rule digest" in cluster.record.changes[-1].why
 
-    exception = PolicyException(rule="one", owner="ann", expires_at=cluster.now + 600)
+    exception = PolicyException(rule="digest", owner="ann", expires_at=cluster.now + 600)
     cluster.commit(commands.grant_policy_exception(cluster.state, "web", exception))
     cluster.live(60, load_milli=300)
     assert cluster.replicas > 1

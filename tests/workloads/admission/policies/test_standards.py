@@ -9,7 +9,6 @@ from swarmlet.model.policy import PolicyRequirement, SecurityLevel
 from swarmlet.model.service.container import ContainerOptions, SecurityOptions
 from swarmlet.workloads.admission import AdmissionContext, AdmissionError
 from swarmlet.workloads.admission.policies import commands
-from swarmlet.workloads.admission.policies.cel_fields import FIELDS
 from swarmlet.workloads.admission.policies.enforcement import BUILT_IN_RULES
 from swarmlet.workloads.admission.policies.standards import BASELINE, RESTRICTED
 from swarmlet.workloads.controllers.stacks import commands as stacks
@@ -201,7 +200,7 @@ def test_every_rule_is_tested_and_documented() -> None:
 
     assert {*" ".join(BEYOND_BASELINE.values()).split()} == {*BASELINE}
     assert {*BEYOND_RESTRICTED.values(), *BASELINE} == {*RESTRICTED}
-    assert [rule for rule in (*BUILT_IN_RULES, *FIELDS) if f"`{rule.removeprefix('service.')}`" not in document] == []
+    assert [rule for rule in BUILT_IN_RULES if f"`{rule}`" not in document] == []
 
 
 def test_every_container_option_is_classified_as_checked_or_harmless() -> None:
