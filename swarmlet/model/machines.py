@@ -33,8 +33,6 @@ class ProviderKind(StrEnum):
 
     HETZNER = "hetzner"
     EC2 = "ec2"
-    LIBVIRT = "libvirt"
-    STANDBY = "standby"
     COMMAND = "command"
 
 

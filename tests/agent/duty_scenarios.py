@@ -99,7 +99,7 @@ async def an_old_operation(_leader: Agent, _now: float) -> Work:
 
 async def a_removed_pool(_leader: Agent, _now: float) -> Work:
     offers = (MachineOffer(size="small", cpus=1, memory_bytes=1 << 30),)
-    return deletion_of(NodePool(name="old", provider=ProviderKind.STANDBY, offers=offers, max_count=0, is_removed=True))
+    return deletion_of(NodePool(name="old", provider=ProviderKind.COMMAND, offers=offers, max_count=0, is_removed=True))
 
 
 async def an_unused_blob(_leader: Agent, now: float) -> Work:

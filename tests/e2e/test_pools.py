@@ -82,7 +82,7 @@ def test_pending_task_gets_a_node_up_to_the_cap_and_the_credential_stays_secret(
         (token,) = voter.get("/v1/join-tokens")["items"]
         assert (token["role"], token["state"]) == ("node", "used up")
 
-        assert "it has machines at another provider" in refuse(provider="libvirt")
+        assert "it has machines at another provider" in refuse(provider="hetzner")
         with closing(Cloud("127.0.0.1")) as other:
             assert "does not list workers-" in refuse(settings=other.settings, credentials={CREDENTIAL: other.token})
         before = voter.get("/v1/objects/node-pools")["items"]

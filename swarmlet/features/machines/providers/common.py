@@ -3,14 +3,12 @@
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Annotated, Literal
+from typing import Annotated
 
 from pydantic import AfterValidator, BeforeValidator, Field
 from yarl import URL
 
 from swarmlet.features.machines.providers.interface import ProviderFailed, ProviderRefused, Server, ServerRequest
-from swarmlet.model.frozen import FrozenModel
-from swarmlet.model.machines import MachineOffer
 from swarmlet.model.quantities import BadQuantity, parse_size_bytes
 from swarmlet.model.redaction import has_credentials
 
@@ -40,20 +38,6 @@ Names = Annotated[tuple[Name, ...], Field(min_length=1)]
 Command = Annotated[tuple[str, ...], Field(min_length=1)]
 Size = Annotated[int, BeforeValidator(_parse_size), Field(ge=64 << 20)]
 Endpoint = Annotated[str, AfterValidator(_check_endpoint)]
-
-
-class DeclaredSize(FrozenModel):
-    """A server size that the settings describe, because the provider has no catalog."""
-
-    cpus: int = Field(gt=0)
-    memory: Size
-    hourly_cost: float | None = Field(default=None, ge=0)
-
-    def build_offer(self, name: str, architecture: Literal["amd64", "arm64"]) -> MachineOffer:
-        """Return the size as an offer."""
-        return MachineOffer(
-            size=name, cpus=self.cpus, memory_bytes=self.memory, architecture=architecture, hourly_cost=self.hourly_cost
-        )
 
 
 class Deadline:

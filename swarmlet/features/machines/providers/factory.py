@@ -25,8 +25,6 @@ class CredentialNames(NamedTuple):
 CREDENTIAL_NAMES = {
     ProviderKind.HETZNER: CredentialNames(("HCLOUD_TOKEN",)),
     ProviderKind.EC2: CredentialNames(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"), ("AWS_SESSION_TOKEN",)),
-    ProviderKind.LIBVIRT: CredentialNames(),
-    ProviderKind.STANDBY: CredentialNames(("SSH_PRIVATE_KEY",), allows_others=True),
     ProviderKind.COMMAND: CredentialNames(allows_others=True),
 }
 SDK_MODULES = ("hcloud", "boto3", "botocore")

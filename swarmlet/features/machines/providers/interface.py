@@ -12,7 +12,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.machines import MachineOffer
 
 CREATE_TIMEOUT_MAX_S = 600.0
-"""The longest deadline that settings can give a create. A standby machine has to boot within it."""
+"""The longest deadline that settings can give a create."""
 
 
 class ProviderMisconfigured(SwarmletError):
@@ -67,7 +67,7 @@ class Provider(Protocol):
         """
 
     def create_server(self, request: ServerRequest) -> Server:
-        """Create and start a server, without waiting for it to boot. Only standby machines are waited for."""
+        """Create and start a server, without waiting for it to boot."""
 
     def delete_server(self, server: Server) -> None:
         """Delete a server by ID, provided that its tags match. A server that is already gone is not an error."""

@@ -4,7 +4,6 @@ import os
 import selectors
 import signal
 import subprocess
-import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
@@ -54,11 +53,6 @@ def run_program(
         last_lines = " ".join(stderr.strip().splitlines()[-3:]) or "no error message"
         raise ProviderFailed(f"{command[0]} exited with status {process.returncode}: {last_lines}")
     return stdout
-
-
-def create_private_directory() -> tempfile.TemporaryDirectory[str]:
-    """Return a temporary directory for secrets. Under systemd, it is in memory."""
-    return tempfile.TemporaryDirectory(prefix="provider-", dir=os.environ.get("RUNTIME_DIRECTORY"))
 
 
 def _communicate(process: subprocess.Popen[bytes], stdin: bytes, deadline: Deadline) -> tuple[str, str]:

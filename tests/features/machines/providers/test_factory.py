@@ -7,9 +7,14 @@ from swarmlet.features.machines.providers.interface import ProviderMisconfigured
 from swarmlet.model.machines import ProviderKind
 
 HETZNER, TOKEN = {"sizes": ["cx23"], "locations": ["fsn1"]}, {"HCLOUD_TOKEN": "token"}
-MACHINE = {"name": "a", "address": "192.0.2.1", "host_key": "ssh-ed25519 AAAA", "cpus": 1, "memory": "1g"}
-MACHINE |= {f"power_{action}": ["true"] for action in ("on", "off", "status")}
-KEY = {"SSH_PRIVATE_KEY": "key"}
+EC2 = {
+    "region": "eu-west-1",
+    "sizes": ["t3.small"],
+    "image": "ami-1",
+    "subnets": ["subnet-1"],
+    "security_groups": ["sg-1"],
+}
+AWS_KEY = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "key"}
 
 
 @pytest.mark.parametrize(
@@ -20,10 +25,8 @@ KEY = {"SSH_PRIVATE_KEY": "key"}
         ("hetzner", {"sizes": ["cx23"]}, TOKEN, "setting 'locations': field required"),
         ("hetzner", {**HETZNER, "network": 1}, TOKEN, "'network': unknown setting: use sizes, locations"),
         ("hetzner", {**HETZNER, "endpoint": "http://example.com"}, TOKEN, "'endpoint': must be an https:// URL"),
+        ("ec2", {**EC2, "disk": "much"}, AWS_KEY, "'much' is not a valid size"),
         ("command", {"command": ["true"]}, {"A=b": ""}, "not a valid environment variable"),
-        ("standby", {"machines": [MACHINE, {**MACHINE, "name": "b"}]}, KEY, "same address"),
-        ("standby", {"machines": [{**MACHINE, "address": "-oProxyCommand=x"}]}, KEY, "'machines.0.address'"),
-        ("standby", {"machines": [{**MACHINE, "memory": "much"}]}, KEY, "'much' is not a valid size"),
     ],
 )
 def test_a_mistake_is_named(kind: str, settings: dict, credentials: dict, message: str) -> None:

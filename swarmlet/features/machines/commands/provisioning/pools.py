@@ -12,9 +12,9 @@ from swarmlet.cli.options import DRY_RUN
 from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
 from swarmlet.features.machines.endpoints import SET_NODE_POOL
-from swarmlet.features.machines.schema.pools import NodePoolRequest, NodePoolSpec
+from swarmlet.features.machines.schema.pools import DeclaredProvider, NodePoolRequest, NodePoolSpec
 from swarmlet.features.machines.ssh.declaration import Declaration, parse_document, validate_document
-from swarmlet.model.machines import PoolName, ProviderKind
+from swarmlet.model.machines import PoolName
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
@@ -22,7 +22,7 @@ ModelT = TypeVar("ModelT", bound=BaseModel)
 class ProviderFile(ApiModel):
     """The part of a pool file that describes its provider."""
 
-    provider: ProviderKind
+    provider: DeclaredProvider
     settings: dict[str, JsonValue] = Field(default_factory=dict)
     credentials: list[str] = Field(default_factory=list)
     """`NAME` for an environment variable, or `NAME=FILE` with a path relative to the pool file."""

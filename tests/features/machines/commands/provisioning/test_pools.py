@@ -6,7 +6,7 @@ import pytest
 
 from lab.cluster import ROOT
 from swarmlet.errors import ActionFailed
-from swarmlet.features.machines.commands.provisioning.pools import MachinesFile, PoolFile, read_file
+from swarmlet.features.machines.commands.provisioning.pools import MachinesFile, PoolFile, ProviderFile, read_file
 from swarmlet.features.machines.providers import create_provider
 
 
@@ -21,6 +21,20 @@ def test_example_has_valid_provider_settings(monkeypatch: pytest.MonkeyPatch) ->
     pool = read_file(PoolFile, file := ROOT / "configs/pool.yaml")
 
     assert create_provider(pool.provider, pool.settings, pool.read_credentials(file))
+
+
+@pytest.mark.parametrize("kind", [PoolFile, ProviderFile])
+@pytest.mark.parametrize("provider", ["libvirt", "standby"])
+def test_removed_provider_is_refused_with_the_alternative(
+    tmp_path: Path, kind: type[ProviderFile], provider: str
+) -> None:
+    file = tmp_path / "pool.yaml"
+    file.write_text(f"{{provider: {provider}, max_count: 1}}")
+
+    with pytest.raises(
+        ActionFailed, match=rf"pool\.yaml: provider: the {provider} provider was removed. Use the command"
+    ):
+        read_file(kind, file)
 
 
 def test_only_single_line_credentials_lose_their_newline(tmp_path: Path) -> None:
