@@ -33,7 +33,6 @@ Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 EXPECTED_SKIPS = (
     # Properties of the kernel or the machine, which no package can change.
     "this kernel has no WireGuard",
-    "needs tracefs and the host's pid namespace",
     "this file system does not say when a file was made",
     "temporary files are in memory here",
     "only root can read this checkout or its Python",

@@ -69,18 +69,6 @@ class TerminationCause(StrEnum):
     """The exit was not observed, or the container disappeared."""
 
 
-class SignalSender(_Evidence):
-    """The process that sent a signal to a task."""
-
-    pid: Count
-    """PID in the host namespace; the thread ID if the process has several threads."""
-    name: Text = ""
-    """The name that the process set for itself. Empty if unknown."""
-
-    def __str__(self) -> str:
-        return f"{repr(self.name) if self.name else 'a process'} (host pid {self.pid})"
-
-
 class TaskTermination(_Evidence):
     """The cause and exit status of a container's termination."""
 
@@ -94,8 +82,6 @@ class TaskTermination(_Evidence):
     """The container was not started because its image could not be pulled."""
     ignored_stop_signal: bool = False
     """The task exceeded its grace period, so the agent killed it."""
-    sender: SignalSender | None = None
-    """The sender of a signal that did not come from the agent, if the node could trace it."""
 
     @property
     def is_failure(self) -> bool:

@@ -2,9 +2,8 @@
 
 import json
 import os
+import signal
 import subprocess
-from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,6 @@ import pytest
 from lab.cluster import Cluster, eventually
 from lab.hosts import NamespaceHost
 from lab.workspace import run
-from swarmlet.features.diagnosis.crashes.signal_trace import HOST_PID_NAMESPACE, TRACEFS_INSTANCE
 from swarmlet.features.diagnosis.schema.crashes import CrashReportsView, TaskSnapshotView
 from swarmlet.model.evidence import RefusalReason, TaskSnapshot, TerminationCause
 
@@ -66,18 +64,6 @@ SERVICES = {
 }
 
 
-@pytest.fixture(scope="module", autouse=True)
-def tracefs() -> Iterator[None]:
-    """Mount tracefs before the agents start, as systemd would."""
-    with ExitStack() as undo:
-        if not TRACEFS_INSTANCE.parent.exists():
-            run("mount", "-t", "tracefs", "tracefs", str(TRACEFS_INSTANCE.parents[1]), check=False)
-            undo.callback(run, "umount", str(TRACEFS_INSTANCE.parents[1]), check=False)
-        if not TRACEFS_INSTANCE.exists():
-            undo.callback(run, "rmdir", str(TRACEFS_INSTANCE), check=False)
-        yield
-
-
 @pytest.fixture(scope="module")
 def shop(three_hosts: Cluster) -> Cluster:
     three_hosts.deploy("shop", json.dumps({"services": SERVICES}))
@@ -120,9 +106,7 @@ def test_oom_kill_is_recorded_with_the_peak_memory_and_the_limit(shop: Cluster) 
 
 
 @pytest.mark.parametrize("service", ["shot", "child"])
-def test_the_process_that_kills_a_container_is_named(shop: Cluster, service: str) -> None:
-    if not TRACEFS_INSTANCE.parent.exists() or Path("/proc/self/ns/pid").stat().st_ino != HOST_PID_NAMESPACE:
-        pytest.skip("needs tracefs and the host's pid namespace")
+def test_a_kill_from_the_host_is_recorded_as_a_signal(shop: Cluster, service: str) -> None:
     name = f"shop.{service}"
     eventually("it is ready", lambda: any(task["ready"] for task in shop.tasks(name)), PATIENCE_S)
     engines = [agent.host.podman() for agent in shop.agents if isinstance(agent.host, NamespaceHost)]
@@ -130,13 +114,15 @@ def test_the_process_that_kills_a_container_is_named(shop: Cluster, service: str
     if service == "child":
         pid = Path(f"/proc/{pid}/task/{pid}/children").read_text()
 
-    killer = run("sh", "-c", f"printf 'grim\\nreaper' >/proc/self/comm; echo $$; kill -9 {int(pid)}").strip()
+    os.kill(int(pid), signal.SIGKILL)
 
-    task, sender = first_crash(shop, service).task, f"'grim\\nreaper' (host pid {killer})"
-    assert f"a signal from {sender}" in shop.agents[0].cli("task", "crashes", task).stdout
-    assert f"SIGKILL from {sender}" in shop.agents[0].cli("task", "crashes", name).stdout
-    if service == "shot":
-        assert f"{sender} sent it" in shop.agents[0].cli("diagnose", name, check=False).stdout
+    crash = first_crash(shop, service)
+    end = crash.record.end
+    assert end is not None and (end.by, end.signal) == (TerminationCause.SIGNAL, "SIGKILL")
+    assert (
+        "a signal from inside the container or from the host"
+        in shop.agents[0].cli("task", "crashes", crash.task).stdout
+    )
 
 
 def test_failed_health_check_output_is_recorded_verbatim(shop: Cluster) -> None:

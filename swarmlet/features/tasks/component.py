@@ -98,7 +98,6 @@ class TasksComponent(AgentComponent):
             consensus,
             self._secrets,
             self._on_crash,
-            has_containers=has_containers,
         )
         self._lacks_network_policy = has_containers and not ranges.virtual
         self._copies_changed = volumes.changed

@@ -241,14 +241,6 @@ class ContainerUsage(Struct, frozen=True):
     """Present only if it was requested and the runtime measures it."""
 
 
-class ExitedProcess(Struct, frozen=True):
-    """A container's exited main process, and the monotonic time span in which it had this pid."""
-
-    pid: int
-    seen_at: float
-    ended_at: float
-
-
 class RunDiagnostics(Struct, frozen=True):
     """Diagnostic data on a container's current run, or on its last run until it restarts."""
 
@@ -262,8 +254,6 @@ class RunDiagnostics(Struct, frozen=True):
     """For `/` and each mount target, a host path on the same disk."""
     pid: int = 0
     """The main process's pid, if it is running in its own namespaces and is visible from this host."""
-    ended: ExitedProcess | None = None
-    """Set if the agent saw the process both run and exit."""
 
 
 RESOURCE_EXHAUSTION_MESSAGES = (

@@ -80,7 +80,7 @@ def format_run_time(record: TaskSnapshot) -> str:
 def _lifecycle_fields(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
     if (end := record.end) is not None:
         yield "exit", end.reason + ("; it ignored its stop signal and was killed" if end.ignored_stop_signal else "")
-        yield "ended by", f"a signal from {end.sender}" if end.sender else EXIT_CAUSE_TEXTS[end.by]
+        yield "ended by", EXIT_CAUSE_TEXTS[end.by]
     if record.started_at is not None:
         ready = "became ready" if record.was_ready else "never reported ready"
         yield "run", f"{format_run_time(record)}, {ready}, after {format_count(record.restarts, 'restart')}"

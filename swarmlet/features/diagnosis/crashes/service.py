@@ -5,7 +5,6 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from swarmlet._util.diagnostic_threads import run_in_diagnostic_thread
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork, Rpc, TrustLevel
@@ -40,22 +39,17 @@ class CrashReportService:
         consensus: Consensus,
         secrets: SecretDelivery,
         recorded: Callable[[TaskEvidence], None],
-        *,
-        has_containers: bool,
     ) -> None:
         self._network, self._membership, self._consensus = network, membership, consensus
         self.call_notes: TaskNetworkLogClient | None = None
         self.recent_requests = RecentRequests()
         self.fetch_ports: Callable[[NodeId], Awaitable[list[PortStats]]] | None = None
         sources = EvidenceSources(runtime, str(data_dir), self._dependencies, secrets.plaintext_secrets, self._notes)
-        self._signals = sources.signals if has_containers else None
         self.recorder = CrashRecorder(sources, CrashArchive(data_dir / CRASHES_DIR), recorded)
         network.serve(EVIDENCE_RPC, self._collect)
 
     async def run(self) -> None:
         """Record task crashes until cancelled."""
-        if self._signals is not None:
-            await run_in_diagnostic_thread(self._signals.start)
         await self.recorder.run()
 
     async def query_node(self, node: NodeId, query: EvidenceQuery) -> NodeEvidence:

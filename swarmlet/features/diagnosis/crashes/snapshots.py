@@ -18,7 +18,6 @@ from swarmlet.dataplane.proxy.call_log import CallRecords
 from swarmlet.errors import SwarmletError
 from swarmlet.features.diagnosis.crashes.host import DiskMeter, read_node_pressure
 from swarmlet.features.diagnosis.crashes.journal import TaskRunHistory
-from swarmlet.features.diagnosis.crashes.signal_trace import SignalTrace, find_signal_sender
 from swarmlet.model.evidence import (
     ITEMS_MAX,
     LINES_MAX,
@@ -27,7 +26,6 @@ from swarmlet.model.evidence import (
     OutputLine,
     RefusedConnection,
     TaskSnapshot,
-    TaskTermination,
     TerminationCause,
 )
 from swarmlet.model.objects import Task
@@ -35,7 +33,6 @@ from swarmlet.model.spec import MountKind
 from swarmlet.node.runtime.gauges import listening_ports
 from swarmlet.node.runtime.interface import ContainerId, LogLine, RunDiagnostics, Runtime
 from swarmlet.node.tasks.private_values import TaskOutputFilter, find_private_arguments
-from swarmlet.node.tasks.restarts import SIGNAL_EXIT_BASE
 from swarmlet.node.tasks.state import LocalTaskState, RunOutcome
 
 LINES_OF_THE_NEXT_RUN_MAX = 200
@@ -58,7 +55,6 @@ class EvidenceSources(Struct, frozen=True):
     notes: Callable[[str, float], Awaitable[CallRecords | None]]
     """Returns the DNS lookups and refused connections of a task IP since a Unix time. None without a data plane."""
     disks: DiskMeter = field(default_factory=DiskMeter)
-    signals: SignalTrace = field(default_factory=SignalTrace)
 
 
 async def sample_container(
@@ -180,19 +176,6 @@ class TaskSnapshotCollector:
             if line.stream != "gap"
         )
 
-    def _with_sender(self, end: TaskTermination, mask: TaskOutputFilter) -> TaskTermination:
-        if end.by is not TerminationCause.SIGNAL or end.exit_code is None or self._vitals.ended is None:
-            return end
-        try:
-            trace = self._sources.signals.read()
-        except OSError as error:
-            self._missing.append(f"the signal's sender: {error}")
-            return end
-        is_init = self._task.template.options.init
-        if sender := find_signal_sender(end.exit_code - SIGNAL_EXIT_BASE, self._vitals.ended, trace, is_init=is_init):
-            sender = sender.model_copy(update={"name": mask(sender.name) if mask.is_complete else ""})
-        return end.model_copy(update={"sender": sender})
-
     def _snapshot(self) -> TaskSnapshot:
         mask, (lookups, refused) = self._mask(), self._notes
         template, journal, vitals = self._task.template, self._journal, self._vitals
@@ -200,7 +183,7 @@ class TaskSnapshotCollector:
             "memory_limit_bytes": journal.gauges.memory_limit_bytes or template.limits.memory_bytes or None,
             "pids_limit": journal.gauges.pids_limit or template.limits.pids or None,
         }
-        end = self._with_sender(journal.describe_termination(self._end, mask), mask) if self._end else None
+        end = journal.describe_termination(self._end, mask) if self._end else None
         if end is not None and end.by is TerminationCause.OUT_OF_MEMORY and vitals.gauges.memory_peak_bytes is None:
             limits["memory_peak_bytes"] = None  # the last sample predates the real peak
         command = vitals.command or (*(template.entrypoint or ()), *(template.command or ()))

@@ -24,7 +24,6 @@ from swarmlet.dataplane.host.privileges import DATA_PLANE_UID
 from swarmlet.dataplane.host.return_routes import ROUTING_TABLE_ID
 from swarmlet.dataplane.links.host import ROUTE_PROTOCOL
 from swarmlet.errors import ActionFailed
-from swarmlet.features.diagnosis.crashes.signal_trace import TRACEFS_INSTANCE
 from swarmlet.features.machines.doctor.host.basics import program_search_path
 from swarmlet.features.machines.install.config_file import default_config_path
 from swarmlet.features.machines.install.service import SCOPE_DROP_IN
@@ -190,8 +189,6 @@ def _remove_network_state() -> None:
 def _remove_host_files() -> None:
     if TASK_PROFILE.exists() and LOADED_PROFILES.exists() and f"{TASK_PROFILE.name} (" in LOADED_PROFILES.read_text():
         _run("apparmor_parser", "--remove", str(TASK_PROFILE))
-    with suppress(OSError):  # absent, or somebody is reading it
-        TRACEFS_INSTANCE.rmdir()
     in_memory = (path for path in SHARED_MEMORY.glob("swarmlet-*") if path.lstat().st_uid in (0, DATA_PLANE_UID))
     _delete([TASK_PROFILE, Path("/run/swarmlet"), *in_memory])
 

@@ -52,7 +52,6 @@ from swarmlet.features.stacks.endpoints import (
     LIST_TASKS,
     RETRY_TASK,
 )
-from swarmlet.model.evidence import TaskTermination
 from swarmlet.model.ids import stack_of
 from swarmlet.model.quantities import parse_size_bytes
 from swarmlet.node.exec.requests import DEFAULT_COPY_BYTES_MAX, AttachRequest, DebugRequest
@@ -144,13 +143,9 @@ def crashes(
         ago=lambda crash: format_age(crash.record.at),
         ran=lambda crash: format_run_time(crash.record),
         by=lambda crash: crash.record.end.by.value if crash.record.end else "",
-        reason=lambda crash: _format_exit_reason(crash.record.end) if crash.record.end else "",
+        reason=lambda crash: crash.record.end.reason if crash.record.end else "",
         last_line=lambda crash: crash.record.lines[-1].text if crash.record.lines else "",
     )
-
-
-def _format_exit_reason(end: TaskTermination) -> str:
-    return f"{end.signal} from {end.sender}" if end.sender else end.reason
 
 
 @app.command()

@@ -13,7 +13,6 @@ import asyncio
 import platform
 import re
 import signal
-import time
 from contextlib import aclosing, suppress
 from pathlib import Path
 
@@ -28,7 +27,6 @@ from swarmlet.node.runtime.interface import (
     ContainerId,
     ContainerRuntimeError,
     ContainerState,
-    ExitedProcess,
     RunDiagnostics,
     program_name,
 )
@@ -71,9 +69,6 @@ def parse_exec_failure(message: str) -> tuple[int, str] | None:
 
 class _LiveRun(Struct, frozen=True):
     started_at: float | None
-    pid: int
-    seen_at: float
-    """Monotonic time."""
     groups: dict[str, Path]
 
 
@@ -83,8 +78,8 @@ class ExitReasonTracker:
     def __init__(self, engine: PodmanEngine, cgroups: CgroupReader) -> None:
         self._engine, self._cgroups = engine, cgroups
         self._live: dict[ContainerId, _LiveRun] = {}
-        self._final: dict[ContainerId, tuple[float | None, asyncio.Future[TaskGauges], ExitedProcess]] = {}
-        """Per exited container: its start time, final cgroup metrics and main process."""
+        self._final: dict[ContainerId, tuple[float | None, asyncio.Future[TaskGauges]]] = {}
+        """Per exited container: its start time and final cgroup metrics."""
         self._kill_reasons: dict[ContainerId, str] = {}
         """Exit reasons recorded before the engine has reported the exit."""
         self._stop_signals: dict[ContainerId, int] = {}
@@ -93,17 +88,15 @@ class ExitReasonTracker:
     async def on_container_started(self, observation: ContainerObservation) -> None:
         """Locate the cgroups of a container that has just started."""
         self._kill_reasons.pop(observation.id, None)
-        seen_at = time.monotonic()
         if folders := await asyncio.to_thread(self._cgroups.find_directories, observation.pid, observation.id):
-            self._live[observation.id] = _LiveRun(observation.started_at, observation.pid, seen_at, folders)
+            self._live[observation.id] = _LiveRun(observation.started_at, folders)
 
     def on_process_exited(self, container_id: ContainerId) -> None:
         """Start reading a container's final cgroup metrics. Call this as soon as its main process exits."""
         if container_id not in self._live:
             return
         loop, run = asyncio.get_running_loop(), self._live.pop(container_id)
-        ended = ExitedProcess(run.pid, run.seen_at, time.monotonic())
-        self._final[container_id] = run.started_at, loop.run_in_executor(None, read_exit_gauges, run.groups), ended
+        self._final[container_id] = run.started_at, loop.run_in_executor(None, read_exit_gauges, run.groups)
 
     async def read_diagnostics(self, observation: ContainerObservation | None) -> RunDiagnostics:
         """Return diagnostic data for a container's current or last run."""
@@ -121,8 +114,8 @@ class ExitReasonTracker:
             gauges = await asyncio.to_thread(read_container_gauges, self._live[observation.id].groups, observation.pid)
             return replace(vitals, gauges=gauges, pid=observation.pid)
         if observation.id in self._final and self._final[observation.id][0] == observation.started_at:
-            _, final, ended = self._final[observation.id]
-            return replace(vitals, gauges=await asyncio.shield(final), ended=ended)
+            _, final = self._final[observation.id]
+            return replace(vitals, gauges=await asyncio.shield(final))
         return vitals
 
     def record_kill_reason(self, container_id: ContainerId, reason: str) -> None:

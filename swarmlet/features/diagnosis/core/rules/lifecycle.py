@@ -30,18 +30,10 @@ class SignalRule(TaskDiagnosisRule):
     advice = "swarmlet did not send it: read the last output, then look for a bug in native code or for a sender"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
-        """Return a root-cause hypothesis if a signal killed the task, naming the sender if known."""
+        """Return a root-cause hypothesis if a signal killed the task."""
         end = case.run.end
         if end is None or not end.signal or end.by not in (TerminationCause.EXIT, TerminationCause.SIGNAL):
             return None
-        if end.sender is not None:  # a container may control the name, so the summary omits it
-            hypothesis = self.build_hypothesis(
-                case,
-                EvidenceStrength.CONFIRMED,
-                f"is killed by {end.signal}",
-                f"its node traced it: {quote(f'{end.sender} sent it')}",
-            )
-            return replace(hypothesis, advice="find out who runs the process that sent the signal, and why")
         if end.signal == "SIGKILL" and "oom_kill" not in case.run.gauges.memory_events:
             doubt = "its node could not read whether the OOM killer sent it: check its memory limit first"
             return self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL, "is killed by SIGKILL", doubt)
