@@ -39,7 +39,7 @@ class Agent:
         self.cluster = cluster = ClusterComponent(config, data)
         self._reachability = ReachabilityComponent(config, cluster)
         outbound = load_outbound_rules(config)
-        audit = AuditComponent(config, cluster, outbound)
+        audit = AuditComponent(config, cluster)
         identity = IdentityComponent(config, cluster, audit.log)
         self.context = context = AgentContext(
             cluster=config.cluster,

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import structlog
 
-from swarmlet._util.waiting import AwaitableCounter, ChangeSignal, wait_for_event
+from swarmlet._util.waiting import AwaitableCounter, wait_for_event
 from swarmlet.cluster.audit.files import AuditTrailFiles
 from swarmlet.cluster.audit.records import (
     TEXT_LENGTH_MAX,
@@ -44,8 +44,6 @@ class AuditLog:
 
     def __init__(self, data_dir: Path, node: str, size_bytes_max: int = SIZE_BYTES_MAX) -> None:
         self.directory, self.node = data_dir / "audit", node
-        self.written = ChangeSignal()
-        """Set after each attempt to write a batch."""
         self._files = {trail: AuditTrailFiles(self.directory, trail, size_bytes_max // len(TRAILS)) for trail in TRAILS}
         self._sequence = max(time.time_ns() // 1_000, *(files.last for files in self._files.values()))
         self._buffered: dict[AuditTrail, list[AuditRecord]] = {trail: [] for trail in TRAILS}
@@ -140,7 +138,6 @@ class AuditLog:
             for trail, count in lost.items():
                 self.record(f"node:{self.node}", "audit.lost", trail, "unknown", reason=f"{count} records")
         self._attempted.advance(through)
-        self.written.notify()
 
     def _find(self, query: AuditQuery, waiting: Mapping[AuditTrail, list[AuditRecord]], last: int) -> AuditPage:
         """Search the records up to sequence number `last`, ignoring concurrent writes."""

@@ -364,12 +364,6 @@ class AuditSettings(ConfigSection):
 
     A quarter is reserved for changes, so other records cannot evict them.
     """
-    sink: values.PublicHttpsUrl | None = Field(default=None, examples=["https://logs.example.org/swarmlet"])
-    """URL to which this node posts audit records as JSON lines. Default: none."""
-    sink_token_file: values.FilePath | None = Field(default=None, examples=["sink.token"])
-    """A file with a bearer token for the sink."""
-    sink_ca_file: values.FilePath | None = Field(default=None, examples=["sink-ca.pem"])
-    """CA certificate for verifying the sink. Default: the host's trust store."""
 
 
 class AlertSettings(ConfigSection):

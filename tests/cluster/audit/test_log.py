@@ -1,23 +1,18 @@
-"""A node's audit log: persistence, retention, disk failures and shipping to a sink."""
+"""A node's audit log: persistence, retention and disk failures."""
 
 import asyncio
 import errno
-import json
 import stat
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from aiohttp import web
 
-from lab.openid import an_https_server
-from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.cluster.audit import log as audit_log
 from swarmlet.cluster.audit.log import AuditLog
 from swarmlet.cluster.audit.records import TEXT_LENGTH_MAX, AuditOutcome, AuditQuery
-from swarmlet.cluster.audit.sink import AuditSink
-from swarmlet.outbound.rules import OutboundRules
+from tests.cluster.in_process_nodes import until
 
 SMALL_BYTES = 200_000
 
@@ -133,10 +128,7 @@ async def test_t5_5_a_full_disk_buffers_records_and_reports_losses(
 
             assert "2 records are buffered in memory, 1 are lost" in audit.problems()[0]
             assert await targets(audit) == ["a", "b"]
-        with subscribe_to_signals(audit.written) as written:
-            while audit.problems():
-                written.clear()
-                await asyncio.wait_for(written.wait(), 30)
+        await until(lambda: not audit.problems())
 
     found = (await AuditLog(tmp_path, "node1").find(AuditQuery())).records
     assert [(record.action, record.target) for record in found] == [
@@ -144,31 +136,3 @@ async def test_t5_5_a_full_disk_buffers_records_and_reports_losses(
         ("PUT", "b"),
         ("audit.lost", "changes"),
     ]
-
-
-async def test_a_sink_gets_all_records_across_its_outage_and_a_restart(tmp_path: Path) -> None:
-    statuses, taken = [503], asyncio.Queue[str]()
-    (token_file := tmp_path / "token").write_text("of-the-sink\n")
-
-    async def take(request: web.Request) -> web.Response:
-        lines = (await request.read()).splitlines()
-        assert request.headers["Authorization"] == "Bearer of-the-sink"
-        if statuses:
-            return web.Response(status=statuses.pop())
-        for line in lines:
-            taken.put_nowait(json.loads(line)["target"])
-        return web.Response(status=204)
-
-    seen: list[str] = []
-    async with an_https_server(tmp_path, take) as (url, ca_file):
-        for life in ("ab", "cd"):
-            async with a_log(tmp_path) as audit, asyncio.timeout(60):
-                shipping = asyncio.create_task(AuditSink(audit, OutboundRules(), url, token_file, ca_file).run())
-                for target in life:
-                    audit.record("ann", "PUT", target, "done")
-                    while target not in seen:
-                        seen.append(await taken.get())
-                shipping.cancel()
-                await asyncio.wait([shipping])
-
-    assert "".join(seen) in ("abcd", "abbcd"), "only what was not acknowledged comes again"

@@ -11,7 +11,6 @@ import pytest
 
 from lab.ports import a_free_address
 from swarmlet._util.connection_budget import DescriptorQuota
-from swarmlet._util.waiting import subscribe_to_signals
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.api.server import create_api_app, serve_api
 from swarmlet.cluster.audit import log
@@ -19,6 +18,7 @@ from swarmlet.cluster.audit.records import AuditQuery
 from swarmlet.main.features import load_routes
 from swarmlet.model.transaction import Transaction
 from tests.api.api_builders import TOKEN, a_single_node_agent
+from tests.cluster.in_process_nodes import until
 
 COMPOSE = {"compose": "services: {web: {image: 'web:1'}}"}
 SECRET = "planted0123456789abcdef"
@@ -103,9 +103,8 @@ async def test_t5_3_change_is_recorded_even_if_the_client_disconnects(
         await asyncio.Future()
 
     monkeypatch.setattr(server.consensus, "submit", write_as_the_client_leaves)
-    with subscribe_to_signals(server.audit.written) as written:
-        asking = asyncio.ensure_future(api.put("/v1/stacks/a", json=COMPOSE))
-        await asyncio.wait_for(written.wait(), 30)
+    asking = asyncio.ensure_future(api.put("/v1/stacks/a", json=COMPOSE))
+    await until(lambda: any(file.stat().st_size for file in server.audit.directory.glob("*")))
 
     assert await recorded(api, "who", "outcome") == [("token-file", "unknown")]
 
