@@ -8,12 +8,11 @@ import pytest
 
 from swarmlet.api.schema import JSON_LINES
 from swarmlet.api.schema.services import LogLineView
-from swarmlet.client import ApiClient, ApiError, ConnectionLostError, NoAgentError, NotAnAgentError
+from swarmlet.client import ApiClient, ApiError, ConnectionLostError, NoAgentError, NotAnAgentError, is_transient_error
 from swarmlet.client.calls import TIMEOUT_S
 from swarmlet.errors import ActionFailed, SwarmletError
-from swarmlet.features.nodes.commands import cluster
-from swarmlet.features.nodes.commands.cluster import follow_events
 from swarmlet.features.nodes.endpoints import GET_STATUS
+from swarmlet.features.nodes.event_cursor import EventCursor
 from swarmlet.features.nodes.schema.cluster import EventView
 from swarmlet.features.stacks.commands.log_streams.reading import LogOptions, print_task_logs
 from swarmlet.features.stacks.endpoints import STREAM_LOGS, LogsQuery
@@ -65,53 +64,29 @@ def test_reading_several_logs_fails_if_one_is_truncated(raw_peer: RawPeers, answ
 
 
 @pytest.mark.parametrize(("ending", "resumed_at"), [("\n", 7), ("", 5)], ids=["after", "within"])
-def test_events_resume_after_a_truncated_stream(
-    raw_peer: RawPeers,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    ending: str,
-    resumed_at: int,
-) -> None:
-    class Enough(Exception):
-        pass
-
+def test_events_resume_after_a_truncated_stream(raw_peer: RawPeers, ending: str, resumed_at: int) -> None:
     event = EventView(revision=7, kind="put", key="k", message="m", at=1.0)
-    messages: list[EventView] = []
-
-    def say(one: EventView) -> None:
-        messages.append(one)
-        if len(messages) == 2:
-            raise Enough
-
-    monkeypatch.setattr(cluster, "RECONNECT_S", 0.01)
     sent = f"id: 5\n: follow\n\nid: 7\nevent: put\ndata: {event.model_dump_json()}\n{ending}"
     agent = raw_peer(EVENTS_HEAD + chunk(sent.encode()) + b"40\r\n")
-    with pytest.raises(Enough):
-        follow_events(ApiClient((agent.address,), None), None, say)
+    client = ApiClient((agent.address,), None)
+    resumptions: list[str] = []
+    cursor = EventCursor(on_resume=lambda: resumptions.append("resumed"))
 
-    assert (messages, agent.asked) == ([event, event], ["GET /v1/events", f"GET /v1/events?from={resumed_at}"])
-    assert capsys.readouterr().err.startswith("reconnected: replaying missed changes to the desired state")
+    for _ in range(2):
+        events = cursor.follow(client)
+        assert next(events) == event
+        with pytest.raises(SwarmletError) as raised:
+            next(events)
+        assert is_transient_error(raised.value)
 
-
-def test_empty_event_stream_is_retried_after_a_pause(monkeypatch: pytest.MonkeyPatch, raw_peer: RawPeers) -> None:
-    class Paused(Exception):
-        pass
-
-    def sleep(_: float) -> None:
-        raise Paused
-
-    monkeypatch.setattr("time.sleep", sleep)
-    agent = raw_peer(EVENTS_HEAD + END)
-    with pytest.raises(Paused):
-        follow_events(ApiClient((agent.address,), None), None, lambda _: None)
-
-    assert len(agent.asked) == 1
+    assert agent.asked == ["GET /v1/events", f"GET /v1/events?from={resumed_at}"]
+    assert resumptions == ["resumed"]
 
 
 @pytest.mark.parametrize("answer", [WEB_PAGE, EVENTS_HEAD + chunk(b"id: latest\n\n") + END])
 def test_events_from_a_foreign_server_are_an_error(raw_peer: RawPeers, answer: bytes) -> None:
     with pytest.raises(NotAnAgentError, match="SWARMLET_ADDR"):
-        follow_events(ApiClient((raw_peer(answer).address,), None), None, lambda _: None)
+        list(EventCursor().follow(ApiClient((raw_peer(answer).address,), None)))
 
 
 def test_endless_stream_has_a_connect_timeout_and_tcp_keepalive(

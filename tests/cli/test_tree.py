@@ -24,7 +24,7 @@ COMMANDS = all_commands()
 ONLY_READ = {
     *(name for name in COMMANDS if name.split()[-1] in ("inspect", "explain", "check", "logs", "trace", "status")),
     "plan", "diagnose", "doctor", "stack export", "secret reveal", "config reveal", "network cert authority",
-    "auth roots", "auth whoami", "cluster backup verify", "cluster watch-store", "agent check-config",
+    "auth roots", "auth whoami", "cluster backup verify", "agent check-config",
     "agent example-config", "volume backup repository password", "image sbom", "cluster metrics", "stack config",
     "stack diff", "stack source", "stack git",
 }  # fmt: skip

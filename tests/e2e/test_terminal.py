@@ -69,7 +69,6 @@ ARGUMENTS = dict.fromkeys(WITHOUT_ARGUMENTS.split(", "), "") | {
     "config reveal": "settings",
     "node inspect": "{node}",
     "network ingress trace": "https://shop.example.org/",
-    "cluster watch-store": "--from {revision}",
     "cluster backup verify": "backup",
     "context inspect": "lab",
     "agent check-config": "node.toml",
@@ -114,10 +113,9 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     with cluster(1, "process") as lab:
         lab.start()
         agent = lab.agents[0]
-        revision = agent.get("/v1/services")["revision"]
         lab.deploy("shop", COMPOSE)
         lab.wait_converged("shop", 60)
-        names = {"task": lab.tasks("shop.web")[0]["id"], "node": agent.name, "revision": revision}
+        names = {"task": lab.tasks("shop.web")[0]["id"], "node": agent.name}
         shop = Shop(agent, folder, names)
         for command in (
             "secret create password --file spare.yaml --stack shop",
@@ -148,11 +146,8 @@ def test_every_listing_and_reading_command_is_covered() -> None:
 @pytest.mark.parametrize("command", ARGUMENTS)
 def test_output_is_readable(shop: Shop, command: str) -> None:
     with shop.open_terminal(f"{command} {ARGUMENTS[command]}") as terminal:
-        if command == "cluster watch-store":
-            screen = terminal.expect(r"(?s).*shop\.web.*\n")
-        else:
-            screen = terminal.read_to_end()
-            assert terminal.process.returncode == 0, screen
+        screen = terminal.read_to_end()
+        assert terminal.process.returncode == 0, screen
 
     lines = check_screen(screen)
     assert lines

@@ -31,51 +31,12 @@ from swarmlet.features.nodes.schema.cluster import EventView, RebalanceRequest, 
 from swarmlet.features.stacks.commands.convergence import is_move_stalled
 from swarmlet.features.stacks.endpoints import LIST_TASKS
 
-RECONNECT_S = 1.0
-MISSED_EVENTS_MESSAGE = (
-    "reconnected: replaying missed changes to the desired state, but not task and node events (see 'swarmlet ps')"
-)
-
 app = typer.Typer(name="cluster", no_args_is_help=True, help="Manage settings, upgrades, voters, CA and backups.")
 app.add_typer(recovery.app)
 app.add_typer(settings.app)
 app.add_typer(backup.app)
 app.add_typer(join_token.app)
 app.add_typer(ca.app)
-
-
-@app.command()
-def watch_store(
-    since: Annotated[int | None, typer.Option("--from", help="Replay events after this store revision.")] = None,
-) -> None:
-    """Stream the store's internal keys and the tasks' phases, to debug swarmlet itself."""
-
-    def say(event: EventView) -> None:
-        if is_machine_readable():
-            print_record(event)
-        else:
-            at = time.strftime("%H:%M:%S", time.localtime(event.at))
-            print(f"{at}  {event.revision:>6}  {event.kind:<6}  {event.key}  {event.message}", flush=True)
-
-    if since is None and sys.stdout.isatty() and not is_machine_readable():
-        print("waiting for changes, until Ctrl-C; 'swarmlet events' shows what has happened", file=sys.stderr)
-    follow_events(connect(), since, say)
-
-
-def follow_events(client: ApiClient, since: int | None, say: Callable[[EventView], None]) -> None:
-    """Stream cluster events indefinitely, resuming after the last revision through any node if the connection is lost.
-
-    Changes of observed state during the gap are not stored anywhere, so the user is warned.
-    """
-    cursor = EventCursor(since, on_resume=lambda: print(MISSED_EVENTS_MESSAGE, file=sys.stderr, flush=True))
-    while True:
-        try:
-            for event in cursor.follow(client):
-                say(event)
-        except SwarmletError as error:
-            if not is_transient_error(error):
-                raise
-        time.sleep(RECONNECT_S)
 
 
 @app.command()
