@@ -143,7 +143,6 @@ def _write_files(directory: Path, provider_ca: str) -> None:
         "value": "a new value",
         "provider.yaml": json.dumps(PROVIDER),
         "pool.yaml": json.dumps(pool),
-        "machines.yaml": json.dumps({"pools": {"new": pool}}),
         "ca.pem": provider_ca,
         "chain.pem": CHAIN,
         "key.pem": key_pem(KEY).decode(),

@@ -70,7 +70,6 @@ SCENARIOS = {
     **{f"{kind} rm": "spare" for kind in ("secret", "config")},
     "machine init": "new --provider provider.yaml",
     "machine add": "new --provider provider.yaml",
-    "machine apply": "machines.yaml",
     "machine rm": "node3",
     "machine cloud-init": "--release new.tar",
     "machine pool set": "new --file pool.yaml --release new.tar",
@@ -116,7 +115,7 @@ SCENARIOS = {
     "policy add-signer": "new --key public.pem",
     "policy rm-signer": "a --stack spare",
 }
-"""The arguments with which each command would change something. `machine init`, `add`, `apply` and `rm` take the paths
+"""The arguments with which each command would change something. `machine init`, `add` and `rm` take the paths
 that need no SSH; tests/system/test_provisioning.py has the dry run that logs in to hosts."""
 EXEMPTIONS = {
     "machine restore": (

@@ -98,8 +98,8 @@ def test_init_creates_the_first_server_once(cloud: ServerCloud) -> None:
 def test_nodes_follow_demand_without_a_failed_request_or_lost_data(cloud: ServerCloud) -> None:
     directory = cloud.lab.workspace.path
     pool = json.loads((directory / "pool.yaml").read_text()) | {"max_count": 2, "scale_down_after_s": 10}
-    (directory / "machines.yaml").write_text(json.dumps({"pools": {"workers": pool}}))
-    cloud.cli("machine", "apply", str(directory / "machines.yaml"))
+    (directory / "workers.yaml").write_text(json.dumps(pool))
+    cloud.cli("machine", "pool", "set", "workers", "-f", str(directory / "workers.yaml"))
     cloud.push_image(cloud.hosts[VOTER])
     deploy(cloud, 1)
     client = connect(cloud)

@@ -280,12 +280,12 @@ def test_rm_moves_the_data_and_resumes_after_interruptions(laptop: Laptop) -> No
 
 
 def test_removed_host_can_found_another_cluster_which_then_protects_it(laptop: Laptop) -> None:
-    file = laptop.write("other.yaml", f"hosts: [{{ssh: {laptop.destinations[2]}, name: solo, labels: {{disk: ssd}}}}]")
-    laptop.assert_refused("is for another cluster", "machine", "apply", str(file), "--init")
+    command = "machine", "init", f"solo={laptop.destinations[2]}"
+    laptop.assert_refused("is for another cluster", *command)
 
-    laptop.run("machine", "apply", str(file), "--init", "--context=other")
+    laptop.run(*command, "--context=other")
 
-    assert laptop.read("node", "inspect", "solo")["labels"]["disk"] == "ssd"
+    laptop.wait_for_nodes("solo")
     laptop.assert_refused("last live voter", "machine", "rm", "solo")
     laptop.run("context", "use", "default")
     laptop.assert_refused("belongs to another cluster", "machine", "add", laptop.destinations[2])
@@ -299,13 +299,12 @@ def test_rm_does_not_touch_a_host_that_is_another_node(laptop: Laptop) -> None:
     laptop.assert_refused("it is not node2", "machine", "rm", "node2")
 
 
-def test_apply_removes_the_founder_only_with_prune(laptop: Laptop) -> None:
-    file = laptop.write("machines.yaml", f"hosts: [{laptop.destinations[1]}]")
-    command = "machine", "apply", str(file), laptop.password
-
-    assert "node1: not in the file" in laptop.run(*command)
+def test_rm_removes_the_founder(laptop: Laptop) -> None:
+    # This corrects the destination that the previous test has stored.
+    laptop.run("machine", "add", laptop.destinations[1], laptop.password)
     laptop.wait_for_nodes("node1", "node2")
-    laptop.run(*command, "--prune")
+
+    laptop.run("machine", "rm", "node1")
 
     laptop.wait_for_nodes("node2")
     assert laptop.read("context", "inspect", "default")["addresses"] == [f"ssh://{laptop.destinations[1]}"]

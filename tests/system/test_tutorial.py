@@ -288,7 +288,7 @@ def test_database_fails_over_when_its_host_is_lost(reader: Reader) -> None:
 
 
 def test_pool_adds_a_node_for_a_task_that_fits_nowhere(reader: Reader) -> None:
-    reader.follow("machines.yaml")
+    reader.follow("pool.yaml")
 
     output = reader.sign("Barbara")
 

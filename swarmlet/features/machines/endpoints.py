@@ -34,7 +34,7 @@ ABORT_UPGRADE = Endpoint(
     shown_by="swarmlet cluster upgrade --status",
 )
 
-# The pools feature serves these. They are declared here because `machine ls`, `rm` and `apply` call them.
+# The pools feature serves these. They are declared here because `machine ls` and `rm` list the pools.
 LIST_NODE_POOLS = Endpoint("GET /v1/node-pools", in_cluster(Permission.READ), reply=list[NodePoolView])
 SET_NODE_POOL = Endpoint(
     "PUT /v1/node-pools/{pool}",

@@ -1,9 +1,9 @@
-"""The machines that a cluster should have, from the command line or from the file of `swarmlet machine apply`."""
+"""The hosts that the command line names, and the validation of those arguments and of pool files."""
 
 from typing import Annotated, TypeVar
 
 import yaml
-from pydantic import BaseModel, BeforeValidator, Field, IPvAnyAddress, IPvAnyNetwork, ValidationError
+from pydantic import BaseModel, BeforeValidator, Field, IPvAnyNetwork, ValidationError
 
 from swarmlet.compose.tree.yaml_parser import parse_yaml_tree
 from swarmlet.errors import ActionFailed
@@ -26,9 +26,7 @@ class DeclaredHost(FrozenModel):
     ssh: str
     """`[USER@]HOST[:PORT]`."""
     name: str | None = Field(default=None, pattern=NAME_PATTERN)
-    address: IPvAnyAddress | None = None
     role: NodeRole | None = None
-    labels: dict[str, str] = Field(default_factory=dict)
     allow_unsupported_os: bool = False
 
 
@@ -41,7 +39,7 @@ def _expand_short_form(host: object) -> object:
 
 
 class Declaration(FrozenModel):
-    """The hosts of a machines file."""
+    """The hosts that a command sets up."""
 
     network: IPvAnyNetwork | None = None
     """The subnet in which nodes communicate."""
@@ -51,8 +49,8 @@ class Declaration(FrozenModel):
 
 
 def parse_document(kind: type[ModelT], text: str, filename: str) -> ModelT:
-    """Parse a machines file or a pool file. Raises `SwarmletError`."""
-    parse_yaml_tree(text, filename)  # unlike the loader, it rejects a repeated key, which would hide hosts
+    """Parse a pool file. Raises `SwarmletError`."""
+    parse_yaml_tree(text, filename)  # unlike the loader, it rejects a repeated key, which would hide a setting
     try:
         return validate_document(kind, yaml.safe_load(text), f"{filename}: ")
     except yaml.YAMLError as error:

@@ -6,7 +6,7 @@ for the others either.
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from enum import StrEnum
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from typing import NamedTuple
@@ -18,8 +18,7 @@ from swarmlet.features.machines.ssh.facts import HostFacts, IpAddress
 from swarmlet.features.machines.ssh.reach import Peer, Reach
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.identity import NodeRole
-from swarmlet.model.ids import NAME_PATTERN, describe_peer_ports
-from swarmlet.workloads.admission.nodes import describe_invalid_label
+from swarmlet.model.ids import NAME_PATTERN
 
 VOTERS_DESIRED = 3
 
@@ -43,7 +42,6 @@ class Member(NamedTuple):
     name: str
     address: IpAddress | None
     role: NodeRole
-    labels: Mapping[str, str]
     ssh: str
     peer: Peer | None = None
     """None unless it is alive."""
@@ -76,7 +74,6 @@ class HostPlan(FrozenModel):
     """Whether the address is written to its configuration. Otherwise the node follows the host's addresses."""
     is_outbound_only: bool
     role: NodeRole
-    labels: dict[str, str]
     target: Target
     steps: tuple[Step, ...]
 
@@ -102,13 +99,12 @@ def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], inputs: SetupInp
                 seen[identity] = host.ssh
             _check_membership(facts, member, is_ours=is_founder and inputs.is_founder_known and not members)
             _check_role(host, member, is_founder)
-            _check_labels(host)
             name = _choose_name(host, facts)
             is_outbound_only = inputs.reach.is_outbound_only(name) or bool(member and member.is_outbound_only)
             role = NodeRole.VOTER if is_founder or (voters < VOTERS_DESIRED and not is_outbound_only) else NodeRole.NODE
             role = member.role if member else host.role or role
             voters += not (member or host.role) and role is NodeRole.VOTER
-            address = _find_fixed_address(host, facts, member, inputs, name)
+            address = _find_fixed_address(facts, member, inputs, name)
             plan = HostPlan(
                 ssh=host.ssh,
                 name=name,
@@ -116,7 +112,6 @@ def plan_hosts(hosts: Sequence[tuple[DeclaredHost, HostFacts]], inputs: SetupInp
                 is_address_fixed=address is not None,
                 is_outbound_only=is_outbound_only,
                 role=role,
-                labels=host.labels,
                 target=_check_system(host, facts),
                 steps=(),
             )
@@ -208,12 +203,6 @@ def _check_reach(plan: HostPlan, reach: Reach, is_founder: bool) -> None:
         raise Unsuitable(f"{reach.describe_silence(plan.name)}, which {role} must: open or forward them, or {remedy}")
 
 
-def _check_labels(host: DeclaredHost) -> None:
-    for key, value in host.labels.items():
-        if problem := describe_invalid_label(key, value):
-            raise Unsuitable(f"label {key!r}: {problem}")
-
-
 def _choose_name(host: DeclaredHost, facts: HostFacts) -> str:
     if facts.node_name and host.name not in (None, facts.node_name):
         raise Unsuitable(f"it is set up as {facts.node_name}, and a node cannot be renamed: use that name")
@@ -224,23 +213,14 @@ def _choose_name(host: DeclaredHost, facts: HostFacts) -> str:
     return name
 
 
-def _find_fixed_address(
-    host: DeclaredHost, facts: HostFacts, member: Member | None, inputs: SetupInputs, name: str
-) -> IpAddress | None:
+def _find_fixed_address(facts: HostFacts, member: Member | None, inputs: SetupInputs, name: str) -> IpAddress | None:
     """Return the address that is configured, selected by the user or needed behind NAT. None means the routed one."""
     allowed = [address for address in facts.addresses if inputs.network is None or address in inputs.network]
     if current := (member and member.address) or facts.configured_address:
-        is_in_network = inputs.network is None or current in inputs.network
-        if not (current == host.address if host.address else is_in_network):
+        if inputs.network is not None and current not in inputs.network:
             raise Unsuitable(f"it is set up with the address {current}: change that in /etc/swarmlet/node.toml")
         return current
     known = ", ".join(map(str, facts.addresses)) or "none"
-    if host.address:
-        if host.address not in facts.addresses and inputs.reach.contradicts(name, host.address):
-            problem = f"it does not have the address {host.address}, and nothing that is sent there arrives"
-            remedy = f"forward {describe_peer_ports(facts.port)} to it, or leave the address out"
-            raise Unsuitable(f"{problem}: {remedy} (its own: {known})")
-        return host.address
     if facts.nat_address and not inputs.network and not inputs.reach.contradicts(name, facts.nat_address):
         return facts.nat_address
     if facts.routed_address in allowed:
@@ -277,5 +257,5 @@ def _list_steps(
         elif not (facts.has_certificate and facts.is_configured):
             yield Step.JOIN
         yield Step.START
-    if member is None or member.ssh != plan.ssh or not plan.labels.items() <= member.labels.items():
+    if member is None or member.ssh != plan.ssh:
         yield Step.RECORD

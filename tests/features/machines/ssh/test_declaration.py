@@ -1,26 +1,20 @@
-"""The file of `swarmlet machine apply`."""
-
-import re
-from pathlib import Path
+"""The validation of host arguments and of YAML documents."""
 
 import pytest
 
 from swarmlet.errors import SwarmletError
-from swarmlet.features.machines.ssh.declaration import Declaration, parse_document
-
-GUIDE = Path(__file__).parents[4] / "docs/guides/machines.md"
+from swarmlet.features.machines.ssh.declaration import Declaration, parse_document, validate_document
 
 
-def test_example_in_the_guide_uses_both_forms_of_a_host() -> None:
-    example = re.findall(r"(?ms)^```yaml[^\n]*\n(.*?)^```$", GUIDE.read_text())[0]
+def test_a_host_may_have_a_name_before_its_destination() -> None:
+    arguments = {"network": "10.0.0.0/16", "hosts": ["root@203.0.113.1", "web2=deploy@example.com:2222"]}
 
-    declared = parse_document(Declaration, example, "machines.yaml")
+    declared = validate_document(Declaration, arguments)
 
     assert str(declared.network) == "10.0.0.0/16"
-    assert [(host.ssh, host.name, host.role) for host in declared.hosts] == [
-        ("root@203.0.113.1", None, None),
-        ("root@203.0.113.2", "web2", None),
-        ("deploy@db.example.com:2222", "db1", "node"),
+    assert [(host.ssh, host.name) for host in declared.hosts] == [
+        ("root@203.0.113.1", None),
+        ("deploy@example.com:2222", "web2"),
     ]
 
 

@@ -27,8 +27,8 @@ def a_host(number: int, declared: dict[str, Any] | None = None, **facts: Any) ->
     return DeclaredHost(ssh=f"root@host{number}", **declared or {}), fresh._replace(**facts)
 
 
-def a_member(number: int, role: NodeRole = NodeRole.VOTER, ssh: str = "", **labels: str) -> Member:
-    return Member(f"id{number}", f"host{number}", ip_address(f"203.0.113.{number}"), role, labels, ssh)
+def a_member(number: int, role: NodeRole = NodeRole.VOTER, ssh: str = "") -> Member:
+    return Member(f"id{number}", f"host{number}", ip_address(f"203.0.113.{number}"), role, ssh)
 
 
 def test_first_host_founds_the_cluster_and_the_first_three_are_voters() -> None:
@@ -94,11 +94,18 @@ def test_restore_is_repeated_until_the_agent_has_run(facts: dict[str, Any], step
     assert [" ".join(plan.steps) for plan in plans] == [steps, "install join start record"]
 
 
-def test_finished_host_has_no_steps_until_its_labels_change() -> None:
-    inputs = SetupInputs([a_member(2, ssh="root@host2", disk="ssd", added="later")])
+def test_finished_host_has_no_steps_until_its_destination_changes() -> None:
+    hosts = [a_host(2, **RUNNING)]
 
-    assert plan_hosts([a_host(2, {"labels": {"disk": "ssd"}}, **RUNNING)], inputs)[0].steps == ()
-    assert plan_hosts([a_host(2, {"labels": {"disk": "hdd"}}, **RUNNING)], inputs)[0].steps == ("record",)
+    assert plan_hosts(hosts, SetupInputs([a_member(2, ssh="root@host2")]))[0].steps == ()
+    assert plan_hosts(hosts, SetupInputs([a_member(2, ssh="root@old")]))[0].steps == ("record",)
+
+
+def test_configured_address_outside_the_network_is_refused() -> None:
+    host = a_host(3, configured_address=ip_address("203.0.113.3"))
+
+    with pytest.raises(ActionFailed, match="set up with the address"):
+        plan_hosts([host], SetupInputs([a_member(1)], network=ip_network("10.0.0.0/16")))
 
 
 def test_sudo_rule_is_added_only_where_the_context_will_use_it() -> None:
@@ -113,7 +120,6 @@ def test_sudo_rule_is_added_only_where_the_context_will_use_it() -> None:
     [
         (a_host(2), None, "203.0.113.2"),
         (a_host(2), "10.0.0.0/16", "10.0.0.2"),
-        (a_host(2, {"address": "10.0.0.2"}), None, "10.0.0.2"),
         (a_host(2, configured_address=ip_address("10.0.0.2")), None, "10.0.0.2"),
         (a_host(2, routed_address=None, addresses=(ip_address("fd00::2"), ip_address("10.0.0.2"))), None, "10.0.0.2"),
         (a_host(2, routed_address=None, addresses=(ip_address("fd00::2"),)), None, "fd00::2"),
@@ -140,10 +146,8 @@ def test_address_is_chosen(host: tuple[DeclaredHost, HostFacts], network: str | 
         (a_host(3, instance="boot2"), "same host as root@host2"),
         (a_host(3, hostname="host1"), "name host1 is taken"),
         (a_host(3, {"name": "host2"}), "name host2 is taken"),
-        (a_host(3, {"labels": {"owner": "me@example.com"}}), "label 'owner'"),
         (a_host(3, hostname="_"), "not a valid node name"),
         (a_host(3, {"name": "new"}, node_name="old"), "cannot be renamed"),
-        (a_host(3, {"address": "10.0.0.3"}, configured_address=ip_address("203.0.113.3")), "set up with the address"),
         (a_host(3, routed_address=None), "select it with --network"),
         (a_host(3, addresses=(ip_address("2001:db8::3"),)), r"only IPv6 \(2001:db8::3\), and host2 only IPv4"),
         (a_host(3, {"role": "node"}, node_id="id1"), "swarmlet node demote host1"),
@@ -200,7 +204,6 @@ def test_port_is_taken_from_a_peer_address(text: str, port: int) -> None:
     [
         (a_host(2), None, []),
         (a_host(2), "203.0.113.0/24", ["203.0.113.2"]),
-        (a_host(2, {"address": "198.18.0.2"}), None, ["198.18.0.2"]),
         (a_host(2, nat_address=ip_address("198.18.0.2")), None, ["198.18.0.2"]),
         (a_host(2, nat_address=ip_address("198.18.0.2")), "10.0.0.0/16", ["10.0.0.2"]),
         (a_host(2, routed_address=None, addresses=(ip_address("10.0.0.2"),)), None, ["10.0.0.2"]),

@@ -18,7 +18,7 @@ from tests.features.machines.ssh.test_planning import a_host
 Host = tuple[DeclaredHost, HostFacts]
 ALL_PORTS = "TCP 8421, TCP 8422 and UDP 8421"
 HOME_ADDRESS = ip_address("192.168.1.10")
-VOTER = Member("id", "voter", None, NodeRole.VOTER, {}, "", Peer("voter", (ip_address("198.18.0.99"),), is_new=False))
+VOTER = Member("id", "voter", None, NodeRole.VOTER, "", Peer("voter", (ip_address("198.18.0.99"),), is_new=False))
 
 
 def behind_nat(name: str, number: int, **declared: Any) -> Host:
@@ -95,7 +95,7 @@ def test_outbound_only_host_needs_no_udp() -> None:
 
 def test_outbound_only_members_are_not_probed_and_do_not_count_as_voters() -> None:
     peer = Peer("home", (HOME_ADDRESS,), is_new=False)
-    home = Member("home", "home", HOME_ADDRESS, NodeRole.VOTER, {}, "", peer, is_outbound_only=True)
+    home = Member("home", "home", HOME_ADDRESS, NodeRole.VOTER, "", peer, is_outbound_only=True)
 
     assert [plan.role for plan in plan([a_host(1), a_host(2)], members=[VOTER, home])] == ["voter", "voter"]
 
@@ -106,7 +106,6 @@ def test_outbound_only_members_are_not_probed_and_do_not_count_as_voters() -> No
         ([behind_nat("home", 1), behind_nat("home2", 2), a_host(3)], "host1: .* the first host .* list host3 first"),
         ([behind_nat("home", 1), behind_nat("home2", 2)], "host1: .* list a host that accepts connections first"),
         ([a_host(1), behind_nat("home", 2, role="voter")], f"host2: .*198.18.0.2 or 192.168.1.10 on {ALL_PORTS}.*"),
-        ([a_host(1), behind_nat("home", 2, address="198.18.0.2")], "host2: .*nothing that is sent there arrives.*"),
     ],
 )
 def test_home_is_refused_where_it_must_be_reachable(hosts: list[Host], problem: str) -> None:

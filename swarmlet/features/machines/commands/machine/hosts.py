@@ -1,4 +1,4 @@
-"""`swarmlet machine init`, `add`, `apply`, `restore`, `ls` and `rm`: set up existing servers over SSH."""
+"""`swarmlet machine init`, `add`, `restore`, `ls` and `rm`: set up existing servers over SSH."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -8,9 +8,8 @@ import typer
 from swarmlet.cli.completion import complete_names
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.options import CONTEXT, DryRunOption, YesOption
-from swarmlet.cli.output import is_machine_readable, print_result, print_text
-from swarmlet.client import ApiClient
+from swarmlet.cli.options import DryRunOption, YesOption
+from swarmlet.cli.output import print_result
 from swarmlet.errors import ActionFailed
 from swarmlet.features.backups.commands.repository_options import (
     CaFileOption,
@@ -133,38 +132,6 @@ def add(
     declaration = _declare_hosts(hosts, network, provider, size, yes, allow_unsupported_os)
     with_role = tuple(host.model_copy(update={"role": role}) for host in declaration.hosts)
     set_up_hosts(declaration.model_copy(update={"hosts": with_role}), options)
-
-
-@app.command()
-def apply(
-    file: Annotated[Path, typer.Argument(exists=True, dir_okay=False, help="A YAML file that lists the machines.")],
-    creates_cluster: Annotated[
-        bool, typer.Option("--init", help="Create the cluster on the first host, as 'swarmlet machine init' does.")
-    ] = False,
-    prune: Annotated[bool, typer.Option("--prune", help="Remove the SSH hosts that the file does not list.")] = False,
-    settings: SettingsOption = None,
-    release: ReleaseOption = None,
-    password_file: PasswordOption = None,
-    _dry_run: DryRunOption = False,
-    yes: YesOption = False,
-) -> None:
-    """Add the hosts and save the node pools that a file declares. Other hosts stay unless you pass --prune."""
-    from swarmlet.features.machines.commands.provisioning.pools import MachinesFile, read_file, save_pools
-    from swarmlet.features.machines.commands.provisioning.setup import SetupOptions, set_up_hosts
-
-    declaration = read_file(MachinesFile, file)
-    pools = declaration.read_pools(file)
-    if declaration.hosts:
-        settings = _check_settings(settings, may_seed=creates_cluster)
-        options = SetupOptions(release, password_file, yes, creates_cluster, prune, settings)
-        client = set_up_hosts(declaration, options)
-    elif pools and not (creates_cluster or prune or release or settings):
-        client = ApiClient.from_environment(CONTEXT.get())
-    else:
-        raise ActionFailed("BadMachines", f"{file} declares no machines: list SSH destinations under 'hosts'")
-    lines = save_pools(client, pools)
-    if lines and not is_machine_readable():
-        print_text("\n".join(lines))
 
 
 @app.command()

@@ -1,20 +1,15 @@
-"""Pool files, and the `pools` section of a machines file. They name credentials, but never contain them."""
+"""Pool files, which name credentials, but never contain them."""
 
 import os
-from collections.abc import Mapping
 from pathlib import Path
 from typing import TypeVar
 
 from pydantic import BaseModel, Field, JsonValue
 
 from swarmlet.api.schema import ApiModel, RequestModel
-from swarmlet.cli.options import DRY_RUN
-from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
-from swarmlet.features.machines.endpoints import SET_NODE_POOL
-from swarmlet.features.machines.schema.pools import DeclaredProvider, NodePoolRequest, NodePoolSpec
-from swarmlet.features.machines.ssh.declaration import Declaration, parse_document, validate_document
-from swarmlet.model.machines import PoolName
+from swarmlet.features.machines.schema.pools import DeclaredProvider, NodePoolSpec
+from swarmlet.features.machines.ssh.declaration import parse_document
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
@@ -51,30 +46,6 @@ class PoolFile(ProviderFile, NodePoolSpec, RequestModel):
         return self.model_dump() | {"credentials": self.read_credentials(file)}
 
 
-class MachinesFile(Declaration):
-    """The file of `swarmlet machine apply`."""
-
-    pools: dict[PoolName, PoolFile] = Field(default_factory=dict)
-
-    def read_pools(self, file: Path) -> dict[str, NodePoolRequest]:
-        """Return the request for each pool."""
-        return {
-            name: validate_document(NodePoolRequest, pool.read_fields(file), f"{file}: pools.{name}: ")
-            for name, pool in self.pools.items()
-        }
-
-
 def read_file(kind: type[ModelT], file: Path) -> ModelT:
     """Parse and validate a YAML file. Raises `SwarmletError`."""
     return parse_document(kind, file.read_text(errors="replace"), str(file))
-
-
-def save_pools(client: ApiClient | None, pools: Mapping[str, NodePoolRequest]) -> list[str]:
-    """Save pools, and return a line for each. `client` is None in the dry run of a cluster that does not exist yet."""
-    if client is None:
-        return [f"dry run: save node pool {name}" for name in pools]
-    if DRY_RUN.get():
-        return [f"dry run: {client.plan(SET_NODE_POOL, name, body=pool).summary}" for name, pool in pools.items()]
-    for name, pool in pools.items():
-        client.call(SET_NODE_POOL, name, body=pool)
-    return [f"node pool {name} is saved" for name in pools]

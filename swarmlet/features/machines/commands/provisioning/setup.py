@@ -30,7 +30,6 @@ from swarmlet.features.machines.commands.provisioning.logins import Logins, form
 from swarmlet.features.machines.commands.provisioning.preflight import examine_host, probe_hosts
 from swarmlet.features.machines.commands.provisioning.readiness import check_readiness
 from swarmlet.features.machines.commands.provisioning.releases import publish_release, select_release
-from swarmlet.features.machines.commands.provisioning.removal import remove_machine
 from swarmlet.features.machines.endpoints import GET_RELEASES
 from swarmlet.features.machines.release import Release
 from swarmlet.features.machines.ssh import steps
@@ -62,14 +61,12 @@ TOKEN_TTL_S = 300.0
 
 
 class SetupOptions(NamedTuple):
-    """The options of `machine init`, `add`, `apply` and `restore`."""
+    """The options of `machine init`, `add` and `restore`."""
 
     release_file: Path | None = None
     password_file: Path | None = None
     yes: bool = False
     creates_cluster: bool = False
-    prunes: bool | None = None
-    """Whether to remove the machines that are not declared, or only to mention them. None does neither."""
     settings: Sequence[str] = ()
     """`KEY=VALUE` texts for the configuration files of new nodes, and for the settings of a new cluster."""
     repository: RepositoryAccess | None = None
@@ -91,11 +88,8 @@ class _Cluster(NamedTuple):
     saved_addresses: tuple[str, ...]
 
 
-def set_up_hosts(declaration: Declaration, options: SetupOptions) -> ApiClient | None:
-    """Make the declared hosts nodes of the selected cluster or of a new one, and print the result.
-
-    Returns the cluster's client, or None after the dry run of a new cluster.
-    """
+def set_up_hosts(declaration: Declaration, options: SetupOptions) -> None:
+    """Make the declared hosts nodes of the selected cluster or of a new one, and print the result."""
     with Logins(options.password_file) as logins:
         connections = logins.open([host.ssh for host in declaration.hosts])
         cluster = _select_new_cluster(declaration.hosts[0].ssh) if options.creates_cluster else _select_cluster()
@@ -117,30 +111,24 @@ def set_up_hosts(declaration: Declaration, options: SetupOptions) -> ApiClient |
         if release is not None:
             plans = [fit_release(*host, release.id, release.targets) for host in zip(plans, facts, strict=True)]
         hosts = list(map(_Host, connections, facts, plans))
-        declared = {host.node_id for host in facts}
-        others = [node for node in nodes if node.ssh and node.id not in declared]
-        removals = others if options.prunes else []
 
         if not is_machine_readable():
-            print_text("\n".join(_describe_plan(hosts, reach, release, others, options)))
+            print_text("\n".join(_describe_plan(hosts, reach, release, options)))
         if DRY_RUN.get():
             print_result(plans, "dry run: nothing was changed")
-            return cluster.client if nodes else None
-        if changes := sum(bool(plan.steps) for plan in plans) + len(removals):
+            return
+        if changes := sum(bool(plan.steps) for plan in plans):
             confirm(f"Change {format_count(changes, 'host')}?", options.yes, in_cluster=not options.creates_cluster)
         with heartbeat("setting up the hosts"):
             _Setup(cluster, release, publishes, options).run(hosts)
         with heartbeat("testing the hosts"):
             untested = check_readiness(cluster.client, {plan.name for plan in plans})
-        for node in removals:
-            remove_machine(node.id, logins, yes=True)
     for name, reason in untested.items():
         print(escape_unprintable(f"warning: {name} was not tested with a container: {reason}"), file=sys.stderr)
     summary = f"{format_count(len(plans) - len(untested), 'machine')} ready"
     summary += f", {len(untested)} set up but not tested" if untested else ""
     summary += "" if changes or publishes else "; nothing was changed"
     print_result(plans, summary + (f"\ncontext {cluster.context} is in use" if options.creates_cluster else ""))
-    return cluster.client
 
 
 def _plan(
@@ -229,7 +217,7 @@ class _Setup:
                     self._client.call(REVOKE_JOIN_TOKEN, token.id)
 
     def _finish(self, plan: HostPlan, port: int) -> None:
-        """Wait until a host's node is up, record its destination and labels, and add it to the context."""
+        """Wait until a host's node is up, record its destination, and add it to the context."""
         if plan.steps:
             progress = ProgressPrinter()
             for nodes in poll_until_timeout(self._list_nodes, None, progress, STALL_TIMEOUT_S):
@@ -243,7 +231,7 @@ class _Setup:
                 raise HostFailed(plan.ssh, f"{problem}: {remedy}")
         if Step.RECORD in plan.steps:
             with self._calling:
-                self._client.call(CHANGE_NODE, plan.name, body=NodeChange(labels={**plan.labels}, ssh=plan.ssh))
+                self._client.call(CHANGE_NODE, plan.name, body=NodeChange(ssh=plan.ssh))
         if plan.role is NodeRole.VOTER:
             self._save_address(plan.ssh)
         if plan.steps:
@@ -327,11 +315,11 @@ def _describe_member(node: NodeView) -> Member:
     is_alive = node.liveness == "alive" and addresses
     peer = Peer(node.name, addresses, parse_port(node.address), is_new=False) if is_alive else None
     role = NodeRole(node.node_role or NodeRole.NODE)
-    return Member(node.id, node.name, parse_ip(node.address), role, node.labels, node.ssh, peer, node.is_outbound_only)
+    return Member(node.id, node.name, parse_ip(node.address), role, node.ssh, peer, node.is_outbound_only)
 
 
 def _describe_plan(
-    hosts: Sequence[_Host], reach: Reach, release: Release | None, undeclared: Sequence[NodeView], options: SetupOptions
+    hosts: Sequence[_Host], reach: Reach, release: Release | None, options: SetupOptions
 ) -> Iterator[str]:
     for _, facts, plan in hosts:
         role = "voter" if plan.role is NodeRole.VOTER else "worker"
@@ -348,9 +336,6 @@ def _describe_plan(
         yield f"the cluster exists and keeps its settings; to change them: {format_set_command(values)}"
     if options.repository and Step.RESTORE not in hosts[0].plan.steps:
         yield f"{hosts[0].plan.name} has a cluster already, so this run restores nothing"
-    if options.prunes is not None:
-        fate = "drain, uninstall, remove" if options.prunes else "not in the file, and kept unless you pass --prune"
-        yield from (f"{node.ssh}: {node.name}: {fate}" for node in undeclared)
     if release and any(Step.INSTALL in host.plan.steps for host in hosts):
         yield f"install: release {release.id}, and on supported systems Podman and other packages from the mirror"
     if any(Step.ALLOW_API in host.plan.steps for host in hosts):

@@ -1,4 +1,4 @@
-"""Pool files and machines files name credentials without containing or revealing them."""
+"""Pool files name credentials without containing or revealing them."""
 
 from pathlib import Path
 
@@ -6,14 +6,17 @@ import pytest
 
 from lab.cluster import ROOT
 from swarmlet.errors import ActionFailed
-from swarmlet.features.machines.commands.provisioning.pools import MachinesFile, PoolFile, ProviderFile, read_file
+from swarmlet.features.machines.commands.provisioning.pools import PoolFile, ProviderFile, read_file
 from swarmlet.features.machines.providers import create_provider
+from swarmlet.features.machines.schema.pools import NodePoolRequest
+from swarmlet.features.machines.ssh.declaration import validate_document
 
 
 def read_credentials(directory: Path, keys: str) -> object:
-    file = directory / "machines.yaml"
-    file.write_text(f"pools: {{workers: {{provider: command, max_count: 1, {keys}}}}}")
-    return read_file(MachinesFile, file).read_pools(file)["workers"].credentials
+    file = directory / "pool.yaml"
+    file.write_text(f"{{provider: command, max_count: 1, {keys}}}")
+    fields = read_file(PoolFile, file).read_fields(file)
+    return validate_document(NodePoolRequest, fields).credentials
 
 
 def test_example_has_valid_provider_settings(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,9 +52,9 @@ def test_only_single_line_credentials_lose_their_newline(tmp_path: Path) -> None
     [
         ("credentials: [TOKEN=hunter2]", r"credentials\[0\]: its file cannot be read"),
         ("credentials: [hunter2]", r"credentials\[0\]: its environment variable is not set"),
-        ("credentials: {TOKEN: hunter2}", "pools.workers.credentials: expected a valid list"),
+        ("credentials: {TOKEN: hunter2}", "pool.yaml: credentials: expected a valid list"),
         ("min_count: 2", "exceeds max_count"),
-        ("maximum: 2", "pools.workers.maximum: unknown key"),
+        ("maximum: 2", "pool.yaml: maximum: unknown key"),
     ],
 )
 def test_mistake_is_located_without_quoting_a_secret(tmp_path: Path, keys: str, problem: str) -> None:
