@@ -4,23 +4,27 @@ All timestamps are Unix times.
 """
 
 from enum import StrEnum
-from typing import Annotated, Self
+from typing import Self
 from urllib.parse import urlsplit
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.texts import EncryptedText, PublicName
 
 RECEIVERS, SILENCES, INCIDENTS = "receivers/", "silences/", "incidents/"
-EMAIL_ADDRESS_PATTERN = r"[A-Za-z0-9._%+=-]{1,64}@[A-Za-z0-9.-]{1,253}"
 APPRISE_SCHEMES = (
-    "discord", "gchat", "gotifys", "matrixs", "mmosts", "opsgenie", "pagerduty", "pbul", "pover", "rockets", "signals",
-    "slack", "tgram", "twilio", "workflow", "workflows", "zulip",
+    "discord", "gchat", "gotifys", "mailtos", "matrixs", "mmosts", "ntfys", "opsgenie", "pagerduty", "pbul", "pover",
+    "rockets", "signals", "slack", "tgram", "twilio", "workflow", "workflows", "zulip",
 )  # fmt: skip
 """An allow list, because others of apprise's services run programs, read files, or use D-Bus or syslog."""
-APPRISE_PLAINTEXT_SCHEMES = ("gotify", "matrix", "mmost", "rocket", "signal")
+APPRISE_PLAINTEXT_SCHEMES = ("gotify", "mailto", "matrix", "mmost", "ntfy", "rocket", "signal")
+USE_APPRISE_FOR_MAIL = "Use the kind apprise with mailtos://USER:PASSWORD@HOST:587?from=SENDER&to=RECIPIENT"
+REMOVED_RECEIVER_KINDS = {
+    "mail": USE_APPRISE_FOR_MAIL,
+    "ntfy": "Use the kind apprise with https://ntfy.sh/TOPIC or ntfys://HOST/TOPIC",
+}
 
 
 class AlertRule(StrEnum):
@@ -66,8 +70,6 @@ class ReceiverKind(StrEnum):
     """The channel through which a receiver is notified."""
 
     WEBHOOK = "webhook"
-    NTFY = "ntfy"
-    MAIL = "mail"
     APPRISE = "apprise"
 
 
@@ -82,43 +84,42 @@ class ReceiverAddress(FrozenModel):
     user: str = Field(default="", pattern=r"^[!-9;-~]*$", max_length=256)
     password: str = Field(default="", pattern=r"^[ -~]*$", max_length=4096, repr=False)
     """Sent as a bearer token if no user is set."""
-    sender: str = Field(default="", pattern=f"^({EMAIL_ADDRESS_PATTERN})?$")
-    to: tuple[Annotated[str, Field(pattern=f"^{EMAIL_ADDRESS_PATTERN}$")], ...] = Field(default=(), max_length=20)
     ca: str = Field(default="", max_length=65_536)
     """CA certificates in PEM. Empty uses the system trust store."""
     plaintext: bool = False
-    """Allow `http://`, and `smtp://` without STARTTLS."""
+    """Allow `http://`, and the unencrypted services of apprise."""
+
+    @field_validator("kind", mode="before")
+    @classmethod
+    def _refuse_removed_kind(cls, kind: object) -> object:
+        if isinstance(kind, str) and kind in REMOVED_RECEIVER_KINDS:
+            raise ValueError(f"the kind {kind} was removed. {REMOVED_RECEIVER_KINDS[kind]}")
+        return kind
 
     @model_validator(mode="after")
     def _check(self) -> Self:
+        if self.url.startswith(("smtp://", "smtps://")):
+            raise ValueError(f"SMTP URLs are not supported. {USE_APPRISE_FOR_MAIL}")
         if self.kind is ReceiverKind.APPRISE:
             return self._check_apprise()
-        is_mail = self.kind is ReceiverKind.MAIL
-        schemes = ("smtp", "smtps") if is_mail else ("https", "http")
         try:
             url = urlsplit(self.url)
-            is_url = url.scheme in schemes and bool(url.hostname) and url.port != 0
+            is_url = url.scheme in ("https", "http") and bool(url.hostname) and url.port != 0
         except ValueError:  # its message would leak the URL
             is_url = False
         if not is_url:
-            raise ValueError(f"the URL is malformed: expected {schemes[0]}://HOST[:PORT] or {schemes[1]}://HOST[:PORT]")
+            raise ValueError("the URL is malformed: expected https://HOST[:PORT] or http://HOST[:PORT]")
         if url.username is not None:
             raise ValueError("the URL contains credentials: pass --user and --password-file instead")
         if url.scheme == "http" and not self.plaintext:
             raise ValueError("http:// is not encrypted: use https://, or pass --plaintext")
-        if self.kind is ReceiverKind.NTFY and not url.path.strip("/"):
-            raise ValueError("the URL has no topic: expected https://ntfy.sh/TOPIC")
-        if (bool(self.sender), bool(self.to)) != (is_mail, is_mail):
-            raise ValueError("email needs --from and --to, and other receivers accept neither")
-        if is_mail and bool(self.user) != bool(self.password):
-            raise ValueError("SMTP needs a user together with a password: pass both or neither")
         return self
 
     def _check_apprise(self) -> Self:
         if self.url.partition("://")[0] not in ("https", *self.apprise_schemes):
             secure, plaintext = ", ".join(APPRISE_SCHEMES), ", ".join(APPRISE_PLAINTEXT_SCHEMES)
             raise ValueError(f"the URL's scheme must be https, {secure}; or with --plaintext {plaintext}")
-        if self.user or self.password or self.sender or self.to:
+        if self.user or self.password:
             raise ValueError("an apprise URL includes its credentials and recipients: pass only the URL")
         return self
 

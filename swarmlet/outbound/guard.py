@@ -115,6 +115,7 @@ async def open_guard(rules: OutboundRules, scheme: str) -> AsyncIterator[Guard]:
 
     Args:
         scheme: `https` if the program uses only TLS, otherwise `http`. It selects the host's own proxy.
+            Mail passes `smtp`, and so uses neither.
     """
     guard = Guard(rules, scheme)
     try:

@@ -276,12 +276,10 @@ REQUESTS = [
         (public("receiver"),),
         {
             "address": {
-                "kind": "mail",
-                "url": f"smtps://{private('mailserver')}.invalid",
-                "user": private("mailuser"),
-                "password": private("mailpassword"),
-                "sender": f"{private('sender')}@a.invalid",
-                "to": [f"{private('recipient')}@a.invalid"],
+                "kind": "webhook",
+                "url": f"https://{private('hookserver')}.invalid/{private('hookpath')}",
+                "user": private("hookuser"),
+                "password": private("hookpassword"),
             }
         },
     ),

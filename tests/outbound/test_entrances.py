@@ -24,7 +24,6 @@ EXCEPTIONS = {
     "node/tasks/probes.py": "a task's own address",
     "node/usage/scraper.py": "a task's own address, without redirects",
     "features/sessions/node_sessions.py": "a port inside a task's network namespace",
-    "features/alerts/sending.py": "aiosmtplib gets a socket from `outbound.sockets`",
     "features/alerts/apprise_child.py": "it can connect only to `outbound.guard`",
     "features/machines/providers/ec2.py": "only an admin sets the endpoint, and a pool may run any command anyway",
     "features/machines/providers/hetzner.py": "as for EC2",

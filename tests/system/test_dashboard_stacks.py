@@ -309,7 +309,7 @@ def test_cluster_is_set_up(page: Page, lab: Cluster) -> None:
     expect(card(page, "Certificates")).to_contain_text("ops@example.org")
 
     visit(page, "alerts")
-    act(page, "Add a receiver", Name="phone", URL="https://127.0.0.1:1/topic")
+    act(page, "Add a receiver", Name="phone", URL="ntfys://127.0.0.1:1/topic")
     expect(row(card(page, "Receivers"), "phone")).to_contain_text("ntfy")
     with closing(Webhook(lab)) as webhook:
         webhook.subscribe()

@@ -25,6 +25,7 @@ from apprise.plugins import url_to_dict
 from swarmlet._util.interpreter import forbid_core_dumps
 
 GROUP_MENTION = re.compile(r"@(?=everyone|here|channel|all|room)")
+PGP_PARAMETERS = frozenset({"pgp", "pgppub", "pgpprv", "wkd"})
 MEMORY_BYTES_MAX = 512 << 20
 """apprise reads a response whole, whatever its size."""
 
@@ -36,20 +37,27 @@ def send(url: str, schemes: list[str], ca: str, title: str, body: str, style: st
         return "the URL is not that of a supported service"
     if "template" in settings["qsd"]:
         return "the URL names a template, and files are not read"
+    if not PGP_PARAMETERS.isdisjoint(settings["qsd"]):
+        return "the URL asks for PGP, and key files are not read"
     service = Apprise.instantiate({**settings, "verify": True, "redirect": False}, AppriseAsset(async_mode=False))
     if service is None:
         return "the URL is incomplete or malformed"
+    # A parameter or a provider's defaults can turn TLS off, whatever the scheme.
+    if getattr(service, "secure_mode", None) == "insecure" and "mailto" not in schemes:
+        return "the URL turns TLS off, which needs --plaintext"
     body = GROUP_MENTION.sub("@\N{ZERO WIDTH SPACE}", body)  # it may quote a container
     with tempfile.NamedTemporaryFile("w", suffix=".pem") as ca_file:
         print(ca, file=ca_file, flush=True)
         trusted = ca_file.name if ca else ssl.get_default_verify_paths().cafile or ""
         os.environ.update(REQUESTS_CA_BUNDLE=trusted, NETRC=os.devnull)
+        if ca:  # mail uses OpenSSL's default trust store
+            os.environ.update(SSL_CERT_FILE=ca_file.name, SSL_CERT_DIR=os.devnull)
         is_sent = Apprise(service).notify(body, title, style, NotifyFormat.TEXT)
     return "" if is_sent else f"{service.service_name} cannot be reached, or has refused the message"
 
 
 def confine_to_guard(guard_url: str) -> None:
-    """Send this process's HTTP connections through the guard, and make all other connections fail."""
+    """Send this process's HTTP and SMTP connections through the guard, and make all other connections fail."""
     guard = urlsplit(guard_url)
 
     def refuse_other_connections(event: str, arguments: tuple[Any, ...]) -> None:
@@ -63,12 +71,14 @@ def confine_to_guard(guard_url: str) -> None:
     sys.addaudithook(refuse_other_connections)
     # requests would need another package to use SOCKS by itself.
     urllib3.util.connection.create_connection = create_connection
+    socket.create_connection = create_connection  # type: ignore[assignment]  # for smtplib
     os.environ["no_proxy"] = "*"
 
 
 def _connect_through(guard: SplitResult, host: str, port: int) -> socket.socket:
     """Connect with SOCKS 5 and a password (RFC 1928 and 1929). The agent enforces the deadline."""
-    connection = socket.create_connection((guard.hostname, guard.port or 0))
+    connection = socket.socket()
+    connection.connect((guard.hostname, guard.port))
     greeting = b"\x05\x01\x02"
     login = b"\x01" + _prefix_length(guard.username or "") + _prefix_length(guard.password or "")
     request = b"\x05\x01\x00\x03" + _prefix_length(host) + port.to_bytes(2)

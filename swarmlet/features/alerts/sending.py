@@ -1,4 +1,4 @@
-"""Sends one notification to one receiver by webhook, ntfy (docs.ntfy.sh/publish), email or apprise.
+"""Sends one notification to one receiver by webhook or apprise.
 
 Error messages never quote a URL or a server's response, because they are stored and viewers can read them.
 """
@@ -7,9 +7,7 @@ import asyncio
 import json
 import sys
 from base64 import b64encode
-from importlib import import_module
 from subprocess import DEVNULL, PIPE
-from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
 
 from msgspec import Struct
@@ -29,23 +27,16 @@ from swarmlet.model.alerts import (
 )
 from swarmlet.model.frozen import decode
 from swarmlet.model.state import ClusterState
-from swarmlet.outbound.errors import ConnectionFailed, RequestFailed
+from swarmlet.outbound.errors import RequestFailed
 from swarmlet.outbound.guard import open_guard
-from swarmlet.outbound.http import create_tls_client_context, fetch
+from swarmlet.outbound.http import fetch
 from swarmlet.outbound.rules import OutboundRules
-from swarmlet.outbound.sockets import connect
 
-MAIL_TIMEOUT_S, APPRISE_TIMEOUT_S = 15.0, 25.0
-SMTP_PORT, SUBMISSION_PORT, SUBMISSION_TLS_PORT = 25, 587, 465
+APPRISE_TIMEOUT_S = 25.0
 FIRING, RESOLVED, TEST = "firing", "resolved", "test"
 SUCCEEDED, FAILED = "succeeded", "failed"
-STYLES = {
-    "critical": (5, "rotating_light", "failure"),
-    "warning": (3, "warning", "warning"),
-    FAILED: (3, "x", "failure"),
-    **dict.fromkeys((RESOLVED, SUCCEEDED), (2, "white_check_mark", "success")),
-}
-"""For each label, the priority and tag of ntfy, and the notification type of apprise."""
+STYLES = {"critical": "failure", "warning": "warning", FAILED: "failure", RESOLVED: "success", SUCCEEDED: "success"}
+"""The notification type of apprise for each label."""
 _APPRISE_TURNS: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 """By URL, so that a burst of alerts starts one process per receiver."""
 
@@ -124,28 +115,20 @@ async def send_notification(outbound: OutboundRules, address: ReceiverAddress, n
     match address.kind:
         case ReceiverKind.WEBHOOK:
             payload = {**asdict(notification), "text": f"{title}\n{body}"}
-            await _post(outbound, address, address.url, notification.id, payload)
-        case ReceiverKind.NTFY:
-            url, (priority, tag, _) = urlsplit(address.url), STYLES[notification.label]
-            root, _, topic = url.path.rstrip("/").rpartition("/")
-            message = {"topic": topic, "title": title, "message": body, "priority": priority, "tags": [tag]}
-            await _post(outbound, address, url._replace(path=f"{root}/").geturl(), notification.id, message)
-        case ReceiverKind.MAIL:
-            await _mail(outbound, address, notification)
+            await _post(outbound, address, notification.id, payload)
         case ReceiverKind.APPRISE:
-            await _run_apprise(outbound, address, title, body, STYLES[notification.label][2])
+            await _run_apprise(outbound, address, title, body, STYLES[notification.label])
 
 
 async def _run_apprise(outbound: OutboundRules, address: ReceiverAddress, title: str, body: str, style: str) -> None:
     target = {"url": address.url, "schemes": address.apprise_schemes, "ca": address.ca}
     request = {**target, "title": title, "body": body, "style": style}
     command = (sys.executable, "-P", "-m", f"{__package__}.apprise_child")
-    is_plain = address.url.partition("://")[0] in APPRISE_PLAINTEXT_SCHEMES
     try:
         async with (
             asyncio.timeout(APPRISE_TIMEOUT_S),
             _APPRISE_TURNS.setdefault(address.url, asyncio.Lock()),
-            open_guard(outbound, "http" if is_plain else "https") as guard,
+            open_guard(outbound, _choose_protocol(address)) as guard,
             start_child(command, stdin=PIPE, stdout=PIPE, stderr=DEVNULL) as child,
         ):
             request["guard"] = guard.format_url("socks5")
@@ -159,7 +142,15 @@ async def _run_apprise(outbound: OutboundRules, address: ReceiverAddress, title:
         raise NotificationNotDelivered(problem or f"apprise ended with status {status}")
 
 
-async def _post(outbound: OutboundRules, address: ReceiverAddress, url: str, id_: str, document: object) -> None:
+def _choose_protocol(address: ReceiverAddress) -> str:
+    """Return the protocol that apprise will speak, which selects the host's proxy. HTTP proxies refuse mail ports."""
+    scheme = address.url.partition("://")[0]
+    if scheme in ("mailto", "mailtos"):
+        return "smtp"
+    return "http" if scheme in APPRISE_PLAINTEXT_SCHEMES else "https"
+
+
+async def _post(outbound: OutboundRules, address: ReceiverAddress, id_: str, document: object) -> None:
     headers = {"Content-Type": "application/json", "Idempotency-Key": id_}
     if address.user:
         headers["Authorization"] = "Basic " + b64encode(f"{address.user}:{address.password}".encode()).decode()
@@ -167,65 +158,14 @@ async def _post(outbound: OutboundRules, address: ReceiverAddress, url: str, id_
         headers["Authorization"] = f"Bearer {address.password}"
     content = json.dumps(document, ensure_ascii=False).encode()
     try:
-        status, _ = await fetch(outbound, url, address.ca, content, headers, or_plain=address.plaintext)
+        status, _ = await fetch(outbound, address.url, address.ca, content, headers, or_plain=address.plaintext)
     except RequestFailed as error:
         raise NotificationNotDelivered(error.cause) from None
     if not 200 <= status < 300:
         raise NotificationNotDelivered(f"the server responded with status {status}")
 
 
-async def _mail(outbound: OutboundRules, address: ReceiverAddress, notification: AlertNotification) -> None:
-    await asyncio.to_thread(import_module, "aiosmtplib")
-    from email.message import EmailMessage
-    from email.utils import formatdate
-
-    import aiosmtplib
-
-    url, message = urlsplit(address.url), EmailMessage()
-    message["From"], message["To"], message["Subject"] = address.sender, ", ".join(address.to), notification.title
-    message["Date"], message["Auto-Submitted"] = formatdate(), "auto-generated"
-    message["Message-ID"] = f"<{notification.id}@{address.sender.partition('@')[2]}>"
-    message.set_content(notification.body, cte="quoted-printable")
-    uses_tls = url.scheme == "smtps"
-    try:
-        async with asyncio.timeout(MAIL_TIMEOUT_S):
-            tls_context = await asyncio.to_thread(create_tls_client_context, address.ca)
-            refused, _ = await aiosmtplib.send(
-                message,
-                sock=await connect(outbound, url.hostname or "", _choose_mail_port(address)),
-                hostname=url.hostname,
-                username=address.user or None,
-                password=address.password or None,
-                use_tls=uses_tls,
-                start_tls=not uses_tls and not address.plaintext,
-                tls_context=tls_context,
-            )
-    except ConnectionFailed as error:
-        raise NotificationNotDelivered(str(error)) from None
-    except aiosmtplib.SMTPResponseException as error:
-        raise NotificationNotDelivered(
-            f"the server responded with code {error.code} ({type(error).__name__})"
-        ) from None
-    except aiosmtplib.SMTPRecipientsRefused:
-        raise NotificationNotDelivered("the server refused all recipients") from None
-    except (OSError, ValueError) as error:
-        raise NotificationNotDelivered(_describe_error(error.__cause__ or error)) from None
-    except aiosmtplib.SMTPException as error:
-        raise NotificationNotDelivered(error.message) from None
-    if refused and notification.status == TEST:  # retrying a real alert would duplicate it for the other recipients
-        raise NotificationNotDelivered(f"the server refused {', '.join(refused)}")
-
-
-def _choose_mail_port(address: ReceiverAddress) -> int:
-    url = urlsplit(address.url)
-    if url.port:
-        return url.port
-    if url.scheme == "smtps":
-        return SUBMISSION_TLS_PORT
-    return SMTP_PORT if address.plaintext else SUBMISSION_PORT
-
-
-def _describe_error(error: BaseException) -> str:
-    if isinstance(error, TimeoutError | asyncio.CancelledError):
+def _describe_error(error: OSError) -> str:
+    if isinstance(error, TimeoutError):
         return "the server did not respond in time"
-    return str(getattr(error, "strerror", None) or type(error).__name__)
+    return error.strerror or type(error).__name__

@@ -32,7 +32,7 @@ class ChatProxy:
 
     def __init__(self, folder: Path) -> None:
         key, cert = folder / "key", folder / "cert"
-        names = "subjectAltName=DNS:discord.com,DNS:hooks.slack.com,DNS:api.telegram.org"
+        names = "subjectAltName=DNS:discord.com,DNS:hooks.slack.com,DNS:api.telegram.org,DNS:ntfy.sh"
         arguments = f"req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=chat -addext {names}"
         run("openssl", *arguments.split(), "-keyout", str(key), "-out", str(cert))
         self.ca, self.status, self.is_hung = cert.read_text(), 200, False
@@ -73,6 +73,7 @@ async def chat(tmp_path: Path) -> AsyncIterator[ChatProxy]:
         (DISCORD, DISCORD, "content"),
         (SLACK, SLACK, "text"),
         (TELEGRAM, "https://api.telegram.org/bot123456789:secret/sendMessage", "text"),
+        ("https://ntfy.sh/secret?priority=max", "https://ntfy.sh/", "message"),
     ],
 )
 async def test_a_chat_gets_the_message(chat: ChatProxy, url: str, requested: str, field: str) -> None:
@@ -115,6 +116,9 @@ async def test_a_hung_service_meets_the_deadline(chat: ChatProxy, monkeypatch: p
     ("url", "problem"),
     [
         (DISCORD + "?%54emplate=/etc/passwd", "files are not read"),
+        ("mailtos://a:b@example.org?pgppub=/etc/passwd", "files are not read"),
+        ("mailtos://a:b@example.org?PGPprv=/etc/passwd", "files are not read"),
+        ("mailtos://a:b@example.org?mode=insecure", "needs --plaintext"),
         ("https://example.org/apprise.yml", "not that of a supported service"),
         ("https://notica.us/?secret", "not that of a supported service"),
         ("discord://secret", "malformed"),
@@ -154,11 +158,11 @@ async def test_a_self_hosted_service_on_loopback_is_refused() -> None:
 
 def test_the_child_can_connect_to_nothing_but_its_guard() -> None:
     script = """
-import smtplib
+import socket
 from swarmlet.features.alerts.apprise_child import confine_to_guard
 confine_to_guard("socks5://user:password@127.0.0.1:1")
 try:
-    smtplib.SMTP("127.0.0.1", 2)
+    socket.socket().connect(("127.0.0.1", 2))
 except PermissionError as error:
     print(error)
 """
@@ -172,6 +176,7 @@ def test_the_allowed_services_take_no_file_other_than_a_template() -> None:
     arguments = {name for service in services for name in service.template_args}
 
     assert not [name for name in arguments if name.endswith(("file", "_path", "cert", "pem"))]
+    assert {name for name in arguments if "pgp" in name} == {"pgp", "pgppub", "pgpprv"}, "the child refuses these"
 
 
 def test_the_agent_does_not_import_apprise() -> None:

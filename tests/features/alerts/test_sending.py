@@ -5,6 +5,7 @@ import email.policy
 import ssl
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing
+from urllib.parse import urlsplit
 
 import pytest
 from aiosmtpd.smtp import SMTP, AuthResult
@@ -38,14 +39,20 @@ async def test_a_webhook_gets_json_with_its_token(webhook: Webhook) -> None:
     assert (got.body["verdict"], got.body["text"]) == ("no memory", f"[prod] critical: crash-loop a.b\n{BODY}")
 
 
+async def test_a_webhook_gets_basic_authentication(webhook: Webhook) -> None:
+    await send_notification(LOOPBACK_RULES, ReceiverAddress(**webhook.address, user="a", password="b"), ALERT)
+
+    assert webhook.posts[0].headers["Authorization"] == "Basic YTpi"
+
+
 async def test_ntfy_gets_json_at_its_root(webhook: Webhook) -> None:
-    await send_notification(
-        LOOPBACK_RULES, ReceiverAddress(**{**webhook.address, "kind": "ntfy"}, user="a", password="b"), ALERT
-    )
+    url = f"ntfy://a:b@{urlsplit(webhook.address['url']).netloc}/a-secret-topic"
+
+    await send_notification(LOOPBACK_RULES, ReceiverAddress(kind="apprise", url=url, plaintext=True), ALERT)
 
     (got,) = webhook.posts
-    assert (got.path, got.headers["Authorization"]) == ("/hooks/", "Basic YTpi")
-    assert (got.body["topic"], got.body["message"], got.body["priority"]) == ("a-secret-path", BODY, 5)
+    assert (got.path, got.headers["Authorization"]) == ("/", "Basic YTpi")
+    assert (got.body["topic"], got.body["message"].splitlines()) == ("a-secret-topic", BODY.splitlines())
 
 
 @pytest.mark.parametrize("status", [307, 500, 99999, None])
@@ -101,16 +108,20 @@ class MailServer:
         return AuthResult(success=tuple(reported[-1]) == (b"ada", b"secret"), handled=False)
 
     @asynccontextmanager
-    async def at(self, mode: str, **changes: object) -> AsyncIterator[ReceiverAddress]:
+    async def at(
+        self, mode: str, password: str = "secret", query: str = "", **changes: object
+    ) -> AsyncIterator[ReceiverAddress]:
         def session() -> SMTP:
             tls = self._tls if mode == "starttls" else None
             return SMTP(self, hostname="mail", tls_context=tls, auth_require_tls=bool(tls), authenticator=self._login)
 
         loop, is_tls = asyncio.get_running_loop(), mode == "tls"
         async with await loop.create_server(session, "127.0.0.1", 0, ssl=self._tls if is_tls else None) as server:
-            url = f"{'smtps' if is_tls else 'smtp'}://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-            usual = {"user": "ada", "password": "secret", "sender": "s@x.org", "to": ("o@x.org",), "ca": self.ca}
-            yield ReceiverAddress(kind="mail", url=url, **usual | changes)
+            scheme = "mailto" if changes.get("plaintext") else "mailtos"
+            port = server.sockets[0].getsockname()[1]
+            url = f"{scheme}://ada:{password}@127.0.0.1:{port}?from=s@x.org&to=o@x.org{query}"
+            url += "&mode=ssl" if is_tls else ""
+            yield ReceiverAddress(kind="apprise", url=url, **{"ca": self.ca} | changes)
 
 
 @pytest.fixture
@@ -124,8 +135,19 @@ async def test_mail_arrives(server: MailServer, mode: str) -> None:
         await send_notification(LOOPBACK_RULES, address, ALERT)
 
     (mail,) = server.mails
-    assert (mail["Subject"], mail["Message-ID"], server.logins) == (ALERT.title, "<i-7-firing@x.org>", 1)
+    assert (mail["Subject"], mail["To"], server.logins) == (ALERT.title, "o@x.org", 1)
     assert mail.get_content().splitlines() == BODY.splitlines()
+
+
+async def test_mail_uses_no_http_proxy() -> None:
+    address = ReceiverAddress(kind="apprise", url="mailtos://ada:secret@mail.invalid?from=s@x.org")
+    # Selecting one of these proxies would fail with a message about it.
+    rules = OutboundRules(proxies={"HTTP_PROXY": "socks5://proxy", "HTTPS_PROXY": "socks5://proxy"})
+
+    with pytest.raises(NotificationNotDelivered) as caught:
+        await send_notification(rules, address, ALERT)
+
+    assert "PROXY" not in str(caught.value)
 
 
 async def test_a_mail_server_on_loopback_is_refused(server: MailServer) -> None:
@@ -136,23 +158,19 @@ async def test_a_mail_server_on_loopback_is_refused(server: MailServer) -> None:
     assert not server.logins
 
 
-@pytest.mark.parametrize(("mode", "why"), [("plain", "STARTTLS"), ("starttls", "verify"), ("tls", "verify")])
-async def test_no_password_is_sent_to_an_unverified_server(server: MailServer, mode: str, why: str) -> None:
-    async with server.at(mode, ca="") as address:
-        with pytest.raises(NotificationNotDelivered, match=why):
+@pytest.mark.parametrize("mode", ["plain", "starttls", "tls"])
+async def test_no_password_is_sent_to_an_unverified_server(server: MailServer, mode: str) -> None:
+    async with server.at(mode, query="&verify=no", ca="") as address:
+        with pytest.raises(NotificationNotDelivered, match="cannot be reached"):
             await send_notification(LOOPBACK_RULES, address, ALERT)
 
     assert not server.logins
 
 
-@pytest.mark.parametrize(
-    ("changes", "why"), [({"password": "wrong"}, "535"), ({"to": ("o@x.org", "nobody@x.org")}, "refused nobody@x.org")]
-)
-async def test_a_test_notification_reports_the_mail_servers_rejection(
-    server: MailServer, changes: dict, why: str
-) -> None:
+@pytest.mark.parametrize("changes", [{"password": "wrong"}, {"query": ",nobody@x.org"}])
+async def test_a_test_notification_reports_the_mail_servers_rejection(server: MailServer, changes: dict) -> None:
     async with server.at("plain", plaintext=True, **changes) as address:
-        with pytest.raises(NotificationNotDelivered, match=why):
+        with pytest.raises(NotificationNotDelivered, match="has refused the message"):
             await send_notification(LOOPBACK_RULES, address, replace(ALERT, status="test"))
 
 
@@ -164,12 +182,26 @@ async def test_a_test_notification_reports_the_mail_servers_rejection(
         {"url": "https://a:hidden@x/"},
         {"url": "https://x:hidden/"},
         {"password": "hidden\r\nHost: y"},
-        {"kind": "ntfy"},
-        {"kind": "mail", "url": "smtp://x", "sender": "a@x", "to": ("b@x\nBcc: hidden@y",)},
     ],
 )
 def test_a_bad_address_is_refused_without_being_quoted(fields: dict) -> None:
     with pytest.raises(ValueError, match="ReceiverAddress") as caught:
         ReceiverAddress(**{"kind": "webhook", "url": "https://x/", **fields})
+
+    assert "hidden" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "url", "alternative"),
+    [
+        ("ntfy", "https://ntfy.sh/hidden", "apprise with https://ntfy.sh/TOPIC"),
+        ("mail", "smtp://hidden:587", "apprise with mailtos://"),
+        ("apprise", "smtps://hidden", "apprise with mailtos://"),
+        ("webhook", "smtp://hidden", "apprise with mailtos://"),
+    ],
+)
+def test_a_removed_kind_or_scheme_is_refused_with_the_alternative(kind: str, url: str, alternative: str) -> None:
+    with pytest.raises(ValueError, match=alternative) as caught:
+        ReceiverAddress(kind=kind, url=url)
 
     assert "hidden" not in str(caught.value)

@@ -42,21 +42,24 @@ def list_receivers() -> None:
 @app.command("set")
 def set_receiver(
     name: ReceiverArgument,
-    kind: Annotated[ReceiverKind, typer.Argument(help="The type of receiver.")],
+    kind: Annotated[
+        str,
+        typer.Argument(
+            help="webhook, or apprise for chats, ntfy and email.", autocompletion=lambda: list(ReceiverKind)
+        ),
+    ],
     url: Annotated[
         str,
         typer.Argument(
-            help="https://HOST/PATH, https://ntfy.sh/TOPIC, smtp://HOST:587 (STARTTLS) or smtps://HOST:465. "
-            "For apprise, a Slack or Discord webhook, or a URL such as tgram://TOKEN/CHAT. "
+            help="For a webhook, https://HOST/PATH. For apprise, a Slack or Discord webhook, https://ntfy.sh/TOPIC, "
+            "or a URL such as tgram://TOKEN/CHAT or mailtos://USER:PASSWORD@HOST?from=SENDER&to=RECIPIENT. "
             "Use - to read it from standard input."
         ),
     ],
-    user: Annotated[str, typer.Option(help="User name for SMTP or HTTP basic authentication.")] = "",
+    user: Annotated[str, typer.Option(help="User name for a webhook's basic authentication.")] = "",
     password_file: Annotated[
         Path | None, typer.Option(exists=True, help="File with the password, or without --user a bearer token.")
     ] = None,
-    sender: Annotated[str, typer.Option("--from", help="Email sender address.")] = "",
-    to: Annotated[list[str] | None, typer.Option(help="Email recipient. Repeatable.")] = None,
     ca_file: Annotated[Path | None, typer.Option(exists=True, help="CA certificate to verify the server with.")] = None,
     plaintext: Annotated[bool, typer.Option("--plaintext", help="Disable TLS, even for the password.")] = False,
     only_critical: Annotated[
@@ -68,17 +71,16 @@ def set_receiver(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Add or replace a receiver. Its URL and password are encrypted and never shown."""
+    fields = {
+        "kind": kind,
+        "url": sys.stdin.readline().strip() if url == "-" else url,
+        "user": user,
+        "password": password_file.read_text(errors="replace").rstrip("\r\n") if password_file else "",
+        "ca": ca_file.read_text(errors="replace") if ca_file else "",
+        "plaintext": plaintext,
+    }
     with translate_validation_errors():
-        address = ReceiverAddress(
-            kind=kind,
-            url=sys.stdin.readline().strip() if url == "-" else url,
-            user=user,
-            password=password_file.read_text(errors="replace").rstrip("\r\n") if password_file else "",
-            sender=sender,
-            to=tuple(to or ()),
-            ca=ca_file.read_text(errors="replace") if ca_file else "",
-            plaintext=plaintext,
-        )
+        address = ReceiverAddress.model_validate(fields)
     request = ReceiverRequest(address=address, only_critical=only_critical, send_resolved=send_resolved)
     reply = connect().call(SET_RECEIVER, name, body=request)
     print_result(reply, f"alerts go to {name} at {address.server}: try it with 'swarmlet alert receiver test {name}'")

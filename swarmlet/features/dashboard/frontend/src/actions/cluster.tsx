@@ -57,7 +57,6 @@ export const enableAcme: Action = {
   }),
 };
 
-const isMail = (_name: string, kind: string) => kind === "mail";
 const receiverPath = (name: string) => `/v1/receivers/${encodeURIComponent(name)}`;
 
 export const addReceiver: Action = {
@@ -69,18 +68,13 @@ export const addReceiver: Action = {
     { label: "Name", placeholder: "phone" },
     {
       label: "Kind",
-      initial: "ntfy",
+      initial: "apprise",
       options: [
-        ["ntfy", "ntfy: https://ntfy.sh/TOPIC"],
-        ["apprise", "Slack, Discord, Telegram and others: an Apprise URL"],
-        ["mail", "Mail: smtp://HOST:587"],
+        ["apprise", "ntfy, email, Slack, Telegram and others: an Apprise URL"],
         ["webhook", "Webhook: https://HOST/PATH"],
       ],
     },
-    { label: "URL" },
-    { label: "From", kind: "email", isShown: isMail },
-    { label: "To", kind: "email", isShown: isMail },
-    { label: "User", isOptional: true, isShown: isMail },
+    { label: "URL", placeholder: "https://ntfy.sh/TOPIC" },
     { label: "Password or token", kind: "password", isOptional: true, isShown: (_name, kind) => kind !== "apprise" },
     { label: "Only critical alerts", kind: "checkbox" },
   ],
@@ -88,7 +82,7 @@ export const addReceiver: Action = {
     const { items } = await request<{ items: api.ReceiverView[] }>("GET", "/v1/receivers");
     if (items.some((receiver) => receiver.name === name)) throw new Error(`${name} exists: choose another name.`);
   },
-  build: (name, kind, url, sender, to, user, password, onlyCritical) => ({
+  build: (name, kind, url, password, onlyCritical) => ({
     method: "PUT",
     path: receiverPath(name),
     body: {
@@ -96,14 +90,11 @@ export const addReceiver: Action = {
         kind,
         url,
         ...(kind !== "apprise" && { password }),
-        ...(kind === "mail" && { sender, to: [to], user }),
       },
       only_critical: !!onlyCritical,
     },
     command:
-      `swarmlet alert receiver set ${quote(name || "NAME")} ${kind} URL` +
-      (kind === "mail" ? ` --from ${quote(sender)} --to ${quote(to)}` : "") +
-      (onlyCritical ? " --only-critical" : ""),
+      `swarmlet alert receiver set ${quote(name || "NAME")} ${kind} URL` + (onlyCritical ? " --only-critical" : ""),
   }),
 };
 
