@@ -32,7 +32,7 @@ TROUBLE = """
 import time
 import pytest
 
-def test_expected_skip(): pytest.skip("this kernel has no WireGuard")
+def test_expected_skip(): pytest.skip("this machine is a node")
 def test_unexpected_skip(): pytest.skip("there is no browser")
 
 @pytest.mark.timeout(1, func_only=True)

@@ -32,7 +32,6 @@ Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 EXPECTED_SKIPS = (
     # Properties of the kernel or the machine, which no package can change.
-    "this kernel has no WireGuard",
     "needs tracefs and the host's pid namespace",
     "this file system does not say when a file was made",
     "temporary files are in memory here",
@@ -52,7 +51,7 @@ AREAS = {
     "client": "client ssh_addresses",
     "cluster": "addresses formation gossip identity internet join machines nat recovery stolen_node wide_area",
     "compose": "applications compose docker_parity",
-    "dataplane": "datagrams distance egress ingress ipv6 isolation links mtu names names_quorum ports reach traffic",
+    "dataplane": "datagrams distance egress ingress ipv6 isolation mtu names names_quorum ports reach traffic",
     "network": "distance egress isolation names names_quorum ports reach vip",
     "node": "boot containers devices disks faults pods processes",
     "outbound": "alerts git upstream_parity volume_backups",

@@ -25,7 +25,7 @@ def main() -> None:
     if start.setup.virtual and start.helps is None and not any(row[:2] == RAW_SOCKET for row in start.listeners):
         with suppress(OSError):  # `HandshakeGate` tries again and logs the error
             start = start._replace(listeners=(*start.listeners, (*RAW_SOCKET, open_raw_socket().detach())))
-    directory = drop_privileges(Path(sys.argv[1]), start)
+    directory = drop_privileges(Path(sys.argv[1]))
     interpreter.forbid_core_dumps()
     if start.ready >= 0:  # an agent without CAP_SYS_RESOURCE cannot raise the predecessor's limit
         limit = min(start.setup.descriptors, resource.getrlimit(resource.RLIMIT_NOFILE)[1])

@@ -26,7 +26,7 @@ from swarmlet.dataplane.ingress.canary_counter import CountsByTask
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics
 from swarmlet.dataplane.policy.relay_guard import RelayPolicyChecker
 from swarmlet.dataplane.protocol.messages import ControlKind, DataPlaneConfig, RelayPeer, StartupState
-from swarmlet.dataplane.protocol.port_stats import PortStats, merge_port_stats
+from swarmlet.dataplane.protocol.port_stats import PortStats
 from swarmlet.dataplane.protocol.table import (
     ANY_PORT,
     BACKEND_PREFIX,
@@ -214,11 +214,6 @@ class DataPlane:
         if self._task_network is not None:
             self._task_network.update_local_tasks(clients, is_whole, subnet)
 
-    def update_links(self, agreed: frozenset[str], open_: frozenset[str]) -> None:
-        """Update which nodes' subnets may send over direct kernel links, and which can be reached over them."""
-        if self._task_network is not None:
-            self._task_network.update_links(agreed, open_)
-
     def expect_new_agent(self) -> None:
         """Prepare for a newly connected agent, which does not know the current routing table."""
         self._table.require_full_update()
@@ -304,9 +299,8 @@ class DataPlane:
         return {self._setup.relays: self._relay_listener}
 
     def list_ports(self) -> list[PortStats]:
-        """Return the ports served by the proxy and by the kernel path."""
-        by_kernel = self._task_network.list_kernel_ports() if self._task_network is not None else []
-        return merge_port_stats((self.proxy.port_stats(), by_kernel))
+        """Return the ports that the proxy serves."""
+        return list(self.proxy.port_stats())
 
     # Reporting and housekeeping
 
@@ -330,10 +324,8 @@ class DataPlane:
         """Return the ingress request metrics."""
         return self._ingress.collect_metrics() if self._ingress is not None else []
 
-    async def tick(self, has_agent: bool) -> None:
+    async def tick(self) -> None:
         """Run periodic housekeeping. Call about once a second."""
-        if has_agent and self._task_network is not None:
-            self._task_network.mark_agent_connected()
         self._budget.memory.tick()
         sleepers = self.proxy.busy_scale_to_zero_services()
         if self._ingress is not None:
@@ -389,7 +381,6 @@ class DataPlane:
             self.proxy.forward_datagram,
             self._table,
             containers=self._setup.containers,
-            is_direct=self._setup.is_direct,
             shared=self._shared,
         )
 

@@ -15,12 +15,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import structlog
 
 from swarmlet.dataplane.gate_file import reload_authorized_peers, save_authorized_peers
-from swarmlet.dataplane.host.host_networks import ROUTES, has_link_routes
 from swarmlet.dataplane.host.privileges import describe_excess_privileges
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics
 from swarmlet.dataplane.launch import OUTPUT_FILE_NAME, launch_process
@@ -38,9 +37,6 @@ from swarmlet.dataplane.protocol.messages import (
     write_message,
 )
 from swarmlet.dataplane.workers import WorkerPool
-
-if TYPE_CHECKING:
-    from swarmlet.dataplane.links.manager import LinkManager
 
 TICK_S = 1.0
 BUFFERED_EVENTS_MAX = 200
@@ -69,8 +65,6 @@ class DataPlaneProcess:
         self._alive_at = 0.0
         self._successor: subprocess.Popen[bytes] | None = None
         forward_logs(self._forward_log_event)
-        self._links = _create_link_manager(directory, start.setup, self._plane)
-        self._links_reported: object = None
 
     @classmethod
     async def run(cls, directory: Path, start: StartupState) -> None:
@@ -88,17 +82,13 @@ class DataPlaneProcess:
             log.warning("data_plane_privileged", problem=problem)
         while process._tick() is not LifecycleStage.OVER:
             await asyncio.sleep(TICK_S)
-            await process._plane.tick(process._agent is not None)
-        if process._links is not None:
-            await process._links.close()
+            await process._plane.tick()
         await process._workers.close()
         await process._plane.close()
 
     async def _open(self, start: StartupState) -> None:
         await self._plane.open(start)
         self._workers.start()
-        if self._links is not None:
-            self._links.start()
         name = f"{SOCKET_NAME}.{os.getpid()}"
         control = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         with short_socket_path(self._directory, name) as path:
@@ -142,8 +132,6 @@ class DataPlaneProcess:
         self._server.close()
         self._server = None
         self._workers.drain()
-        if self._links is not None:
-            self._links.hand_over()
         self._plane.stop_accepting()  # release all ports at once for the next process
         if self._agent is not None:
             self._agent.close()
@@ -157,7 +145,6 @@ class DataPlaneProcess:
         previous, self._agent, self._reported, self._served = self._agent, writer, None, None
         if previous is not None:
             previous.close()
-        self._links_reported = None
         self._plane.expect_new_agent()
         write_message(writer, ControlKind.SETUP, self._setup, os.getpid())
         self._plane.on_firewall_installed(partial(write_message, writer, ControlKind.FIREWALL_INSTALLED))
@@ -181,9 +168,6 @@ class DataPlaneProcess:
             self._workers.collect_ports(lambda ports: write_message(agent, ControlKind.PORT_STATS, ports))
         elif kind == ControlKind.CALL_LOG_REQUEST:
             write_message(agent, ControlKind.CALL_LOG, fields[0], self._plane.notes.records_since(*fields[1:]))
-        elif kind == ControlKind.LINK_ROSTER:
-            if self._links is not None:
-                self._links.update_roster(*fields)
         elif self._plane.apply_message(kind, fields):
             self._workers.broadcast(kind, fields)
             if kind == ControlKind.AUTHORIZED_PEERS:
@@ -238,9 +222,6 @@ class DataPlaneProcess:
         if self._agent is not None and report != self._reported:
             self._reported = report
             write_message(self._agent, ControlKind.REPORT, *report)
-        if self._links is not None and (links := self._links.reports()) != self._links_reported:
-            self._links_reported = links
-            self._send_to_agent(ControlKind.LINKS, links)
 
     def _send_to_agent(self, kind: ControlKind, payload: object) -> None:
         if self._agent is not None:
@@ -251,15 +232,6 @@ class DataPlaneProcess:
             self._events.append(event)
         else:
             write_message(self._agent, ControlKind.LOG, *event)
-
-
-def _create_link_manager(directory: Path, setup: DataPlaneConfig, plane: DataPlane) -> "LinkManager | None":
-    """Create the link manager if the host needs kernel links or has some to remove."""
-    if not (setup.is_direct and setup.containers) and not has_link_routes(setup.relays.port - 1, ROUTES.read_text()):
-        return None
-    from swarmlet.dataplane.links.manager import LinkManager  # lazy: most hosts have no links
-
-    return LinkManager(directory, setup, plane.update_links)
 
 
 async def _is_served(directory: Path) -> bool:

@@ -1,4 +1,4 @@
-"""Networking for one host's tasks: DNS, service IPs, firewall rules and the kernel path."""
+"""Networking for one host's tasks: DNS, service IPs and firewall rules."""
 
 import asyncio
 import socket
@@ -14,11 +14,9 @@ from swarmlet.cluster.transport import CannotListen
 from swarmlet.cluster.transport.sockets import open_listener
 from swarmlet.dataplane.dns.server import DiscoveryState, DnsServer
 from swarmlet.dataplane.dns.upstream import UpstreamResolver
-from swarmlet.dataplane.kernel_path.manager import KernelPathManager
 from swarmlet.dataplane.protocol.directory import ServiceEntry
 from swarmlet.dataplane.protocol.egress import EgressPolicy
 from swarmlet.dataplane.protocol.messages import RULES_RESTORED_EVENT
-from swarmlet.dataplane.protocol.port_stats import PortStats
 from swarmlet.dataplane.protocol.table import AllowedCaller, RoutingTable, StateVersion
 from swarmlet.dataplane.received_directory import ReceivedServiceDirectory
 from swarmlet.dataplane.service_ips.handshakes import CheckPort, HandshakeGate
@@ -35,7 +33,6 @@ from swarmlet.model.ids import Address, ServiceId
 
 ALL_ADDRESSES = "0.0.0.0"
 FIREWALL_CHECK_INTERVAL_S = 60.0
-AGENT_ABSENCE_MAX_S = 5.0
 
 log = structlog.get_logger()
 
@@ -52,14 +49,12 @@ class TaskNetwork:
         table: RoutingTable,
         *,
         containers: str = "",
-        is_direct: bool = False,
         shared: Collection[Address],
     ) -> None:
         """Create the components without opening any socket.
 
         `virtual` is the service IP range, and `containers` the cluster-wide task IP range. Connections to service IPs
-        are redirected to `port`, and datagrams to the next port. With `is_direct`, the kernel may forward connections
-        without this process. For `shared`, see `ServiceIpUdpListener`.
+        are redirected to `port`, and datagrams to the next port. For `shared`, see `ServiceIpUdpListener`.
         """
         self.at = Address(ALL_ADDRESSES, port)
         self._known = DiscoveryState(table)
@@ -70,8 +65,6 @@ class TaskNetwork:
 
         It is served only after the firewall admits its tasks, since clients connect as soon as a name resolves.
         """
-        self._agent_seen_at = time.monotonic()
-        """When an agent was last connected."""
         self._server = DnsServer(self._known, UpstreamResolver())
         self._addresses = ServiceIpTcpListener(self._known, self._server, dns_server_ip(virtual), take)
         self._datagrams = ServiceIpUdpListener(
@@ -79,9 +72,7 @@ class TaskNetwork:
         )
         self._listener: socket.socket | None = None
         self._handshakes: HandshakeGate | None = None
-        self._rules = NftablesReconciler(virtual, containers, port, is_direct=is_direct)
-        self._kernel_path = KernelPathManager(self._rules, table, containers) if is_direct else None
-        self._kernel_path_task: asyncio.Task[None] | None = None
+        self._rules = NftablesReconciler(virtual, containers, port)
         self._repair_count = 0
         self._scope = TaskScope("names")
         self._changed = asyncio.Event()
@@ -108,8 +99,6 @@ class TaskNetwork:
             self._listen(inherited)
         await self._reconcile()
         self._scope.spawn(self._reconcile_loop())
-        if self._kernel_path is not None:
-            self._kernel_path_task = self._scope.spawn(self._kernel_path.run())
 
     async def _reconcile_loop(self) -> None:
         """Reconcile twice a second, and immediately when tasks change."""
@@ -123,7 +112,6 @@ class TaskNetwork:
             try:
                 await self._reconcile()
                 await self._check_firewall()
-                self._update_kernel_path()
             except Exception:  # the next pass may succeed, whatever is wrong with the host's rules
                 log.exception("task_network_sync_failed")
 
@@ -191,14 +179,6 @@ class TaskNetwork:
             holds_handshakes=self._handshakes is not None and self._handshakes.is_open,
         )
 
-    def _update_kernel_path(self) -> None:
-        if self._kernel_path is not None:
-            # Without an agent, dead tasks stay in the table. Fall back to the proxy, which tries several.
-            is_on = not self._rules.forwarding_problem and time.monotonic() < self._agent_seen_at + AGENT_ABSENCE_MAX_S
-            self._kernel_path.update_tasks(
-                self._known.directory if self._received.has_all_clients else None, self._received.subnet, is_on=is_on
-            )
-
     def _callers(self) -> dict[ServiceId, tuple[AllowedCaller, ...]]:
         """Return the allowed callers of each service that has local tasks and a network policy."""
         local_services = {service.id: service for service in self._received.directory.services_by_task_ip.values()}
@@ -210,10 +190,9 @@ class TaskNetwork:
 
     @property
     def problems(self) -> list[str]:
-        """The current problems with listeners, firewall and kernel path."""
+        """The current problems with listeners and the firewall."""
         unavailable = (f"{feature}: {reason}" for feature, reason in self._unavailable.items())
-        path_problem = self._kernel_path.problem if self._kernel_path is not None else ""
-        return [*unavailable, *self.firewall_problems, *filter(None, [self._rules.check_problem, path_problem])]
+        return [*unavailable, *self.firewall_problems, *filter(None, [self._rules.check_problem])]
 
     @property
     def firewall_problems(self) -> tuple[str, ...]:
@@ -224,15 +203,7 @@ class TaskNetwork:
     @property
     def counters(self) -> dict[str, int]:
         """Counts of repaired rules and flushed flows, by metric name."""
-        path = self._kernel_path
-        of_path = (
-            {"direct_rules_restored": path.mended, "direct_flows_flushed": path.flushed_flow_count} if path else {}
-        )
-        return {"rules_restored": self._repair_count, **of_path}
-
-    def list_kernel_ports(self) -> list[PortStats]:
-        """Return the ports that the kernel forwards without the proxy."""
-        return self._kernel_path.list_ports() if self._kernel_path is not None else []
+        return {"rules_restored": self._repair_count}
 
     def _listen(self, listener: socket.socket) -> None:
         self._listener = listener
@@ -250,8 +221,6 @@ class TaskNetwork:
     def stop_accepting(self) -> None:
         """Stop listening and leave the firewall rules to the next process."""
         self._is_draining = True
-        if self._kernel_path_task is not None:
-            self._kernel_path_task.cancel()
         if self._handshakes is not None:
             self._handshakes.stop_listening()
         self._addresses.stop_accepting()
@@ -304,15 +273,6 @@ class TaskNetwork:
             self._has_egress = True
             self._changed.set()
 
-    def update_links(self, agreed: frozenset[str], open_: frozenset[str]) -> None:
-        """Update which nodes' subnets are reachable over direct kernel links (`KernelPathManager.update_links`)."""
-        if self._kernel_path is not None:
-            self._kernel_path.update_links(agreed, open_)
-
-    def mark_agent_connected(self) -> None:
-        """Record that an agent is connected. Call about once a second."""
-        self._agent_seen_at = time.monotonic()
-
     def set_wake_callback(self, wake: Callable[[ServiceId], None]) -> None:
         """Register a callback for DNS queries about services that are scaled to zero."""
         self._server.wake = wake
@@ -326,5 +286,3 @@ class TaskNetwork:
         self._known.notify_change()
         if self._applied_rules is not None and self._desired_rules() != self._applied_rules:
             self._changed.set()
-        if self._kernel_path is not None:
-            self._kernel_path.on_table_changed()

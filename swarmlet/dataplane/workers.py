@@ -235,7 +235,7 @@ async def run_worker(directory: Path, start: StartupState) -> None:
             write_message(main_process, ControlKind.INGRESS_METRICS, measured)
             served = measured
         await asyncio.sleep(TICK_S)
-        await plane.tick(has_main_process)
+        await plane.tick()
     await receiver
     await plane.close()
 

@@ -246,8 +246,6 @@ class PortOutcomes(_Evidence):
     port: Count
     proxied: Count = 0
     """The total of connections to the current tasks through the proxy."""
-    direct: Count = 0
-    """The same for the kernel path, where failures are not visible."""
     unserved: Count = 0
     reset: Count = 0
     connections: Count = 0

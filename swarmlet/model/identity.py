@@ -29,8 +29,6 @@ class PublicKeys(FrozenModel):
     """ECDSA P-256, as a compressed point. It is also the key of the node's certificate."""
     wrapping: PublicKeyMaterial
     """X25519."""
-    link: PublicKeyMaterial = ""
-    """X25519, for WireGuard. A node without this key has no WireGuard links."""
 
 
 class NodeIdentity(StoredModel, key=IDENTITIES + "{node}"):

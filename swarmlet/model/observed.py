@@ -237,13 +237,6 @@ class FloatingIpStatus(FrozenModel):
     """Why the node can't hold it."""
 
 
-class NodeLinkSettings(FrozenModel):
-    """A node's `proxy` settings for carrying task traffic between hosts."""
-
-    is_direct: bool = False
-    unencrypted_networks: tuple[PublicLocation, ...] = ()
-
-
 class NodeFacts(FrozenModel):
     """A node's self-reported capacity, labels and configuration, which rarely change."""
 
@@ -279,8 +272,6 @@ class NodeFacts(FrozenModel):
     """Its `ingress.vip`, even if it serves no ingress."""
     api_listen: PublicAddress | None = None
     """Its `api.listen`, for Prometheus's service discovery."""
-    link: NodeLinkSettings | None = None
-    """None if not reported."""
 
     def self_declared_labels(self, *, is_worker: bool) -> dict[str, str]:
         """Return the node's self-declared labels, including its zone.

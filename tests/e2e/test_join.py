@@ -138,8 +138,7 @@ async def test_t1_9_join_cannot_take_over_another_nodes_id_name_or_key(voter: Ag
     await Joiner(name=voter.name).is_refused(voter, token, "name node1 is taken")
     for copied, reported in (
         ({"wrapping": its_keys.wrapping}, "those of another node"),
-        ({"link": its_keys.link}, "those of another node"),
-        ({"link": its_keys.link + "\n"}, "malformed"),
+        ({"wrapping": its_keys.wrapping + "\n"}, "malformed"),
         ({"wrapping": b64encode(bytes(32)).decode()}, "malformed"),
     ):
         joiner = Joiner()

@@ -35,9 +35,8 @@ FOREIGN_OBJECTS = f"""
 podman network create other; podman run --detach --name swarmlet-of-mine --network none {image.NAME} sleep 9999
 nft add table ip other; ip route add unreachable 198.51.100.0/24; ip rule add pref 7 fwmark 7 lookup 7
 """
-# As on a node with peers and a pool, which one server alone does not have.
+# As on a node with a pool, which one server alone does not have.
 CLUSTER_OBJECTS = """
-ip link add swvx8421 type vxlan id 5379 dstport 8422; ip route add unreachable 10.210.0.0/16 proto 83
 mkdir -p /var/lib/swarmlet-volumes/btrfs.pool; mount -t tmpfs pool /var/lib/swarmlet-volumes/btrfs.pool
 mkdir -p /etc/sudoers.d; touch /etc/sudoers.d/swarmlet-1000
 """

@@ -15,9 +15,8 @@ from typing import NamedTuple
 
 import pytest
 
-from lab.cluster import Cluster, eventually
+from lab.cluster import Cluster, cluster, eventually
 from lab.isolation import Caller, Member, is_meant
-from lab.network_modes import DIRECT, MODES, cluster_in_mode, data_plane_stopped
 from lab.tasks import Container, a_service, deploy, echo_containers, program, service_ip_of
 
 pytestmark = [pytest.mark.full, pytest.mark.alone]
@@ -137,27 +136,17 @@ def exchange(waiting: selectors.BaseSelector, deadline: float) -> None:
                 waiting.modify(key.fileobj, selectors.EVENT_WRITE, key.data)
 
 
-def passes_by_kernel(lab: Cluster, calls: list[Call]) -> bool:
-    """With the data plane paused, make one allowed call per task, address and protocol, except possible self-calls."""
-    allowed = (call for call in calls if call.is_allowed and call.source not in call.behind)
-    with data_plane_stopped(lab):
-        make(list({(call.source, call.host, call.kind): call for call in allowed}.values()), within_s=2.0)
-    return True
-
-
 def subnets_of(lab: Cluster) -> list[str]:
     found = sorted(item["key"] for item in lab.agents[0].get("/v1/objects/subnets")["items"])
     return found if len(found) == len(lab.agents) else []
 
 
-@pytest.mark.parametrize("mode", MODES)
-def test_ten_thousand_calls_are_allowed_or_denied_as_documented(mode: str) -> None:
-    with cluster_in_mode(mode) as lab:
+def test_ten_thousand_calls_are_allowed_or_denied_as_documented() -> None:
+    with cluster(3, "podman") as lab:
+        lab.start()
         services, callers = generated(eventually("each node has a subnet", lambda: subnets_of(lab), 30))
         deploy_all(lab, services, callers)
         calls = all_calls(lab, services, callers)
-        if mode == DIRECT:
-            eventually("the kernel alone carries calls", lambda: passes_by_kernel(lab, calls), 60, pause_s=1.0)
 
         make(calls, within_s=30.0)
 

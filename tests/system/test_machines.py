@@ -124,7 +124,7 @@ def test_cluster_survives_a_full_disk_on_a_follower_and_on_the_leader(hosts: Clu
 def test_clone_of_a_running_node_exits_with_the_reason(hosts: Cluster, running: set[str], tmp_path: Path) -> None:
     original, other = hosts.agents[:2]
     copy = tmp_path / "data"
-    shutil.copytree(original.data_directory, copy, ignore=shutil.ignore_patterns("*.sock", "tun"))
+    shutil.copytree(original.data_directory, copy, ignore=shutil.ignore_patterns("*.sock"))
     other.stop()
 
     other.start(hosts.addresses, "--set", f"data_dir={copy}", "--set", f"name={original.name}")

@@ -389,28 +389,3 @@ def test_traffic_between_partitioned_hosts_is_relayed_by_a_third(three_hosts: Cl
         for host in pair:
             assert isinstance(host, NamespaceHost)
             host.undrop()
-
-
-@pytest.mark.usefixtures("shop")
-def test_direct_mode_routes_same_node_traffic_without_the_data_plane(three_hosts: Cluster) -> None:
-    agent = three_hosts.agents[0]
-    agent.stop()
-    agent.start(three_hosts.addresses, "--set", "proxy.direct=true")
-    three_hosts.wait_formed()
-    (cache,) = three_hosts.tasks("shop.cache")
-    (at,) = (item["address"] for item in agent.get("/v1/networks")["items"] if item["service"] == "shop.cache")
-
-    shown = [*agent.host.enter(), "nft", "list", "table", "ip", "swarmlet_8423_direct"]
-    eventually("the kernel knows the way", lambda: f"{at} . 0 :" in run(*shown, check=False), 60)
-    stopped = data_plane_pids(agent.data_directory)
-    for process in stopped:
-        os.kill(process, signal.SIGSTOP)
-    try:
-        assert fetch_responder(three_hosts, "shop.web", f"http://{at}:6379/") == cache["id"]
-    finally:
-        for process in stopped:
-            os.kill(process, signal.SIGCONT)
-    assert fetch_responder(three_hosts, "shop.web", "http://db:5432/") == three_hosts.tasks("shop.db")[0]["id"], (
-        "elsewhere"
-    )
-    assert fetch_responder(three_hosts, "shop.web", "http://hidden/") == ""

@@ -5,8 +5,7 @@ from socket import SOCK_DGRAM, SOCK_STREAM, socket
 
 import pytest
 
-from lab.cluster import eventually
-from lab.network_modes import DIRECT, MODES, cluster_in_mode, wait_for_kernel_path
+from lab.cluster import cluster, eventually
 from lab.tasks import IDLE, Container, a_service, containers, deploy, echo_containers, program, service_ip_of
 from lab.workspace import stop_data_planes
 
@@ -32,9 +31,9 @@ def restarted(container: Container) -> Container:
     return eventually("it runs again", container.again, PATIENCE_S, pause_s=0.1)
 
 
-@pytest.mark.parametrize("mode", MODES)
-def test_tasks_find_each_other_without_a_leader_and_without_a_quorum(mode: str) -> None:
-    with cluster_in_mode(mode) as lab, ExitStack() as opened:
+def test_tasks_find_each_other_without_a_leader_and_without_a_quorum() -> None:
+    with cluster(3, "podman") as lab, ExitStack() as opened:
+        lab.start()
         leader = lab.leader()
         follower, last = (agent for agent in lab.agents if agent is not leader)
         echo = program("echo", "--record", PORT)
@@ -51,8 +50,6 @@ def test_tasks_find_each_other_without_a_leader_and_without_a_quorum(mode: str) 
         (near,), (far,), (hidden,) = (echo_containers(lab, f"shop.{name}") for name in ("near", "far", "hidden"))
         living = {container.address for container in echo_containers(lab, "shop.all") if container.agent is not leader}
         far_at, hidden_ip = (service_ip_of(lab, "shop.far"), PORT), service_ip_of(lab, "shop.hidden")
-        if mode == DIRECT:
-            wait_for_kernel_path(lab, [client], far_at)
         kept = [opened.enter_context(client.socket(kind)) for kind in KINDS]
         for connection in kept:
             connection.settimeout(PATIENCE_S)

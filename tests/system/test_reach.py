@@ -1,8 +1,7 @@
 """A reachability matrix: tasks of several stacks and networks on three hosts, and the hosts, call every endpoint.
 
 `may_answer` follows docs/guides/service-discovery.md and docs/guides/ports.md. The tasks stay the same between rounds,
-while their networks and allowed callers change. In the last round, the first host routes connections in the kernel
-(`proxy.direct`).
+while their networks and allowed callers change.
 """
 
 import json
@@ -277,11 +276,6 @@ def test_reachability_matches_the_documentation_within_and_between_hosts(three_h
     with answering(three_hosts), routes_to_tasks(hosts, tasks.values()):
         for number in range(ROUNDS):
             services = deploy(three_hosts, number)
-            if number == ROUNDS - 1:
-                first = three_hosts.agents[0]
-                first.stop()
-                first.start(three_hosts.addresses, "--set", "proxy.direct=true")
-                three_hosts.wait_formed()
             networks = three_hosts.agents[0].get("/v1/networks")["items"]
             named = {network["address"]: network["service"] for network in networks if network["service"] in services}
             requested += assert_agreement(Places(services, named, tasks, hosts, outside(three_hosts)))

@@ -55,7 +55,7 @@ def measure(project: NotesProject, docker: DockerEngine, rounds: int) -> list[Ro
 
 
 def main() -> int:
-    arguments = options("edit", __doc__, has_modes=False, rounds=5)
+    arguments = options("edit", __doc__, rounds=5)
     with cluster(3, "podman") as hosts, docker_engine(hosts.workspace, Upstream(hosts).address) as docker:
         hosts.use_default_observation()
         hosts.start()

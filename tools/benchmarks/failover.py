@@ -8,7 +8,6 @@ A request that was connected when a task died may have been read by that task, s
 """
 
 import json
-import re
 import subprocess
 import sys
 import time
@@ -19,9 +18,8 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 
 from benchmarks.report import Row, finish
-from benchmarks.three_hosts import WEB_PORT, control_row, in_mode, nginx, options, slowest_row, zero_count_row
-from lab.cluster import Cluster, eventually
-from lab.network_modes import DIRECT, wait_for_kernel_path
+from benchmarks.three_hosts import WEB_PORT, control_row, nginx, options, slowest_row, zero_count_row
+from lab.cluster import Cluster, cluster, eventually
 from lab.programs import steady
 from lab.programs.steady import Request
 from lab.tasks import IDLE, Container, a_service, containers, deploy, program, service_ip_of
@@ -33,15 +31,16 @@ PATIENCE_S, LOOK_EVERY_S = 30.0, 0.05
 CALM_S = 1.0
 """The duration of load before and after each change, long enough for every task to get requests."""
 FAILURES_SHOWN_MAX = 5
-KERNEL_MAP = "ip swarmlet_8423_direct endpoints"
 
 Span = tuple[float, float]
 """The interval from a SIGKILL to the process's exit."""
 
 
 class Failover:
-    def __init__(self, lab: Cluster, mode: str, replicas: int, rate: int) -> None:
-        self._made, self._mode, self._replicas, self._rate = lab, mode, replicas, rate
+    def __init__(self, lab: Cluster, replicas: int, rate: int) -> None:
+        self._made = lab
+        self._replicas = replicas
+        self._rate = rate
         self._version = 0
         self._update()
         self._clients, self._ip = containers(lab, "bench.client"), service_ip_of(lab, "bench.web")
@@ -60,10 +59,6 @@ class Failover:
         assert len(found) == self._replicas, found
         return found
 
-    def _check_mode(self) -> None:
-        if self._mode == DIRECT:
-            wait_for_kernel_path(self._made, self._clients, (self._ip, WEB_PORT))
-
     # Under load
 
     def under_load(self) -> Iterator[Row]:
@@ -74,7 +69,6 @@ class Failover:
             "published port": [[sys.executable, steady.__file__, at, str(PUBLISHED)] for at in self._made.addresses],
         }
         for path, commands in paths.items():
-            self._check_mode()
             runs = self._backends()
             with requests(commands, self._rate) as killing:
                 crashes = [self._kill_and_wait(run) for run in runs]
@@ -102,12 +96,10 @@ class Failover:
     def withdrawal(self) -> Iterator[Row]:
         """Time the removal of killed tasks. They stay dead, since a quick restart would hide a missing removal."""
         self._update(restart="no")
-        self._check_mode()
         paths = {
             "tasks.NAME": self._in_names,
             "the service IP": partial(self._in_proxy, f"{self._ip}:{WEB_PORT}"),
             "the published port": partial(self._in_proxy, str(PUBLISHED)),
-            **({"the kernel's maps": self._in_kernel} if self._mode == DIRECT else {}),
         }
         samples = [self._seconds_in(paths, backend) for backend in self._backends()[1:]]
         for path in paths:
@@ -141,10 +133,6 @@ class Failover:
     def _in_proxy(self, port: str, client: Container, backend: Container) -> bool:
         shown = client.agent.get("/v1/traffic")["items"]
         return any(line["port"] == port and line["task"] == backend.task for line in shown)
-
-    def _in_kernel(self, client: Container, backend: Container) -> bool:
-        shown = run(*client.agent.host.enter(), "nft", f"list map {KERNEL_MAP}")
-        return backend.address in re.findall(r"[\d.]+", shown)
 
 
 @contextmanager
@@ -207,12 +195,11 @@ def judged(path: str, killing: list[Request], crashes: list[Span], updating: lis
 
 def main() -> int:
     given = options("failover", __doc__, replicas=3, rate=500)
-
-    def measure(lab: Cluster, mode: str) -> list[Row]:
-        bench = Failover(lab, mode, given.replicas, given.rate)
-        return [*bench.under_load(), *bench.withdrawal()]
-
-    return finish("failover", [row for mode in given.modes for row in in_mode(mode, measure)])
+    with cluster(3, "podman") as lab:
+        lab.start()
+        bench = Failover(lab, given.replicas, given.rate)
+        rows = [*bench.under_load(), *bench.withdrawal()]
+    return finish("failover", rows)
 
 
 if __name__ == "__main__":

@@ -168,7 +168,7 @@ def measure_edits(project: NotesProject | GuestbookProject, port: int, name: str
 
 
 def main() -> int:
-    given = options("images", __doc__, has_modes=False, rounds=3, megabytes=500)
+    given = options("images", __doc__, rounds=3, megabytes=500)
     rows = measure_transfers(given.megabytes, given.rounds)
     with cluster(3, "podman") as lab:
         Upstream(lab, stand_ins())

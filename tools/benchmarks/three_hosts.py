@@ -1,37 +1,24 @@
 """Options, a web server and result rows shared by the three-host network benchmarks."""
 
 import argparse
-from collections.abc import Callable
 from typing import Any
 
-from msgspec.structs import replace
-
 from benchmarks.report import Row
-from lab.cluster import Cluster
 from lab.hosts import why_no_namespaces
-from lab.network_modes import MODES, cluster_in_mode
 from lab.tasks import VOLUMES, a_service
 
 WEB_PORT = 80
 
 
-def options(name: str, description: str, *, has_modes: bool = True, **sizes: int) -> argparse.Namespace:
+def options(name: str, description: str, **sizes: int) -> argparse.Namespace:
     """Parse the options. `sizes` are the benchmark's own, with the defaults to which its targets apply."""
     parser = argparse.ArgumentParser(prog=f"scripts/bench {name}", description=description)
-    if has_modes:
-        parser.add_argument("--modes", nargs="+", choices=MODES, default=MODES)
     for option, value in sizes.items():
         parser.add_argument(f"--{option.replace('_', '-')}", type=int, default=value, help=f"default: {value}")
     given = parser.parse_args()
     if (reason := why_no_namespaces()) is not None:
         parser.error(reason)
     return given
-
-
-def in_mode(mode: str, measure: Callable[[Cluster, str], list[Row]]) -> list[Row]:
-    """Run a measurement on a new cluster in the given network mode."""
-    with cluster_in_mode(mode) as lab:
-        return [replace(row, name=f"{mode}: {row.name}") for row in measure(lab, mode)]
 
 
 def nginx(**keys: Any) -> dict[str, Any]:

@@ -260,7 +260,7 @@ def measure(lab: Cluster, given: argparse.Namespace) -> list[Row]:
 
 
 def main() -> int:
-    given = options("volumes", __doc__, has_modes=False, rounds=3, megabytes=1000, files=200_000, btrfs_megabytes=5000)
+    given = options("volumes", __doc__, rounds=3, megabytes=1000, files=200_000, btrfs_megabytes=5000)
     with volume_cluster(public_images.store()) as lab:
         lab.use_default_node_wait()
         lab.start()

@@ -11,21 +11,17 @@ from socket import SOCK_DGRAM, SOCK_STREAM, socket
 from time import monotonic_ns
 
 from lab.cluster import Cluster
-from lab.network_modes import is_kernel_path
 from lab.tasks import Container, containers, service_ip_of
 from soaking.timeline import Violation
 from soaking.workload import ECHO_PORT, STACK
 
-DIRECT_HOSTS = 2
-"""How many of the first hosts use direct routing. The third reaches them over TLS."""
 KINDS = SOCK_STREAM, SOCK_DGRAM
 ANSWERED_WITHIN_S, REFUSED_FOR_S = 2.0, 0.05
 ALLOWED, FORBIDDEN = b"allowed\n", b"forbidden\n"
 
 
 class Names:
-    def __init__(self, direct_hosts: int) -> None:
-        self._direct_hosts = direct_hosts
+    def __init__(self) -> None:
         self._flows: dict[Container, socket] = {}
 
     def keep_flows_busy(self) -> None:
@@ -55,9 +51,7 @@ class Names:
         if found:
             return found
         _check_apart(clients, hidden, hidden_ip)
-        direct_clients = clients[1 : self._direct_hosts]
-        is_direct = not direct_clients or is_kernel_path(cluster, direct_clients, (servers[0].address, ECHO_PORT))
-        return [] if is_direct else ["the kernel carries nothing between the hosts that are in direct mode"]
+        return []
 
     def _silent_flow(self, client: Container, host: str) -> Iterator[str]:
         if client not in self._flows:

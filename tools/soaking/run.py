@@ -26,13 +26,12 @@ from lab import public_images
 from lab.cluster import Agent, Cluster, cluster, eventually
 from lab.hosts import why_no_namespaces
 from lab.internet import PUBLIC, Link
-from lab.network_modes import make_direct
 from lab.volumes import volume_cluster
 from soaking import checks, machines, volumes
 from soaking.alerts import AlertJudge
 from soaking.faults import FAULTS, Fault
 from soaking.images import Developer
-from soaking.names import DIRECT_HOSTS, Names
+from soaking.names import Names
 from soaking.timeline import Timeline, Violation
 from soaking.workload import REQUESTS_A_SECOND, Clients, Marks, Operator
 
@@ -61,16 +60,13 @@ class Suffering(Struct):
 
 
 class Soak:
-    def __init__(
-        self, lab: Cluster, beats: Path, seed: int, faults: tuple[Fault, ...], timeline: Timeline, direct_hosts: int
-    ) -> None:
-        self._direct_hosts = direct_hosts
+    def __init__(self, lab: Cluster, beats: Path, seed: int, faults: tuple[Fault, ...], timeline: Timeline) -> None:
         self._cluster, self._beats, self._seed, self._faults, self._timeline = lab, beats, seed, faults, timeline
         self._rng = Random(seed)
         self._operator = Operator(lab, beats, self._rng, timeline)
         self._developer = Developer(lab, seed, timeline)
         self._marks = Marks(lab)
-        self._names = Names(direct_hosts)
+        self._names = Names()
         self.alerts = AlertJudge(lab, timeline)
         self._at_first: dict[tuple[str, str], int] = {}
         self._most: dict[str, int] = {}
@@ -80,7 +76,6 @@ class Soak:
     def begin(self) -> None:
         for agent in self._cluster.agents:
             machines.prepare(agent)
-        make_direct(self._cluster.agents[: self._direct_hosts])
         self._cluster.start()
         self.alerts.subscribe()
         self._operator.deploy()
@@ -248,8 +243,7 @@ def _soak(lab: Cluster, faults: tuple[Fault, ...], given: argparse.Namespace) ->
     beats.mkdir()
     beats.chmod(0o777)
     timeline = Timeline()
-    # Direct routing needs a shared local network.
-    soak = Soak(lab, beats, given.seed, faults, timeline, direct_hosts=0 if given.rtt else DIRECT_HOSTS)
+    soak = Soak(lab, beats, given.seed, faults, timeline)
     rounds = 0
     try:
         soak.begin()

@@ -8,7 +8,6 @@ themselves, since a released field is never narrowed.
 import math
 import re
 from collections.abc import Iterable
-from ipaddress import ip_network
 
 from swarmlet.model import observed as records
 from swarmlet.model.frozen import FrozenModel
@@ -39,13 +38,12 @@ def _checks(record: FrozenModel) -> dict[str, bool]:
                 "last_crash": record.last_crash is None or _is_plausible_crash(record.last_crash),
                 "restarts": _within([record.restarts]),
             }
-        case records.NodeFacts(link=link):
+        case records.NodeFacts():
             return {
                 "cpus": _within([record.cpus], CPUS_MAX),
                 "memory_bytes": _within([record.memory_bytes]),
                 "devices": _within(record.devices.values(), DEVICES_MAX),
                 "vips": all(map(is_ip_address, (*record.vips, *record.configured_vips))),
-                "link": link is None or all(map(_is_network, link.unencrypted_networks)),
             }
         case records.NodeConnectivity(other_addresses=addresses):
             return {"other_addresses": all(map(is_peer_address, addresses))}
@@ -77,11 +75,3 @@ def _is_plausible_crash(crash: records.LastCrash) -> bool:
 def _within(values: Iterable[float], highest: float = AMOUNT_MAX) -> bool:
     """Return whether all values are between 0 and `highest`. NaN is not."""
     return all(0 <= value <= highest for value in values)
-
-
-def _is_network(text: str) -> bool:
-    try:
-        ip_network(text)
-    except ValueError:
-        return False
-    return True

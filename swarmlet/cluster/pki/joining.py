@@ -136,8 +136,7 @@ def validate_public_keys(keys: PublicKeys, relay_key: str) -> None:
     try:
         parse_p256_public_key(keys.signing)
         parse_p256_public_key(relay_key)
-        for key in (keys.wrapping, keys.link):
-            wrap_for_node(keys.model_copy(update={"wrapping": key}), PURPOSE, b"")
+        wrap_for_node(keys, PURPOSE, b"")
         if any(
             b64encode(b64decode(encoded)[:POINT_BYTES]).decode() != encoded
             for encoded in (*dict(keys).values(), relay_key)

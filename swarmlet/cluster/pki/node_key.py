@@ -40,10 +40,6 @@ class NodeKey:
 
     def __init__(self, signing: ec.EllipticCurvePrivateKey, wrapping: X25519PrivateKey) -> None:
         self.signing, self.wrapping = signing, wrapping
-        self.link = X25519PrivateKey.from_private_bytes(
-            hmac.digest(wrapping.private_bytes_raw(), _label("links"), "sha256")
-        )
-        """The WireGuard key, for the data plane and the kernel. It reveals nothing about the key it is derived from."""
         seed = hmac.digest(wrapping.private_bytes_raw(), _label("relays"), "sha512")
         self.relay = ec.derive_private_key(int.from_bytes(seed) % (CURVE.group_order - 1) + 1, CURVE)
         """The derived TLS key for relays (FIPS 186-5, A.2.1)."""
@@ -51,7 +47,6 @@ class NodeKey:
         self.public = PublicKeys(
             signing=_encode_public_point(signing),
             wrapping=b64encode(wrapping.public_key().public_bytes_raw()).decode(),
-            link=b64encode(self.link.public_key().public_bytes_raw()).decode(),
         )
 
     @classmethod

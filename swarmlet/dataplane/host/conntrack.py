@@ -18,13 +18,10 @@ from typing import NamedTuple
 from swarmlet._util.nftables import NETLINK_NETFILTER
 from swarmlet.model.ids import Address
 
-KERNEL_PATH_MARK = 0x5379
-"""The conntrack mark of connections that the kernel forwards without the proxy."""
-
 GET, DELETE, ERROR, DONE = 1 << 8 | 1, 1 << 8 | 2, 2, 3
 """IPCTNL_MSG_CT_GET and _DELETE of NFNL_SUBSYS_CTNETLINK; NLMSG_ERROR and _DONE"""
 REQUEST, ACKNOWLEDGED, DUMP = 1, 4, 0x300
-TUPLE_ORIG, TUPLE_REPLY, STATUS, MARK, ID, FILTER, STATUS_MASK = 1, 2, 3, 8, 12, 25, 26
+TUPLE_ORIG, TUPLE_REPLY, STATUS, ID, FILTER, STATUS_MASK = 1, 2, 3, 12, 25, 26
 IP, PROTOCOL = 1, 2
 """Attributes of a tuple. Their nested attributes follow."""
 SOURCE, DESTINATION = 1, 2
@@ -49,7 +46,6 @@ class ConntrackEntry(NamedTuple):
     translated_destination: Address
     """The destination after NAT."""
     is_answered: bool = False
-    mark: int = 0
     key: bytes = b""
     """Identifies this exact entry, and not a later one with the same addresses and ports."""
 
@@ -92,15 +88,13 @@ class Conntrack:
             return None
         return _parse_tuple(entry[TUPLE_ORIG])[1]
 
-    def list_flows(self, protocol: str, *, mark: int | None = None, with_answered: bool = True) -> list[ConntrackEntry]:
+    def list_flows(self, protocol: str, *, with_answered: bool = True) -> list[ConntrackEntry]:
         """List the tracked flows of a protocol.
 
         Blocks while the kernel scans its whole table. Linux before 5.15 ignores some of the filters.
         """
         conditions = pack_attribute(TUPLE_ORIG | NESTED, _protocol(protocol))
         conditions += pack_attribute(FILTER | NESTED, pack_attribute(ORIG_FLAGS, BY_PROTOCOL))
-        if mark is not None:
-            conditions += pack_attribute(MARK, mark.to_bytes(4))
         if not with_answered:
             conditions += pack_attribute(STATUS, bytes(4)) + pack_attribute(STATUS_MASK, SEEN_REPLY.to_bytes(4))
         return [
@@ -139,9 +133,7 @@ def _parse_entry(protocol: str, entry: dict[int, bytes]) -> ConntrackEntry:
     (client, destination), (translated, _) = _parse_tuple(entry[TUPLE_ORIG]), _parse_tuple(entry[TUPLE_REPLY])
     is_answered = bool(int.from_bytes(entry[STATUS]) & SEEN_REPLY)
     key = pack_attribute(TUPLE_ORIG | NESTED, entry[TUPLE_ORIG]) + pack_attribute(ID, entry[ID])
-    return ConntrackEntry(
-        protocol, client, destination, translated, is_answered, int.from_bytes(entry.get(MARK, b"")), key
-    )
+    return ConntrackEntry(protocol, client, destination, translated, is_answered, key)
 
 
 def _parse_tuple(packed: bytes) -> tuple[Address, Address]:

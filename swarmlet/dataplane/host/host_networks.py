@@ -15,8 +15,6 @@ ROUTES = Path("/proc/net/route")
 BRIDGES_FILTERED = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 SIOCGIFHWADDR, IFREQ, LINK_ADDRESS = 0x8927, struct.Struct("16s24x"), slice(18, 24)
 """See netdevice(7)."""
-LINK_METRICS = range(537_900_000, 537_900_000 + (1 << 16))
-"""Metrics of the routes to other nodes' tasks (`links`), indexed by agent port. They are not host networks."""
 
 
 def find_overlapping_network(virtual: str, routes: str) -> str:
@@ -57,17 +55,11 @@ def _interface_for_subnet(subnet: str, routes: str) -> str:
     return next((link for link, network in _networks(routes) if str(network) == subnet), "")
 
 
-def has_link_routes(agent_port: int, routes: str) -> bool:
-    """Return whether the data plane of the agent on this port has left routes to other nodes."""
-    return f"\t{LINK_METRICS[agent_port]}\t" in routes
-
-
 def _networks(routes: str) -> Iterator[tuple[str, IPv4Network]]:
-    """Yield (interface name, network) for each of the host's own routes."""
+    """Yield (interface name, network) for each of the host's routes."""
     for line in routes.splitlines()[1:]:
-        link, destination, _, _, _, _, metric, mask, *_ = line.split()
-        if int(metric) not in LINK_METRICS:
-            yield link, IPv4Network((_address(destination), _address(mask)))
+        link, destination, _, _, _, _, _, mask, *_ = line.split()
+        yield link, IPv4Network((_address(destination), _address(mask)))
 
 
 def _address(text: str) -> str:

@@ -14,26 +14,24 @@ import stat
 import struct
 import sys
 from collections.abc import Collection
-from contextlib import suppress
 from pathlib import Path
 
 import msgpack
 
 from swarmlet._util.interpreter import prctl
-from swarmlet.dataplane.protocol.messages import SOCKET_NAME, StartupState
+from swarmlet.dataplane.protocol.messages import SOCKET_NAME
 
 DATA_PLANE_UID = 65_521
 """The UID and GID. Neither Debian nor systemd assigns this number to an account (https://systemd.io/UIDS-GIDS)."""
 DIRECTORY_NAME = "dataplane"
 WORKING_DIRECTORY = Path()
-TUN, OWN_TUN = Path("/dev/net/tun"), Path("tun")
 
 CAP_DAC_READ_SEARCH, CAP_NET_BIND_SERVICE, CAP_NET_ADMIN = 2, 10, 12
 CAPABILITY_VERSION = 0x20080522
 PR_SET_KEEPCAPS, PR_CAPBSET_DROP, PR_SET_NO_NEW_PRIVS, PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE = 8, 24, 38, 47, 2
 
 
-def drop_privileges(directory: Path, start: StartupState) -> Path:
+def drop_privileges(directory: Path) -> Path:
     """Switch from root to the data plane's user, and return the directory for the process's files.
 
     Call it before any thread is started. Raises `OSError`.
@@ -45,8 +43,6 @@ def drop_privileges(directory: Path, start: StartupState) -> Path:
     if os.geteuid() != 0 or not _user_exists():
         return directory
     _make_own_directory(directory)
-    if start.setup.containers:
-        _copy_tun(directory)
     os.chdir(directory / DIRECTORY_NAME)
     reading = () if _is_world_readable() else (CAP_DAC_READ_SEARCH,)
     _become_user({CAP_NET_ADMIN, CAP_NET_BIND_SERVICE, *reading} & _capabilities("CapPrm"))
@@ -98,16 +94,6 @@ def _make_own_directory(data: Path) -> None:
         link.unlink(missing_ok=True)
         link.symlink_to(Path(DIRECTORY_NAME, SOCKET_NAME))
         link.replace(socket)
-
-
-def _copy_tun(data: Path) -> None:
-    """Create a private TUN device node for link probes, since without udev only root may open the shared one."""
-    copy = data / f"{OWN_TUN}.{os.getpid()}"
-    with suppress(OSError):  # only links need it, and they report the problem themselves
-        if not TUN.stat().st_mode & stat.S_IWOTH:
-            os.mknod(copy, stat.S_IFCHR | 0o600, TUN.stat().st_rdev)
-            os.chown(copy, DATA_PLANE_UID, DATA_PLANE_UID)
-            copy.replace(data / DIRECTORY_NAME / OWN_TUN)
 
 
 def _become_user(kept: Collection[int]) -> None:

@@ -16,7 +16,7 @@ import struct
 from pathlib import Path
 
 from swarmlet._util.iproute import run_iproute_batch
-from swarmlet.dataplane.host.conntrack import KERNEL_PATH_MARK, pack_attribute
+from swarmlet.dataplane.host.conntrack import pack_attribute
 
 ALIAS_FIRST_OCTET = "240"
 """First octet of alias addresses, from a reserved range (RFC 1112, section 4)."""
@@ -59,7 +59,7 @@ def render_transparent_proxy_rules(subnet: str, containers: str) -> str:
   }}
   chain answers {{
     type filter hook prerouting priority -90;
-    ip daddr != {subnet} ct mark != {KERNEL_PATH_MARK:#x} ip saddr {subnet} socket transparent 1 meta mark set {MARK:#x}
+    ip daddr != {subnet} ip saddr {subnet} socket transparent 1 meta mark set {MARK:#x}
   }}
 """
 

@@ -15,7 +15,6 @@ datagram counts as a reply if it reverses a recently allowed request.
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from ipaddress import IPv4Address, IPv4Network
 
-from swarmlet.dataplane.host.conntrack import KERNEL_PATH_MARK
 from swarmlet.dataplane.protocol.callers import matches_caller
 from swarmlet.dataplane.protocol.directory import ServiceDirectory, ServiceEntry
 from swarmlet.dataplane.protocol.table import AllowedCaller
@@ -122,7 +121,6 @@ def _host_preamble(
     yield "chain let_in { accept; }"
     yield "chain passing {\ntype filter hook forward priority -200;"
     yield from (f"ip daddr {GROUP_ADDRESSES} ip saddr {source} drop" for source in sources)
-    yield f"ct mark {KERNEL_PATH_MARK:#x} accept"
     # Check every packet from a calling task, so that a flow cannot outlive its permission or reach an IP's next owner.
     yield "ct direction reply accept"
     yield "ct state related accept"

@@ -65,8 +65,6 @@ class ControlKind(StrEnum):
     """All pending ACME challenges (`ingress.challenges.AcmeChallenges`)."""
     CANARY_COUNTS_REQUEST = "canaries"
     """The tasks whose requests must be counted (`ingress.canary_counter.CanaryCounter.poll`)."""
-    LINK_ROSTER = "roster"
-    """The nodes eligible for links (`links.selection.LinkRoster`), and whether the agent is up to date."""
     PORT_STATS_REQUEST = "show"
     """A request for port statistics, answered by `PORT_STATS`."""
     CALL_LOG_REQUEST = "notes"
@@ -96,8 +94,6 @@ class ControlKind(StrEnum):
     """The request number and `call_log.CallRecords`, in response to `CALL_LOG_REQUEST`."""
     CONNECTION_REFUSED = "call_refused"
     """A refused connection, from a worker to the main process (`call_log.TaskNetworkLog.record_refusal`)."""
-    LINKS = "links"
-    """The state of links to other nodes by node ID (`links.selection.LinkReport`), sent on change."""
     LOG = "log"
     """An event for the agent's log: level, name and fields."""
 
@@ -133,10 +129,6 @@ class DataPlaneConfig(NamedTuple):
     """The service IP range, or empty if service discovery is off on this node."""
     containers: str = ""
     """The cluster-wide container IP range, or empty if the container engines assign addresses."""
-    is_direct: bool = False
-    """Whether the kernel may forward connections without the userspace proxy."""
-    unencrypted_networks: tuple[str, ...] = ()
-    """Networks on which relays need no encryption."""
     http_port: int = 0
     """The port that the ingress opens once it has a rule, or 0 to disable it."""
     https_port: int = 0

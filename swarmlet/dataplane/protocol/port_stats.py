@@ -3,9 +3,6 @@
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-DIRECT_STATE = "direct"
-"""The state of an endpoint that the kernel path serves."""
-
 
 class EndpointStats(NamedTuple):
     """Connection statistics for one endpoint of a proxied port."""

@@ -1,6 +1,6 @@
 """A record of each local task's DNS lookups and refused connections, for diagnostics.
 
-- Hot paths record nothing: DNS cache hits, successful connections and the kernel path. The DNS cache is per task, so
+- Hot paths record nothing: DNS cache hits and successful connections. The DNS cache is per task, so
   each task's first query is recorded. The kernel hands refused connections to this process.
 - Lookups are stored as bytes and parsed only when the agent requests them.
 - A connection counts as refused as soon as it has to wait, because its client may crash before the proxy gives up. The

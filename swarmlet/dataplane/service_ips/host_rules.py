@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from swarmlet._util.ipv6 import IPV6_SETTINGS, has_ipv6_route
 from swarmlet._util.nftables import Nftables, NftablesError, open_nftables
-from swarmlet.dataplane.host.conntrack import KERNEL_PATH_MARK, Conntrack
+from swarmlet.dataplane.host.conntrack import Conntrack
 from swarmlet.dataplane.host.host_networks import ROUTES, are_bridges_filtered, find_host_network, read_mac_address
 from swarmlet.dataplane.host.return_routes import (
     has_return_route,
@@ -53,8 +53,6 @@ IPV6_PROBLEM = "the firewall rules for IPv6 of tasks on this node are missing"
 PATH_PROBLEM = "tasks on this node ignore the MTU of its routes"
 VERIFY_INTERVAL_S = 0.5
 
-OUTBOUND, INBOUND = ("ip", "_direct"), ("ip", "_direct_in")
-"""These two tables are written by `kernel_path`."""
 TABLES = (
     ("ip", ""),
     ("ip", "_answers"),
@@ -66,8 +64,6 @@ TABLES = (
     ("ip6", "_egress"),
     ("ip6", "_tasks"),
     ("inet", "_path"),
-    OUTBOUND,
-    INBOUND,
 )
 """All tables as (family, name suffix)."""
 
@@ -103,14 +99,13 @@ class NftablesReconciler:
     Create it before the process accepts connections. Its methods block and are not thread-safe.
     """
 
-    def __init__(self, virtual: str, containers: str, port: int, *, is_direct: bool = False) -> None:
+    def __init__(self, virtual: str, containers: str, port: int) -> None:
         """Create the reconciler.
 
         `virtual` and `containers` are the service and container IP ranges, and `port` is the data plane's redirect
-        port. Unless `is_direct` is set, leftover kernel path tables are removed.
+        port.
         """
         self._virtual, self._containers, self._port = virtual, containers, port
-        self._is_direct = is_direct
         self._bridge = ""
         """The MAC address of the task bridge, or empty while there is none."""
         self._are_bridges_filtered = self._writes_isolation = self._has_ipv6 = False
@@ -171,7 +166,7 @@ class NftablesReconciler:
         return was_changed
 
     def _delete_stale_flows(self, subnet: str) -> None:
-        """Delete conntrack entries created while the rules were missing, or left by a former kernel path.
+        """Delete conntrack entries created while the rules were missing.
 
         They lead nowhere, and persist as long as their clients keep sending (kubernetes/kubernetes#48370).
         """
@@ -182,9 +177,7 @@ class NftablesReconciler:
                 is_ours = not _is_in(subnet, destination) and any(
                     IPv4Address(destination) in network for network in ranges
                 )
-                is_stray = (
-                    not self._is_direct if flow.mark == KERNEL_PATH_MARK else flow.asked == flow.translated_destination
-                )
+                is_stray = flow.asked == flow.translated_destination
                 if is_ours and is_stray and (flow.protocol == UDP or not flow.is_answered):
                     conntrack.delete(flow)
 
@@ -260,8 +253,6 @@ class NftablesReconciler:
         if self._writes_isolation and IPV6_SETTINGS.exists():
             yield from self._ipv6_tables(desired)
         yield PATH_PROBLEM, "inet", "_path", subnet and render_path_rules(subnet), NO_PARTS
-        if not self._is_direct:
-            yield from ((DISCOVERY_PROBLEM, family, name, "", NO_PARTS) for family, name in (OUTBOUND, INBOUND))
 
     def _ipv6_tables(self, desired: DesiredRules) -> Iterator[_Table]:
         """Yield the IPv6 tables. Tasks' packets pass only while the host has a route and egress rules."""

@@ -98,7 +98,7 @@ def render_redirect_rules(virtual: str, port: int, datagrams: int, containers: s
 def render_handshake_rules(virtual: str, port: int, containers: str, subnet: str, static: Collection[str] = ()) -> str:
     """Render the nftables chains that hold tasks' SYNs for `handshakes`, and accept or refuse the released ones.
 
-    They run after the kernel path and before all redirects. `static` lists `TASK IP . STATIC IP` pairs.
+    They run before all redirects. `static` lists `TASK IP . STATIC IP` pairs.
     """
     connection = "ip saddr . ip daddr . tcp dport"
     clear_mark = "meta mark set 0"
@@ -232,13 +232,6 @@ class NftablesTable:
     def exists(self) -> bool:
         """Return whether the table exists in the kernel, regardless of which process wrote it."""
         return bool(self._list_table())
-
-    def list_set(self, set_: str) -> str:
-        """Return the nftables listing of one set, or "" if the table has been removed."""
-        try:
-            return self._nftables.run(f"list set {self._name} {set_}")
-        except NftablesError:
-            return ""
 
     def _is_intact(self) -> bool:
         return self._list_table() == self._expected_listing and bool(self._expected_listing) == bool(self._rules)

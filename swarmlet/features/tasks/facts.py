@@ -10,7 +10,6 @@ from swarmlet.model.observed import (
     FACTS_KEY,
     FloatingIpStatus,
     NodeFacts,
-    NodeLinkSettings,
 )
 from swarmlet.node.config import Config
 from swarmlet.node.host_reports import CacheKeys
@@ -76,8 +75,5 @@ class NodeFactsPublisher:
                 vips=self._vips,
                 configured_vips=config.ingress.vip,
                 api_listen=config.api.listen,
-                link=NodeLinkSettings(
-                    is_direct=config.proxy.direct, unencrypted_networks=config.proxy.unencrypted_networks
-                ),
             ),
         )

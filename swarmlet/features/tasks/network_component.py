@@ -14,7 +14,6 @@ from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.agent.components.reachability import ReachabilityComponent
 from swarmlet.agent.peer_authorization import PeerAuthorizer
 from swarmlet.api.agent_context import AgentContext
-from swarmlet.dataplane.links.roster import build_link_roster
 from swarmlet.dataplane.protocol.messages import DataPlaneConfig, protocol_version
 from swarmlet.features.machines.release import running_release_id
 from swarmlet.features.secrets.component import SecretsComponent
@@ -49,8 +48,6 @@ class NetworkComponent(AgentComponent):
         agent.provide(self.data_plane)
         agent.provide(self.data_plane.reports)
         agent.get(ReachabilityComponent).count_relay_processes = self.data_plane.count_processes
-        if config.proxy.direct and tasks.ranges.tasks:
-            self.data_plane.roster = partial(build_link_roster, tasks.ranges.tasks, cluster.key)
         self._scale_to_zero = ServiceWaker(consensus, partial(membership.publish, USES_KEY))
         network.serve(WAKE_RPC, self._scale_to_zero.handle_wake_request)
         self.data_plane.reports.on_rules_repaired = tasks.loop.request_firewall_check
@@ -130,8 +127,6 @@ class NetworkComponent(AgentComponent):
             config.proxy.cores,
             self._tasks.ranges.virtual,
             self._tasks.ranges.tasks,
-            config.proxy.direct,
-            config.proxy.unencrypted_networks,
             config.ingress.http_port if config.serves_ingress else 0,
             config.ingress.https_port if config.serves_ingress else 0,
             config.ingress.trusted_proxies,

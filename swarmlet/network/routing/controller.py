@@ -14,7 +14,6 @@ from swarmlet._util.supervision import LoopSupervisor
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
 from swarmlet.cluster.pki.peer_gate import PeerAuthorizer
 from swarmlet.cluster.pki.peer_tls import PeerTlsContexts
-from swarmlet.dataplane.links.selection import LinkRoster
 from swarmlet.dataplane.protocol.messages import (
     ControlKind,
     DataPlaneConfig,
@@ -65,8 +64,6 @@ class DataPlaneController:
         """The source of TLS certificates for the ingress."""
         self.ingress_ports: tuple[int, ...] = ()
         """The cluster's ingress ports, even if this node does not serve them."""
-        self.roster: Callable[[ClusterState, ObservedState], LinkRoster] | None = None
-        """Lists the nodes to which kernel links are possible. None if this node uses no links."""
         self._setup, self._contexts, self._lineage = setup, contexts, lineage
         self._routes, self._egress, self._sources = (
             NodeRoutes(setup),
@@ -189,7 +186,7 @@ class DataPlaneController:
 
     def on_disconnected(self) -> None:
         """Discard the state of the lost connection to the data plane."""
-        self._feeder, self.reports.links, self.reports.ingress_metrics_at = None, {}, None
+        self._feeder, self.reports.ingress_metrics_at = None, None
 
     # Reconciliation
 
@@ -215,8 +212,6 @@ class DataPlaneController:
             routes = {**self._routes.table.routes, LOCAL_TASKS_KEY: self._routes.local_route}
             feeder.send_routes(routes, stamp, is_caught_up=is_caught_up, in_full=update.completes_full_pass)
         self._send_ingress(feeder, stamp, state)  # after the routes that its rules lead to
-        if self.roster is not None:
-            feeder.send_if_changed(ControlKind.LINK_ROSTER, self.roster(state, observed), is_caught_up)
 
     def _send_task_network(
         self, feeder: RoutingTableSender, stamp: StateVersion, state: ClusterState, observed: ObservedState

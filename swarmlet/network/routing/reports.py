@@ -7,7 +7,6 @@ from typing import Any
 
 from swarmlet.dataplane.ingress.canary_counter import CountsByTask
 from swarmlet.dataplane.ingress.route_metrics import RouteMetrics
-from swarmlet.dataplane.links.selection import LinkReport
 from swarmlet.dataplane.protocol.messages import (
     RULES_RESTORED_EVENT,
     ControlKind,
@@ -17,7 +16,7 @@ from swarmlet.dataplane.protocol.messages import (
 from swarmlet.dataplane.protocol.table import PortProblem, PublishedAddress
 from swarmlet.dataplane.proxy.call_log import TaskNetworkLogClient
 from swarmlet.errors import SwarmletError
-from swarmlet.model.ids import NodeId, ServiceId
+from swarmlet.model.ids import ServiceId
 from swarmlet.network.routing.recent_requests import RecentRequests
 
 PORTS_REQUEST_TIMEOUT_S = 2.0
@@ -42,7 +41,6 @@ class DataPlaneReports:
         self.ingress_metrics_at: float | None = None
         """The monotonic time at which `ingress_metrics` were last current. None while disconnected."""
         self.recent_requests = RecentRequests()
-        self.links: dict[NodeId, LinkReport] = {}
         self.rules_installed = asyncio.Event()
         """Set once the kernel has the firewall rules for this node's containers."""
         self.notes = TaskNetworkLogClient(writer)
@@ -76,8 +74,6 @@ class DataPlaneReports:
             case ControlKind.INGRESS_METRICS:
                 self.ingress_metrics = tuple(RouteMetrics(*route) for route in fields[0])
                 self.recent_requests.record(self.ingress_metrics, time.monotonic())
-            case ControlKind.LINKS:
-                self.links = {node: LinkReport(*link) for node, link in fields[0].items()}
             case ControlKind.SERVICE_USED:
                 self.on_use(*fields)
             case ControlKind.CANARY_COUNTS:

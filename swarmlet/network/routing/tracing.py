@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from swarmlet.dataplane.links.roster import is_encrypted
 from swarmlet.dataplane.protocol.callers import is_caller_allowed
 from swarmlet.dataplane.protocol.directory import ALL_TASKS, DOMAIN, NODES, ServiceDirectory, ServiceEntry
 from swarmlet.dataplane.protocol.egress import DNS_PORT, OWN_NODE
@@ -23,7 +22,6 @@ from swarmlet.network.routing.routes import RouteTable
 SHARE_NETWORK_HINT = "give both services a network in common"
 DOCKER_HOST_NAME = "host.docker.internal"
 ENGINE_HOSTS_ENTRIES = ("localhost:127.0.0.1", f"host.containers.internal:{HOST_GATEWAY}")
-ENCRYPTION = {True: "encrypted", False: "in plaintext", None: "reached"}
 
 
 class TraceStep(NamedTuple):
@@ -339,8 +337,7 @@ class EndpointTracer:
                 yield TraceStep("tasks", f"{tasks}, on the same node")
                 continue
             remote = self._observed.nodes[node]
-            how = ENCRYPTION[is_encrypted(self._observed, self._node, node)]
-            yield TraceStep("tasks", f"{tasks} on {remote.name}, {how} at {remote.address.host}")
+            yield TraceStep("tasks", f"{tasks} on {remote.name}, encrypted at {remote.address.host}")
             if remote.liveness is not Liveness.ALIVE:
                 yield TraceStep(
                     "node", f"{remote.name} is not responding ({remote.liveness}): its tasks are tried last"

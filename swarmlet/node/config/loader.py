@@ -44,6 +44,11 @@ MESSAGES = {
     "bool_type": "must be true or false",
     "tuple_type": 'must be a list, as in ["one", "two"]',
 }
+UNSUPPORTED_KEYS = {
+    "proxy.direct": "Remove it: the data plane relays tasks' traffic. For more throughput, raise proxy.cores",
+    "proxy.unencrypted_networks": "Remove it: traffic between nodes is always encrypted",
+}
+"""The alternative to each key of a feature that swarmlet does not have."""
 
 
 class ConfigError(SwarmletError):
@@ -198,6 +203,9 @@ def _describe_validation_error(model: type[BaseModel], details: "ErrorDetails") 
 
 def _suggest_key(model: type[BaseModel], location: Sequence[str]) -> str:
     """Return an error message for an unknown key that suggests the closest known key."""
+    alternative = UNSUPPORTED_KEYS.get(".".join(location))
+    if alternative is not None:
+        return f"is not supported. {alternative}"
     *sections, name = location
     current: type[BaseModel] | None = model
     for section in sections:

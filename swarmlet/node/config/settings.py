@@ -119,17 +119,6 @@ class ProxySettings(ConfigSection):
     No host may use these addresses for anything else. Use the same value on every node. "" lets each node's engine
     assign addresses, which other nodes then do not know.
     """
-    direct: bool = False
-    """Route connections between tasks in the kernel where possible, locally and over links to other nodes.
-
-    This is faster than the proxy, but picks the destination task at random.
-    """
-    unencrypted_networks: tuple[values.Network, ...] = Field(default=(), strict=False, max_length=NETWORKS_MAX)
-    """Host networks that are private or already encrypted, such as ["10.1.0.0/16"].
-
-    With `direct`, two nodes that each list the other's address use a plaintext link (a route or VXLAN) instead of
-    WireGuard. Relays are always encrypted.
-    """
     cores: int = Field(default=1, ge=1, le=64)
     """Number of CPU cores for the data plane.
 

@@ -34,7 +34,6 @@ RULES = " }; flush ruleset"
         (FACTS, "cpus", -1),
         (FACTS, "cpus", inf),
         (FACTS, "vips", {"10.0.0.1" + RULES: records.FloatingIpStatus()}),
-        (FACTS, "link", records.NodeLinkSettings(unencrypted_networks=("everything",))),
         (records.HostPorts(), "agent", (70_000,)),
         (records.CanaryCounts(window="1"), "requests", -1000),
         (records.NodeUsage(), "metrics", {"t": {"queue": nan}}),

@@ -1,4 +1,4 @@
-"""Scenarios for `test_handshakes`, on the bridge and data plane of `kernel_scenarios`."""
+"""Scenarios for `test_handshakes`, on the bridge and data plane of `bridge_scenarios`."""
 
 import asyncio
 import subprocess
@@ -10,7 +10,7 @@ from lab.workspace import run
 from swarmlet.dataplane.protocol.egress import EgressPolicy, ServiceEgress
 from swarmlet.dataplane.protocol.table import ANY_PORT, Route, RoutedEndpoint
 from swarmlet.model.ids import Address, ServiceId, TaskId
-from tests.dataplane.kernel_path.kernel_scenarios import (
+from tests.dataplane.bridge_scenarios import (
     DB,
     FIRST,
     NODE,
@@ -31,9 +31,9 @@ STATIC_IP = "172.20.0.2"
 POSTGRESQL = sorted(program.parent for program in Path("/usr/lib/postgresql").glob("*/bin/initdb"))
 
 
-async def settle(host: SceneHost, *, is_direct: bool = False) -> None:
+async def settle(host: SceneHost) -> None:
     """Route the service to a task that has long been ready."""
-    await host.restart(is_direct=is_direct)
+    await host.restart()
     task = RoutedEndpoint(NODE, TaskId("1"), ANY_PORT, Address(at(FIRST), ANY_PORT), own_address=at(FIRST), ready_at=1)
     host.tell(Route(ServiceId("shop.db"), (task,)))
 
@@ -79,13 +79,6 @@ async def a_port_is_refused_until_the_moment_it_opens(host: SceneHost) -> None:
             server.listen()
             assert await is_accepted(port)
     assert count_retransmitted_syns() < before + 5, "a held SYN is released, not just retransmitted"
-
-
-async def a_closed_port_is_refused_on_the_kernel_path(host: SceneHost) -> None:
-    await settle(host, is_direct=True)
-
-    assert not await is_accepted(81)
-    assert await is_accepted(80)
 
 
 async def a_handshake_waits_for_the_next_task(host: SceneHost) -> None:

@@ -14,7 +14,7 @@ from tests.dataplane.service_ips import handshake_scenarios as scenarios
 
 def play(scene: Callable[..., object], filters_bridges: bool = False) -> None:
     run_in_network_namespace(
-        "from tests.dataplane.kernel_path.kernel_scenarios import play\n"
+        "from tests.dataplane.bridge_scenarios import play\n"
         f"from {scenarios.__name__} import *; play({scene.__name__}, {filters_bridges})"
     )
 
@@ -25,7 +25,6 @@ def play(scene: Callable[..., object], filters_bridges: bool = False) -> None:
     [
         scenarios.a_port_is_refused_until_the_moment_it_opens,
         scenarios.a_handshake_waits_for_the_next_task,
-        scenarios.a_closed_port_is_refused_on_the_kernel_path,
     ],
 )
 @pytest.mark.root

@@ -185,13 +185,14 @@ def test_cleanup_removes_only_swarmlet_tables() -> None:
 
 
 BEFORE_ALL_IS_KNOWN = """
+from lab.workspace import run
 from swarmlet.dataplane.protocol.directory import ServiceEntry
 from swarmlet.dataplane.service_ips.host_rules import NftablesReconciler, DesiredRules
 
 for address in ("10.210.7.2", "10.210.7.3"):
     rules = NftablesReconciler("10.211.0.0/16", "10.210.0.0/16", 8423)
     rules.reconcile(DesiredRules(True, 0, "10.210.7.0/24", {address: ServiceEntry("a.b", "", {})}, {}, knows_all=False))
-    print(address in rules.table("ip", "_tasks").list_set("tasks"))
+    print(address in run("nft", "list set ip swarmlet_8423_tasks tasks"))
 NftablesReconciler("10.211.0.0/16", "10.210.0.0/16", 8423).reconcile(DesiredRules(True, 0, "", {}, {}, knows_all=False))
 assert rules.table("ip", "_foreign").exists(), "it has not been told its subnet yet"
 """

@@ -62,8 +62,6 @@ def _describe_observed(service: ServiceFacts) -> str:
     unseen = ["responses to other services", "outgoing connections"]
     if service.published_ports:
         unseen.insert(0, f"responses on published port {', '.join(map(str, service.published_ports))}")
-    if direct := sum(port.direct for port in service.ports):
-        unseen.append(f"the outcome of {direct} connections that the kernel forwarded")
     return f"{service.id}: {'; '.join(seen)}. Not observed: {'; '.join(unseen)}"
 
 

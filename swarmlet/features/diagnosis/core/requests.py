@@ -12,7 +12,7 @@ MISSED_ERRORS_MIN = 10
 """A failure is over once this many errors would have occurred at the earlier rate, and none did."""
 FAILED_CONNECTIONS_MIN, FAILED_CONNECTION_SHARE_MIN, MISSED_FAILURES_MIN = 3, 0.1, 3
 """Healthy servers also reset a few connections, and one connection may carry many requests."""
-_PORT_COUNTS = ("proxied", "direct", "unserved", "reset", "connections", "connections_since")
+_PORT_COUNTS = ("proxied", "unserved", "reset", "connections", "connections_since")
 
 
 def sum_outcomes(nodes: Sequence[RequestOutcomes]) -> RequestOutcomes:

@@ -9,7 +9,7 @@ from swarmlet._util.diagnostic_threads import run_in_diagnostic_thread
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.transport import PeerNetwork, Rpc, TrustLevel
-from swarmlet.dataplane.protocol.port_stats import DIRECT_STATE, PortStats
+from swarmlet.dataplane.protocol.port_stats import PortStats
 from swarmlet.dataplane.protocol.table import TCP
 from swarmlet.dataplane.proxy.call_log import CallRecords, TaskNetworkLogClient
 from swarmlet.errors import SwarmletError
@@ -119,8 +119,7 @@ class CrashReportService:
 def _port_outcomes(port: PortStats) -> PortOutcomes:
     return PortOutcomes(
         port=port.port,
-        proxied=sum(endpoint.connected for endpoint in port.endpoints if endpoint.state != DIRECT_STATE),
-        direct=sum(endpoint.connected for endpoint in port.endpoints if endpoint.state == DIRECT_STATE),
+        proxied=sum(endpoint.connected for endpoint in port.endpoints),
         last_failure_age_s=max(time.time() - port.failures.last_failed_at, 0),
         **port.failures._asdict(),
     )

@@ -22,7 +22,6 @@ from swarmlet._util.systemd import BOOTED_WITH_SYSTEMD
 from swarmlet.dataplane import launch
 from swarmlet.dataplane.host.privileges import DATA_PLANE_UID
 from swarmlet.dataplane.host.return_routes import ROUTING_TABLE_ID
-from swarmlet.dataplane.links.host import ROUTE_PROTOCOL
 from swarmlet.errors import ActionFailed
 from swarmlet.features.diagnosis.crashes.signal_trace import TRACEFS_INSTANCE
 from swarmlet.features.machines.doctor.host.basics import program_search_path
@@ -46,7 +45,7 @@ EXIT_TIMEOUT_S, POLL_S = 10.0, 0.1
 AGENT = re.compile(rb"[^\0]*python[^\0]*\0(-\w+\0)*[^\0]*swarmlet\0agent\0")
 HELPERS = re.compile(rf"[^\0]*\0-P\0-m\0({re.escape(launch.MODULE)}|{re.escape(helper.__name__)})\0".encode())
 """The command lines of the agent, and of the processes that outlive it."""
-LINK_NAME = re.compile(r"sw-\d+-\d+-\d+|(sw-probe|swvx|swwg)\d+")
+LINK_NAME = re.compile(r"sw-\d+-\d+-\d+")
 LOADED_PROFILES = Path("/sys/kernel/security/apparmor/profiles")
 SUBVOLUME_INODE = "256"
 SUDO_RULES = Path("/etc/sudoers.d")
@@ -179,7 +178,6 @@ def _remove_network_state() -> None:
         if LINK_NAME.fullmatch(name):
             _run("ip", "link", "delete", name)
     table = str(ROUTING_TABLE_ID)
-    _run("ip", "-4", "route", "flush", "table", "all", "proto", str(ROUTE_PROTOCOL))
     for family in ("-4", "-6") if IPV6_SETTINGS.exists() else ("-4",):
         for _ in re.findall(rf"\blookup {table}\b", _run("ip", family, "-Numeric", "rule", "show")):
             _run("ip", family, "rule", "delete", "table", table)

@@ -9,16 +9,14 @@ from swarmlet.api.routes import Routes
 from swarmlet.api.schema import RaftRole
 from swarmlet.api.schema.services import ServiceState
 from swarmlet.api.service_views import service_views
-from swarmlet.dataplane.links.roster import describe_peer_transport
 from swarmlet.features.images.routes.builds import list_builders
 from swarmlet.features.nodes import endpoints
 from swarmlet.features.nodes.routes.nodes import node_views
-from swarmlet.features.nodes.schema.cluster import NodeLinkView, StatusView
+from swarmlet.features.nodes.schema.cluster import StatusView
 from swarmlet.features.volumes.views import volume_problems
 from swarmlet.model.access import Permission
 from swarmlet.model.observed import Liveness
 from swarmlet.model.service.placement import normalize_architecture
-from swarmlet.network.routing.reports import DataPlaneReports
 from swarmlet.workloads.admission.policies.notices import expiring_exception_warnings
 from swarmlet.workloads.admission.volume_warnings import single_voter_warnings
 
@@ -64,7 +62,6 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
     service_problems += single_voter_warnings(snapshot.state, readable)
     machines = (node.facts.architecture for node in nodes if node.facts)
     builders = sorted(list_builders(snapshot).items(), key=lambda builder: builder[0] == agent.node_id)  # the last wins
-    links = agent.get(DataPlaneReports).links
     return StatusView.from_sources(
         agent,
         node=agent.name,
@@ -82,14 +79,6 @@ async def status(snapshot: ClusterSnapshot, call: Call) -> StatusView:
         feature_level=snapshot.state.active_feature_level,
         platforms=sorted({f"linux/{normalize_architecture(machine)}" for machine in machines if machine}),
         builders={platform: snapshot.node_name(node) for node, platform in builders},
-        links=[
-            NodeLinkView(
-                node=node.name,
-                **describe_peer_transport(snapshot.observed, agent.node_id, node.id, links)._asdict(),
-            )
-            for node in sorted(nodes, key=lambda node: node.name)
-            if node.id != agent.node_id and node.liveness is Liveness.ALIVE
-        ],
         problems=[*agent.problems(), *node_problems, *service_problems]
         if principal.has_permission(Permission.READ)
         else service_problems,

@@ -7,18 +7,6 @@ from pydantic import Field
 from swarmlet.api.schema import ApiModel, RaftRole, RequestModel
 
 
-class NodeLinkView(ApiModel):
-    """The network path from this node's tasks to those of another node."""
-
-    node: str
-    transport: str
-    """In the kernel: `route` or `vxlan` (both unencrypted), or `wireguard`. Through the proxies: `tls`."""
-    mtu: int | None = None
-    """The MTU of an in-kernel path."""
-    relay_reason: str = ""
-    """Why traffic is relayed although this node has `proxy.direct` enabled."""
-
-
 class StatusView(ApiModel):
     """A summary of the cluster as seen by the responding node."""
 
@@ -44,7 +32,6 @@ class StatusView(ApiModel):
     """The platforms of the nodes, such as `linux/amd64`."""
     builders: dict[str, str] = Field(default_factory=dict)
     """For each platform that a live voter with Podman has, the name of the voter that remote builds use."""
-    links: list[NodeLinkView] = Field(default_factory=list)
     problems: list[str]
     """The current problems of this node and the cluster, one line each."""
 
@@ -185,8 +172,7 @@ class ProxyTrafficView(ApiModel):
     state: str = ""
     """`passed over` after a failure, `silent` if its node's agent is unreachable, or `unready`.
 
-    Otherwise it receives traffic: `direct` if the kernel recently routed clients to it (`proxy.direct`; these count
-    only in `connected`), or empty.
+    Empty if it receives traffic.
     """
 
 

@@ -104,10 +104,9 @@ def test_an_alert_stands_until_a_server_with_clients_logs_something_else() -> No
 
 
 def test_unobserved_traffic_is_named() -> None:
-    web = a_service("web", a_serving_task(), published_ports=[8080], ports=[{"port": 80, "proxied": 15, "direct": 4}])
+    web = a_service("web", a_serving_task(), published_ports=[8080], ports=[{"port": 80, "proxied": 15}])
 
     assert describe_observations(DiagnosisFacts(at=NOW, scope={"services": [web.id]}, services={web.id: web})) == [
         "shop.web: ready tasks: 1; connections accepted from the proxy: 15. Not observed: responses on published "
-        "port 8080; responses to other services; outgoing connections; "
-        "the outcome of 4 connections that the kernel forwarded"
+        "port 8080; responses to other services; outgoing connections"
     ]

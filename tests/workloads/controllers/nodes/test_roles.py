@@ -122,7 +122,7 @@ def test_former_voters_leave_the_list_and_the_last_voter_stays() -> None:
 
 
 @pytest.mark.parametrize(("naming", "counts"), [((W,), False), ((A,), True), ((W, C), True)])
-def test_t3_14_single_worker_cannot_pin_the_image_digest_for_other_nodes(
+def test_t3_13_single_worker_cannot_pin_the_image_digest_for_other_nodes(
     naming: tuple[NodeId, ...], counts: bool
 ) -> None:
     cluster = a_cluster()

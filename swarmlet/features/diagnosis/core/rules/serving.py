@@ -42,7 +42,7 @@ class ApplicationErrorRule(TaskDiagnosisRule):
     def _examine_alert(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Recognise a server with clients that reports a change of state once, and not for each request."""
         lines = [line.text for line in case.run.lines[-2:]]
-        has_clients = case.service.requests.requests or any(port.proxied + port.direct for port in case.service.ports)
+        has_clients = case.service.requests.requests or any(port.proxied for port in case.service.ports)
         if not (has_clients and lines and _ALERT.match(lines[-1])):
             return None
         summary, evidence = "is ready, but its last output is an alert", f"it printed: {quote(lines[0])}"

@@ -51,8 +51,6 @@ FEATURES = {
     "packet logs": CheckProblem("warning", "closed ports of services accept connections", "nft_log nfnetlink_log"),
     "bridge filters": CheckProblem("failure", "network policy does not isolate this host's tasks", "nft_meta_bridge"),
     "socket matches": CheckProblem("warning", "tasks do not see their clients' addresses", "nft_socket nft_ct nft_nat"),
-    "VXLAN": CheckProblem("warning", "proxy.direct falls back to relays across routers", "vxlan"),
-    "WireGuard": CheckProblem("warning", "proxy.direct falls back to relays for encryption", "wireguard"),
 }
 """For each kernel feature: the consequence of its absence and its modules."""
 

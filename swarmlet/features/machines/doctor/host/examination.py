@@ -32,7 +32,7 @@ def run_host_checks(config: Config) -> list[CheckResult]:
         "volumes": lambda: checks.check_volumes(collect_volume_facts(config)),
     }
     if configured_ip_ranges(config):
-        parts["kernel"] = lambda: checks.check_kernel(kernel.collect_kernel_facts(config))
+        parts["kernel"] = lambda: checks.check_kernel(kernel.collect_kernel_facts())
         parts["firewall"] = lambda: checks.check_firewall(kernel.collect_firewall_facts(config))
     if config.runtime.kind == "podman":
         parts["podman"] = lambda: _podman(config)

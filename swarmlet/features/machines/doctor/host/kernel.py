@@ -42,22 +42,17 @@ FEATURE_PROBES = {
     "bridge filters": (NFT, f"table bridge t {{ {render_bridge_redirect(SUBNET, '02:00:00:00:00:01')} }}"),
     "socket matches": (NFT, f"table ip t {{ {render_transparent_proxy_rules(SUBNET, PODMAN_DEFAULT_RANGE)} }}"),
 }
-DIRECT_FEATURE_PROBES = {
-    "VXLAN": (IP, "link add t0 type vxlan id 1 dstport 1"),
-    "WireGuard": (IP, "link add t0 type wireguard"),
-}
 
 
-def collect_kernel_facts(config: Config) -> KernelFacts:
+def collect_kernel_facts() -> KernelFacts:
     """Test the kernel's networking features, and read its forwarding and conntrack state."""
     for program in (IP, NFT):  # without these programs, every feature would appear to be missing
         if refusal := _try_in_namespace(program, ""):
             raise OSError(refusal)
-    trials = FEATURE_PROBES | (DIRECT_FEATURE_PROBES if config.proxy.direct else {})
     count, limit = NET / "netfilter/nf_conntrack_count", NET / "netfilter/nf_conntrack_max"
     entries_max = int(limit.read_text()) if limit.exists() else 0
     return KernelFacts(
-        {name: _try_in_namespace(*trial) for name, trial in trials.items()},
+        {name: _try_in_namespace(*trial) for name, trial in FEATURE_PROBES.items()},
         is_forwarding_off=bool(_task_subnets()) and not int((NET / "ipv4/ip_forward").read_text()),
         conntrack_used=int(count.read_text()) / entries_max if entries_max else 0.0,
         enforces_selinux=SELINUX_MODE.exists() and SELINUX_MODE.read_text() == "1",

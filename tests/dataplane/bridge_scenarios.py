@@ -1,8 +1,7 @@
-"""Scenarios for `test_manager`. Each runs in its own network namespace with a real data plane, bridge and nftables."""
+"""Scenarios for `test_on_bridge`. Each runs in a network namespace with a real data plane, bridge and nftables."""
 
 import asyncio
 import socket
-import subprocess
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -11,11 +10,8 @@ from typing import Any
 from lab.bridge import filter_bridges, join, within
 from lab.workspace import run
 from swarmlet._util.connection_budget import DescriptorQuota
-from swarmlet.dataplane.host.conntrack import KERNEL_PATH_MARK, Conntrack
 from swarmlet.dataplane.protocol.table import (
     ANY_PORT,
-    AllowedCaller,
-    BalancingOptions,
     PublishedAddress,
     Route,
     RoutedEndpoint,
@@ -82,32 +78,11 @@ async def ask(client: socket.socket) -> tuple[int, ...]:
     return tuple(await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 2), PATIENCE_S))
 
 
-async def calls(number: int, kind: socket.SocketKind = TCP) -> set[tuple[int, ...]]:
-    return {await ask(reply) for reply in await asyncio.gather(*(connect(number, kind) for _ in range(40)))}
-
-
-async def is_refused(number: int) -> bool:
-    try:
-        return not await ask(await connect(number))
-    except ConnectionError:
-        return True
-
-
 async def until(condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + PATIENCE_S
     while not condition():
         assert time.monotonic() < deadline
         await asyncio.sleep(0.02)
-
-
-def listed(what: str) -> str:
-    kind, name = what.split()
-    return run("nft", "list", kind, "ip", "swarmlet_8423_direct", name, check=False)
-
-
-def flows(protocol: str = "udp") -> set[bytes]:
-    with Conntrack() as conntrack:
-        return {flow.key for flow in conntrack.list_flows(protocol, mark=KERNEL_PATH_MARK)}
 
 
 async def no_relay(*_: object) -> asyncio.Transport:
@@ -118,8 +93,8 @@ class SceneHost:
     def __init__(self) -> None:
         self.servers: dict[int, asyncio.Server] = {}
 
-    async def start(self, *, is_direct: bool = True) -> None:
-        self.table, self.is_direct = RoutingTable(), is_direct
+    async def start(self) -> None:
+        self.table = RoutingTable()
         self.proxy = Proxy(NODE, "0.0.0.0", no_relay, DescriptorQuota("published ports", 1_000))
         self.names = TaskNetwork(
             "10.211.0.0/16",
@@ -128,7 +103,6 @@ class SceneHost:
             self.proxy.forward_datagram,
             self.table,
             containers="10.210.0.0/16",
-            is_direct=is_direct,
             shared=(),
         )
         self.proxy.tasks.on_refused = self.names.notes.record_refusal
@@ -145,15 +119,10 @@ class SceneHost:
         await until(lambda: self.names.service_of_task_ip(at(WEB)))
         self.proxy.tasks.here.tick(SUBNET, "10.210.0.0/16")
 
-    async def restart(self, *, is_direct: bool = True) -> None:
+    async def restart(self) -> None:
         await self.names.close()
         await self.proxy.close()
-        await self.start(is_direct=is_direct)
-
-    async def be_led(self) -> None:
-        while True:
-            self.names.mark_agent_connected()
-            await asyncio.sleep(0.2)
+        await self.start()
 
     def tell(self, route: Route | None) -> None:
         self.table.apply_update(RoutingUpdate(STAMP, True, True, {PublishedAddress(DB, ANY_PORT): route}))
@@ -166,117 +135,6 @@ class SceneHost:
             for task in tasks
         )
         self.tell(Route(ServiceId("shop.db"), tuple(endpoints), **more))
-        await until(lambda: not self.is_direct or listed("map endpoints").count(DB) == len(tasks))
-
-    @property
-    def carried(self) -> int:
-        """Number of clients that went through the userspace proxy."""
-        return self.proxy.counters.accepted + self.proxy.counters.datagram_clients
-
-
-async def tasks_see_their_clients_and_reach_themselves(host: SceneHost) -> None:
-    for kind in (TCP, UDP):
-        assert await calls(WEB, kind) == {(FIRST, WEB), (SECOND, WEB)}
-
-    assert host.carried == 0
-    await until(
-        lambda: (
-            sum(port.endpoints[0].connected for port in host.names.list_kernel_ports() if port.protocol == "tcp") == 40
-        )
-    )
-    for kind in (TCP, UDP):
-        assert await calls(FIRST, kind) == {(FIRST, GATEWAY), (SECOND, FIRST)}
-
-
-async def only_those_are_let_in_who_may_call(host: SceneHost) -> None:
-    assert await is_refused(STRANGER)
-    allowed = (
-        AllowedCaller("shop.web", ports=(PORT,)),
-        AllowedCaller("shop.db", ports=(81,)),
-        AllowedCaller("blog.web"),
-    )
-    await host.route(SECOND)
-    await ask(await connect(FIRST, UDP))
-    assert flows()
-
-    await host.route(SECOND, callers=allowed)
-    await until(lambda: not flows())
-
-    assert await calls(WEB) == {(SECOND, WEB)} and host.carried == 0
-    assert await is_refused(FIRST) and await is_refused(STRANGER)
-
-
-async def a_sticky_client_has_the_same_task_by_kernel_and_process(host: SceneHost) -> None:
-    await host.route(FIRST, SECOND, choice=BalancingOptions(is_sticky=True))
-    await until(lambda: DB in listed("map sticky"))
-    by_kernel = await calls(WEB) | await calls(WEB, UDP)
-    assert len(by_kernel) == 1 and host.carried == 0
-
-    await host.restart(is_direct=False)
-    await host.route(FIRST, SECOND, choice=BalancingOptions(is_sticky=True))
-
-    assert await calls(WEB) == by_kernel and host.carried
-    assert not flows(), "nobody would look after them"
-
-
-async def no_client_is_refused_by_a_task_that_has_just_died(host: SceneHost) -> None:
-    host.servers[FIRST].close()
-
-    assert await calls(WEB) == {(SECOND, WEB)}
-
-
-async def a_client_of_a_task_that_has_vanished_gets_another(host: SceneHost) -> None:
-    await host.route(FIRST)
-    await calls(WEB)
-    run("ip", "link", "set", f"v{FIRST}", "down")
-    before, waiting = flows("tcp"), asyncio.create_task(connect(WEB))
-    await until(lambda: flows("tcp") - before)
-
-    await host.route(SECOND)
-
-    assert await ask(await waiting) == (SECOND, WEB)
-
-
-async def flows_end_with_their_task_and_no_others_do(host: SceneHost) -> None:
-    await host.route(SECOND)
-    stays = await connect(WEB, UDP)
-    await ask(stays)
-    kept = flows()
-    await host.route(FIRST, SECOND)
-    clients = [await connect(WEB, kind) for kind in (TCP, UDP) for _ in range(30)]
-    of_first = [client for client in clients if await ask(client) == (FIRST, WEB)]
-
-    await host.route(SECOND)
-    await until(lambda: host.names.counters["direct_flows_flushed"] == sum(answer.type == UDP for answer in of_first))
-
-    assert {(answer.type, await ask(answer)) for answer in of_first} == {(UDP, (SECOND, WEB)), (TCP, (FIRST, WEB))}
-    assert kept < flows()
-
-
-async def flows_end_with_the_last_task_and_with_the_service(host: SceneHost) -> None:
-    for left in (Route(ServiceId("shop.db"), ()), None):
-        client = await connect(WEB, UDP)
-        await ask(client)
-        assert flows()
-
-        host.tell(left)
-        await until(lambda: not flows())
-        client.send(b"?")
-        await host.route(SECOND)
-
-        assert await ask(client) == (SECOND, WEB)
-
-
-async def a_restart_ends_nothing(host: SceneHost) -> None:
-    clients = [await connect(WEB, kind) for kind in (TCP, UDP) for _ in range(30)]
-    answers, before = [await ask(client) for client in clients], flows()
-
-    await host.restart()
-    await until(lambda: "counter" not in listed("set counts") and DB in listed("map sizes"))
-    await calls(WEB)
-    await until(host.names.list_kernel_ports)  # the stale flow sweep has run by then
-
-    assert [await ask(client) for client in clients] == answers and flows() == before
 
 
 async def a_flow_that_began_without_rules_is_not_lost(host: SceneHost) -> None:
@@ -290,18 +148,9 @@ async def a_flow_that_began_without_rules_is_not_lost(host: SceneHost) -> None:
     )
     client.send(b"?")
 
-    await until(lambda: host.names.counters["rules_restored"] and host.names.counters["direct_rules_restored"])
+    await until(lambda: host.names.counters["rules_restored"])
 
     assert (await ask(client))[1] == WEB
-
-
-async def a_firewall_that_restores_an_old_map_is_corrected(host: SceneHost) -> None:
-    saved = run("nft", "list", "ruleset")
-    await host.route(SECOND)
-
-    await asyncio.to_thread(subprocess.run, ["nft", "-f", "-"], input=f"flush ruleset\n{saved}", text=True, check=True)
-
-    await until(lambda: listed("map endpoints").count(DB) == 1)
 
 
 class ClientProtocol(asyncio.Protocol):
@@ -343,21 +192,13 @@ async def a_flow_does_not_reach_the_next_owner_of_an_address(host: SceneHost) ->
         assert server.recv(9) == b"later"
 
 
-async def the_process_takes_what_a_damaged_map_lacks(host: SceneHost) -> None:
-    run("nft", "flush map ip swarmlet_8423_direct sizes")
-
-    assert await calls(WEB) == {(FIRST, WEB), (SECOND, WEB)}
-
-
 def play(scene: Callable[[SceneHost], Awaitable[None]], filters_bridges: bool) -> None:
     async def played() -> None:
         host = SceneHost()
         host.servers = {number: await serve(number) for number in (FIRST, SECOND)}
-        led = asyncio.create_task(host.be_led())
         await host.start()
         await scene(host)
         assert not host.names.problems, host.names.problems
-        led.cancel()
 
     join("10.210.7", 24, OWNERS)
     filter_bridges(filters_bridges)
@@ -366,16 +207,6 @@ def play(scene: Callable[[SceneHost], Awaitable[None]], filters_bridges: bool) -
 
 SCENES = (
     a_flow_does_not_reach_the_next_owner_of_an_address,
-    the_process_takes_what_a_damaged_map_lacks,
-    tasks_see_their_clients_and_reach_themselves,
-    only_those_are_let_in_who_may_call,
-    a_sticky_client_has_the_same_task_by_kernel_and_process,
-    no_client_is_refused_by_a_task_that_has_just_died,
-    a_client_of_a_task_that_has_vanished_gets_another,
-    flows_end_with_their_task_and_no_others_do,
-    flows_end_with_the_last_task_and_with_the_service,
-    a_restart_ends_nothing,
     a_flow_that_began_without_rules_is_not_lost,
-    a_firewall_that_restores_an_old_map_is_corrected,
     a_call_in_a_clients_name_does_not_disturb_its_own,
 )
