@@ -78,20 +78,6 @@ def select_certificates(state: ClusterState, hosts: Collection[str], now: float)
     return selected
 
 
-def certificate_for_server_name(state: ClusterState, name: str, now: float) -> tuple[str, Certificate | None]:
-    """Return the host entry that matches a client's server name, and its certificate.
-
-    The certificate is None if the internal CA signs one.
-    """
-    hosts = list_ingress_hosts(state)
-    selected = select_certificates(state, hosts, now)
-    host = next(
-        (candidate for candidate in (name, wildcard_for(name)) if candidate in hosts or candidate in selected),
-        ANY_HOST_NAME,
-    )
-    return host, selected.get(host)
-
-
 def _rank(certificate: Certificate, host: str, now: float) -> tuple[bool, bool, bool, float]:
     is_valid = certificate.valid_from <= now < certificate.expires_at
     return is_valid, certificate.source is CertificateSource.IMPORTED, host in certificate.names, certificate.expires_at

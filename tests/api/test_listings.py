@@ -54,14 +54,6 @@ async def test_tasks_of_a_removed_node_are_no_longer_listed(tmp_path: Path) -> N
         assert await listed(api, "tasks?all=1") == []
 
 
-async def test_a_trace_from_a_service_without_tasks_says_so(api: Client) -> None:
-    done = await asyncio.to_thread(
-        CliRunner().invoke, app, ["network", "trace", "shop.web", "db"], env=cli_environment(api)
-    )
-
-    assert "no task found for 'shop.web'" in str(done.exception)
-
-
 @pytest.mark.parametrize(
     ("path", "said"),
     [

@@ -22,7 +22,7 @@ from tests.cli.cli_builders import RawPeer, all_commands, an_http_response
 
 COMMANDS = all_commands()
 ONLY_READ = {
-    *(name for name in COMMANDS if name.split()[-1] in ("inspect", "explain", "check", "logs", "trace", "status")),
+    *(name for name in COMMANDS if name.split()[-1] in ("inspect", "explain", "check", "logs", "status")),
     "plan", "diagnose", "doctor", "stack export", "secret reveal", "config reveal", "network cert authority",
     "auth roots", "auth whoami", "cluster backup verify", "cluster watch-store", "agent check-config",
     "agent example-config", "volume backup repository password", "image sbom", "cluster metrics", "stack config",

@@ -67,7 +67,7 @@ ALLOWED = (
     (r"GET (explain|stacks|services|tasks|jobs|runs)/.*", "viewer", "own"),
     (r"\w+ (stacks|services|tasks|jobs|runs)/.*", "deployer", "own"),
     (r"GET (secrets|configs)/.*/value", "admin", "own"),
-    (r"GET (/metrics|nodes|nodes/{node}|voters|traffic|ingress/trace|certificates|ca)", "viewer", "no"),
+    (r"GET (/metrics|nodes|nodes/{node}|voters|traffic|certificates|ca)", "viewer", "no"),
     (r"\w+ registry-logins.*", "operator", "no"),
     (r"GET node-pools.*", "viewer", "no"),
     (r"GET doctor", "operator", "no"),
@@ -95,9 +95,7 @@ KNOWN_GOOD: dict[str, dict[str, Any]] = {
     "PUT backup-repositories/{repository}": {"body": {"access": {"url": "nodes"}}},
     "POST volumes/{volume}/restore": {"body": {"snapshot": "a"}, "media_type": "application/json"},
     "GET image-scans/report": {"query": {"image": "shop.web"}},
-    "GET ingress/trace": {"query": {"url": "http://example.org/"}},
     "GET secrets/{name}/value": {"query": {"for": "CQ" + "A" * 41 + "="}},
-    "GET tasks/{task}/trace": {"query": {"to": "web:80"}},
     "GET tasks/{task}/logs": {"query": {"follow": 1, "since": 2**33}},
 }
 """Valid requests that the generator would not find."""

@@ -68,7 +68,6 @@ ARGUMENTS = dict.fromkeys(WITHOUT_ARGUMENTS.split(", "), "") | {
     "config inspect": "settings",
     "config reveal": "settings",
     "node inspect": "{node}",
-    "network ingress trace": "https://shop.example.org/",
     "cluster watch-store": "--from {revision}",
     "cluster backup verify": "backup",
     "context inspect": "lab",
@@ -76,7 +75,6 @@ ARGUMENTS = dict.fromkeys(WITHOUT_ARGUMENTS.split(", "), "") | {
 }
 MISSING_OBJECTS = {
     "auth oidc inspect": "",
-    "network trace": "shop.none web:8080",
     "image inspect": "none:1",
     "image sbom": "none:1",
     "volume backup repository password": "none",

@@ -112,7 +112,6 @@ def test_every_node_routes_by_host_name_wherever_the_tasks_run(three_hosts: Clus
     agent = three_hosts.agents[0]
     nodes = ", ".join(f"{agent.name} ({agent.host.address})" for agent in three_hosts.agents)
     eventually("all are listed", lambda: f"Ingress nodes: {nodes}" in agent.cli("network", "ingress", "ls").stdout, 30)
-    assert "forwarded to shop.web on port 8080" in agent.cli("network", "ingress", "trace", f"http://{NAME}/a").stdout
 
 
 @pytest.mark.alone

@@ -136,25 +136,6 @@ class NetworkMember(ApiModel):
     """The service's `ipv4_address` in this network."""
 
 
-class TraceStep(ApiModel):
-    """One step of a connection or request trace."""
-
-    subject: str
-    """The subject of the step: the task, a name, an address, a rule, tasks, a node or a port."""
-    message: str
-    passed: bool
-    """False if the connection stops at this step."""
-
-
-class TraceView(ApiModel):
-    """The steps by which a task's connection would be routed."""
-
-    task: str
-    destination: str
-    reachable: bool
-    steps: list[TraceStep]
-
-
 class UnplaceableTasksView(ApiModel):
     """A group of identical tasks that no node can accept."""
 

@@ -10,8 +10,7 @@
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from swarmlet.dataplane.protocol.table import ANY_PORT
-from swarmlet.model.ids import Address, ServiceId, is_metadata_address
+from swarmlet.model.ids import ServiceId
 
 DNS_PORT = 53
 ANY_NODE, OWN_NODE = "", "own"
@@ -24,8 +23,6 @@ class AllowedNodePort(NamedTuple):
     """An IP address, `ANY_NODE` or `OWN_NODE`."""
     port: int
     """A port number or `ANY_PORT`."""
-    reason: str = ""
-    """Explanation shown to users."""
     protocol: str = ""
     """Empty means both TCP and UDP."""
 
@@ -70,16 +67,3 @@ class EgressPolicy(NamedTuple):
     def for_service(self, service: ServiceId) -> ServiceEgress:
         """Return a service's egress settings, or the defaults."""
         return self.services.get(service, DEFAULT_EGRESS)
-
-    def find_allow_rule(
-        self, service: ServiceId, to: Address, protocol: str, *, is_own_node: bool
-    ) -> AllowedNodePort | None:
-        """Return the entry that lets a service reach a node port, or None if the port is blocked."""
-        is_node = is_own_node or to.host in self.nodes or not is_metadata_address(to.host)
-        hosts = {to.host, *([ANY_NODE] if is_node else []), *([OWN_NODE] if is_own_node else [])}
-        is_taken = any(entry.host in hosts and entry.port == to.port for entry in self.taken)
-        ports = {to.port} if to.port in self.agent_ports else {to.port, ANY_PORT}
-        for entry in (*(() if is_taken else self.public), *self.for_service(service).open_ports):
-            if entry.host in hosts and entry.port in ports and entry.protocol in ("", protocol):
-                return entry
-        return None

@@ -4,17 +4,10 @@ import re
 from typing import Annotated
 
 from swarmlet.api.endpoint import DryRun, Endpoint, in_any_stack, in_cluster
-from swarmlet.api.queries import InvalidQuery, Query, ReadQuery, query_validator
+from swarmlet.api.queries import InvalidQuery, Query, query_validator
 from swarmlet.features.ingress.schema.certificates import CertificateImport, CertificateView, IngressCaView
-from swarmlet.features.ingress.schema.ingress import IngressView, RequestTrace
+from swarmlet.features.ingress.schema.ingress import IngressView
 from swarmlet.model.access import Permission
-
-
-class UrlQuery(ReadQuery):
-    """The query parameter that gives the URL to trace."""
-
-    url: str = ""
-
 
 DOMAIN = re.compile(r"[a-z0-9-]{1,63}(\.[a-z0-9-]{1,63}){0,9}")
 
@@ -32,7 +25,6 @@ class DomainsQuery(Query):
 
 
 GET_INGRESS = Endpoint("GET /v1/ingress", in_any_stack(Permission.READ), reply=IngressView)
-TRACE_REQUEST = Endpoint("GET /v1/ingress/trace", in_cluster(Permission.READ), query=UrlQuery, reply=RequestTrace)
 
 LIST_CERTIFICATES = Endpoint("GET /v1/certificates", in_cluster(Permission.READ), reply=list[CertificateView])
 IMPORT_CERTIFICATE = Endpoint(

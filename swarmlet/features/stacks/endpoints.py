@@ -22,7 +22,6 @@ from swarmlet.api.schema.services import (
     ServiceConfigView,
     ServiceView,
     TaskView,
-    TraceView,
 )
 from swarmlet.api.schema.stacks import (
     DeployReply,
@@ -46,12 +45,6 @@ class TasksQuery(Query):
     service: str | None = None
     node: str | None = None
     all: Flag = False
-
-
-class DestinationQuery(Query):
-    """The query parameter that gives the destination of a traced connection."""
-
-    to: str = ""
 
 
 class LogsQuery(Query):
@@ -148,9 +141,6 @@ CONTROL_ROLLOUT = Endpoint(
 
 LIST_TASKS = filtered_listing("/v1/tasks", TaskView, lambda task: task.service, TasksQuery)
 GET_TASK = Endpoint("GET /v1/tasks/{task}", in_stack(Permission.READ), reply=TaskView)
-TRACE_CONNECTION = Endpoint(
-    "GET /v1/tasks/{task}/trace", in_stack(Permission.READ), query=DestinationQuery, reply=TraceView
-)
 RETRY_TASK = Endpoint("POST /v1/tasks/{task}/retry", in_stack(Permission.DEPLOY), dry_run=DryRun.PLAN)
 STREAM_LOGS = Endpoint(
     "GET /v1/tasks/{task}/logs",

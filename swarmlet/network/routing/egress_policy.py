@@ -119,25 +119,23 @@ def _public_ports(table: RouteTable, ingress_ports: Iterable[int]) -> Iterator[A
     for address, port, protocol in table.routes:
         host = ANY_NODE if address in WILDCARD_ADDRESSES else address
         if port != ANY_PORT and not host.startswith(BACKEND_PREFIX):
-            yield AllowedNodePort(host, port, "it is published", protocol)
+            yield AllowedNodePort(host, port, protocol)
     for port in ingress_ports if table.rules else ():
-        yield AllowedNodePort(ANY_NODE, port, "the ingress listens there")
+        yield AllowedNodePort(ANY_NODE, port)
 
 
 def _ports_requested_by(task: Task, state: ClusterState, nodes: Collection[str]) -> Iterator[AllowedNodePort]:
     for port in state.services[task.service].value.spec.allow_to_nodes:
-        yield AllowedNodePort(ANY_NODE, port, "it is listed in allow_to_nodes")
+        yield AllowedNodePort(ANY_NODE, port)
     for line in task.template.options.extra_hosts:
         address = line.partition(":")[2]
         if address == HOST_GATEWAY or address in nodes:
-            yield AllowedNodePort(
-                OWN_NODE if address == HOST_GATEWAY else address, ANY_PORT, "extra_hosts lists the node"
-            )
+            yield AllowedNodePort(OWN_NODE if address == HOST_GATEWAY else address, ANY_PORT)
         elif is_metadata_address(address):
-            yield AllowedNodePort(address, ANY_PORT, "extra_hosts lists the address")
+            yield AllowedNodePort(address, ANY_PORT)
     for address in task.template.options.dns:
         if address in nodes:
-            yield AllowedNodePort(address, DNS_PORT, "dns lists the node")
+            yield AllowedNodePort(address, DNS_PORT)
 
 
 def _host_network_ports(table: RouteTable, nodes: Collection[str]) -> Mapping[str, list[AllowedNodePort]]:
@@ -147,10 +145,7 @@ def _host_network_ports(table: RouteTable, nodes: Collection[str]) -> Mapping[st
         for endpoint in table.routes.get(PublishedAddress(service.address, ANY_PORT), NO_ROUTE).endpoints:
             if endpoint.target_port != ANY_PORT and endpoint.own_address in nodes:
                 for network in service.networks:
-                    reason = f"{service.id} listens there, and both are in network {network}"
-                    ports.setdefault(network, []).append(
-                        AllowedNodePort(endpoint.own_address, endpoint.target_port, reason)
-                    )
+                    ports.setdefault(network, []).append(AllowedNodePort(endpoint.own_address, endpoint.target_port))
     return ports
 
 

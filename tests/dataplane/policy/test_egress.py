@@ -8,6 +8,7 @@ from swarmlet.dataplane.protocol.egress import ANY_NODE, OWN_NODE, AllowedNodePo
 from swarmlet.dataplane.protocol.table import ANY_PORT, TCP, UDP
 from swarmlet.model.ids import Address, ServiceId
 from tests.dataplane.network_namespace import run_in_network_namespace
+from tests.dataplane.policy.egress_model import is_port_open
 
 pytestmark = pytest.mark.root
 
@@ -89,7 +90,7 @@ print(json.dumps([call(*each) for each in calls]))
 
 def expected(number: int, protocol: str, host: str, port: int) -> str:
     service, is_own = ServiceId(TASKS.get(number, "")), host in (GATEWAY, OWN)
-    if host == OUTSIDE or POLICY.find_allow_rule(service, Address(host, port), protocol, is_own_node=is_own):
+    if host == OUTSIDE or is_port_open(POLICY, service, Address(host, port), protocol, is_own_node=is_own):
         return "answered"
     return "dropped" if number == UNKNOWN else "refused"
 

@@ -7,14 +7,11 @@ from http.server import ThreadingHTTPServer
 import pytest
 from typer.testing import CliRunner
 
-from swarmlet.api.schema.services import TraceStep
-from swarmlet.errors import ActionFailed
 from swarmlet.features.ingress.schema.ingress import (
     FloatingIpView,
     IngressNodeView,
     IngressRouteView,
     IngressView,
-    RequestTrace,
 )
 from swarmlet.main.cli import app
 from tests.cli.cli_builders import JsonServer, cli_pointed_at
@@ -42,11 +39,7 @@ SHOWN = IngressView(
 
 class Answers(JsonServer):
     def do_GET(self) -> None:
-        if self.path == "/v1/ingress":
-            self.reply(SHOWN.model_dump_json())
-        else:
-            step = TraceStep(subject="rule", message="no route matches x/", passed=False)
-            self.reply(RequestTrace(url="x", reachable=False, steps=[step]).model_dump_json())
+        self.reply(SHOWN.model_dump_json())
 
 
 @pytest.fixture(autouse=True)
@@ -75,10 +68,3 @@ def test_json_output_includes_all_nodes() -> None:
     shown = CliRunner().invoke(app, ["network", "ingress", "ls", "--output", "json"])
 
     assert [node["node"] for node in json.loads(shown.stdout)["nodes"]] == ["n1", "n2"]
-
-
-def test_trace_fails_if_no_service_handles_the_request() -> None:
-    shown = CliRunner().invoke(app, ["network", "ingress", "trace", "x"])
-
-    assert shown.stdout == "rule  no route matches x/\n"
-    assert isinstance(shown.exception, ActionFailed)

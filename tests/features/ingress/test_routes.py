@@ -2,11 +2,6 @@
 
 from pathlib import Path
 
-from msgspec.structs import replace
-
-from swarmlet.features.ingress.routes.ingress import list_public_addresses
-from swarmlet.model.ids import NodeId
-from swarmlet.model.observed import Address, Liveness, NodeConnectivity, ObservedNode
 from tests.api.api_builders import a_single_node_agent, an_api
 
 WEB = "services: {web: {image: web, x-swarmlet: {ingress: shop.example.org}}}"
@@ -20,7 +15,7 @@ services:
 PROXY = "services: {edge: {image: edge, ports: ['80:80']}}"
 
 
-async def test_routes_and_nodes_are_listed_and_a_request_is_traced(tmp_path: Path) -> None:
+async def test_routes_and_nodes_are_listed(tmp_path: Path) -> None:
     async with a_single_node_agent(tmp_path) as agent, an_api(agent) as api:
         assert (await api.put("/v1/stacks/shop", json={"compose": WEB})).status == 200
 
@@ -33,23 +28,6 @@ async def test_routes_and_nodes_are_listed_and_a_request_is_traced(tmp_path: Pat
             "auto",
         )
         assert [node["problems"] for node in shown["nodes"]] == [[]]
-
-        found = await (await api.get("/v1/ingress/trace?url=https://shop.example.org/a")).json()
-        assert not found["reachable"]
-        assert found["steps"][-1]["message"].startswith("no task of shop.web is ready")
-        assert (await api.get("/v1/ingress/trace?url=ftp://x")).status == 400
-
-
-def test_public_addresses_leave_out_private_ones_and_nodes_without_an_inbound_port() -> None:
-    others = Address("8.8.4.4", 8421), Address("2606:4700::1", 8421), Address("fd00::1", 8421)
-    node = ObservedNode(NodeId("a"), "a", Address("10.0.0.1", 8421), Liveness.ALIVE)
-
-    def list_with(*, is_outbound_only: bool) -> list[str]:
-        connectivity = NodeConnectivity(other_addresses=others, is_outbound_only=is_outbound_only)
-        return list_public_addresses(replace(node, connectivity=connectivity))
-
-    assert list_with(is_outbound_only=False) == ["8.8.4.4", "2606:4700::1"]
-    assert list_with(is_outbound_only=True) == []
 
 
 async def test_duplicate_host_is_rejected_with_line_and_column(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Tests for which node ports a service's spec opens to its tasks, and how a trace explains the decision."""
+"""Tests for which node ports a service's spec opens to its tasks."""
 
 from typing import Any
 
@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmlet.dataplane.protocol.egress import EgressPolicy
+from swarmlet.dataplane.protocol.table import TCP
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.objects import Service, ServiceIp, Subnet
 from swarmlet.model.observed import FloatingIpStatus, HostPorts, NodeFacts, ObservedState
@@ -15,10 +16,11 @@ from swarmlet.model.spec import TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.network.routing.egress_policy import EgressPolicyBuilder
 from swarmlet.network.routing.routes import RouteTable
-from swarmlet.network.routing.tracing import TraceDestination, TraceStep, trace_task_connection
+from tests.dataplane.policy.egress_model import is_port_open
 from tests.network.network_builders import ALICE, BOB, a_service, a_state, a_status, a_task, a_template, observed_nodes
 
 HOSTS, FLOATING = {ALICE: "192.0.2.1", BOB: "192.0.2.2"}, "192.0.2.100"
+GATEWAY = "10.210.1.1"
 
 
 def with_options(*ports: tuple[int, int], pod: str = "", **options: Any) -> TaskTemplate:
@@ -55,42 +57,49 @@ def a_cluster() -> tuple[ClusterState, ObservedState]:
     return a_state(*SERVICES, *TASKS.values(), *addresses, subnet), ObservedState(nodes)
 
 
-def traced(service: str, to: str) -> list[TraceStep]:
-    return trace_task_connection(*a_cluster(), TASKS[service], TraceDestination.parse(to), (80, 443))
+def is_open(state: ClusterState, observed: ObservedState, service: str, to: Address) -> bool:
+    """Return whether the service's task on Alice's node may connect to a port of a node."""
+    routes = RouteTable.from_state(state, observed, ALICE)
+    policy = EgressPolicyBuilder(ALICE).update(state, observed, routes, (80, 443))
+    is_own_node = to.host in (HOSTS[ALICE], GATEWAY)
+    return is_port_open(policy, TASKS[service].service, to, TCP, is_own_node=is_own_node)
 
 
 @pytest.mark.parametrize(
-    ("service", "to", "said", "arrives"),
+    ("service", "host", "port", "is_allowed"),
     [
-        ("web", "a.node:22", "write 'x-swarmlet: {allow_to_nodes: [22]}' in shop.web", False),
-        ("web", "10.210.1.1:22", "is not published", False),
-        ("web", "b.node:8421", "belongs to the agent", False),
-        ("web", "b.node:443", "is not published", False),
-        ("web", f"{FLOATING}:22", "is not published", False),
-        ("stranger", f"{FLOATING}:8080", "published by shop.web", True),
-        ("web", "a.node:9100", "shop.exporter listens there", True),
-        ("web", "b.node:9100", "is not published", False),
-        ("stranger", "a.node:9100", "is not published", False),
-        ("exporter", "b.node:22", "any host process listening", True),
-        ("gateway", "host.docker.internal:22", "extra_hosts lists the node", True),
-        ("gateway", "host.docker.internal:8420", "belongs to the agent", False),
-        ("gateway", "b.node:22", "is not published", False),
-        ("legacy", "db:5432", "extra_hosts lists the node", True),
-        ("legacy", "a.node:53", "dns lists the node", True),
-        ("scraper", "b.node:8420", "it is listed in allow_to_nodes", True),
-        ("sidecar", "b.node:8420", "it is listed in allow_to_nodes", True),
-        ("web", "169.254.169.254:8080", "is a cloud metadata address", False),
-        ("web", "[fd00:ec2::254]:80", "is a cloud metadata address", False),
-        ("cloud", "169.254.169.254:80", "is outside the cluster", True),
-        ("gateway", "172.20.0.2:80", "is the service IP of shop.web", True),
-        ("stranger", "172.20.0.2:80", "is outside the cluster", True),
+        ("web", HOSTS[ALICE], 22, False),
+        ("web", GATEWAY, 22, False),
+        ("web", HOSTS[BOB], 8421, False),
+        ("web", HOSTS[BOB], 443, False),
+        ("web", FLOATING, 22, False),
+        ("stranger", FLOATING, 8080, True),
+        ("web", HOSTS[ALICE], 9100, True),
+        ("web", HOSTS[BOB], 9100, False),
+        ("stranger", HOSTS[ALICE], 9100, False),
+        ("gateway", GATEWAY, 22, True),
+        ("gateway", GATEWAY, 8420, False),
+        ("gateway", HOSTS[BOB], 22, False),
+        ("legacy", HOSTS[BOB], 5432, True),
+        ("legacy", HOSTS[ALICE], 53, True),
+        ("scraper", HOSTS[BOB], 8420, True),
+        ("sidecar", HOSTS[BOB], 8420, True),
+        ("web", "169.254.169.254", 8080, False),
+        ("web", "fd00:ec2::254", 80, False),
+        ("cloud", "169.254.169.254", 80, True),
     ],
 )
-def test_node_port_is_reachable_only_when_declared(service: str, to: str, said: str, arrives: bool) -> None:
-    steps = traced(service, to)
+def test_node_port_is_reachable_only_when_declared(service: str, host: str, port: int, is_allowed: bool) -> None:
+    assert is_open(*a_cluster(), service, Address(host, port)) is is_allowed
 
-    assert any(said in step.message for step in steps), steps
-    assert steps[-1].passed is arrives
+
+def test_fixed_address_is_visible_only_in_its_network() -> None:
+    state, observed = a_cluster()
+
+    policy = EgressPolicyBuilder(ALICE).update(state, observed, RouteTable.from_state(state, observed, ALICE), ())
+
+    assert policy.for_service(TASKS["gateway"].service).fixed == {"172.20.0.2": "10.211.0.5"}
+    assert policy.for_service(TASKS["stranger"].service).fixed == {}
 
 
 def test_egress_policy_survives_a_round_trip() -> None:
@@ -141,15 +150,10 @@ def test_a_worker_can_close_one_valid_ipv6_address_and_a_voter_all_of_its_own() 
     assert {*policy.nodes} == {*HOSTS.values(), FLOATING, "2001:db8::1", "fd00::1", "2001:db8::2"}
 
 
-@pytest.mark.parametrize(("node", "closed", "other"), [(ALICE, "10.210.1.1", "b.node"), (BOB, "b.node", "a.node")])
+@pytest.mark.parametrize(("node", "closed", "other"), [(ALICE, GATEWAY, HOSTS[BOB]), (BOB, HOSTS[BOB], HOSTS[ALICE])])
 def test_published_port_is_closed_where_another_program_listens(node: NodeId, closed: str, other: str) -> None:
     state, observed = a_cluster()
     observed = ObservedState({**observed.nodes, node: replace(observed.nodes[node], ports=HostPorts(foreign=(8080,)))})
 
-    refused, arrived = (
-        trace_task_connection(state, observed, TASKS["stranger"], TraceDestination.parse(f"{host}:8080"), ())[-1]
-        for host in (closed, other)
-    )
-
-    assert not refused.passed and "is used by another program" in refused.message
-    assert arrived.passed
+    assert not is_open(state, observed, "stranger", Address(closed, 8080))
+    assert is_open(state, observed, "stranger", Address(other, 8080))

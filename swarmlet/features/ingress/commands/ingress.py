@@ -1,18 +1,16 @@
-"""`swarmlet network ingress`: list HTTP routes, and trace a request through them."""
+"""`swarmlet network ingress`: list HTTP routes."""
 
 from collections.abc import Iterator
-from typing import Annotated
 
 import typer
 
 from swarmlet.cli.connection import connect
 from swarmlet.cli.listing import listing_command, show_table
-from swarmlet.cli.output import is_machine_readable, print_result
-from swarmlet.errors import ActionFailed
-from swarmlet.features.ingress.endpoints import GET_INGRESS, TRACE_REQUEST, UrlQuery
+from swarmlet.cli.output import is_machine_readable
+from swarmlet.features.ingress.endpoints import GET_INGRESS
 from swarmlet.features.ingress.schema import ingress as schema
 
-app = typer.Typer(name="ingress", no_args_is_help=True, help="List and trace HTTP routes.")
+app = typer.Typer(name="ingress", no_args_is_help=True, help="List HTTP routes.")
 
 
 @app.command("ls")
@@ -61,13 +59,3 @@ def _format_floating_ips(ingress: schema.IngressView) -> Iterator[str]:
         yield f"Floating IP {vip.address}: held by {vip.holder or 'no node'}; standby: {standby}"
         for node, problem in vip.problems.items():
             yield f"  {node} can't hold it: {problem}"
-
-
-@app.command()
-def trace(url: Annotated[str, typer.Argument(metavar="URL", help="The URL to trace.")]) -> None:
-    """Trace a URL through certificate selection and routing to its tasks."""
-    found = connect().call(TRACE_REQUEST, query=UrlQuery(url=url))
-    width = max(len(step.subject) for step in found.steps)
-    print_result(found, (f"{step.subject:{width}}  {step.message}" for step in found.steps))
-    if not found.reachable:
-        raise ActionFailed("DestinationUnreachable", f"a request to {url} would fail: fix the last step above")

@@ -1,24 +1,19 @@
-"""Routes that show the ingress's routing table and nodes, and trace a request through it."""
+"""Routes that show the ingress's routing table and nodes."""
 
 from collections.abc import Iterator, Mapping
-
-from aiohttp import web
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import Call
 from swarmlet.api.routes import Routes
-from swarmlet.api.schema.services import TraceStep
 from swarmlet.api.service_views import port_closed_reason
 from swarmlet.dataplane.ingress.rules import ANY_HOST
 from swarmlet.features.ingress import endpoints
-from swarmlet.features.ingress.endpoints import UrlQuery
 from swarmlet.features.ingress.routes.certificates import explain_no_certificate
 from swarmlet.features.ingress.schema.ingress import (
     FloatingIpView,
     IngressNodeView,
     IngressRouteView,
     IngressView,
-    RequestTrace,
 )
 from swarmlet.model.certificates import Certificate
 from swarmlet.model.ids import is_ip_address, is_private_address
@@ -59,22 +54,6 @@ def show_ingress(snapshot: ClusterSnapshot, call: Call) -> IngressView:
         http_port=next((port for port in snapshot.http_ports if port != https_port), 0),
         https_port=https_port,
     )
-
-
-@routes.handle(endpoints.TRACE_REQUEST)
-async def trace(call: Call[None, UrlQuery]) -> RequestTrace:
-    """Trace how the ingress would route a request for `url`."""
-    # Imported lazily to save memory on agents that never trace.
-    from swarmlet.network.routing.ingress_tracing import TracedRequest, trace_request
-
-    url, node = call.query.url, call.agent.node_id
-    try:
-        traced = TracedRequest.from_url(url)
-    except ValueError as error:
-        raise web.HTTPBadRequest(text=str(error)) from None
-    _, steps = await call.compute_in_thread(lambda at: trace_request(at.state, at.observed, node, traced, at.now))
-    step_views = [TraceStep(**step._asdict()) for step in steps]
-    return RequestTrace(url=url, reachable=all(step.passed for step in steps), steps=step_views)
 
 
 def _route_views(

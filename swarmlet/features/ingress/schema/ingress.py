@@ -1,7 +1,6 @@
 """Models for ingress routes, ingress nodes and floating IPs."""
 
 from swarmlet.api.schema import ApiModel
-from swarmlet.api.schema.services import TraceStep
 
 
 class IngressRouteView(ApiModel):
@@ -71,11 +70,3 @@ class IngressView(ApiModel):
     http_port: int = 80
     """0 if it is disabled, like `https_port`."""
     https_port: int = 443
-
-
-class RequestTrace(ApiModel):
-    """The steps by which the ingress would route an external request."""
-
-    url: str
-    reachable: bool
-    steps: list[TraceStep]

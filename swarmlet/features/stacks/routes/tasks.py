@@ -1,4 +1,4 @@
-"""Routes that list, trace and retry tasks, and stream their logs."""
+"""Routes that list and retry tasks, and stream their logs."""
 
 from collections.abc import Iterable
 from contextlib import aclosing
@@ -11,16 +11,15 @@ from swarmlet.api.problems import NotFound
 from swarmlet.api.responses import stream_response
 from swarmlet.api.routes import Routes
 from swarmlet.api.schema import JSON_LINES, WriteReply
-from swarmlet.api.schema.services import GAP, LogLineView, TaskView, TraceStep, TraceView
+from swarmlet.api.schema.services import GAP, LogLineView, TaskView
 from swarmlet.cluster.transport import PeerUnavailable
 from swarmlet.features.nodes.routes.nodes import find_nodes
 from swarmlet.features.stacks import endpoints
-from swarmlet.features.stacks.endpoints import DestinationQuery, LogsQuery, TasksQuery
+from swarmlet.features.stacks.endpoints import LogsQuery, TasksQuery
 from swarmlet.model.ids import ServiceId, StackName, TaskId
 from swarmlet.model.objects import DesiredTaskState, Task
 from swarmlet.model.observed import Liveness, Phase
 from swarmlet.model.state import ClusterState
-from swarmlet.network.routing.tracing import TraceDestination, trace_task_connection
 from swarmlet.node.loop import RETRYABLE_PHASES, NothingToRetry, UnknownTask
 from swarmlet.node.runtime.interface import LogLine
 from swarmlet.node.task_calls import TaskRpc
@@ -73,22 +72,6 @@ def _runs_elsewhere(request: web.Request) -> bool:
     agent = request.app[AGENT]
     task = agent.consensus.replica.state.tasks.get(TaskId(request.match_info["task"]))
     return task is not None and task.value.node != agent.node_id
-
-
-@routes.view(endpoints.TRACE_CONNECTION, in_thread=True)
-def trace_connection(snapshot: ClusterSnapshot, call: Call[None, DestinationQuery]) -> TraceView:
-    """Trace a task's connection to `to=HOST[:PORT]` through DNS, network policy and load balancing."""
-    task, to = task_from_path(call, snapshot.state), call.query.to
-    try:
-        steps = trace_task_connection(
-            snapshot.state, snapshot.observed, task, TraceDestination.parse(to), snapshot.http_ports
-        )
-    except ValueError as error:
-        raise web.HTTPBadRequest(text=str(error)) from None
-    reachable = all(step.passed for step in steps)
-    return TraceView(
-        task=task.id, destination=to, reachable=reachable, steps=[TraceStep(**step._asdict()) for step in steps]
-    )
 
 
 @routes.handle(endpoints.RETRY_TASK)

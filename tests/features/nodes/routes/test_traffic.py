@@ -1,4 +1,4 @@
-"""Per-node proxy statistics and connection tracing over HTTP."""
+"""Per-node proxy statistics over HTTP."""
 
 from pathlib import Path
 
@@ -31,5 +31,4 @@ async def test_a_nodes_traffic_is_shown_by_port_and_task(tmp_path: Path) -> None
         assert refused.status == 409
         assert "is not responding" in (await refused.json())["detail"]
         assert (await api.get("/v1/traffic?node=nobody")).status == 404
-        assert (await api.get("/v1/tasks/nobody/trace?to=db")).status == 404
         assert requests == [NODE, NODE]

@@ -38,8 +38,7 @@ class ForbiddenCallRule(TaskDiagnosisRule):
         if (refused := calls.find_refused_connection(case, RefusalReason.NOT_ALLOWED)) is not None:
             summary = f"is not allowed to connect to {refused.to}"
             score = max(score, EvidenceStrength.LOGGED + 2)
-            found = self.build_hypothesis(case, score, summary, describe_refusal(refused), clue=clue)
-            return replace(found, command=_trace_command(case, refused.to, refused.port) or found.command)
+            return self.build_hypothesis(case, score, summary, describe_refusal(refused), clue=clue)
         if (clue is None and not case.is_failing) or (clue and case.is_failing and not clue.is_dominant):
             return None
         text, port = (clue.text, calls.extract_port(clue.text)) if clue else ("", None)
@@ -47,8 +46,7 @@ class ForbiddenCallRule(TaskDiagnosisRule):
         for callee in named or calls.find_mentioned_services(case, " ".join(seen.name for seen in case.run.lookups)):
             if reason := _why_forbidden(case.service, callee, port):
                 summary = f"is not allowed to connect to {callee.id}"
-                found = self.build_hypothesis(case, score, summary, reason, clue=clue)
-                return replace(found, command=_trace_command(case, callee.id, port))
+                return self.build_hypothesis(case, score, summary, reason, clue=clue)
         if clue and not named and (reason := _why_confined(case, clue)):
             summary = "is not allowed to connect outside its networks"
             return self.build_hypothesis(case, clue.weight + 2, summary, reason, clue=clue)
@@ -107,7 +105,8 @@ class DependencyAbsentRule(TaskDiagnosisRule):
         listening = ", ".join(calls.find_listeners(case, target))
         evidence = (describe_refusal(refused), f"{target} listens on {listening}" if listening else "")
         found = self.build_hypothesis(case, score_measurement(clue), f"can't connect to {target}", *evidence, clue=clue)
-        return replace(found, callees=(target,), command=_trace_command(case, target, port) or found.command)
+        command = f"swarmlet ps {target}" if target in case.facts.services else found.command
+        return replace(found, callees=(target,), command=command)
 
     def _examine_loopback(self, case: TaskUnderDiagnosis, clue: DiagnosticClue, port: int) -> Hypothesis | None:
         peers = (other.id for other in case.facts.services.values() if calls.share_network(case.service, other))
@@ -183,13 +182,6 @@ def describe_refusal(refused: RefusedConnection | None) -> str:
         return ""
     why = _REFUSED_BECAUSE[refused.reason]
     return f"its node refused {refused.count} of its connections to {refused.to}, port {refused.port}: {why}"
-
-
-def _trace_command(case: TaskUnderDiagnosis, callee: str, port: int | None) -> str:
-    """Return a `network trace` command. Users paste it, so it contains no untrusted text except a port number."""
-    service = case.facts.services.get(callee)
-    suffix = f":{port}" if port else ""
-    return f"swarmlet network trace {case.task.id} {service.name}.{service.stack}{suffix}" if service else ""
 
 
 def _why_forbidden(caller: ServiceFacts, callee: ServiceFacts, port: int | None) -> str:
