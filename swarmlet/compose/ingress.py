@@ -1,7 +1,8 @@
-"""Derive a stack's HTTP ingress routes from `x-swarmlet: ingress` or else from Traefik and Caddy labels.
+"""Derive a stack's HTTP ingress routes from `x-swarmlet: ingress` or else from Traefik labels.
 
 Problems in `x-swarmlet: ingress` are errors. Problems in labels (`proxy_labels`) are only warnings, because the labels
-were written for another program; the routes that they affect deny all requests.
+were written for another program; the routes that they affect deny all requests. Caddy labels are errors, unless the
+user's own proxy reads them: they are not translated, and may hold a route's only access rules.
 """
 
 import re
@@ -12,11 +13,11 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from swarmlet.compose.parse_context import ParseContext, compose_error_at, suggest_closest
-from swarmlet.compose.proxy_labels import caddy, traefik
+from swarmlet.compose.proxy_labels import traefik
 from swarmlet.compose.proxy_labels.common import HostAndPath, Label, LabelledRoute
 from swarmlet.compose.proxy_labels.precedence import resolve_precedence
 from swarmlet.compose.scalars import name_value_pairs
-from swarmlet.compose.service.ingress import HTTP_PORT, ROUTES_MAX, choose_http_port, is_proxy_label
+from swarmlet.compose.service.ingress import HTTP_PORT, ROUTES_MAX, choose_http_port, is_caddy_label, is_proxy_label
 from swarmlet.compose.service.service import ParsedService
 from swarmlet.compose.yaml_nodes import Node
 from swarmlet.model.service.container import NetworkMode
@@ -28,8 +29,12 @@ Services = Mapping[str, ParsedService]
 _PROXY_IMAGE = re.compile(r"(^|/)(traefik|caddy-docker-proxy)([:@]|$)")
 _HTTP_PORTS = frozenset({80, 443})
 PROXY_CONFIGURATION_WARNING = (
-    "routes come from labels, but the proxy's own configuration (traefik.yml, a Caddyfile) is not read: "
+    "routes come from labels, but the proxy's own configuration (traefik.yml) is not read: "
     "repeat its access rules in 'x-swarmlet: middlewares'"
+)
+_CADDY_LABELS_ERROR = (
+    "Caddy labels are not supported. Replace them with routes in 'x-swarmlet: ingress', and repeat every access rule "
+    "there ('basic_auth', 'forward_auth', 'allow_from')"
 )
 
 
@@ -46,6 +51,7 @@ def add_ingress_routes(
         stack.add_shared_middlewares(name, service)
         if service.keys.ours.has_key("ingress"):
             stack.add_declared_routes(name, service)
+    stack.check_caddy_labels()
     stack.add_label_routes(declared, documents)
     for name, service in services.items():
         stack.check_canary_analysis(name, service)
@@ -154,26 +160,46 @@ class _RouteCollector:
 
     # Routes from proxy labels
 
+    def check_caddy_labels(self) -> None:
+        """Reject Caddy labels, or warn that they are left to the user's own proxy."""
+        # A service with `x-swarmlet: ingress` is checked too, since its routes may lack the labels' access rules.
+        for service in self._services.values():
+            caddy_labels = [label for label in _proxy_labels(service) if is_caddy_label(label.name)]
+            if not caddy_labels:
+                continue
+            if self._proxy:
+                message = (
+                    f"labels for Caddy are left to {self._proxy}, which publishes the HTTP ports. "
+                    "They do not protect routes in 'x-swarmlet: ingress'"
+                )
+                self._reading.warn(caddy_labels[0].node, message)
+            elif self._reading.given.proxy is None:
+                # The CLI parses before each deploy, and cannot know whether another stack runs the proxy.
+                message = f"{_CADDY_LABELS_ERROR}. A deploy is refused unless your own proxy publishes port 80 or 443"
+                self._reading.warn(caddy_labels[0].node, message)
+            else:
+                self._reading.report_error(caddy_labels[0].node, _CADDY_LABELS_ERROR)
+
     def add_label_routes(self, declared: Services, documents: Sequence[Node]) -> None:
         services, warn = self._services, self._reading.warn
         labels = {
             name: found
             for name, service in services.items()
-            if not service.keys.ours.has_key("ingress") and (found := _proxy_labels(service))
+            if not service.keys.ours.has_key("ingress") and (found := _traefik_labels(service))
         }
         if self._proxy:
             explanation = "which publishes the HTTP ports: without it, every node serves ingress itself"
             for found in labels.values():
                 if any((label.name, label.value) != ("traefik.enable", "false") for label in found):
-                    warn(found[0].node, f"labels for Traefik and Caddy are left to {self._proxy}, {explanation}")
+                    warn(found[0].node, f"labels for Traefik are left to {self._proxy}, {explanation}")
         if self._proxy or not labels:
             return
         blockers = {name: _ingress_blocker(service.spec) for name, service in services.items()}
         reachable = {name for name in services if not blockers[name]}
-        translator = traefik.TraefikTranslator(map(_proxy_labels, declared.values()), documents, reachable)
+        translator = traefik.TraefikTranslator(map(_traefik_labels, declared.values()), documents, reachable)
         candidates = [
             route if route.service in reachable else replace(route, problem=f"the service {blockers[route.service]}")
-            for route in (*translator.translate(labels, warn), *caddy.translate_sites(labels, reachable))
+            for route in translator.translate(labels, warn)
         ]
         routes = resolve_precedence(candidates, warn)
         if served := next((route for route in routes if route.policy.is_proxied), None):
@@ -248,6 +274,10 @@ def _is_proxy(service: ParsedService) -> bool:
     """Return whether a service publishes port 80 or 443, or runs a proxy that reads labels itself."""
     published = {port.published for port in service.spec.template.published_ports if port.protocol == "tcp"}
     return not published.isdisjoint(_HTTP_PORTS) or _PROXY_IMAGE.search(service.spec.template.image) is not None
+
+
+def _traefik_labels(service: ParsedService) -> list[Label]:
+    return [label for label in _proxy_labels(service) if not is_caddy_label(label.name)]
 
 
 def _proxy_labels(service: ParsedService) -> list[Label]:

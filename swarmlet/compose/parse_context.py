@@ -228,8 +228,11 @@ class ComposeInputs:
     """The absolute directory of the first Compose file. If empty (unknown), relative host paths are rejected."""
     built: Mapping[str, str] = field(default_factory=dict)
     """The digests of the images of services with `build`, by service. Without one, a service gets its newest build."""
-    proxy: str = ""
-    """The service that holds the cluster's HTTP ports instead of the nodes, if any. It handles proxy labels."""
+    proxy: str | None = None
+    """The service that holds the cluster's HTTP ports instead of the nodes, if any. It handles proxy labels.
+
+    None outside the agent, where the other stacks are unknown.
+    """
     encrypted_sizes: Mapping[str, int] = field(default_factory=dict)
     """Sizes of the configs and secrets that are sent encrypted, by id. They are parsed as that many zero bytes."""
 

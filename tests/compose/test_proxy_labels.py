@@ -1,4 +1,4 @@
-"""Traefik and Caddy labels from public Compose files become ingress routes, which deny if in doubt."""
+"""Traefik labels from public Compose files become ingress routes, which deny if in doubt."""
 
 from textwrap import indent
 from typing import Any
@@ -17,7 +17,7 @@ from swarmlet.model.service.ingress import (
     RequestRateLimit,
 )
 from swarmlet.model.spec import HealthCheck, HttpProbe, ServiceSpec
-from tests.compose.compose_builders import a_file, parse
+from tests.compose.compose_builders import a_file, parse, parse_error
 
 HASH = "$2y$10$N9qo8uLOickgx2ZMRZoMyeIjZAgcfl7p92ldGxad68LJZdL17lhWy"
 SECURE = PlainHttpMode.REDIRECT
@@ -37,7 +37,7 @@ def specific_warnings(parsed: ParsedStack) -> list[str]:
 
 
 def a_policy(**settings: Any) -> HttpPolicy:
-    """Return a policy without a response timeout, like those of Traefik and Caddy."""
+    """Return a policy without a response timeout, like Traefik's."""
     return HttpPolicy(response_timeout_s=0, **settings)
 
 
@@ -355,39 +355,6 @@ def test_backend_scheme_is_translated(scheme: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "labels",
-    [
-        "{{upstreams https 443}}",
-        "{{upstreams 443}}\ncaddy.reverse_proxy.transport=http\ncaddy.reverse_proxy.transport.tls=",
-        "{{upstreams 443}}\ncaddy.reverse_proxy.transport=http\ncaddy.reverse_proxy.transport.tls_trust_pool=file /ca",
-    ],
-)
-def test_caddy_upstream_with_tls_is_verified_with_a_warning(labels: str) -> None:
-    spec, warnings = labelled(f"caddy=a.org\ncaddy.reverse_proxy={labels}")
-
-    assert [(policy.is_https, policy.backend_tls) for _, policy in spec.served_routes] == [(True, None)]
-    assert any("a CA that the nodes trust" in warning for warning in warnings)
-
-
-@pytest.mark.parametrize(
-    ("option", "tls"),
-    [
-        ("tls_insecure_skip_verify=", BackendTls(skips_verification=True)),
-        ("tls_insecure_skip_verify=false", None),
-        ("tls_server_name=Web.internal", BackendTls(server_name="web.internal")),
-        ("tls_server_name={host}", None),
-    ],
-)
-def test_caddy_transport_sets_the_verification(option: str, tls: BackendTls | None) -> None:
-    transport = "caddy.reverse_proxy.transport"
-    spec, _ = labelled(
-        f"caddy=a.org\ncaddy.reverse_proxy={{{{upstreams 443}}}}\n{transport}=http\n{transport}.{option}"
-    )
-
-    assert [(policy.is_https, policy.backend_tls) for _, policy in spec.served_routes] == [(True, tls)]
-
-
-@pytest.mark.parametrize(
     ("setting", "transport", "skips"),
     [
         ("command: [--serversTransport.insecureSkipVerify=true]", "", True),
@@ -606,10 +573,10 @@ services:
 
 
 def test_labels_are_left_to_a_proxy_in_another_stack() -> None:
-    text = a_file("labels: ['caddy=a.example.org', 'caddy.reverse_proxy={{upstreams 80}}']")
+    text = a_file("labels: [traefik.enable=true, 'traefik.http.routers.a.rule=Host(`a.example.org`)']")
 
     assert parse(text).services["web"].ingress
-    assert "are left to edge.caddy" in parse(text, proxy="edge.caddy").warnings[0].message
+    assert "are left to edge.traefik" in parse(text, proxy="edge.traefik").warnings[0].message
 
 
 def test_second_service_with_the_same_route_gets_a_warning_and_no_route() -> None:
@@ -625,111 +592,46 @@ def test_second_service_with_the_same_route_gets_a_warning_and_no_route() -> Non
 # Caddy
 
 
-def test_caddy_site_becomes_a_route() -> None:
-    spec, warnings = labelled("""
-        caddy=a.example.org, www.a.example.org
-        caddy.reverse_proxy={{upstreams 8080}}
-        caddy.tls=internal
-        caddy.log=
-    """)
+@pytest.mark.parametrize("place", ["labels: [%s]", "deploy: {labels: [%s]}", "label_file: web.labels # %s"])
+@pytest.mark.parametrize(
+    "name", ["caddy", "caddy_0", "caddy.basicauth.ann", "caddy_12.forward_auth", "caddy.handle.0_abort"]
+)
+def test_caddy_label_is_refused_with_the_alternative(place: str, name: str) -> None:
+    error = parse_error(a_file(place % f"'{name}=secret'"), files={"web.labels": f"{name}=secret"}, proxy="")
 
-    assert (places(spec), warnings) == ([("a.example.org", "/", 8080), ("www.a.example.org", "/", 8080)], [])
-    assert spec.ingress[0].policy == a_policy(plain=SECURE)
-
-
-def test_caddy_numbered_sites_and_paths_become_routes() -> None:
-    spec, warnings = labelled(
-        """
-        caddy_0=a.example.org
-        caddy_0.handle_path_0=/api/*
-        caddy_0.handle_path_0.0_reverse_proxy={{upstreams 8000}}
-        caddy_0.handle=/ws
-        caddy_0.handle.reverse_proxy={{upstreams 8001}}
-        caddy_0.reverse_proxy=/* {{upstreams http 80}}
-        caddy_1=http://b.example.org
-        caddy_1.reverse_proxy={{upstreams}}
-        caddy_2=old.example.org
-        caddy_2.redir=https://a.example.org{uri} permanent
-        caddy.email=me@example.org
-    """,
-        "expose: [3000]",
-    )
-
-    assert warnings == []
-    assert [(rule.host + rule.path, rule.port) for rule in spec.ingress] == [
-        ("a.example.org/", 80),
-        ("a.example.org/api/", 8000),
-        ("a.example.org/ws", 8001),
-        ("b.example.org/", 3000),
-        ("old.example.org/", 3000),
-    ]
-    _, api, ws, plain, old = (rule.policy for rule in spec.ingress)
-    assert api == a_policy(strips_path=True, is_string_prefix=True, plain=SECURE)
-    assert ws == a_policy(is_exact=True, plain=SECURE)
-    assert plain == a_policy(plain=PlainHttpMode.SERVE)
-    assert old == a_policy(redirect="https://a.example.org", plain=SECURE)
-
-
-def test_caddy_auth_and_header_directives_become_route_policies() -> None:
-    spec, warnings = labelled(f"""
-        caddy=a.example.org
-        caddy.reverse_proxy={{{{upstreams 80}}}}
-        caddy.basic_auth.ann={HASH.replace("$", "$$")}
-        caddy.header.X-Robots-Tag=noindex
-        caddy.header.-Server=
-        caddy.encode=gzip
-        caddy.forward_auth=web:9091
-        caddy.forward_auth.uri=/verify
-        caddy.forward_auth.copy_headers=Remote-User
-    """)
-
-    assert spec.ingress[0].policy == a_policy(
-        plain=SECURE,
-        users={"ann": HASH},
-        response_headers={"X-Robots-Tag": "noindex", "Server": ""},
-        compresses=True,
-        forward_auth=[ForwardAuth(service="shop.web", port=9091, target="/verify", response_headers=("Remote-User",))],
-    )
-    assert warnings == []
+    assert str(error).startswith("compose.yaml:4")
+    assert "Caddy labels are not supported. Replace them with routes in 'x-swarmlet: ingress'" in str(error)
+    assert "secret" not in str(error)
 
 
 @pytest.mark.parametrize(
-    "line",
+    "keys",
     [
-        "caddy.import=sso admins",
-        "caddy.respond=/admin* 403",
-        "caddy.reverse_proxy.header_up=-X-User",
-        "caddy.tls.0_client_auth.mode=require",
-        "caddy.forward_auth=sso:9091",
-        "caddy.route=@match",
-        "caddy.reverse_proxy.transport=fastcgi",
-        "caddy.basicauth.ann=secret",
-        "caddy.basicauth=",
-        "caddy.tls.client_auth.mode=require_and_verify",
-        "caddy.redir=@outside /",
-        "caddy.reverse_proxy=other:80",
-        "caddy=a.example.org:8443",
+        "labels: [caddy.basicauth.ann=secret]\nx-swarmlet: {ingress: [{host: a.org}]}",
+        "labels: [caddy.basicauth.ann=secret, traefik.enable=true, 'traefik.http.routers.a.rule=Host(`a.org`)']",
+        "labels: ['caddy.@outside.not=remote_ip 10.0.0.0/8', traefik.enable=false]",
     ],
 )
-def test_unsupported_caddy_directive_denies_and_warns(line: str) -> None:
-    labels = {"caddy": "a.example.org", "caddy.reverse_proxy": "{{upstreams 80}}"}
-    name, _, value = line.partition("=")
-
-    spec, (warning,) = labelled("\n".join(f"{key}={label}" for key, label in {**labels, name: value}.items()))
-
-    assert [policy.is_denied for _, policy in spec.served_routes] == [True]
-    assert warning.startswith("requests for a.example.org/ are denied because of Caddy's site 'caddy': ")
-    assert "secret" not in warning
+def test_other_routes_do_not_hide_a_caddy_label(keys: str) -> None:
+    assert "Caddy labels are not supported" in str(parse_error(a_file(keys), proxy=""))
 
 
-def test_caddy_restrictions_apply_to_all_services_of_a_site() -> None:
-    parsed = parse(f"""
-        services:
-          a: {{image: x, labels: {{caddy: a.org, caddy.reverse_proxy: "{{{{upstreams 80}}}}", caddy.redir: /admin* /}}}}
-          b: {{image: x, labels: {{caddy: a.org, caddy.basicauth.ann: "{HASH.replace("$", "$$")}", caddy.import: sso}}}}
-    """)
+def test_caddy_labels_are_left_to_the_users_own_proxy() -> None:
+    text = a_file("labels: [caddy=a.org]")
+    in_same_stack = parse(f"{text}  edge: {{image: lucaslorentz/caddy-docker-proxy}}", proxy="")
+    in_other_stack = parse(text, proxy="edge.caddy")
 
-    redirect = RegexRedirect(pattern="(?i)^https?://[^/]*(/admin.*)$", replacement="/")
-    assert parsed.services["a"].ingress[0].policy == a_policy(
-        plain=SECURE, users={"ann": HASH}, middlewares=("sso",), regex_redirects=[redirect]
-    )
+    for parsed in (in_same_stack, in_other_stack):
+        (warning,) = parsed.warnings
+        assert warning.message.startswith("labels for Caddy are left to edge")
+        assert parsed.services["web"].ingress == ()
+
+
+def test_caddy_label_is_a_warning_while_the_other_stacks_are_unknown() -> None:
+    (warning,) = parse(a_file("labels: [caddy=a.org]")).warnings
+
+    assert warning.message.endswith("A deploy is refused unless your own proxy publishes port 80 or 443")
+
+
+def test_label_that_only_starts_like_caddys_is_accepted() -> None:
+    assert parse(a_file("labels: [caddyshack=1]"), proxy="").warnings == ()

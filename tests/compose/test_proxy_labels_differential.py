@@ -1,23 +1,19 @@
-"""Generated label sets: no request that real Traefik or Caddy blocks may pass the ingress.
+"""Generated label sets: no request that real Traefik blocks may pass the ingress.
 
-Traefik reads the labels itself, from a stand-in for Docker's API. Caddy gets the Caddyfile that caddy-docker-proxy
-would write. `SWARMLET_LABEL_SETS` sets the number of label sets, each of which is reproducible from its number.
+Traefik reads the labels itself, from a stand-in for Docker's API.
+`SWARMLET_LABEL_SETS` sets the number of label sets, each of which is reproducible from its number.
 """
 
 import asyncio
 import json
 import os
-import re
 import ssl
 import subprocess
-import sys
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import product
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import aiohttp
 import bcrypt
@@ -28,11 +24,10 @@ from yarl import URL
 from lab import conda_tools
 from lab.ports import a_free_port
 from swarmlet.dataplane.protocol.table import Route, backend_route_key
-from swarmlet.features.ingress.certificates.internal_ca import IngressCa
 from swarmlet.model.ids import Address, ServiceId
 from swarmlet.network.routing.ingress_routes import apply_shared_middlewares, build_ingress_rules
 from tests.compose.compose_builders import parse
-from tests.dataplane.ingress.ingress_builders import AUTHORITY, KEY, OWN_CERTIFICATE, an_ingress
+from tests.dataplane.ingress.ingress_builders import OWN_CERTIFICATE, an_ingress
 from tests.network.network_builders import an_endpoint
 
 pytestmark = pytest.mark.full
@@ -105,59 +100,6 @@ def generate_traefik_stack(rng: Random, port: int) -> Stack:
             }
             labels |= {f"traefik.http.routers.{service}{number}.{key}": text for key, text in router.items() if text}
     return stack
-
-
-def generate_caddy_stack(rng: Random, port: int) -> Stack:
-    upstreams = f"{{{{upstreams {port}}}}}"
-    addresses = (
-        *["a.x.test"] * 5, "http://a.x.test", "b.x.test", "*.x.test", "http://*.x.test", "http://",
-        "c.a.x.test, http://c.a.x.test",
-    )  # fmt: skip
-    conditions = (
-        {"basic_auth.ann": HASH},
-        {"basic_auth": "/admin*", "basic_auth.ann": HASH},
-        {"redir": "/admin* /"},
-        {"redir": "/admin /api permanent"},
-        {"redir": "https://elsewhere.test{uri}"},
-        {"respond": "/admin/* 403"},
-        {"forward_auth": f"localhost:{port}", "forward_auth.uri": "/auth"},
-        {"@outside.not": "remote_ip 10.0.0.0/8", "abort": "@outside"},
-        {"handle_9": "/admin*", "handle_9.respond": "403"},
-        {"encode": "gzip"},
-    )
-    stack: Stack = {"localhost": {}, "one": {}, "two": {}}
-    for service, site in rng.sample(list(product(("one", "two"), ("caddy", "caddy_1"))), rng.randint(1, 3)):
-        path, directive = (
-            rng.choice(("/api*", "/api/*", "/admin", "/admin/open*")),
-            rng.choice(("handle", "handle_path")),
-        )
-        handlers = (
-            *[{"reverse_proxy": upstreams}] * 3,
-            {"reverse_proxy": f"{path} {upstreams}"},
-            {directive: path, f"{directive}.reverse_proxy": upstreams},
-            {},
-        )
-        directives = rng.choice(handlers) | (rng.choice(conditions) if rng.random() < 0.5 else {})
-        stack[service] |= {site: rng.choice(addresses)} | {f"{site}.{key}": text for key, text in directives.items()}
-    return stack
-
-
-def write_caddy_sites(stack: Stack, pem: Path) -> str:
-    """Convert labels as caddy-docker-proxy does: blocks with the same name and arguments merge."""
-    root: dict[str, Any] = {}
-    for labels in stack.values():
-        for name in labels:
-            block, parts = root, name.split(".")
-            for depth, part in enumerate(parts):
-                value = re.sub(r"\{\{upstreams (\d+)}}", r"127.0.0.1:\1", labels.get(".".join(parts[: depth + 1]), ""))
-                block = block.setdefault(f"{re.sub(r'_[0-9]+$', '', part) if depth else ''} {value}".strip(), {})
-
-    def write(block: dict[str, Any]) -> str:
-        return "".join(f"{line} {{\n{write(inner)}}}\n" if inner else f"{line}\n" for line, inner in block.items())
-
-    # Caddy would need seconds to issue certificates. This site lends its certificate to all others.
-    lender = f"lender.test {{\ntls {pem} {pem}\n}}\n"
-    return lender + "".join(f"{address} {{\n{write(block)}}}\n" for address, block in root.items())
 
 
 @asynccontextmanager
@@ -323,30 +265,3 @@ async def test_no_request_that_traefik_blocks_passes(tmp_path: Path) -> None:
         )
         with a_process(tmp_path, program, *options):
             await compare(client, generate_traefik_stack, load, passes)
-
-
-async def test_no_request_that_caddy_blocks_passes(tmp_path: Path) -> None:
-    ports, admin_port, pem = {"http": a_free_port(), "https": a_free_port()}, a_free_port(), tmp_path / "tls.pem"
-    pem.write_bytes(IngressCa(AUTHORITY, KEY).issue_certificate(["lender.test"], time.time()))
-    options = (
-        f"{{\nadmin 127.0.0.1:{admin_port}\nhttp_port {ports['http']}\nhttps_port {ports['https']}\n"
-        "auto_https disable_certs\ndefault_sni lender.test\ndefault_bind 127.0.0.1\ngrace_period 1ms\n"
-        "servers {\nprotocols h1\n}\n}\n"
-    )
-    (tmp_path / "Caddyfile").write_text(options)
-    admin = f"http://127.0.0.1:{admin_port}"
-
-    async def load(stack: Stack, number: int, port: int) -> None:
-        await wait_for_ok(client, admin_port, "/config/")
-        caddyfile = options + write_caddy_sites(stack, pem)
-        async with client.post(f"{admin}/load", data=caddyfile, headers={"Content-Type": "text/caddyfile"}) as reply:
-            assert reply.status == 200 and '"error"' not in await reply.text(), (await reply.text(), caddyfile)
-
-    async def passes(scheme: str, host: str, path: str) -> bool:
-        statuses = {name: await fetch_status(client, f"{name}://127.0.0.1:{ports[name]}", host, path) for name in ports}
-        is_unserved = statuses[scheme] in (0, 200)  # Caddy's response if nothing handles a request
-        return statuses["http" if is_unserved else scheme] == REACHED
-
-    async with aiohttp.ClientSession() as client:
-        with a_process(tmp_path, Path(sys.executable).with_name("caddy"), "run", "--config", "Caddyfile"):
-            await compare(client, generate_caddy_stack, load, passes)

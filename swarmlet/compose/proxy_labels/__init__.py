@@ -1,1 +1,1 @@
-"""Translate Traefik and Caddy container labels into ingress routes."""
+"""Translate Traefik container labels into ingress routes."""

@@ -1,4 +1,4 @@
-"""Types and helpers shared by the Traefik and Caddy label translators."""
+"""Types and helpers for translating Traefik labels."""
 
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -30,8 +30,6 @@ SOME_HOSTS = "~"
 """Marks a host pattern that no route can express: `~.example.org` stands for some hosts with that suffix."""
 PolicyChanges = Mapping[str, Any]
 """Values for fields of `HttpPolicy`, by field name."""
-NO_POLICY_CHANGES: PolicyChanges = {}
-"""No changes, which leaves the default policy."""
 Warn = Callable[[Node, str], None]
 _PLAIN_PATH = re.compile(r"(?:/(?![/]|\.\.?(?:/|$))|[A-Za-z0-9._~!$&'()+,=:@-])*")
 """Matches the start of a path that normalization leaves unchanged."""
@@ -51,7 +49,7 @@ Labels = Mapping[str, Label]
 
 
 class HostAndPath(NamedTuple):
-    """The host and the path that a route matches. In both proxies, a prefix may end within a segment."""
+    """The host and the path that a route matches. In Traefik, a prefix may end within a segment."""
 
     host: str = ""
     """The host name, `*.parent`, a `SOME_HOSTS` pattern, or "" for any host."""
@@ -92,11 +90,11 @@ class UnsupportedLabelError(SwarmletError):
 
 
 class LabelledRoute(Struct, frozen=True, kw_only=True):
-    """A route as Traefik or Caddy would have it, before `precedence` decides which requests it gets."""
+    """A route as Traefik would have it, before `precedence` decides which requests it gets."""
 
     service: str
     source: str
-    """The router or site, worded for messages."""
+    """The router, worded for messages."""
     node: Node
     place: HostAndPath = HostAndPath()
     listener: Listener = Listener("", Exposure.UNKNOWN)
@@ -132,7 +130,7 @@ def merge_policy_changes(before: PolicyChanges, changes: PolicyChanges) -> Polic
 
 
 def build_policy(changes: PolicyChanges) -> HttpPolicy:
-    """Build a route's policy. It has no response timeout, because neither proxy has one by default."""
+    """Build a route's policy. It has no response timeout, because Traefik has none by default."""
     return HttpPolicy(response_timeout_s=0, **changes)
 
 

@@ -1,6 +1,6 @@
-"""Turn a stack's Traefik and Caddy routes into ingress routes that pass no request which the proxy would block.
+"""Turn a stack's Traefik routes into ingress routes that pass no request which the proxy would block.
 
-The proxies pick a route per listener and by rank, whereas the ingress has one table in which the most specific route
+Traefik picks a route per listener and by rank, whereas the ingress has one table in which the most specific route
 wins. So the winner is computed for every host and path that the stack names, and becomes the ingress route there.
 
 - HTTPS listeners decide the policy. Plain HTTP is redirected unless its own winner would pass the same requests.
@@ -34,7 +34,7 @@ _RESTRICTIONS = (
 
 
 def resolve_precedence(routes: Sequence[LabelledRoute], warn: Warn) -> list[LabelledRoute]:
-    """Return the routes for the ingress, and warn about each that denies and each router or site without effect."""
+    """Return the routes for the ingress, and warn about each that denies and each router without effect."""
     hosts = dict.fromkeys(route.place.host for route in routes if not route.place.host.startswith(SOME_HOSTS))
     resolved = [route for host in hosts for route in _resolve_host(host, routes)]
     _report(routes, resolved, warn)

@@ -67,12 +67,17 @@ _HOP_BY_HOP_HEADERS = frozenset(
 BCRYPT = re.compile(r"\$2[abxy]?\$(0[4-9]|1[0-4])\$[./A-Za-z0-9]{53}")
 """The pattern of a bcrypt hash with a cost of at most 14. Higher costs take seconds of CPU per password."""
 _PASSTHROUGH_KEYS = frozenset({"host", "port", "protocol", "deny", "internal", "allow_from", "middlewares"})
-_PROXY_LABEL = re.compile(r"(?i:traefik\.)|caddy(_[0-9]+)?(\.|$)")
+_CADDY_LABEL = re.compile(r"caddy(_[0-9]+)?(\.|$)")
 
 
 def is_proxy_label(name: str) -> bool:
     """Return whether a label configures Traefik or Caddy."""
-    return _PROXY_LABEL.match(name) is not None
+    return name.lower().startswith("traefik.") or is_caddy_label(name)
+
+
+def is_caddy_label(name: str) -> bool:
+    """Return whether a label configures caddy-docker-proxy."""
+    return _CADDY_LABEL.match(name) is not None
 
 
 def parse_route_host(node: Node, value: str) -> str:

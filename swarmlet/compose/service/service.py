@@ -41,10 +41,7 @@ _NEVER_RESTART = RestartPolicy(condition=RestartCondition.NEVER)
 def _labels_for_proxies(node: Node, reading: ParseContext) -> tuple[NameValuePair, ...]:
     labels = name_value_pairs(node)
     if not all(is_proxy_label(pair.name) for pair in labels):
-        message = (
-            "have no effect here except for Traefik and Caddy labels, write the service's `labels` to label its "
-            "containers"
-        )
+        message = "have no effect here except for Traefik labels, write the service's `labels` to label its containers"
         reading.warn(node, message)
     return labels
 
@@ -79,7 +76,7 @@ class DeployFields(ComposeMapping):
     longer meets the constraints.
     """
     labels = key(_labels_for_proxies, (), form=assignments_to_mapping)
-    """[Traefik and Caddy labels](../guides/ingress.md#labels-for-traefik-and-caddy) work as in the service's `labels`.
+    """[Traefik labels](../guides/ingress.md#labels-for-traefik) work as in the service's `labels`.
 
     Others are ignored, with a warning.
     """

@@ -44,7 +44,7 @@ async def test_proxy_labels_apply_unless_a_service_publishes_the_http_ports(tmp_
     async with a_single_node_agent(tmp_path) as agent, an_api(agent) as api:
         reply = await (await api.put("/v1/stacks/shop", json={"compose": LABELLED})).json()
         (warning,) = reply["warnings"]
-        assert "the proxy's own configuration (traefik.yml, a Caddyfile) is not read" in warning
+        assert "the proxy's own configuration (traefik.yml) is not read" in warning
         assert len((await (await api.get("/v1/ingress")).json())["routes"]) == 1
         assert (await api.delete("/v1/stacks/shop")).status == 200
 
@@ -53,3 +53,16 @@ async def test_proxy_labels_apply_unless_a_service_publishes_the_http_ports(tmp_
 
         assert "are left to proxy.edge, which publishes the HTTP ports" in reply["warnings"][0]
         assert (await (await api.get("/v1/ingress")).json())["routes"] == []
+
+
+async def test_caddy_labels_are_refused_until_a_proxy_has_the_http_ports(tmp_path: Path) -> None:
+    compose = "services: {web: {image: web, labels: [caddy=shop.example.org]}}"
+    async with a_single_node_agent(tmp_path) as agent, an_api(agent) as api:
+        refused = await api.put("/v1/stacks/shop", json={"compose": compose})
+        assert not refused.ok
+        assert "Caddy labels are not supported" in await refused.text()
+
+        assert (await api.put("/v1/stacks/edge", json={"compose": PROXY})).status == 200
+        accepted = await api.put("/v1/stacks/shop", json={"compose": compose})
+        assert accepted.status == 200
+        assert "labels for Caddy are left to edge.edge" in await accepted.text()
