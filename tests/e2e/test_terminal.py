@@ -68,14 +68,12 @@ ARGUMENTS = dict.fromkeys(WITHOUT_ARGUMENTS.split(", "), "") | {
     "config inspect": "settings",
     "config reveal": "settings",
     "node inspect": "{node}",
-    "network ingress trace": "https://shop.example.org/",
     "cluster backup verify": "backup",
     "context inspect": "lab",
     "agent check-config": "node.toml",
 }
 MISSING_OBJECTS = {
     "auth oidc inspect": "",
-    "network trace": "shop.none web:8080",
     "image inspect": "none:1",
     "image sbom": "none:1",
     "volume backup repository password": "none",
