@@ -3,6 +3,7 @@
 All timestamps are Unix times.
 """
 
+import re
 from enum import StrEnum
 from typing import Self
 from urllib.parse import urlsplit
@@ -20,6 +21,7 @@ APPRISE_SCHEMES = (
 )  # fmt: skip
 """An allow list, because others of apprise's services run programs, read files, or use D-Bus or syslog."""
 APPRISE_PLAINTEXT_SCHEMES = ("gotify", "mailto", "matrix", "mmost", "ntfy", "rocket", "signal")
+NTFY_URL_WITH_TOPIC = re.compile(r"ntfys?://[^/?#]+/[\w-]")
 USE_APPRISE_FOR_MAIL = "Use the kind apprise with mailtos://USER:PASSWORD@HOST:587?from=SENDER&to=RECIPIENT"
 REMOVED_RECEIVER_KINDS = {
     "mail": USE_APPRISE_FOR_MAIL,
@@ -119,6 +121,9 @@ class ReceiverAddress(FrozenModel):
         if self.url.partition("://")[0] not in ("https", *self.apprise_schemes):
             secure, plaintext = ", ".join(APPRISE_SCHEMES), ", ".join(APPRISE_PLAINTEXT_SCHEMES)
             raise ValueError(f"the URL's scheme must be https, {secure}; or with --plaintext {plaintext}")
+        # Apprise would take the host for a topic, and publish the alerts on ntfy.sh.
+        if self.url.startswith(("ntfy://", "ntfys://")) and not NTFY_URL_WITH_TOPIC.match(self.url):
+            raise ValueError("the URL needs a server and a topic: expected ntfys://HOST/TOPIC or https://ntfy.sh/TOPIC")
         if self.user or self.password:
             raise ValueError("an apprise URL includes its credentials and recipients: pass only the URL")
         return self

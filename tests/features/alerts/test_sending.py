@@ -182,6 +182,8 @@ async def test_a_test_notification_reports_the_mail_servers_rejection(server: Ma
         {"url": "https://a:hidden@x/"},
         {"url": "https://x:hidden/"},
         {"password": "hidden\r\nHost: y"},
+        {"kind": "apprise", "url": "ntfys://hidden"},
+        {"kind": "apprise", "url": "ntfys://token@hidden/?priority=max"},
     ],
 )
 def test_a_bad_address_is_refused_without_being_quoted(fields: dict) -> None:

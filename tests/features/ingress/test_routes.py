@@ -2,6 +2,11 @@
 
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from swarmlet.features.ingress.routes.ingress import list_public_addresses
+from swarmlet.model.ids import NodeId
+from swarmlet.model.observed import Address, Liveness, NodeConnectivity, ObservedNode
 from tests.api.api_builders import a_single_node_agent, an_api
 
 WEB = "services: {web: {image: web, x-swarmlet: {ingress: shop.example.org}}}"
@@ -66,3 +71,15 @@ async def test_caddy_labels_are_refused_until_a_proxy_has_the_http_ports(tmp_pat
         accepted = await api.put("/v1/stacks/shop", json={"compose": compose})
         assert accepted.status == 200
         assert "labels for Caddy are left to edge.edge" in await accepted.text()
+
+
+def test_public_addresses_leave_out_private_ones_and_nodes_without_an_inbound_port() -> None:
+    others = Address("8.8.4.4", 8421), Address("2606:4700::1", 8421), Address("fd00::1", 8421)
+    node = ObservedNode(NodeId("a"), "a", Address("10.0.0.1", 8421), Liveness.ALIVE)
+
+    def list_with(*, is_outbound_only: bool) -> list[str]:
+        connectivity = NodeConnectivity(other_addresses=others, is_outbound_only=is_outbound_only)
+        return list_public_addresses(replace(node, connectivity=connectivity))
+
+    assert list_with(is_outbound_only=False) == ["8.8.4.4", "2606:4700::1"]
+    assert list_with(is_outbound_only=True) == []
