@@ -47,6 +47,7 @@ class Agent:
             config=cluster.settings,
             consensus=cluster.consensus,
             membership=cluster.membership,
+            clocks=cluster.clocks,
             log_positions=ReplicationProgressRpc(cluster.consensus, cluster.network),
             authority=identity.authority,
             vault=cluster.vault,

@@ -18,6 +18,7 @@ from swarmlet.cluster.identity.ca_controller import CaController
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
 from swarmlet.cluster.raft.log_positions import ReplicationProgressRpc
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.model.ids import NO_NODE, NodeId, ServiceId
 from swarmlet.model.machines import Machine, MachineState
 from swarmlet.model.objects import Node, NodeStatus, Service, Task
@@ -46,6 +47,7 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
     roles: Mapping[NodeId, RaftRole]
     leader: NodeId | None
     now: float
+    """The Unix time on the cluster's clock."""
     http_ports: tuple[int, ...] = HTTP_PORTS
     """The ports on which nodes serve ingress traffic."""
     https_port: int = 443
@@ -161,6 +163,8 @@ class AgentContext(Struct, frozen=True):
     config: LiveConfig
     consensus: Consensus
     membership: Memberlist
+    clocks: VoterClocks
+    """The cluster's clock, for every time that is stored or compared with a stored one."""
     log_positions: ReplicationProgressRpc
     authority: CaController
     vault: Vault
@@ -214,7 +218,7 @@ class AgentContext(Struct, frozen=True):
             observed=self.membership.observed(),
             roles=self.raft_roles(),
             leader=self.consensus.leader_id,
-            now=time.time(),
+            now=self.clocks.now(),
             local_node=self.node_id,
             http_ports=ingress.ports,
             https_port=ingress.https_port,

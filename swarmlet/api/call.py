@@ -83,6 +83,10 @@ class Call(Generic[BodyT_co, QueryT_co]):
         """This node's current replica of the cluster state, which changes at every `await`."""
         return self.agent.consensus.replica.state
 
+    def now(self) -> float:
+        """Return the Unix time on the cluster's clock. This host's own clock may be wrong."""
+        return self.agent.clocks.now()
+
     async def read_snapshot(self, default: Consistency = "local") -> ClusterSnapshot:
         """Return a cluster snapshot that is as fresh as the query parameter `consistency` requires."""
         if (ReadQuery.parse(self.request.query).consistency or default) == "linearizable":

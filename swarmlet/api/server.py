@@ -13,6 +13,7 @@ from pathlib import Path
 from weakref import WeakSet
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from swarmlet._util.connection_budget import DescriptorQuota
 from swarmlet._util.memory_budget import MemoryBudget
@@ -47,6 +48,13 @@ SHUTDOWN_TIMEOUT_S = 1.0
 """How long open streams may continue when the agent stops."""
 
 
+@web.middleware
+async def _clock_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Confirm the cluster's time before a credential's expiry is checked or a handler stores a time."""
+    await request.app[AGENT].clocks.confirm()
+    return await handler(request)
+
+
 def create_api_app(
     agent: AgentContext,
     token: str | None,
@@ -67,6 +75,7 @@ def create_api_app(
         middlewares=[
             audit_middleware,
             problem_middleware,
+            _clock_middleware,
             access_middleware,
             body_middleware,
             forwarding_middleware,

@@ -95,6 +95,7 @@ REVIEWED = {
     "upgrade.report": (Rpc, VOTER),
     "vip.lease": (Rpc, MEMBER),
     "voters.clock": (Rpc, MEMBER),
+    "voters.cluster-time": (Rpc, MEMBER),
     "volume.delete-snapshot": (Rpc, VOTER),
     "volume.export": (StreamRpc, VOTER),
     "volume.fetch-data": (DuplexRpc, MEMBER),

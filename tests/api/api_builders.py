@@ -112,7 +112,8 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
             audit = AuditLog(directory, "node1")
             running = asyncio.gather(consensus.run(), audit.run(), return_exceptions=True)
             membership = Memberlist(gossip, datagrams, network)
-            images = ImageServices(directory / "image-store", consensus, membership, network, vault)
+            clocks = VoterClocks(consensus, network)
+            images = ImageServices(directory / "image-store", consensus, membership, network, clocks, vault)
             history = MetricsHistory(directory, network)
             try:
                 agent = AgentContext(
@@ -123,8 +124,9 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                     ),
                     consensus=consensus,
                     membership=membership,
+                    clocks=clocks,
                     log_positions=ReplicationProgressRpc(consensus, network),
-                    authority=CaController(consensus, vault, trust, VoterClocks(consensus, network)),
+                    authority=CaController(consensus, vault, trust, clocks),
                     vault=vault,
                     audit=audit,
                     outbound=LOOPBACK_RULES,
@@ -134,7 +136,7 @@ async def a_single_node_agent(directory: Path) -> AsyncIterator[AgentContext]:
                     images,
                     history,
                     ClusterProber(network, membership),
-                    UpgradeDriver(consensus, network, time.time, 60.0),
+                    UpgradeDriver(consensus, network, clocks.now, 60.0),
                     VolumeCalls(consensus, network),
                     CertificateImporter(RaftCertificateStore(consensus), vault),
                     AuditAggregator(audit, network),

@@ -129,6 +129,7 @@ class ClusterComponent(AgentComponent):
             partial(self.membership.watch_trust_changes, self.trust.changed),
             self.membership.publish_distances,
             partial(self.trust.run, self.consensus.replica),
+            self.clocks.run,
             self._state_guard.run,
             self._state_refresh.run,
             self._follow_feature_level,
@@ -194,6 +195,7 @@ def _create_gossip(
     config: Config, data: DataDirectory, key: NodeKey, trust: TrustStore, network: PeerNetwork
 ) -> tuple[Member, DatagramEndpoint, Memberlist]:
     now = asyncio.get_running_loop().time()
+    # Host clock: it checks the validity of certificates, as TLS does.
     signers = GossipSigners(data.node_id, key, trust, time.time)
     datagrams = DatagramEndpoint(config.address, PairwiseCipher(signers))
     # Peers reject any name other than the one in this node's identity.

@@ -41,8 +41,10 @@ class IdentityComponent(AgentComponent):
     @override
     def problems(self) -> list[str]:
         cluster = self._cluster
+        # Host clock: TLS on this node checks the certificates with it.
+        now = time.time()
         # With a bad certificate or clock of its own, this node's view of the others' certificates would mislead.
         problems = self._renewal.problems() or peer_certificate_warnings(
-            cluster.state, cluster.trust.current, cluster.node_id, time.time()
+            cluster.state, cluster.trust.current, cluster.node_id, now
         )
         return problems + cluster.trust.problems() + self._catch_up.problems()

@@ -180,7 +180,9 @@ class Authenticator:
             principal = Principal(f"unix:{caller.user}", VIEWER if self._agent.is_worker() else ADMIN)
         else:
             raise Unauthenticated("this request needs a credential", AUTHENTICATION_HINT)
-        if principal.expires_at is not None and principal.expires_at <= time.time():
+        # Host clock: the later time counts, so that neither a slow host nor a slow leader extends a credential.
+        now = max(time.time(), self._agent.clocks.now())
+        if principal.expires_at is not None and principal.expires_at <= now:
             raise Unauthenticated(f"{principal.name} has expired: get a new credential")
         return principal
 

@@ -5,6 +5,8 @@
 - Its secret has two parts: an HttpOnly cookie, which scripts cannot read, and a CSRF token in localStorage. The cookie
   alone must be worthless, because browsers send it to every port of a host, including those that tasks publish.
 - Records are encrypted under their secret, which the node does not keep. They are local, so logins need no quorum.
+
+Host clock: a session exists only on this node. The expiry of its credential is checked at each request.
 """
 
 import asyncio

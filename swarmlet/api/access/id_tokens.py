@@ -42,6 +42,7 @@ class IdTokenAuthenticator:
             return None
         keys = await self._keys_of(stored.value.client)
         try:
+            # Host clock: the token's times are the provider's. The authenticator checks the expiry on both clocks.
             return await keys.authenticate(token, stored.value, time.time(), time.monotonic())
         except SwarmletError as refused:
             raise Unauthenticated(str(refused)) from None

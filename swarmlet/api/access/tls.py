@@ -115,11 +115,13 @@ class ApiTls:
             self._install_chain(await asyncio.to_thread(_read_files, settings.cert_file, settings.key_file))
             self._checked_at = time.monotonic()
         elif self._issuer is not None and root:
+            # Host clock: only this process reads the time of the last renewal.
             is_fresh = root == self._signed_under and 0 <= time.time() - self._signed_at < RENEW_AFTER_S
             if not is_fresh:
                 key = ec.generate_private_key(CURVE)
                 signed_under, chain = await self._issuer.obtain(key.public_key())
                 self._install_chain(chain.encode() + key_pem(key))
+                # Host clock: it is compared with the same clock above.
                 self._signed_under, self._signed_at = signed_under, time.time()
 
     def _install_chain(self, chain: bytes) -> None:

@@ -1,4 +1,4 @@
-"""The wall time that the leader uses for decisions: the time on most voters' clocks. Pure.
+"""The wall time that the cluster uses for decisions: the time on most voters' clocks. Pure.
 
 - Deadlines, monitoring and schedules use wall time. A clock that jumps ahead makes every task overdue, and the
   consequences remain after the clock is corrected.
@@ -9,6 +9,8 @@
   jumped, and then to the leader's.
 - Nothing is decided until a majority has responded, since nothing could be committed either. After `MAJORITY_TIMEOUT_S`
   the previous time is extrapolated.
+- Every other node follows the leader's time on the same schedule, since the leader counts deadlines from the times that
+  API handlers store. Without a leader, it extrapolates the previous time.
 - The cluster time itself may jump when most clocks are changed. Controllers see this in `clock_jumped_at`, since the
   skipped time must not count toward their timeouts.
 """
@@ -47,11 +49,15 @@ class ClusterTime:
 
     def is_comparison_due(self, wall: float, monotonic: float) -> bool:
         """Return whether a clock comparison is due or the local clock has jumped."""
+        return self.is_in_doubt(wall, monotonic) or monotonic >= self._compare_at
+
+    def is_in_doubt(self, wall: float, monotonic: float) -> bool:
+        """Return whether the local clock has jumped, or has not been compared in this term."""
         has_jumped = not _agree(self.from_local_time(wall), self._epoch + monotonic)
-        return has_jumped or monotonic >= self._compare_at
+        return has_jumped or self._compare_at == -inf
 
     def begin_term(self) -> None:
-        """Force a new comparison because this node has become the leader."""
+        """Force a new comparison because the leader has changed."""
         self._compare_at, self._unheard_since = -inf, None
 
     def compare(self, others_ahead_s: Collection[float], voters: int, wall: float, monotonic: float) -> bool:
@@ -76,12 +82,24 @@ class ClusterTime:
             if monotonic - self._unheard_since < MAJORITY_TIMEOUT_S:
                 return False
             chosen_s = extrapolated_s
-        self.correction_s = 0.0 if _agree(chosen_s, 0.0) else chosen_s
+        self._adopt(chosen_s, wall, monotonic)
+        return True
+
+    def follow(self, leader_time: float | None, wall: float, monotonic: float) -> None:
+        """Update the correction from the leader's cluster time, which is None if no leader has responded."""
+        if leader_time is None:
+            self._adopt(self._epoch + monotonic - wall, wall, monotonic)
+            self._compare_at = monotonic + CORRECTED_COMPARE_INTERVAL_S
+        else:
+            self._adopt(leader_time - wall, wall, monotonic)
+
+    def _adopt(self, ahead_s: float, wall: float, monotonic: float) -> None:
+        extrapolated_s = self._epoch + monotonic - wall
+        self.correction_s = 0.0 if _agree(ahead_s, 0.0) else ahead_s
         if not _agree(self.correction_s, extrapolated_s):
             self.clock_jumped_at = self.from_local_time(wall)
         self._epoch = self.from_local_time(wall) - monotonic
         self._compare_at = monotonic + (CORRECTED_COMPARE_INTERVAL_S if self.correction_s else COMPARE_INTERVAL_S)
-        return True
 
 
 def majority_confirms_clock(others_ahead_s: Collection[float], voters: int) -> bool:

@@ -1,6 +1,8 @@
 """Measures this node's disks, clock and task memory for the alert rules.
 
 Only readings beyond their thresholds are gossiped, and their values are refreshed once a minute.
+
+Host clock: this module measures how far it is from the voters' clocks.
 """
 
 import asyncio

@@ -2,7 +2,6 @@
 
 import re
 import secrets
-import time
 from functools import reduce
 from typing import Any
 
@@ -108,7 +107,7 @@ async def send_test(call: Call) -> WriteReply:
     await call.catch_up()
     state, summary = agent.consensus.replica.state, f"{call.principal.name} sent this test from {agent.name}"
     test = AlertNotification(
-        secrets.token_hex(6), TEST, agent.cluster, TEST, name, summary, "swarmlet alert ls", time.time()
+        secrets.token_hex(6), TEST, agent.cluster, TEST, name, summary, "swarmlet alert ls", call.now()
     )
     try:
         await notify_receiver(agent.outbound, agent.vault, state, _get_or_refuse(state, RECEIVERS, name).value, test)
@@ -129,7 +128,7 @@ def list_silences(snapshot: ClusterSnapshot, _call: Call) -> list[SilenceView]:
 @routes.handle(endpoints.ADD_SILENCE)
 async def add_silence(call: Call[SilenceRequest]) -> SilenceView:
     """Mute matching alerts for a period."""
-    request, now = call.body, time.time()
+    request, now = call.body, call.now()
     silence = AlertSilence(
         id=secrets.token_hex(4),
         subject=request.subject,

@@ -130,6 +130,7 @@ def _sync(path: Path) -> None:
 
 def _remove_abandoned(directory: Path) -> None:
     for entry in directory.glob("*"):
+        # Host clock: it is compared with a file's modification time.
         if time.time() - entry.stat().st_mtime > ABANDONED_AFTER_S:
             entry.unlink(missing_ok=True)
 

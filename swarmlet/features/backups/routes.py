@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import time
 from functools import partial
 from pathlib import Path
 from posixpath import normpath
@@ -151,7 +150,7 @@ async def request_backup(call: Call[BackupRunRequest]) -> WriteReply:
     name, request = call.path["volume"], call.body
 
     def build(state: ClusterState) -> Transaction:
-        return build_backup_request(state, name, BackupRequest(**dict(request)), time.time())
+        return build_backup_request(state, name, BackupRequest(**dict(request)), call.now())
 
     return await call.commit(build)
 
@@ -202,7 +201,7 @@ async def remove_backup(call: Call) -> WriteReply:
     await call.catch_up()
 
     def build(state: ClusterState) -> Transaction:
-        return build_backup_removal(state, call.path["volume"], call.path["backup"], time.time())
+        return build_backup_removal(state, call.path["volume"], call.path["backup"], call.now())
 
     return await call.commit(build)
 

@@ -10,7 +10,6 @@ Repeating it after a failure is safe. Under another name, an isolated copy is de
 """
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial, reduce
 from pathlib import Path
@@ -105,7 +104,7 @@ async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestor
     files = {file.secret_id: file for spec in specs.values() for file in spec.template.files if not file.path}
 
     def build_imports(state: ClusterState) -> Transaction:
-        now, step = time.time(), Transaction((), (), reason=f"prepare the restore of stack {stack}")
+        now, step = call.now(), Transaction((), (), reason=f"prepare the restore of stack {stack}")
         writes = SecretWrites(state, agent.vault, now)
         for id_, file in files.items():
             if file.is_external and id_ not in state.tables[SECRETS].objects:
@@ -139,7 +138,7 @@ async def _restore_copy(call: Call, saved: SavedStack, stack: StackName, name: S
 
     def build_imports(state: ClusterState) -> Transaction:
         imports = (
-            build_backups_import(state, volume, backups, time.time()) for volume, backups in saved.volumes if backups
+            build_backups_import(state, volume, backups, call.now()) for volume, backups in saved.volumes if backups
         )
         return merge_all(imports, f"prepare the restore of stack {stack} as {name}")
 

@@ -88,6 +88,7 @@ async def log_in(request: web.Request) -> web.Response:
         hint = "paste one from 'swarmlet auth token', or run 'swarmlet dashboard'"
         raise Unauthenticated(refusal.cause, refusal.hint and hint) from None
     await authorize(agent, principal, in_any_stack(Permission.READ), {})
+    # Host clock: a session exists only on this node.
     now = time.time()
     if login.renewal is not None and principal.expires_at is not None:
         interval_s = (principal.expires_at - now) * sessions.REFRESH_AFTER_FRACTION

@@ -39,7 +39,11 @@ async def create_dashboard_link(call: Call) -> DashboardLink:
         raise web.HTTPForbidden(text="a dashboard session cannot extend itself: run 'swarmlet dashboard'")
     secret, caller = secrets.token_hex(SECRET_BYTES), call.request[CALLER]
     login = BrowserLogin(
-        time.time() + LINK_TTL_S, call.request.headers.get("Authorization"), caller.certificate, caller.user
+        # Host clock: only this node can redeem the link.
+        time.time() + LINK_TTL_S,
+        call.request.headers.get("Authorization"),
+        caller.certificate,
+        caller.user,
     )
     await call.request.app[AUTHENTICATOR].sessions.store(LINK_PREFIX + secret, call.principal.name, login)
     path, local_url = f"{DASHBOARD_ROOT}#login={secret}", _format_local_url(call.request.app.get(LISTEN_ADDRESS))

@@ -1,7 +1,6 @@
 """Store files that are not images in the registry, as OCI artifacts."""
 
 import json
-import time
 from collections.abc import Sequence
 
 from swarmlet.features.images.catalog.manifests import OCI_MANIFEST, parse_manifest
@@ -32,4 +31,4 @@ async def upload_artifact(
         **({"subject": describe(subject.media_type, subject)} if subject else {}),
     }
     await distributor.add(repository, content := json.dumps(document).encode())
-    return parse_manifest(repository, content, OCI_MANIFEST, time.time())
+    return parse_manifest(repository, content, OCI_MANIFEST, distributor.calls.clocks.now())

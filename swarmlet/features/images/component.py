@@ -32,6 +32,7 @@ class ImagesComponent(AgentComponent):
             cluster.consensus,
             cluster.membership,
             cluster.network,
+            cluster.clocks,
             cluster.vault,
             config.images.min_free,
         )

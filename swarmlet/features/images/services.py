@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.features.images.bundles import BundleReader
 from swarmlet.features.images.distribution.distributor import Distributor
@@ -28,11 +29,12 @@ class ImageServices:
         consensus: Consensus,
         membership: Memberlist,
         network: PeerNetwork,
+        clocks: VoterClocks,
         vault: Vault,
         min_free_bytes: int = 0,
     ) -> None:
         self.store = BlobStore(directory, min_free_bytes)
-        self.distributor = Distributor(self.store, consensus, membership, network)
+        self.distributor = Distributor(self.store, consensus, membership, network, clocks)
         self.bundles = BundleReader(self.distributor)
         self.resolver = ImageResolver(self.distributor, vault)
         self.preloaded = PreloadedImages(self.distributor.calls)

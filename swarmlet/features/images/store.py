@@ -7,6 +7,8 @@
 
 Every chunk is checked as it is read, so disk corruption is never served. All file I/O and hashing run in the store's
 own threads, so that a slow disk delays no other component. Directories are created on first use.
+
+Host clock: it sets and reads the files' modification times.
 """
 
 import asyncio

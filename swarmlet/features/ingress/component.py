@@ -1,6 +1,5 @@
 """TLS certificates for the ingress: ACME orders, imports, and delivery to the data plane."""
 
-import time
 from collections.abc import Callable
 from functools import partial
 from random import SystemRandom
@@ -74,7 +73,7 @@ class CertificatesComponent(AgentComponent):
     def problems(self) -> list[str]:
         state = self._cluster.state
         problems = self._files.problems() + self._served.problems(state)
-        return problems + list_certificate_problems(state, time.time())
+        return problems + list_certificate_problems(state, self._cluster.clocks.now())
 
 
 def acme_ordering_factory(

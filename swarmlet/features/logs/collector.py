@@ -2,6 +2,8 @@
 
 The container's own log is the buffer: while the archive is slow or failing, its reader waits and the task does not.
 Every line that cannot be archived is covered by a gap.
+
+Host clock: the runtime stamps log lines with it.
 """
 
 import asyncio

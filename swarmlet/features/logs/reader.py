@@ -1,4 +1,7 @@
-"""Reads one container's log from a cursor, across its restarts, and turns the lines into redacted blocks."""
+"""Reads one container's log from a cursor, across its restarts, and turns the lines into redacted blocks.
+
+Host clock: the runtime stamps log lines with it.
+"""
 
 import asyncio
 import time

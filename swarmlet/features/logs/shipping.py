@@ -1,6 +1,8 @@
 """Sends the archive to a sink as OTLP/HTTP with JSON (opentelemetry.io/docs/specs/otlp), in order and at least once.
 
 It reads the archive from a saved position, so a dead sink holds up nothing else. Gaps are sent as warnings.
+
+Host clock: the runtime stamps log lines with it.
 """
 
 import asyncio

@@ -5,7 +5,6 @@ Each change, and its dry run, responds with the running workloads that violate t
 
 import asyncio
 import re
-import time
 from collections.abc import Callable, Iterator
 
 from aiohttp import web
@@ -114,7 +113,7 @@ async def grant_policy_exception(call: Call[PolicyExceptionRequest]) -> PolicyRe
         service=request.service,
         owner=request.owner or call.principal.name,
         reason=request.reason,
-        expires_at=None if request.duration_s is None else time.time() + request.duration_s,
+        expires_at=None if request.duration_s is None else call.now() + request.duration_s,
     )
     return await _change(call, lambda state, scope: commands.grant_policy_exception(state, scope, exception))
 

@@ -82,4 +82,6 @@ class ScanningComponent(AgentComponent):
         )
         distributor = self._agent.get(ImageServices).distributor
         outbound = self._agent.outbound
-        return Scanner(cluster.consensus, cluster.membership, distributor, tools, outbound, settings.database_url)
+        return Scanner(
+            cluster.consensus, cluster.membership, cluster.clocks, distributor, tools, outbound, settings.database_url
+        )

@@ -4,7 +4,6 @@ An image that the caller may not read looks like one that does not exist.
 """
 
 import asyncio
-import time
 from collections import Counter
 from contextlib import aclosing
 from functools import partial
@@ -68,7 +67,7 @@ async def request_scan(call: Call[ScanRequest]) -> WriteReply:
     stack = request.stack or min((name for grant in call.principal.grants for name in grant.stacks), default="")
     if not list_scanners(snapshot.state, snapshot.observed):
         raise web.HTTPConflict(text=f"images cannot be scanned, because {NO_SCANNER}")
-    return await call.commit(lambda state: build_scan_request(state, image, stack, time.time()))
+    return await call.commit(lambda state: build_scan_request(state, image, stack, call.now()))
 
 
 @routes.view(endpoints.GET_SCAN, by_voter=True)

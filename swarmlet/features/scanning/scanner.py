@@ -12,6 +12,7 @@ import structlog
 from swarmlet._util.waiting import subscribe_to_signals, wait_for_event
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.errors import SwarmletError
 from swarmlet.features.images.artifacts import describe, upload_artifact
 from swarmlet.features.images.catalog.changes import build_manifest_record, build_tag
@@ -71,6 +72,7 @@ class Scanner:
         self,
         consensus: Consensus,
         membership: Memberlist,
+        clocks: VoterClocks,
         distributor: Distributor,
         tools: ScanTools,
         outbound: OutboundRules,
@@ -78,6 +80,7 @@ class Scanner:
     ) -> None:
         """`url` is where the database is downloaded from. Empty disables downloads."""
         self._consensus, self._membership, self._distributor = consensus, membership, distributor
+        self._clocks = clocks
         self._outbound = outbound
         self.tools, self.url = tools, url
         self.counters = {"steps": 0, "failures": 0}
@@ -89,10 +92,10 @@ class Scanner:
             while True:
                 changed.clear()
                 step = self._plan()
-                if step is None or step.due_at > time.time():
+                if step is None or step.due_at > self._clocks.now():
                     if self._scanner.node not in (None, self._consensus.node_id):
                         await self.tools.remove_database()
-                    await wait_for_event(changed, min(step.due_at - time.time(), IDLE_S) if step else IDLE_S)
+                    await wait_for_event(changed, min(step.due_at - self._clocks.now(), IDLE_S) if step else IDLE_S)
                     await asyncio.sleep(PLANNING_PAUSE_S)
                     continue
                 try:
@@ -117,7 +120,7 @@ class Scanner:
             return None
         if self._scanner.version_problem and self._scanner.grype_image != self.tools.grype_image:
             return Step(Action.CHECK_DATABASE)  # see at once whether the new setting has helped
-        return plan_next_step(self._state, list_architectures(observed), time.time(), self._turns)
+        return plan_next_step(self._state, list_architectures(observed), self._clocks.now(), self._turns)
 
     async def _take(self, step: Step) -> None:
         self.counters["steps"] += 1
@@ -153,7 +156,7 @@ class Scanner:
                 self._turns = end_turn(self._turns, step.stack, started_at, time.monotonic())
 
     async def _record_failure(self, step: Step, candidate: VulnerabilityDatabase | None, error: Exception) -> None:
-        scanner, now, reason = self._scanner, time.time(), str(error) or type(error).__name__
+        scanner, now, reason = self._scanner, self._clocks.now(), str(error) or type(error).__name__
         if isinstance(error, ScannerUnavailable):
             await self._update(tool_failure=count_failure(scanner.tool_failure, reason, now))
         elif step.scan is not None:
@@ -178,14 +181,14 @@ class Scanner:
             manifest = await upload_artifact(self._distributor, DATABASE_REPOSITORY, [(artifacts.DATABASE, blob)])
             await self._commit(lambda state: artifacts.build_candidate(state, manifest))
         else:
-            await self._update(checked_at=time.time(), database_failure=None)
+            await self._update(checked_at=self._clocks.now(), database_failure=None)
 
     async def _accept_database(self, candidate: VulnerabilityDatabase) -> None:
         unpacked = await self._unpack(candidate)
         database = candidate.model_copy(update={"built_at": unpacked.built_at})
 
         def build(state: ClusterState) -> Transaction:
-            waiting, now = get_scanner_state(state).candidate, time.time()
+            waiting, now = get_scanner_state(state).candidate, self._clocks.now()
             manifest = require_manifest(state, DATABASE_REPOSITORY, database.digest)
             return build_scanner_update(
                 state,
@@ -243,7 +246,8 @@ class Scanner:
             platforms.append(
                 PlatformScan(subject=image.digest, platform=image.platform, sbom=sbom.digest, report=report_digest)
             )
-        result = await asyncio.to_thread(_build_result, scan, database, architectures, platforms, reports)
+        now = self._clocks.now()
+        result = await asyncio.to_thread(_build_result, scan, database, architectures, platforms, reports, now)
         await self._commit(lambda state: _build_scan_record(state, result, referrers))
 
     async def _select_images(self, scan: ImageScan, architectures: tuple[str, ...]) -> list[ImageManifest]:
@@ -262,7 +266,7 @@ class Scanner:
         for digest, platform in children.items():
             if find_manifest(self._state, scan.repository, digest) is None:  # usual for an upstream index
                 content = await self._distributor.read_bytes(scan.repository, digest)
-                fetched = parse_manifest(scan.repository, content, "", time.time())
+                fetched = parse_manifest(scan.repository, content, "", self._clocks.now())
                 fetched = fetched.model_copy(update={"platform": platform})
                 await self._consensus.submit(build_manifest_record(self._state, fetched))
             images.append(require_manifest(self._state, scan.repository, digest))
@@ -318,6 +322,7 @@ def _build_result(
     architectures: tuple[str, ...],
     platforms: list[PlatformScan],
     reports: list[ScanReport],
+    now: float,
 ) -> ImageScan:
     groups, gap = summarize_reports(reports)
     original = set(list_vulnerabilities(previous.groups)) - set(previous.new.split())
@@ -325,7 +330,7 @@ def _build_result(
     return ImageScan(
         repository=previous.repository,
         digest=previous.digest,
-        scanned_at=time.time(),
+        scanned_at=now,
         database=database.digest if database else "",
         architectures=architectures,
         platforms=tuple(platforms),

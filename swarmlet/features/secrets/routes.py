@@ -6,7 +6,6 @@ belongs to its stack. Values are only ever returned encrypted, for a key that th
 
 import os
 import re
-import time
 from base64 import b64decode
 
 from aiohttp import web
@@ -109,7 +108,7 @@ async def create_secret(call: Call[SecretCreation]) -> WriteReply:
     secret = Secret(kind=_kind(call), name=call.path["name"], stacks=tuple(request.stacks))
     envelope = parse_secret_value(vault, secret.id, request.value)
     return await call.commit(
-        lambda state: changes.build_secret_creation(state, SecretWrites(state, vault, time.time()), secret, envelope)
+        lambda state: changes.build_secret_creation(state, SecretWrites(state, vault, call.now()), secret, envelope)
     )
 
 
@@ -126,7 +125,7 @@ async def rotate_secret(call: Call[SecretRotation]) -> SecretRotationReply:
         envelope = SecretEnvelope.encrypt(os.urandom(max(envelope.size_bytes, 16)))
     await call.commit(
         lambda state: changes.build_secret_rotation(
-            state, SecretWrites(state, vault, time.time()), id_, envelope, request.signal
+            state, SecretWrites(state, vault, call.now()), id_, envelope, request.signal
         )
     )
     services = (

@@ -5,7 +5,6 @@ task's service were deployed with the debug image, user and capabilities.
 """
 
 import asyncio
-import time
 from collections.abc import Mapping
 
 from swarmlet.api.agent_context import AgentContext
@@ -31,12 +30,13 @@ from swarmlet.workloads.admission.tenancy import may_pull_image
 KEPT_FIELDS = ("image", "signed_by", "entrypoint", "command", "user", "read_only", "cap_add", "cap_drop", "limits")
 
 
-async def admit_exec_user(state: ClusterState, task: Task, user: str) -> None:
+async def admit_exec_user(state: ClusterState, task: Task, user: str, now: float) -> None:
     """Check that the policy allows exec as `user`, ignoring the task's existing violations. Raises `AdmissionError`."""
     before = await _findings(state, task, task.template, {})
     after = await _findings(state, task, task.template.model_copy(update={"user": user}), {})
     _refuse(
-        [finding for finding in after if finding not in before or finding.key == "user" or not finding.is_evaluated]
+        [finding for finding in after if finding not in before or finding.key == "user" or not finding.is_evaluated],
+        now,
     )
 
 
@@ -63,8 +63,9 @@ async def admit_debug_container(
     }
     pinner = ImagePinner(agent, principal, stack)
     judged = await pinner.pin_template(own.model_copy(update=changes))
-    _refuse(await _findings(agent.consensus.replica.state, task, judged, pinner.unverified, request.image))
-    if refusals := list(check_image(agent.consensus.replica.state, task.service, judged.image, time.time(), "1h")):
+    now = agent.clocks.now()
+    _refuse(await _findings(agent.consensus.replica.state, task, judged, pinner.unverified, request.image), now)
+    if refusals := list(check_image(agent.consensus.replica.state, task.service, judged.image, now, "1h")):
         raise AdmissionError(*refusals)
     options = ContainerOptions(
         security=own.options.security,
@@ -89,6 +90,6 @@ async def _findings(
     return await asyncio.to_thread(lambda: list(checker.findings(task.service, spec)))
 
 
-def _refuse(findings: list[PolicyFinding]) -> None:
-    if refusals := build_refusals(findings, time.time(), is_session=True):
+def _refuse(findings: list[PolicyFinding], now: float) -> None:
+    if refusals := build_refusals(findings, now, is_session=True):
         raise AdmissionError(*refusals)

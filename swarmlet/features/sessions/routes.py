@@ -98,7 +98,7 @@ async def execute(call: Call[ExecRequest]) -> web.Response:
     task, request = await _task(call), call.body
     if request.user:
         await call.catch_up()
-        await admit_exec_user(call.state, task, request.user)
+        await admit_exec_user(call.state, task, request.user, call.now())
     return await _run_task_session(
         call, task, AuthorizedSessionRequest(task=task.id, execute=request), _program(request)
     )

@@ -111,7 +111,7 @@ class TasksComponent(AgentComponent):
             lambda: self.loop,
             volumes.store,
             runtime,
-            ProvisioningRpc(consensus, network),
+            ProvisioningRpc(consensus, network, cluster.clocks),
             SeedMerger(lambda: cluster.state, volumes.store, bundles, secrets.keys.value_keys),
             stager,
         )

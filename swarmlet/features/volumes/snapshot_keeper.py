@@ -104,6 +104,7 @@ class SnapshotKeeper:
         copy, counters = worker.copy, self._copies.context.counters
         if copy is None or copy.role is CopyRole.MISSING:
             return
+        # Host clock: this node's disk records the times of its snapshots.
         names = select_expired(copy.snapshots, volume.options, time.time())
         held = [*copy.partial_snapshots, *(info.name for info in copy.snapshots)]
         names += [name for name in held if name.startswith(CLONE_SNAPSHOT_PREFIX)]
@@ -169,4 +170,5 @@ class SnapshotKeeper:
 
 def _is_due(points: Sequence[SnapshotInfo], interval_s: float) -> bool:
     # A point that lies in the future, after the clock was set back, must not prevent new ones.
+    # Host clock: this node's disk records the times of its snapshots.
     return all(abs(time.time() - info.created_at) >= interval_s for info in points)

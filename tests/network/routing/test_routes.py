@@ -68,7 +68,7 @@ def test_t3_11_status_is_accepted_only_from_the_assigned_node() -> None:
     observed = observed_nodes({BOB: [], CAROL: [a_status(task, (8080, THERE))]})
 
     assert tasks_of(RouteTable.from_state(state, observed, ALICE)) == []
-    assert list(diff_observed_state(observed_nodes({BOB: [], CAROL: []}), observed, state, revision=1)) == []
+    assert list(diff_observed_state(observed_nodes({BOB: [], CAROL: []}), observed, state, revision=1, now=0.0)) == []
 
 
 def test_port_stays_open_when_a_newer_agent_writes_unknown_fields() -> None:

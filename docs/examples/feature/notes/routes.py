@@ -4,7 +4,6 @@ from swarmlet.features.notes.component import NotesComponent
 from swarmlet.features.notes.endpoints import LIST_NOTES, SET_NOTE, NoteReply, NoteRequest, NoteView
 from swarmlet.model.notes import NOTES, Note
 
-from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import Call
 from swarmlet.api.problems import NotFound
@@ -26,8 +25,7 @@ def list_notes(snapshot: ClusterSnapshot, _call: Call) -> list[NoteView]:
 async def set_note(call: Call[NoteRequest]) -> NoteReply:
     """Replace a stack's note, and write it to every node's log."""
     stack = StackName(call.path["stack"])
-    now = call.agent.get(ClusterComponent).clocks.now()
-    note = Note(stack=stack, text=call.body.text, expires_at=now + call.body.ttl_s)
+    note = Note(stack=stack, text=call.body.text, expires_at=call.now() + call.body.ttl_s)
 
     def build(state: ClusterState) -> Transaction:
         if stack not in state.stacks:

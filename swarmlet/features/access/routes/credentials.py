@@ -1,7 +1,6 @@
 """Routes that issue, list and revoke API tokens and client certificates, and identify the caller."""
 
 import secrets
-import time
 
 from aiohttp import web
 from cryptography import x509
@@ -83,7 +82,7 @@ async def issue_certificate(call: Call[ClientCertificateRequest]) -> IssuedCrede
     """Issue a client certificate for a certificate signing request."""
     request = call.body
     key, authority = _requested_key(request.csr), call.request.app[AUTHENTICATOR].tls.load_cluster_ca()
-    chain = authority.sign_client(key, request.name, time.time(), request.ttl_s)
+    chain = authority.sign_client(key, request.name, call.now(), request.ttl_s)
     digest = fingerprint(chain).hex()
     credential = await _store(call, request, CredentialKind.CERTIFICATE, digest, authority.certificate)
     return IssuedCredential.from_sources(credential, credential.grant, credential=chain, is_outdated=False)
@@ -104,7 +103,7 @@ async def revoke_credential(call: Call) -> WriteReply:
 
 
 async def _store(call: Call, request: CredentialRequest, kind: CredentialKind, digest: str, root: str) -> Credential:
-    now = time.time()
+    now = call.now()
     credential = Credential(
         name=request.name,
         kind=kind,

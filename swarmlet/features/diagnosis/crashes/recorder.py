@@ -3,6 +3,8 @@
 - Restarts never wait for the recorder. The task runner reports each step, and recording runs concurrently.
 - It samples one run at a time and pauses after each, so its cost is bounded however many tasks there are.
 - A query waits for records in progress, so a client that has seen a task fail finds its crash record.
+
+Host clock: evidence is compared with the times of this node's containers, logs and data plane.
 """
 
 import asyncio

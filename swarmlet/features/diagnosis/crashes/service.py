@@ -1,4 +1,7 @@
-"""Connects the crash recorder to this node's tasks, the cluster state, and the voters that query it."""
+"""Connects the crash recorder to this node's tasks, the cluster state, and the voters that query it.
+
+Host clock: evidence is compared with the times of this node's containers, logs and data plane.
+"""
 
 import asyncio
 import time

@@ -3,6 +3,8 @@
 - In-memory state is captured immediately, in the constructor. Other sources are queried concurrently.
 - A source that fails or times out loses only its own facts, and is listed in `missing`.
 - For a run that ended while no agent was running, the node's current state is omitted, since it is unrelated.
+
+Host clock: evidence is compared with the times of this node's containers, logs and data plane.
 """
 
 import asyncio

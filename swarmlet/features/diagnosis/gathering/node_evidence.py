@@ -107,6 +107,7 @@ async def _query_node(
     """Query one node for evidence. On failure, return the reason instead."""
     if snapshot.observed.liveness(node) not in (Liveness.ALIVE, Liveness.SUSPECT):
         return "is down: its records can't be read"
+    # Host clock: this measures how far the other node's clock is from it.
     sent_at = time.time()
     try:
         async with asyncio.timeout(timeout_s):
@@ -115,6 +116,7 @@ async def _query_node(
         return f"did not respond within {timeout_s:g} s"
     except SwarmletError as error:
         return f"did not respond: {' '.join(strip_terminal_escapes(str(error)[:ERROR_CHARS_MAX]).split())}"
+    # Host clock: this measures how far the other node's clock is from it.
     return _NodeResponse(evidence, evidence.at - min(max(evidence.at, sent_at), time.time()))
 
 

@@ -4,6 +4,7 @@ from pydantic import Field
 
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import EMPTY, PeerNetwork, Rpc, StreamRpc, TrustLevel
 from swarmlet.model.frozen import FrozenModel
 from swarmlet.model.ids import NodeId
@@ -39,8 +40,9 @@ RELEASE = Rpc("image.release", BlobRequest, EMPTY, TrustLevel.MEMBER, STALL_S)
 class BlobCalls:
     """This node's view of its peers, and the client side of the RPCs."""
 
-    def __init__(self, consensus: Consensus, membership: Memberlist, network: PeerNetwork) -> None:
+    def __init__(self, consensus: Consensus, membership: Memberlist, network: PeerNetwork, clocks: VoterClocks) -> None:
         self.consensus, self.membership, self.network = consensus, membership, network
+        self.clocks = clocks
         self.node_id = consensus.node_id
 
     @property

@@ -3,13 +3,13 @@
 It does not check whether a user may read a repository, or whether the repository links to a blob. Callers do.
 """
 
-import time
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 
 from swarmlet._util.task_scope import TaskScope
 from swarmlet.cluster.gossip.memberlist import Memberlist
 from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import PeerNetwork
 from swarmlet.errors import SwarmletError
 from swarmlet.features.images.blob_errors import BlobMissing, NotReplicated, TransferFailed
@@ -32,8 +32,10 @@ COUNTERS = ("bytes_from_peers", "bytes_from_upstream", "sources_failed", "digest
 class Distributor:
     """Reads and stores blobs on behalf of the whole cluster. All methods raise `SwarmletError`, mostly `BlobError`."""
 
-    def __init__(self, store: BlobStore, consensus: Consensus, membership: Memberlist, network: PeerNetwork) -> None:
-        self.store, self.calls = store, BlobCalls(consensus, membership, network)
+    def __init__(
+        self, store: BlobStore, consensus: Consensus, membership: Memberlist, network: PeerNetwork, clocks: VoterClocks
+    ) -> None:
+        self.store, self.calls = store, BlobCalls(consensus, membership, network, clocks)
         self.counters = dict.fromkeys((*COUNTERS, "repaired", "repairs_failed"), 0)
         self._scope = TaskScope("images")
         self.downloads = Downloads(store, self.calls, self._scope, self.counters)
@@ -142,7 +144,7 @@ class Distributor:
 
         def link(blob: ImageBlob) -> dict[str, object]:
             return {
-                "uploads": blob.uploads | {repository: time.time()},
+                "uploads": blob.uploads | {repository: self.calls.clocks.now()},
                 "copies": max(copies, blob.copies),
                 "is_upstream": blob.is_upstream or is_upstream(repository),
             }
@@ -187,7 +189,8 @@ class Distributor:
             stored = state.image_blobs.get(digest)
             if (before := stored.value if stored else new) is None:
                 return None
-            blob, stable = before.model_copy(update=change(before)), placement.find_stable_nodes(state, time.time())
+            blob = before.model_copy(update=change(before))
+            stable = placement.find_stable_nodes(state, self.calls.clocks.now())
             blob = blob.model_copy(update={"holders": placement.merge_holders(state, blob, confirmed, stable)})
             if stored and blob == before:
                 return blob

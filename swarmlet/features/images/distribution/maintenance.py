@@ -83,6 +83,7 @@ class BlobMaintenance:
         if lost or any(self._find_unneeded(files, cache_s, unrecorded_grace_s)):
             await calls.consensus.read_barrier()
             for digest in self._find_unneeded(files, cache_s, unrecorded_grace_s):
+                # Host clock: it is compared with a file's modification time.
                 await store.delete(digest, unused_since=time.time())
         for digest in lost:
             log.warning("blob_copy_lost", digest=digest)
@@ -102,13 +103,14 @@ class BlobMaintenance:
                 del claims[digest]
         if any(key.startswith(IMAGE_BLOBS) for key in state.unreadable):
             return
-        stable = placement.find_stable_nodes(state, time.time()) if files else set()
+        stable = placement.find_stable_nodes(state, self._calls.clocks.now()) if files else set()
         for digest, used_at in files.items():
             if digest in claims:
                 continue
             if stored := self._calls.state.image_blobs.get(digest):
                 holders = stored.value.holders
                 is_spare = self._calls.node_id not in holders and len(stable & {*holders}) >= stored.value.copies
+                # Host clock: it is compared with a file's modification time.
                 if is_spare and time.time() - used_at > cache_s:
                     yield digest
             elif digest in self._recorded or now - self._unrecorded_since.get(digest, now) >= grace_s:

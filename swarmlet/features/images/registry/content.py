@@ -5,7 +5,6 @@ and renews the upload: garbage collection then spares that content, and content 
 """
 
 import asyncio
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -82,7 +81,8 @@ async def put_manifest(request: web.Request) -> web.Response:
         agent.get(ImageServices).distributor,
     )
     tags = [] if ":" in reference else [changes.check_tag(reference)]
-    manifest = await asyncio.to_thread(parse_manifest, repository, content, request.content_type, time.time())
+    now = agent.clocks.now()
+    manifest = await asyncio.to_thread(parse_manifest, repository, content, request.content_type, now)
     if not tags and reference != manifest.digest:
         raise DigestMismatch(reference, manifest.digest)
     await agent.consensus.read_barrier()

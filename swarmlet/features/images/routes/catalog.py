@@ -1,7 +1,6 @@
 """Routes that list, inspect, tag, remove and prune images. `transfers` has those that move content."""
 
 import asyncio
-import time
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.authorization import check_permission
@@ -54,7 +53,7 @@ async def tag_image(call: Call[ImageTagRequest]) -> WriteReply:
     def build(state: ClusterState) -> Transaction:
         image, _ = find_visible_image(call, request.source)
         check_permission(call.principal, Permission.INSPECT, owning_stack(image.repository))
-        return build_tag(state, image, repository, tag, time.time())
+        return build_tag(state, image, repository, tag, call.now())
 
     return await call.commit(build)
 
@@ -80,7 +79,7 @@ async def prune_images(call: Call[ImagePruneRequest]) -> ImagePruneReply:
     """Delete untagged and cached images that no service, retained revision or task uses."""
     agent, age_s = call.agent, call.body.older_than_s
     await agent.consensus.read_barrier()
-    now, retention = time.time(), Retention(upload_s=age_s, cache_s=age_s)
+    now, retention = call.now(), Retention(upload_s=age_s, cache_s=age_s)
 
     async def build_next(state: ClusterState) -> Transaction:
         remaining = await asyncio.to_thread(find_garbage, state.copy(), now, retention)

@@ -1,7 +1,6 @@
 """Routes that bring upstream images into the cluster: from their registry, or from an archive."""
 
 import asyncio
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -80,7 +79,7 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
 @routes.handle(endpoints.LOAD_IMAGE)
 async def load_image(call: Call[ImageLoadRequest]) -> WriteReply:
     """Record manifests under an upstream name, as if its registry had delivered them."""
-    agent, request, now = call.agent, call.body, time.time()
+    agent, request, now = call.agent, call.body, call.now()
     reference = ImageReference.parse(request.repository)
     is_full_name = reference and reference.registry and reference.repository == request.repository
     if not is_full_name or is_pushed(request.repository):
@@ -118,7 +117,7 @@ async def record_images(call: Call, parts: Sequence[ImageManifest], tags: Sequen
     for part in reversed(parts):
         for digest in list_files([part]):
             await agent.get(ImageServices).distributor.commit(part.repository, digest, is_loaded=True)
-        record = part.model_copy(update={"created_at": time.time(), "was_loaded": not is_pushed(part.repository)})
+        record = part.model_copy(update={"created_at": call.now(), "was_loaded": not is_pushed(part.repository)})
         await call.commit(partial(changes.build_manifest_record, manifest=record))
 
     def bind_tags(state: ClusterState) -> Transaction:

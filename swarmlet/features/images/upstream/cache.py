@@ -4,7 +4,6 @@ Layers are not fetched here: the distributor streams them through `stream_blob` 
 index, only the platforms that the cluster's nodes run are recorded.
 """
 
-import time
 from collections.abc import AsyncGenerator, Collection
 from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from functools import partial, reduce
@@ -72,15 +71,16 @@ class UpstreamCache:
         if not digest and find_manifest(state, repository, image.effective_tag):
             digest = await client.peek_digest(image.effective_tag)
         known = state.image_manifests.get(repository, {}).get(digest)
-        manifest = (
-            known.value if known else await _download(client, repository, image.digest or image.effective_tag, files)
-        )
+        if known:
+            manifest = known.value
+        else:
+            manifest = await self._download(client, repository, image.digest or image.effective_tag, files)
         desired = [child.digest for child in select_children(manifest, machines)]
         missing = [child for child in desired if find_manifest(state, repository, child) is None]
         children = []
         for child in missing:
             with suppress(ImageNotFound):  # a mirror may have copied only some platforms
-                children.append(await _download(client, repository, child, files))
+                children.append(await self._download(client, repository, child, files))
         if desired and missing == desired and not children:
             raise ImageNotFound(f"{image.registry} lacks the image's parts for the nodes' platforms")
         return FetchedImage(manifest, children, files)
@@ -89,7 +89,7 @@ class UpstreamCache:
         """Download one manifest and its configuration to this node, without a voter. Raises `SwarmletError`."""
         files: list[bytes] = []
         async with self.open(image) as client:
-            manifest = await _download(client, image.repository, image.digest or image.effective_tag, files)
+            manifest = await self._download(client, image.repository, image.digest or image.effective_tag, files)
         for content in files:
             self._distributor.downloads.mark_from_upstream(await self._distributor.store.put(content))
         return manifest
@@ -98,7 +98,9 @@ class UpstreamCache:
         """Store a fetched image's files, and record its manifests and tag. Raises `SwarmletError`."""
         for content in fetched.files:
             await self._distributor.add(image.repository, content)
-        state, now, manifest = self._calls.state, time.time(), fetched.manifest
+        state = self._calls.state
+        now = self._calls.clocks.now()
+        manifest = fetched.manifest
         tags = [] if image.digest else [image.effective_tag]
         bound = state.image_tags.get(image.repository, {}).get(image.effective_tag)
         is_bound = bound and bound.value.digest == manifest.digest and now - bound.value.updated_at < REFRESH_AFTER_S
@@ -107,15 +109,14 @@ class UpstreamCache:
             steps.append(build_manifest_record(state, manifest.model_copy(update={"created_at": now}), tags))
             await self._calls.consensus.submit(reduce(Transaction.merge, reversed(steps)))
 
-
-async def _download(client: UpstreamClient, repository: str, name: str, files: list[bytes]) -> ImageManifest:
-    content = await client.fetch("manifests", name)
-    try:
-        manifest = parse_manifest(repository, content, "", time.time())
-    except CatalogError as error:  # its message may quote the response
-        raise UpstreamError("the registry returned a manifest that is malformed, ambiguous or obsolete") from error
-    files.append(content)
-    if (config := config_of(manifest)) is None:
-        return manifest
-    files.append(await client.fetch("blobs", config.digest))
-    return with_platform(manifest, files[-1])
+    async def _download(self, client: UpstreamClient, repository: str, name: str, files: list[bytes]) -> ImageManifest:
+        content = await client.fetch("manifests", name)
+        try:
+            manifest = parse_manifest(repository, content, "", self._calls.clocks.now())
+        except CatalogError as error:  # its message may quote the response
+            raise UpstreamError("the registry returned a manifest that is malformed, ambiguous or obsolete") from error
+        files.append(content)
+        if (config := config_of(manifest)) is None:
+            return manifest
+        files.append(await client.fetch("blobs", config.digest))
+        return with_platform(manifest, files[-1])

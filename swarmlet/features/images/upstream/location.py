@@ -256,5 +256,6 @@ def _parse_challenge(response: aiohttp.ClientResponse) -> dict[str, str]:
 
 def _parse_retry_after(header: str) -> float | None:
     with suppress(ValueError, OverflowError):
+        # Host clock: the date is another server's, and only delays a retry.
         return float(header) if header.isdecimal() else max(0, parsedate_to_datetime(header).timestamp() - time.time())
     return None

@@ -138,6 +138,7 @@ class _Reply(Struct, frozen=True):
         """The delay that the Retry-After header requests (RFC 9110, 10.2.3)."""
         text = self.headers.get("Retry-After", "")
         try:
+            # Host clock: the date is another server's, and only delays a retry.
             return float(text) if text.isdigit() else parsedate_to_datetime(text).timestamp() - time.time()
         except ValueError:
             return 0.0

@@ -64,6 +64,7 @@ class _PreparedCertificate(Struct, frozen=True):
 class IngressCertificates:
     """This node's ingress certificates by host name, with a record of what its data plane has received."""
 
+    # Host clock: each node checks the validity of the certificates that it serves, as TLS does.
     def __init__(self, vault: Vault, own_names: Collection[str], clock: Callable[[], float] = time.time) -> None:
         """`own_names` are this node's own host names and addresses."""
         self._vault, self._clock = vault, clock

@@ -1,7 +1,5 @@
 """Routes for ingress TLS certificates and the cluster's internal ingress CA."""
 
-import time
-
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import Call
 from swarmlet.api.problems import NotFound
@@ -34,13 +32,14 @@ def list_certificates(snapshot: ClusterSnapshot, call: Call) -> list[Certificate
     state, hosts = snapshot.state, list_ingress_hosts(snapshot.state)
     by_host = select_certificates(state, hosts, snapshot.now)
     acme = call.agent.config.current.ingress.acme
-    return [_view(state, acme, host, by_host.get(host)) for host in sorted({*hosts, *by_host})]
+    return [_view(snapshot, acme, host, by_host.get(host)) for host in sorted({*hosts, *by_host})]
 
 
-def _view(state: ClusterState, acme: AcmeSettings, host: str, certificate: Certificate | None) -> CertificateView:
+def _view(snapshot: ClusterSnapshot, acme: AcmeSettings, host: str, certificate: Certificate | None) -> CertificateView:
+    state = snapshot.state
     renewal_at = certificate.renew_at if certificate is not None else 0.0
     if (order := _find_order(state, host)) is not None:
-        renewal_at = order.wait_until or time.time()
+        renewal_at = order.wait_until or snapshot.now
     problem = explain_no_certificate(state, acme, host) if order is not None or certificate is None else ""
     return CertificateView(
         host=host,
@@ -72,11 +71,11 @@ async def import_certificate(call: Call[CertificateImport]) -> WriteReply:
     agent, request = call.agent, call.body
     host = call.path["host"].lower()
     if call.is_dry_run:
-        ValidatedCertificate.from_pem((host,), request.certificate.encode(), request.key.encode(), time.time())
+        ValidatedCertificate.from_pem((host,), request.certificate.encode(), request.key.encode(), call.now())
         call.end_dry_run(f"import a certificate for {host}")
     await wait_for_feature_level(agent)
     await agent.get(CertificateImporter).import_certificate(
-        host, request.certificate.encode(), request.key.encode(), time.time()
+        host, request.certificate.encode(), request.key.encode(), call.now()
     )
     return WriteReply(revision=agent.consensus.store.revision)
 

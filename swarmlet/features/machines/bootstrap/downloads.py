@@ -13,7 +13,6 @@ connections may evict it, so it cannot starve joins or peers. The host then resu
 import asyncio
 import hmac
 import re
-import time
 from contextlib import aclosing
 
 from swarmlet.cluster.audit.log import AuditLog
@@ -70,7 +69,8 @@ class ReleaseDownloads:
             proof, hmac.new(token.value.secret_hash.encode(), greeting, "sha256").hexdigest()
         ):
             return "the token is unknown"
-        if reason := token_rejection_reason(token.value, state, TrustedNodes.from_state(state), time.time()):
+        now = self._distributor.calls.clocks.now()
+        if reason := token_rejection_reason(token.value, state, TrustedNodes.from_state(state), now):
             return f"the token is {reason}"
         return (
             "" if is_linked(state, RELEASE_REPOSITORY, f"sha256:{digest}") else "the cluster no longer has the release"

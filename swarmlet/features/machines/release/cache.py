@@ -85,5 +85,6 @@ def _find_python_with_pip() -> str:
 
 def _prune(directory: Path, kept: int) -> None:
     for entry in sorted(directory.iterdir(), key=lambda path: path.stat().st_mtime)[:-kept]:
+        # Host clock: it is compared with a file's modification time.
         if entry.stat().st_mtime < time.time() - IN_USE_S:
             shutil.rmtree(entry) if entry.is_dir() else entry.unlink()

@@ -1,6 +1,5 @@
 """Routes for the cluster's release archives. The registry's routes transfer their content."""
 
-import time
 from functools import partial
 
 from aiohttp import web
@@ -41,7 +40,7 @@ async def record_release(call: Call[ReleaseRequest]) -> ReleasesView:
         if request.make_current and current is not None and (lost := set(current.targets) - set(release.targets)):
             python, architecture = min(lost)
             raise web.HTTPConflict(text=f"the archive lacks Python {python} on {architecture}: add that target")
-        return build_release_change(state, f"release {release.id} uploaded", time.time(), **fields)
+        return build_release_change(state, f"release {release.id} uploaded", call.now(), **fields)
 
     await call.commit(partial(build_manifest_record, manifest=manifest))
     await call.commit(build)

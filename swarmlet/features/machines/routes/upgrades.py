@@ -1,7 +1,6 @@
 """Routes for rolling upgrades."""
 
 import secrets
-import time
 
 from aiohttp import web
 
@@ -72,7 +71,7 @@ async def abort_upgrade(call: Call) -> UpgradeView:
 
     def build(state: ClusterState) -> Transaction:
         if (stored := state.upgrade) and stored.value.state is UpgradeState.RUNNING:
-            return build_write(begin_rollback(stored.value, "it was aborted", time.time()), stored, "upgrade aborted")
+            return build_write(begin_rollback(stored.value, "it was aborted", call.now()), stored, "upgrade aborted")
         if stored and stored.value.state is UpgradeState.ROLLED_BACK:
             return stored.build_delete("failed upgrade dismissed")
         return Transaction((), ())

@@ -1,6 +1,8 @@
 """Records this node's metrics history, serves it to peers and merges theirs. None of this needs a quorum.
 
 The database has a thread of its own, so a hanging disk delays nothing else in the agent.
+
+Host clock: each node stamps its own samples, and refuses a query if its clock is far off.
 """
 
 import asyncio

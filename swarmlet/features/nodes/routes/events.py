@@ -66,7 +66,7 @@ async def _follow(agent: AgentContext, principal: Principal, last: int, response
                     kind="compacted",
                     key="",
                     message=str(error),
-                    at=time.time(),
+                    at=agent.clocks.now(),
                 )
                 await response.write(_frame(last_event))
                 return
@@ -76,12 +76,12 @@ async def _follow(agent: AgentContext, principal: Principal, last: int, response
                 assert change is not None, "only the end has nothing"
                 kind = "put" if change.value is not None else "delete"
                 reason = decrypt_reason(agent.consensus.replica.state, change.reason)
-                event = EventView.from_sources(change, kind=kind, message=reason, at=time.time())
+                event = EventView.from_sources(change, kind=kind, message=reason, at=agent.clocks.now())
                 is_last = following is None or following.revision != change.revision
                 await response.write(_frame(event, event_id=change.revision if is_last else None))
             now_observed = agent.membership.observed()
             for event in diff_observed_state(
-                observed, now_observed, agent.consensus.replica.state, last, principal.can_read
+                observed, now_observed, agent.consensus.replica.state, last, agent.clocks.now(), principal.can_read
             ):
                 await response.write(_frame(event))
             observed = now_observed
@@ -142,10 +142,14 @@ def _frame(event: EventView, event_id: int | None = None) -> bytes:
 
 
 def diff_observed_state(
-    before: ObservedState, after: ObservedState, state: ClusterState, revision: int, sees: Callable[[str], bool] = bool
+    before: ObservedState,
+    after: ObservedState,
+    state: ClusterState,
+    revision: int,
+    now: float,
+    sees: Callable[[str], bool] = bool,
 ) -> Iterator[EventView]:
     """Yield an event for each node and task whose observed status changed. `sees` filters by service id."""
-    now = time.time()
     for node_id, node in after.nodes.items():
         previous_node = before.nodes.get(node_id)
         if previous_node is node:

@@ -1,6 +1,5 @@
 """Routes for join tokens and the cluster CA."""
 
-import time
 from collections.abc import Iterable
 from datetime import timedelta
 
@@ -40,7 +39,7 @@ async def list_join_tokens(call: Call) -> list[JoinTokenView]:
         JoinTokenView.from_sources(
             token.value,
             used_by=[trusted.identities[node].name for node in token.value.used_by if node in trusted.identities],
-            state=token_rejection_reason(token.value, state, trusted, time.time()) or "valid",
+            state=token_rejection_reason(token.value, state, trusted, call.now()) or "valid",
         )
         for token in sorted(state.tables[JOIN_TOKENS].objects.values(), key=lambda token: token.created)
     ]

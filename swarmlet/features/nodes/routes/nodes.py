@@ -1,6 +1,5 @@
 """Routes that inspect, cordon, drain, label, taint, promote and remove nodes, and rebalance tasks."""
 
-import time
 from collections import defaultdict
 from collections.abc import Callable
 
@@ -91,7 +90,7 @@ async def drain_node(call: Call[DrainRequest]) -> WriteReply:
     `GET /v1/nodes/NAME` shows the progress, and `PATCH` with `cordoned: false` ends the drain.
     """
     name, request = call.path["node"], call.body
-    now = time.time()
+    now = call.now()
     return await call.commit(lambda state: nodes.build_node_drain(state, name, now, request.deadline_s))
 
 
@@ -149,10 +148,10 @@ def _build_removal(call: Call, state: ClusterState, name: str) -> Transaction:
     agent = call.agent
     raft = agent.consensus.raft.membership
     quorums = raft.voters, raft.outgoing
-    removal = roles.build_node_removal(state, agent.membership.observed(), quorums, name, time.time())
+    removal = roles.build_node_removal(state, agent.membership.observed(), quorums, name, call.now())
     by_id = state.identities.get(NodeId(name))
     text = f"{call.principal.name} removed node {by_id.value.name if by_id else name}"
-    return removal.merge(build_activity(time.time(), "", text, kind=ActivityKind.NODE))
+    return removal.merge(build_activity(call.now(), "", text, kind=ActivityKind.NODE))
 
 
 async def _change_role(call: Call, change: Callable[[ClusterState], Transaction]) -> schema.RoleChangeReply:
@@ -162,7 +161,7 @@ async def _change_role(call: Call, change: Callable[[ClusterState], Transaction]
     ended_tokens: list[str] = []
 
     def make(state: ClusterState) -> Transaction:
-        transaction, now = change(state), time.time()
+        transaction, now = change(state), call.now()
         after = state.after(transaction)
         voters = (stored.value for id_, stored in state.identities.items() if state.role_of(id_) is NodeRole.VOTER)
         former_voters[:] = [voter.name for voter in voters if after.role_of(voter.node) is not NodeRole.VOTER]

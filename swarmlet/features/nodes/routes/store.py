@@ -4,7 +4,6 @@ A backup is streamed as it is produced, so no node holds it in memory at once.
 """
 
 import asyncio
-import time
 from contextlib import aclosing
 
 from aiohttp import web
@@ -81,7 +80,7 @@ async def backup(call: Call[None, StateBackupQuery]) -> web.StreamResponse:
         revision=view.revision,
         index=consensus.applied_index,
         term=consensus.raft.term,
-        taken_at=time.time(),
+        taken_at=call.now(),
         version=swarmlet.__version__,
         state_keys=state_keys.keys_for_backup(consensus.replica.state, agent.vault),
     )

@@ -40,6 +40,7 @@ class UntrustedFiles(NamedTuple):
 
     async def parse(self) -> ParseResult:
         """Parse the files."""
+        # Host clock: it only checks the validity of certificates, and is not stored.
         return await _PROCESS.call(self.caller, partial(_parse, self.stack, self.given, time.time()))
 
     async def locate(self, keys: Sequence[tuple[str, str]]) -> list[SourceLocation | None]:

@@ -12,7 +12,6 @@ The steps whose cost grows with the stack run in a thread, on a copy of the stat
 """
 
 import asyncio
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -264,7 +263,7 @@ class Deployment:
     ) -> tuple[StackSpec, SecretWrites]:
         """Return the spec with its private values encrypted, and the writes that store its secrets."""
         agent = self._agent
-        writes = SecretWrites(state, agent.vault, time.time())
+        writes = SecretWrites(state, agent.vault, agent.clocks.now())
         self.bundles = BundleWrites(state, agent.vault, writes, self.parsed)
         for name, envelope in self.saved_bundles.items():
             self.bundles.add_saved(name, envelope)
@@ -277,7 +276,8 @@ class Deployment:
         """Check the spec against the cluster's policies and the caller's permissions."""
         hosts = [name for certificate in self._certificates for name in certificate.chain.names]
         starts = self._request is None or self._request.starts
-        transaction = stacks.build_deploy(state, spec, time.time(), context, self._salt, starts, release)
+        now = self._agent.clocks.now()
+        transaction = stacks.build_deploy(state, spec, now, context, self._salt, starts, release)
         check_tenant_isolation(state, self._principal, transaction)
         check_certificate_hosts(state, self._principal, self.parsed.spec, hosts)
         return transaction.merge(require_credential(state, self._principal, self._stack))

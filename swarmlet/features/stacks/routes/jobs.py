@@ -1,7 +1,6 @@
 """Routes that list, run and cancel jobs. A run's logs are those of its tasks."""
 
 import secrets
-import time
 
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import Call
@@ -68,7 +67,7 @@ async def run_job(call: Call[JobRunRequest]) -> JobRunReply:
     def make(state: ClusterState) -> Transaction:
         declared = require_job(state, job)
         hosts = [NodeId(node) for node in agent.take_snapshot().eligible_nodes(declared.value)]
-        return jobs.start_requested_run(state, job, token, hosts, time.time())
+        return jobs.start_requested_run(state, job, token, hosts, call.now())
 
     await call.commit(make)
     return JobRunReply(revision=call.revision, run=jobs.run_id(job, RunTrigger.REQUEST, token))
@@ -86,7 +85,7 @@ def get_run(snapshot: ClusterSnapshot, call: Call) -> JobRunDetailView:
 async def cancel_run(call: Call) -> WriteReply:
     """Cancel a job run."""
     run = RunId(call.path["run"])
-    return await call.commit(lambda state: jobs.cancel_job_run(state, run, time.time()))
+    return await call.commit(lambda state: jobs.cancel_job_run(state, run, call.now()))
 
 
 def build_job_view(snapshot: ClusterSnapshot, service: Service) -> JobView:

@@ -1,7 +1,5 @@
 """Routes for one-off commands. The client names each command, so that every request can safely be repeated."""
 
-import time
-
 from swarmlet.api.agent_context import ClusterSnapshot
 from swarmlet.api.call import Call
 from swarmlet.api.problems import NotFound
@@ -36,7 +34,7 @@ async def start_one_off(call: Call[OneOffRequest]) -> WriteReply:
 
     def make(state: ClusterState) -> Transaction:
         overrides = build_overrides(state, agent.vault, key, service, request)
-        now = time.time()
+        now = call.now()
         run = one_off.start_one_off_run(
             state, service, name, overrides, request.timeout_s, now, request.needs_dependencies
         )

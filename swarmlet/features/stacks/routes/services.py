@@ -1,6 +1,5 @@
 """Routes for services: inspecting, scaling and restarting them, and steering their rollouts."""
 
-import time
 from collections.abc import Callable
 
 from swarmlet.api.agent_context import ClusterSnapshot
@@ -79,7 +78,7 @@ async def scale_service(call: Call[ScaleRequest]) -> WriteReply:
     """Set a service's replica count."""
     service = ServiceId(call.path["service"])
     request = call.body
-    return await call.commit(lambda state: stacks.build_scale(state, service, request.replicas, time.time()))
+    return await call.commit(lambda state: stacks.build_scale(state, service, request.replicas, call.now()))
 
 
 @routes.handle(endpoints.RESTART_SERVICE)
@@ -87,7 +86,7 @@ async def restart_service(call: Call[RestartRequest]) -> WriteReply:
     """Restart a service's tasks."""
     service, salt = ServiceId(call.path["service"]), new_salt()
     if call.body.rolling:
-        return await call.commit(lambda state: stacks.build_rolling_restart(state, service, salt, time.time()))
+        return await call.commit(lambda state: stacks.build_rolling_restart(state, service, salt, call.now()))
     return await call.commit(lambda state: stacks.build_restart(state, service, salt))
 
 
@@ -113,7 +112,7 @@ async def roll_back(call: Call[RollbackRequest]) -> WriteReply:
     request = call.body
     service = ServiceId(call.path["service"])
     return await _commit_rollback(
-        call, lambda state: revision_history.roll_back_service(state, service, request.to, time.time())
+        call, lambda state: revision_history.roll_back_service(state, service, request.to, call.now())
     )
 
 
@@ -126,10 +125,10 @@ async def control_rollout(call: Call[RolloutRequest]) -> WriteReply:
         case schema.RolloutAction.PAUSE:
             return await call.commit(lambda state: revision_history.pause_rollout(state, service))
         case schema.RolloutAction.RESUME:
-            return await call.commit(lambda state: revision_history.resume_rollout(state, service, time.time()))
+            return await call.commit(lambda state: revision_history.resume_rollout(state, service, call.now()))
         case schema.RolloutAction.ABORT:
             return await _commit_rollback(
-                call, lambda state: revision_history.abort_rollout(state, service, time.time())
+                call, lambda state: revision_history.abort_rollout(state, service, call.now())
             )
 
 

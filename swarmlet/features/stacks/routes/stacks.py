@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import time
 from functools import partial
 from secrets import token_hex
 from typing import Any
@@ -77,7 +76,7 @@ async def deploy_stack(call: Call[DeployRequest]) -> DeployReply:
 async def remove_stack(call: Call) -> StackRemovalReply:
     """Remove a stack and its services. Unless it is a clone, its volumes are kept, and with them its variables."""
     stack = StackName(call.path["stack"])
-    entry = build_activity(time.time(), stack, f"{call.principal.name} removed {stack}", kind=ActivityKind.ROLLOUT)
+    entry = build_activity(call.now(), stack, f"{call.principal.name} removed {stack}", kind=ActivityKind.ROLLOUT)
     await call.commit(lambda state: stacks.build_stack_removal(state, stack).merge(entry))
     kept = [] if stack in call.state.clones else sorted(volume.name for volume in call.state.volumes_of_stack(stack))
     has_settings = any(stack in call.state.tables[kind].objects for kind in (STACK_VARIABLES, GIT_KEYS))
@@ -93,7 +92,7 @@ async def control_stack(call: Call[ServiceSelection]) -> SelectionReply:
     names, agent = call.body.services, call.agent
 
     def build(state: ClusterState) -> Transaction:
-        return stopping.build_action(state, agent.membership.observed(), stack, action, names, time.time())
+        return stopping.build_action(state, agent.membership.observed(), stack, action, names, call.now())
 
     await call.commit(build)
     affected = stopping.select_affected(agent.consensus.replica.state, stack, action, names)
@@ -130,7 +129,7 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
             raise web.HTTPConflict(text=f"{stale[0][:128]} has been set or changed meanwhile: review its value first")
         existing = list_variable_names(state, stack)
         changes = {name: token_hex(32) for name in request.generate if name not in existing} | request.values
-        transaction, changed[:] = build_variables_change(state, call.agent.vault, stack, changes, time.time())
+        transaction, changed[:] = build_variables_change(state, call.agent.vault, stack, changes, call.now())
         return transaction
 
     await call.commit(build)

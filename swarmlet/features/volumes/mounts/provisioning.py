@@ -4,10 +4,10 @@ Workers cannot write the cluster state, so the leader builds the transaction. It
 and marks only volumes as provisioned that the request names. A repeated or delayed request is therefore harmless.
 """
 
-import time
 from collections.abc import Iterable
 
 from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.cluster.raft.voter_clocks import VoterClocks
 from swarmlet.cluster.transport import EMPTY, PeerNetwork, Rpc, TrustLevel
 from swarmlet.errors import SwarmletError
 from swarmlet.model.frozen import FrozenModel
@@ -43,8 +43,9 @@ PROVISION_RPC = Rpc("volumes.provision", ProvisioningRequest, EMPTY, TrustLevel.
 class ProvisioningRpc:
     """The client and the server of `PROVISION_RPC`."""
 
-    def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
+    def __init__(self, consensus: Consensus, network: PeerNetwork, clocks: VoterClocks) -> None:
         self._consensus = consensus
+        self._clocks = clocks
         network.serve(PROVISION_RPC, self._serve)
 
     async def report(self, task: TaskId, image_volumes: Iterable[str], created: Iterable[VolumeId]) -> None:
@@ -61,16 +62,16 @@ class ProvisioningRpc:
 
     async def _serve(self, caller: NodeId, request: ProvisioningRequest) -> None:
         for _ in range(ATTEMPTS_MAX):
-            step = _build_step(self._consensus.replica.state, caller, request)
+            step = _build_step(self._consensus.replica.state, caller, request, self._clocks.now())
             if step is None or (await self._consensus.submit(step)).succeeded:
                 return
         raise ProvisioningFailed(f"the volumes of task {request.task} keep changing")
 
 
-def _build_step(state: ClusterState, caller: NodeId, request: ProvisioningRequest) -> Transaction | None:
+def _build_step(state: ClusterState, caller: NodeId, request: ProvisioningRequest, now: float) -> Transaction | None:
     if request.delivered:
         return build_delivery(state, caller, request.task, *request.delivered)
-    step = build_provisioning(state, caller, request.task, time.time(), request.image_volumes)
+    step = build_provisioning(state, caller, request.task, now, request.image_volumes)
     task = state.tasks[request.task].value
     pending = {ref.id for ref in task.volumes.values() if not state.volumes[ref.name].value.is_provisioned}
     is_due = unregistered_targets(state, task, request.image_volumes) or pending <= set(request.created)

@@ -131,7 +131,8 @@ async def restore_volume(call: Call[VolumeRestoreRequest]) -> VolumeOperationVie
 async def take_snapshot(call: Call[VolumeSnapshotRequest]) -> VolumeOperationView:
     """Take a snapshot of a volume and its placement group, at one instant. Their writers are frozen briefly."""
     request = call.body
-    name, snapshot = call.path["volume"], request.name or time.strftime("%Y%m%d-%H%M%S", time.gmtime())
+    name = call.path["volume"]
+    snapshot = request.name or time.strftime("%Y%m%d-%H%M%S", time.gmtime(call.now()))
 
     def build(inputs: ReconcileInput) -> NewOperation:
         group = builders.find_group_volumes(inputs.state, builders.require_volume(inputs.state, name))

@@ -44,6 +44,7 @@ TREE_PATTERN = r"[0-9a-f]{12}"
 
 def new_tree(kind: TreeKind, *, is_btrfs: bool, **fields: Any) -> Tree:
     """Describe a tree in a directory that has never been used."""
+    # Host clock: snapshots expire by it, also on a node that is cut off.
     fields = {"created_at": time.time(), **fields}
     return Tree(directory=secrets.token_hex(6), kind=kind, is_btrfs=is_btrfs, **fields)
 

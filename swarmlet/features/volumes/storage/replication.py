@@ -158,6 +158,7 @@ class Replicator:
                 # btrfs counts data only once it is synced. A snapshot that was kept in the reserve would block all
                 # later ones, including the one that frees its space.
                 await self._disk.call(check_space, pool)
+                # Host clock: snapshots expire by it, also on a node that is cut off.
                 await self._disk.update(ref.id, lambda marker: marker.with_replica(ref, tree, time.time(), keep))
         except StorageError as error:
             if "parent subvol" in str(error) or "clone" in str(error):

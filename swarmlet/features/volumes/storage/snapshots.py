@@ -64,6 +64,7 @@ class Snapshotter:
             count = await self._check_space(parts, progress)
             guards = [watch_space(self._disk.directory)] if copied else []
             pause_s = await run_with_background(self._fill(parts, freeze, count), *guards)
+            # Host clock: snapshots expire by it, also on a node that is cut off.
             created_at = time.time()
             fields = {"created_at": created_at, "warning": request.warning, "pause_s": pause_s}
             if request.name == POINT_SNAPSHOT_PREFIX:

@@ -230,6 +230,7 @@ class VolumeStore:
                 return marker
             if earlier and earlier.is_complete and earlier.epoch < ref.epoch:
                 # Its operation may have committed, in which case this is the only copy of that epoch.
+                # Host clock: snapshots expire by it, also on a node that is cut off.
                 marker = marker.with_snapshot_of(earlier, f"unused-epoch-{earlier.epoch}", time.time())
             else:
                 marker = marker.without(earlier)
@@ -266,6 +267,7 @@ class VolumeStore:
             tree = marker.find(TreeKind.INCOMING, operation)
             if tree is None or not tree.is_complete or tree.epoch != ref.epoch:
                 raise CopyMissing(f"this node has no complete copy of volume {ref.name} for epoch {ref.epoch}")
+            # Host clock: snapshots expire by it, also on a node that is cut off.
             return marker.with_primary(ref, tree, time.time())
 
         await self._disk.update(ref.id, switch)
@@ -518,6 +520,7 @@ class VolumeStore:
 
     async def _complete(self, volume: VolumeId, tree: Tree | None, *, is_from_replica: bool = False) -> None:
         if tree:
+            # Host clock: snapshots expire by it, also on a node that is cut off.
             changes = {"created_at": time.time(), "is_from_replica": is_from_replica}
             await self._disk.update(volume, lambda marker: marker.with_completed(tree, **changes))
 
@@ -550,6 +553,7 @@ class VolumeStore:
                 return marker
             marker = marker.changed(role=CopyRole.STALE)
             if keeps_data:
+                # Host clock: snapshots expire by it, also on a node that is cut off.
                 return marker.with_snapshot_of(data, f"diverged-epoch-{marker.epoch}", time.time(), set_id)
             return marker.without(data)
 

@@ -156,7 +156,11 @@ def test_event_omits_unknown_health() -> None:
     pulling = replace(idle, tasks={status.task: status})
 
     (event,) = diff_observed_state(
-        ObservedState({idle.id: idle}), ObservedState({idle.id: pulling}), ClusterState.from_entries([], 0), revision=1
+        ObservedState({idle.id: idle}),
+        ObservedState({idle.id: pulling}),
+        ClusterState.from_entries([], 0),
+        revision=1,
+        now=0.0,
     )
 
     assert event.message == "web.app on n1: pulling"

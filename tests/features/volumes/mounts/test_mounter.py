@@ -101,7 +101,8 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
         leader = await cluster.led()
         leader.controllers_stopped.set()
         node = cluster.follower()
-        rpc, leader_rpc = (ProvisioningRpc(other_node.consensus, other_node.network) for other_node in (node, leader))
+        rpc = ProvisioningRpc(node.consensus, node.network, node.clocks)
+        leader_rpc = ProvisioningRpc(leader.consensus, leader.network, leader.clocks)
         runtime, store, replica = (
             FakeRuntime(node_id=node.id),
             VolumeStore(tmp_path / "volumes"),

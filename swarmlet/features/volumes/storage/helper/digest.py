@@ -49,6 +49,7 @@ def compute_digest(tree: Path, *, is_final: bool) -> str:
 
 
 def _fill_cache(tree: Path, earlier: dict[str, str]) -> None:
+    # Host clock: it is compared with the files' change times.
     settled_before_ns = time.time_ns() - TIMESTAMP_RESOLUTION_NS
     sync_file_system(tree)
     cache: dict[str, str] = {}
