@@ -1,7 +1,9 @@
-"""Path checks that raise `OSError` if the answer is unknown. All of them follow symlinks and block.
+"""Path checks that raise `OSError` if the answer is unknown. All of them block.
 
 Since Python 3.14, `Path.exists`, `is_file` and `is_dir` return False after any error, such as an I/O error or a denied
 permission. Use these instead wherever an absent file leads to creating, replacing or omitting data.
+`tests/test_lints.py` enforces that. Like their namesakes, only `lexists`, `is_symlink` and `is_mount` do not follow a
+symlink.
 """
 
 import errno
@@ -26,9 +28,28 @@ def is_dir(path: Path) -> bool:
     return stat.S_ISDIR(_read_mode(path) or 0)
 
 
-def _read_mode(path: Path) -> int | None:
+def lexists(path: Path) -> bool:
+    """Return whether there is anything at a path, even a dangling symlink."""
+    return _read_mode(path, follow_symlinks=False) is not None
+
+
+def is_symlink(path: Path) -> bool:
+    """Return whether there is a symlink at a path."""
+    return stat.S_ISLNK(_read_mode(path, follow_symlinks=False) or 0)
+
+
+def is_mount(path: Path) -> bool:
+    """Return whether a directory is the root, or is on another file system than its parent."""
+    if not stat.S_ISDIR(_read_mode(path, follow_symlinks=False) or 0):
+        return False
+    status = path.stat()
+    parent_status = path.resolve().parent.stat()
+    return status.st_dev != parent_status.st_dev or status.st_ino == parent_status.st_ino
+
+
+def _read_mode(path: Path, *, follow_symlinks: bool = True) -> int | None:
     try:
-        return path.stat().st_mode
+        return path.stat(follow_symlinks=follow_symlinks).st_mode
     except ValueError:  # no file has such a name, for example one with a null character
         return None
     except OSError as error:

@@ -1,5 +1,6 @@
 """Requests to a node whose own clock is wrong, in a cluster that runs in this process."""
 
+import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -86,3 +87,14 @@ async def test_token_is_refused_once_either_clock_has_passed_its_expiry(
 
             assert response.status == 401
             assert "has expired" in await response.text()
+
+
+async def test_node_without_a_vote_follows_the_clusters_time_without_any_request(tmp_path: Path) -> None:
+    async with running_nodes(tmp_path, count=2) as nodes, asyncio.TaskGroup() as group:
+        learner = nodes.follower()
+        learner.clock_ahead_s = SKEW_S
+
+        running = group.create_task(learner.clocks.run())
+
+        await until(lambda: abs(learner.clocks.now() - time.time()) < 60)
+        running.cancel()

@@ -59,7 +59,9 @@ class RepositoryServer:
         url = repository.url if repository.is_on_nodes else repository.url_on_nodes or repository.url
         directory = self._directory / call.repository if url == NODES_URL else Path(url)
         try:
-            if url != NODES_URL and not (url.startswith("/") and await asyncio.to_thread(directory.is_dir)):
+            if url != NODES_URL and not (
+                url.startswith("/") and await asyncio.to_thread(strict_paths.is_dir, directory)
+            ):
                 raise BackupFailed(f"{url} is not a directory on this node: mount its disk, or create it")
             return FileResult(await asyncio.to_thread(apply_file_call, directory, call))
         except OSError as error:

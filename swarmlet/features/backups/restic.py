@@ -26,6 +26,7 @@ from urllib.parse import urlsplit
 
 from yarl import URL
 
+from swarmlet._util import strict_paths
 from swarmlet._util.child_process import ChildProcess, start_child
 from swarmlet.errors import SwarmletError, escape_unprintable
 from swarmlet.features.backups.core.methods import BackupFailed
@@ -254,7 +255,7 @@ class Restic:
     def _take_ssh_errors(self) -> bytes:
         """Return the last lines that ssh has logged, and clear its log."""
         log = self._directory / SSH_LOG
-        if not (self._access.ssh_key and log.exists()):
+        if not (self._access.ssh_key and strict_paths.exists(log)):
             return b""
         lines = log.read_bytes()[-ERROR_BYTES_MAX:].splitlines(keepends=True)
         log.unlink()

@@ -9,6 +9,7 @@ from posixpath import normpath
 from aiohttp import web
 from msgspec.structs import replace
 
+from swarmlet._util import strict_paths
 from swarmlet._util.channel import Channel
 from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.agent_context import ClusterSnapshot
@@ -291,7 +292,7 @@ async def _check_access(outbound: OutboundRules, access: RepositoryAccess, *, is
 
     if access.url == NODES_URL:
         return False
-    if access.url.startswith("/") and not await asyncio.to_thread(Path(access.url).is_dir):
+    if access.url.startswith("/") and not await asyncio.to_thread(strict_paths.is_dir, Path(access.url)):
         if is_single_node:
             raise BackupFailed(f"{access.url} is not a directory on the node: mount its disk, or create it")
         return False  # only the nodes with data need it

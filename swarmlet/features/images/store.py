@@ -30,6 +30,7 @@ from typing import TypeVar
 
 import structlog
 
+from swarmlet._util import strict_paths
 from swarmlet._util.atomic_file import sync_directory
 from swarmlet._util.waiting import ChangeSignal
 from swarmlet.features.images.blob_errors import (
@@ -156,7 +157,7 @@ class BlobStore:
     async def measure_disk(self) -> tuple[int, int]:
         """Return the bytes that images may still use, and the size of the disk."""
         paths = (self.directory, *self.directory.absolute().parents)
-        usage = await self.run(lambda: shutil.disk_usage(next(filter(Path.exists, paths))))
+        usage = await self.run(lambda: shutil.disk_usage(next(filter(strict_paths.exists, paths))))
         return max(0, usage.free - self.min_free_bytes), usage.total
 
     def close(self) -> None:
@@ -211,7 +212,7 @@ class BlobStore:
             with suppress(OSError):
                 _write_checksums(self.path_of(digest, "checksums"), hasher.checksums)
             return hasher.checksums
-        if path.exists():
+        if strict_paths.exists(path):
             with suppress(FileNotFoundError):
                 (self.directory / "quarantine").mkdir(0o700, exist_ok=True)
                 path.replace(self.path_of(digest, "quarantine"))
@@ -350,7 +351,7 @@ class Upload:
     def _open(self) -> int:
         if self._hasher.size_bytes:
             return os.open(self._path, os.O_WRONLY | os.O_APPEND)
-        if not self._path.parent.exists():
+        if not strict_paths.exists(self._path.parent):
             self._store.directory.mkdir(0o700, parents=True, exist_ok=True)
             self._path.parent.mkdir(0o700, exist_ok=True)
             sync_directory(self._store.directory.parent)
@@ -372,7 +373,7 @@ class Upload:
         with os.fdopen(self._open(), "ab") as file:
             os.fsync(file.fileno())
         path = self._store.path_of(self._hasher.digest)
-        if not path.parent.exists():
+        if not strict_paths.exists(path.parent):
             path.parent.mkdir(0o700, exist_ok=True)
             sync_directory(self._store.directory)
         _write_checksums(self._store.path_of(self._hasher.digest, "checksums"), self._hasher.checksums)

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from msgspec import DecodeError, Struct, msgpack
 from msgspec.structs import astuple
 
+from swarmlet._util import strict_paths
 from swarmlet.errors import SwarmletError
 from swarmlet.model.volumes import compute_reserve_bytes
 
@@ -99,14 +100,17 @@ class LogArchive:
         self.cursors: dict[str, Cursor] = {}
         self.shipped = 0
         """The id of the last block that the sink has received."""
-        self.exists = False
+        self.has_file = False
         self._database: sqlite3.Connection | None = None
         self._lock, self._expired_at = threading.Lock(), 0.0
 
     def load(self) -> None:
         """Read the saved positions, if there is an archive."""
-        self.exists = self.path.exists()
-        if self.exists:
+        try:
+            self.has_file = strict_paths.exists(self.path)
+        except OSError:
+            self.has_file = True  # so that each search tries to open it, and reports the error
+        if self.has_file:
             with self._transaction() as database:
                 saved = dict(database.execute("SELECT name, value FROM positions"))
                 self.shipped = saved.get("shipped", 0)
@@ -140,7 +144,7 @@ class LogArchive:
     def select(self, condition: str, parameters: Sequence[Any], bytes_max: int) -> list[Block]:
         """Return the first blocks that an SQL condition and order select, up to about a compressed size."""
         blocks: list[Block] = []
-        if self.exists:
+        if self.has_file:
             with self._transaction() as database:
                 rows = database.execute(f"SELECT * FROM blocks WHERE {condition}", parameters)  # nosec B608
                 for block_id, *source, first_at, last_at, gap, size_bytes, body in rows:
@@ -157,7 +161,7 @@ class LogArchive:
                 if self._database is None:
                     self.path.parent.mkdir(0o700, exist_ok=True)
                     database = sqlite3.connect(self.path, check_same_thread=False)
-                    self._database, self.exists = database.executescript(_SCHEMA).connection, True
+                    self._database, self.has_file = database.executescript(_SCHEMA).connection, True
                 with self._database:
                     yield self._database
         except (OSError, sqlite3.Error, DecodeError, UnicodeDecodeError) as error:

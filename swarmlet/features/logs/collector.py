@@ -77,7 +77,7 @@ class LogCollector:
     async def run(self) -> None:
         """Write batches and delete expired lines, until cancelled."""
         while True:
-            await wait_for_event(self._pending, EXPIRY_S if self._archive.exists else inf)
+            await wait_for_event(self._pending, EXPIRY_S if self._archive.has_file else inf)
             await wait_for_event(self._urgent, FLUSH_S)
             self._pending.clear()
             self._urgent.clear()

@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from posixpath import relpath
 
+from swarmlet._util import strict_paths
 from swarmlet._util.trees import remove_tree
 from swarmlet.features.images.bundles import BundleReader, InvalidBundle
 from swarmlet.features.volumes.core.merge_plan import MergePlanner
@@ -56,14 +57,15 @@ class BundleCache:
         index = BundleIndex.model_validate_json(encoded_index)
         home = self._folder / f"{file.value}-{self._boot}-{index.disk_bytes}"
         async with self._lock:  # a removal that was decided before the task arrived ends first
-            exists = await asyncio.to_thread(home.exists)
+            exists = await asyncio.to_thread(strict_paths.exists, home)
         if not exists:
             try:
                 await self._fill(home, index)
             except (InvalidBundle, Refused) as error:
                 raise ContainerFailed(f"cannot unpack {file.path}: {error}; deploy the stack again") from None
         source = home if file.is_directory else home / SINGLE_FILE
-        if await asyncio.to_thread(source.is_symlink):  # the engine would mount what it points to on this host
+        # The engine would mount what a link points to on this host.
+        if await asyncio.to_thread(strict_paths.is_symlink, source):
             raise ContainerFailed(f"cannot unpack {file.path}: it is a link; deploy the stack again")
         return source
 
@@ -95,7 +97,7 @@ class BundleCache:
                 await asyncio.to_thread(contents.write, content)
 
             def unpack() -> None:
-                if home.exists():
+                if strict_paths.exists(home):
                     return
                 self._check_space(index.disk_bytes)
                 staging = self._folder / f"{secrets.token_hex(8)}-{index.disk_bytes}"
@@ -132,9 +134,9 @@ def _create_mount_points(source: Path, directory: FileMount, template: TaskTempl
         names, path = relpath(target, directory.target).split("/"), source
         while directory.is_directory and names and names[0] not in (".", ".."):
             path /= names.pop(0)
-            if path.is_symlink() or path.is_file():  # a link must not be followed on the host
+            if strict_paths.is_symlink(path) or strict_paths.is_file(path):  # a link must not be followed on the host
                 break
-            if not path.exists():
+            if not strict_paths.exists(path):
                 create = path.mkdir if names or is_directory[target] else path.touch
                 create(exist_ok=True)
                 path.chmod(0o755)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from swarmlet._util import strict_paths
 from swarmlet.node.runtime.interface import ContainerUsage
 from swarmlet.node.runtime.io_counters import read_container_io
 
@@ -118,7 +119,7 @@ class CgroupReader:
 def kernel_controllers() -> list[str]:
     """List the cgroup controllers that the kernel provides."""
     unified = CGROUPS / "cgroup.controllers"
-    return unified.read_text().split() if unified.exists() else [path.name for path in CGROUPS.glob("*")]
+    return unified.read_text().split() if strict_paths.exists(unified) else [path.name for path in CGROUPS.glob("*")]
 
 
 def _parse_cgroup_mounts(mountinfo: str) -> dict[str, tuple[Path, str]]:

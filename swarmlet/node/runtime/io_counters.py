@@ -36,6 +36,7 @@ def read_interfaces(process: Path) -> dict[str, ByteTotals]:
 
 def is_physical_disk(device: str) -> bool:
     """Return whether MAJOR:MINOR is a whole disk. Partitions, LVM, RAID and loop devices would count I/O twice."""
+    # Lenient check: it only selects the disks whose traffic is measured.
     return os.access(f"/sys/dev/block/{device}/device", os.F_OK)
 
 

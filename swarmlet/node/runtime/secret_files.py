@@ -18,6 +18,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from posixpath import normpath
 
+from swarmlet._util import strict_paths
 from swarmlet._util.trees import remove_tree
 from swarmlet.model.ids import NodeId, TaskId
 from swarmlet.model.service.container import FileMount
@@ -37,7 +38,12 @@ def secrets_tmpfs_dir(node: NodeId, for_processes: bool) -> Path:
     The user's runtime directory is preferred, except for plain processes, whose users could not enter it.
     """
     runtime = Path("/run" if os.geteuid() == 0 else os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.geteuid()}")
-    if not for_processes and runtime.is_dir() and runtime.stat().st_uid == os.geteuid() and is_on_tmpfs(runtime):
+    if (
+        not for_processes
+        and strict_paths.is_dir(runtime)
+        and runtime.stat().st_uid == os.geteuid()
+        and is_on_tmpfs(runtime)
+    ):
         return runtime / "swarmlet" / f"secrets-{node}"
     return SHARED_MEMORY / f"swarmlet-secrets-{node}"
 
@@ -92,9 +98,9 @@ class SecretFiles(TaskDirectories):
         owner, mode = self._owner_and_mode(user, file)
         path = secret_file_path(self.files_dir_for(task), file)
         self._ensure_directory(path.parent)
-        if not path.exists() and shutil.disk_usage(path.parent).free < TMPFS_RESERVE_BYTES:
+        if not strict_paths.exists(path) and shutil.disk_usage(path.parent).free < TMPFS_RESERVE_BYTES:
             raise OSError(f"{self._folder.parent} is nearly full")
-        if path.exists() and os.geteuid() != 0:
+        if strict_paths.exists(path) and os.geteuid() != 0:
             path.chmod(mode | stat.S_IWUSR)
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         with os.fdopen(fd, "wb") as opened:
@@ -112,9 +118,9 @@ class SecretFiles(TaskDirectories):
         for file, source in sorted(sources, key=lambda pair: len(pair[0].target), reverse=True):
             link = _path_of_target(folder, file.target) if self._for_processes else secret_file_path(folder, file)
             self._ensure_directory(link.parent)
-            if link.is_symlink():
+            if strict_paths.is_symlink(link):
                 continue
-            if link.exists():
+            if strict_paths.exists(link):
                 raise ContainerFailed(f"the process runtime cannot mount anything inside {file.target}")
             link.symlink_to(source)
 
@@ -136,11 +142,11 @@ class SecretFiles(TaskDirectories):
         if not self._is_own():
             if not is_on_tmpfs(self._folder):
                 raise OSError(f"{self._folder.parent} is not a tmpfs: mount one there")
-            if not self._folder.parent.exists():
+            if not strict_paths.exists(self._folder.parent):
                 _new_folder(self._folder.parent, 0o755)
             _new_folder(self._folder, 0o711 if self._for_processes else 0o700)
         for directory in (*reversed(folder.parents), folder):
-            if not directory.exists():
+            if not strict_paths.exists(directory):
                 _new_folder(directory, 0o711)
 
     def _is_own(self) -> bool:

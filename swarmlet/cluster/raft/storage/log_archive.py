@@ -14,6 +14,7 @@ from pathlib import Path
 
 import structlog
 
+from swarmlet._util import strict_paths
 from swarmlet._util.atomic_file import sync_directory
 from swarmlet.cluster.raft.core.durable import RestoredState
 from swarmlet.cluster.raft.storage.errors import DirectoryDamaged, DirectoryUnusable
@@ -51,7 +52,7 @@ def finish_log_archiving(log_path: Path) -> None:
     except (KeyError, TypeError) as error:
         raise DirectoryDamaged(note_path, f"its format is not valid for this version ({error})") from error
     try:
-        if not archive.exists():
+        if not strict_paths.exists(archive):
             _move_all(log_path, archive)
         with closing(LogDatabase.open(log_path)) as database:
             database.load()
@@ -62,7 +63,7 @@ def finish_log_archiving(log_path: Path) -> None:
     except OSError as error:
         raise DirectoryUnusable(log_path.parent, error.strerror or str(error)) from error
     log.warning("log_archived", path=str(archive))
-    for old in sorted(path for path in archive.parent.iterdir() if path.is_dir())[:-ARCHIVES_MAX]:
+    for old in sorted(path for path in archive.parent.iterdir() if strict_paths.is_dir(path))[:-ARCHIVES_MAX]:
         shutil.rmtree(old, ignore_errors=True)
 
 
@@ -72,7 +73,7 @@ def _move_all(log_path: Path, kept: Path) -> None:
     staging.mkdir(mode=0o700, parents=True, exist_ok=True)
     sqlite_files = (log_path.with_name(log_path.name + suffix) for suffix in ("", "-wal", "-shm"))
     for file in (*sqlite_files, progress_file_path(log_path)):
-        if file.exists():
+        if strict_paths.exists(file):
             file.replace(staging / file.name)
     sync_directory(log_path.parent)
     sync_directory(staging)

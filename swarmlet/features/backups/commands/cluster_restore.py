@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from swarmlet._util import strict_paths
 from swarmlet.cluster.pki.text_keys import StateKeyring
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.cluster.recovery.backup_decryption import build_state_from_store, load_backup, load_vault_from_header
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
 def prepare_config(file: Path | None, settings: Sequence[str], *, dry_run: bool) -> Iterator[Config]:
     """Yield the node's configuration. A missing file is created as by `swarmlet init`, unless the block fails."""
     file = file or default_config_path()
-    if file.exists():
+    if strict_paths.exists(file):
         yield Config.load(file, settings)
         return
     planned = PlannedConfig(file, settings)

@@ -20,6 +20,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from swarmlet._util import strict_paths
 from swarmlet._util.no_follow import open_regular_file
 from swarmlet.compose import BuildSpec
 from swarmlet.errors import ActionFailed
@@ -56,7 +57,7 @@ class BuildContext:
         """
         self.spec, self._folder, self._variables = spec, folder, variables
         self._root = (folder / Path(spec.context).expanduser()).resolve()
-        if not self._root.is_dir():
+        if not strict_paths.is_dir(self._root):
             remedy = "correct 'build', or remove it to run 'image' as it is"
             raise ActionFailed("BuildFailed", f"the build context {self._root} is not a directory: {remedy}")
         values = {name: variables.get(name) if value is None else value for name, value in spec.args.items()}
@@ -67,7 +68,8 @@ class BuildContext:
         ignore_file = self._find_file([f"{dockerfile}.dockerignore", *IGNORE_FILES])
         self._rules = IgnoreRules(ignore_file.read_text("utf-8-sig", "replace") if ignore_file else "")
         # By inode, so that no other name for the file gets through.
-        self._private = {(status.st_dev, status.st_ino) for status in (p.stat() for p in private if p.exists())}
+        private_statuses = [path.stat() for path in private if strict_paths.exists(path)]
+        self._private = {(status.st_dev, status.st_ino) for status in private_statuses}
         self._entries = dict(self._walk(""))
         self.bases: dict[str, str] = {}
         """By name in the Dockerfile: the digest of a service's image, a directory's fingerprint or an image's name."""
@@ -140,7 +142,7 @@ class BuildContext:
         output.seek(0)
 
     def _find_file(self, names: Iterable[str]) -> Path | None:
-        return next(filter(Path.is_file, (self._root / name for name in names)), None)
+        return next(filter(strict_paths.is_file, (self._root / name for name in names)), None)
 
     def _hash_files(self, source: str) -> str:
         """Hash the entries at and below a path of the context. A path through a link stands for all entries."""

@@ -61,6 +61,7 @@ class LocalEngine:
         """Build an image, and return a name for it that other builds cannot change and that lasts until `close`."""
         spec = context.spec
         # Secrets from variables need files, which should not be on a disk.
+        # Lenient check: any directory that cannot be written is unsuitable.
         memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # nosec B108 # a private directory is made there
         with (
             tempfile.TemporaryDirectory(prefix="swarmlet-build-") as folder,

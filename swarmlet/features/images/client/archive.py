@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, Any
 
+from swarmlet._util import strict_paths
 from swarmlet._util.no_follow import open_regular_file
 from swarmlet.errors import SwarmletError
 from swarmlet.model.image_reference import DIGEST_PATTERN
@@ -43,9 +44,9 @@ class ImageArchive:
     @contextmanager
     def open(self, name: str) -> Iterator[IO[bytes]]:
         """Open a file of the archive. Raises `KeyError` if there is none."""
-        if self._path.is_dir():
+        if strict_paths.is_dir(self._path):
             path = (self._path / name).resolve()
-            if not (path.is_relative_to(self._path.resolve()) and path.is_file()):
+            if not (path.is_relative_to(self._path.resolve()) and strict_paths.is_file(path)):
                 raise KeyError(name)
             with open_regular_file(path) as file:
                 yield file
@@ -82,7 +83,7 @@ def open_archive(path: Path) -> Iterator[ImageArchive]:
     """Open an archive, which may be compressed. Malformed content that the block meets raises `BadArchive`."""
     try:
         with ExitStack() as cleanup:
-            if not path.is_dir():
+            if not strict_paths.is_dir(path):
                 with path.open("rb") as file:
                     decompress = DECOMPRESSORS.get(file.read(2))
                 if decompress:  # layers are read in any order, and again after a failure

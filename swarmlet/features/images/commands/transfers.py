@@ -11,6 +11,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet._util import strict_paths
 from swarmlet.cli.archive_output import open_archive_output
 from swarmlet.cli.connection import connect
 from swarmlet.cli.output import heartbeat, print_result
@@ -80,10 +81,10 @@ def _fetch_source(source: str) -> Iterator[Path]:
     engine, _, image = source.partition(":")
     is_engine, path = engine in ENGINES and image != "", Path(source)
     if not is_engine and source != "-":
-        if not path.exists():
+        if not strict_paths.exists(path):
             hint = f"for an image of a local engine, use docker:{source} or podman:{source}"
             raise ActionFailed("NoSource", f"{source}: no such file or directory; {hint}")
-        if path.is_file() or path.is_dir():
+        if strict_paths.is_file(path) or strict_paths.is_dir(path):
             yield path
             return
     with tempfile.NamedTemporaryFile(prefix="swarmlet-image-") as file:

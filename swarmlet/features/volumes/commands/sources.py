@@ -16,6 +16,7 @@ from itertools import chain
 from pathlib import Path
 from typing import IO
 
+from swarmlet._util import strict_paths
 from swarmlet.errors import ActionFailed
 
 CHUNK_BYTES = 256 * 1024
@@ -36,7 +37,7 @@ def read_source(source: str) -> Generator[bytes, None, None]:
         yield from _read_archive(sys.stdin.buffer)
     elif engine in ENGINES and name:
         yield from _run(_build_engine_command(engine, name))
-    elif Path(source).is_dir():
+    elif strict_paths.is_dir(Path(source)):
         yield from _run([*(GNU_TAR if sys.platform == "linux" else TAR), "--directory", source, "."])
     else:
         with Path(source).open("rb") as archive:
@@ -60,6 +61,7 @@ def _build_engine_command(engine: str, name: str) -> list[str]:
         message = f"{', '.join(users)} is using {name}, so a copy may be inconsistent: run '{engine} stop {users[0]}'"
         raise ActionFailed("SourceInUse", message)
     is_plain = volume["Driver"] == "local" and not volume.get("Options")
+    # Lenient check: a directory that this user cannot see is read through a container instead.
     if engine == "podman" and is_plain and os.path.isdir(volume["Mountpoint"]):  # noqa: PTH112  (`is_dir` may raise)
         return [*(("podman", "unshare") if os.geteuid() else ()), *GNU_TAR, "--directory", volume["Mountpoint"], "."]
     options = ("--rm", "--network=none", "--log-driver=none", f"--volume={volume['Name']}:/volume:ro")

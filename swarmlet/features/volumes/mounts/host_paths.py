@@ -10,7 +10,9 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
+from pathlib import Path
 
+from swarmlet._util import strict_paths
 from swarmlet._util.waiting import ChangeSignal, subscribe_to_signals, wait_for_event
 from swarmlet.model.observed import HostPathReport
 from swarmlet.model.state import ClusterState
@@ -42,10 +44,18 @@ def read_path_state(path: str) -> PathState:
     except FileNotFoundError:
         return PathState.MISSING
     except NotADirectoryError:
-        return PathState.HAS_CONTENT if os.path.lexists(path) else PathState.MISSING
+        return _read_file_state(path)
     except PermissionError:
         return PathState.HAS_CONTENT
     except (OSError, ValueError):
+        return PathState.UNKNOWN
+
+
+def _read_file_state(path: str) -> PathState:
+    """Return the state of a path that is not a directory: it is a file, or it lies below one."""
+    try:
+        return PathState.HAS_CONTENT if strict_paths.lexists(Path(path)) else PathState.MISSING
+    except OSError:
         return PathState.UNKNOWN
 
 

@@ -84,7 +84,7 @@ class Disk:
         if tree.is_btrfs:
             await self.mount_pool()
         path = self.path_of(volume, tree)
-        if not await self.call(path.is_dir):
+        if not await self.call(strict_paths.is_dir, path):
             raise CopyMissing(f"the volume's directory {path} is missing: mount its disk, or restore a backup")
         return path
 
@@ -257,7 +257,7 @@ class Disk:
     def _link_data(self, marker: Marker) -> None:
         link, data = self._home(marker.id) / "data", marker.find(TreeKind.DATA)
         target = data and Path(os.path.relpath(self.path_of(marker.id, data), link.parent))
-        if target != (link.readlink() if link.is_symlink() else None):
+        if target != (link.readlink() if strict_paths.is_symlink(link) else None):
             link.unlink(missing_ok=True)
             if target:
                 link.symlink_to(target)

@@ -16,6 +16,7 @@ from functools import partial
 
 from pydantic import Field
 
+from swarmlet._util import strict_paths
 from swarmlet._util.channel import run_all, run_with_background
 from swarmlet.features.volumes.storage.disk import Disk, new_tree
 from swarmlet.features.volumes.storage.errors import CopyMissing, StorageError, TransferFailed
@@ -140,7 +141,9 @@ class Replicator:
         await self._disk.mount_pool(may_create=True)
         await self._disk.tidy(volume)
         return [
-            tree for tree in marker.sync_snapshots if await self._disk.call(self._disk.path_of(volume, tree).is_dir)
+            tree
+            for tree in marker.sync_snapshots
+            if await self._disk.call(strict_paths.is_dir, self._disk.path_of(volume, tree))
         ]
 
     async def _receive_snapshot(

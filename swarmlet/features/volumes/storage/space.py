@@ -4,6 +4,7 @@ import asyncio
 import shutil
 from pathlib import Path
 
+from swarmlet._util import strict_paths
 from swarmlet.features.volumes.storage.errors import NotEnoughSpace
 from swarmlet.model.quantities import format_size
 from swarmlet.model.volumes import compute_reserve_bytes
@@ -13,7 +14,7 @@ WATCH_INTERVAL_S = 0.05
 
 def check_space(directory: Path, needed_bytes: int = 0) -> None:
     """Raise `NotEnoughSpace` unless a directory's file system has the needed bytes beyond its reserve. Blocks."""
-    space = shutil.disk_usage(next(path for path in (directory, *directory.parents) if path.exists()))
+    space = shutil.disk_usage(next(path for path in (directory, *directory.parents) if strict_paths.exists(path)))
     reserve_bytes = compute_reserve_bytes(space.total)
     if space.free - needed_bytes < reserve_bytes:
         need = f"{format_size(needed_bytes)} are needed, but " if needed_bytes > 0 else ""

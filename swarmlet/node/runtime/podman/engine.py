@@ -22,6 +22,7 @@ from podman.domain.containers import Container
 from podman.domain.manager import PodmanResource
 from podman.domain.pods import Pod as PodHandle
 
+from swarmlet._util import strict_paths
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerId, HostResourcesExhausted, RuntimeUnavailable
 from swarmlet.node.runtime.podman.client import socket_path_of
 from swarmlet.node.runtime.podman.client_pool import PodmanClientPool, RequestConcurrencyClass
@@ -168,7 +169,7 @@ class PodmanEngine:
             needs_profile = await asyncio.to_thread(needs_task_profile)
         except OSError as error:
             raise HostResourcesExhausted(f"the containers' security profiles can't be prepared: {error}") from None
-        if needs_profile and await asyncio.to_thread(TASK_PROFILE.exists):
+        if needs_profile and await asyncio.to_thread(strict_paths.exists, TASK_PROFILE):
             return SpecOverrides(seccomp, TASK_PROFILE.name)
         if needs_profile and Path((await self.info()).oci_runtime).name == "crun":
             raise ContainerFailed(f"{SIGNALS_DENIED}: run `swarmlet doctor host` on this node for the fix")

@@ -17,6 +17,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from swarmlet._util import strict_paths
 from swarmlet.node.runtime.lease_files import replace_file
 
 APPARMOR_ENABLED, CRUN_PROFILE = Path("/sys/module/apparmor/parameters/enabled"), Path("/etc/apparmor.d/crun")
@@ -49,15 +50,20 @@ class SpecOverrides(Struct, frozen=True):
 
 def needs_task_profile() -> bool:
     """Return whether crun would be stacked on Podman's default profile, as on Debian 13. Raises `OSError`."""
-    is_on = APPARMOR_ENABLED.exists() and APPARMOR_ENABLED.read_text().startswith("Y")
+    is_on = strict_paths.exists(APPARMOR_ENABLED) and APPARMOR_ENABLED.read_text().startswith("Y")
     # Rootless containers have no profile.
-    return is_on and os.geteuid() == 0 and CRUN_PROFILE.exists() and "apparmor_profile" not in read_engine_settings()
+    return (
+        is_on
+        and os.geteuid() == 0
+        and strict_paths.exists(CRUN_PROFILE)
+        and "apparmor_profile" not in read_engine_settings()
+    )
 
 
 def write_seccomp_profile(state_dir: Path) -> str:
     """Write the restricted profile and return its path, or "" if the host has none to start from. Raises `OSError`."""
     configured = read_engine_settings().get("seccomp_profile")
-    source = next(filter(Path.is_file, [Path(configured)] if configured else SECCOMP_PROFILES), None)
+    source = next(filter(strict_paths.is_file, [Path(configured)] if configured else SECCOMP_PROFILES), None)
     if source is None:
         return ""
     try:
@@ -104,7 +110,7 @@ def read_engine_settings(environment: Sequence[str] = ()) -> dict[str, Any]:
         files += [folder / "containers.conf", *sorted(folder.glob("containers.conf.d/*.conf"))]
     named = [Path(variable.partition("=")[2]) for variable in environment if variable.startswith("CONTAINERS_CONF=")]
     merged: dict[str, Any] = {}
-    for file in filter(Path.is_file, named or files):
+    for file in filter(strict_paths.is_file, named or files):
         try:
             sections = tomllib.loads(file.read_text(errors="replace"))
         except tomllib.TOMLDecodeError as error:

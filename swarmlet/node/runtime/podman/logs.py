@@ -32,10 +32,12 @@ async def container_log(
         return last is not None and last.running and not engine.is_closed
 
     observation = observer.ledger.last_observation(container_id)
+    # Lenient check: an unreadable file only causes a new inspection.
     if observation is None or not await asyncio.to_thread(os.access, observation.log_path, os.R_OK):
         observation = await observer.refresh(container_id)
     if observation.state is ContainerState.CREATED:
         return
+    # Lenient check: an unreadable log is read through Podman's API instead.
     if await asyncio.to_thread(os.access, observation.log_path, os.R_OK):
         async with aclosing(read_lines(Path(observation.log_path), tail, follow, running, pause)) as lines:
             async for line in lines:

@@ -16,6 +16,7 @@ import struct
 
 import structlog
 
+from swarmlet._util import strict_paths
 from swarmlet._util.ipv6 import IPV6_SETTINGS
 from swarmlet.model.service.container import HOST_GATEWAY, ContainerOptions, NetworkMode
 from swarmlet.model.task_addresses import TASK_BRIDGE_PREFIX, bridge_name
@@ -57,7 +58,7 @@ class BridgeNetworks:
         """Return the sysctls for a container or pod that is attached only to this network."""
         has_all_groups = os.geteuid() == 0 and not options.security.private_userns
         unprivileged = UNPRIVILEGED_PORTS_SYSCTL | (UNPRIVILEGED_PING_SYSCTL if has_all_groups else {})
-        if network == DEFAULT_PODMAN_NETWORK or not IPV6_SETTINGS.exists():
+        if network == DEFAULT_PODMAN_NETWORK or not strict_paths.exists(IPV6_SETTINGS):
             return unprivileged
         # In a user namespace, Podman creates the interface only after the sysctls have been applied.
         interface = "default" if options.security.private_userns else "eth0"

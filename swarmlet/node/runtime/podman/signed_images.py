@@ -9,6 +9,7 @@ import hashlib
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from swarmlet._util import strict_paths
 from swarmlet.errors import SwarmletError
 from swarmlet.model.image_reference import ImageReference
 from swarmlet.node.runtime.interface import ImageUnavailable
@@ -26,7 +27,7 @@ async def verify_once(
         raise ImageUnavailable(name, "a signed image needs a registry and a digest")
     marker = markers_dir / hashlib.sha256(f"{name} {key_pem}".encode()).hexdigest()
     try:
-        if not await asyncio.to_thread(marker.exists):
+        if not await asyncio.to_thread(strict_paths.exists, marker):
             async with asyncio.timeout(VERIFY_TIMEOUT_S):
                 await verify(image, key_pem)
             await asyncio.to_thread(_write_marker, marker)

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
+from swarmlet._util import strict_paths
 from swarmlet._util.iproute import query_iproute, run_iproute_batch
 from swarmlet._util.ipv6 import IPV6_SETTINGS, has_ipv6_route
 from swarmlet._util.nftables import Nftables, NftablesError
@@ -133,7 +134,7 @@ def enable_forwarding() -> None:
 
 def _configure(container: ContainerObservation, is_enabled: bool) -> None:
     bridge = bridge_name(container.address)
-    if not (IPV6_SETTINGS / bridge).exists():
+    if not strict_paths.exists(IPV6_SETTINGS / bridge):
         return  # it is not on the node's subnet, or the kernel has no IPv6
     if not is_enabled:
         with container_network_namespace(container):

@@ -14,6 +14,7 @@ import pwd
 from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 
+from swarmlet._util import strict_paths
 from swarmlet.model.service.container import ContainerOptions, NetworkMode, SecurityOptions
 from swarmlet.model.spec import TaskTemplate
 from swarmlet.node.runtime.interface import ContainerFailed, ContainerSpec, ImageUnavailable
@@ -90,7 +91,7 @@ def image_directory(images: Path, image: str) -> Path | None:
     if name.is_absolute() or ".." in name.parts:
         raise ImageUnavailable(image, f"the process runtime needs an image name under {images}, without '..'")
     folder = images / name
-    if not folder.is_dir():
+    if not strict_paths.is_dir(folder):
         raise ImageUnavailable(image, f"the process runtime needs the directory {folder}, which does not exist")
     return folder
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from msgspec import Struct, ValidationError, convert
 
+from swarmlet._util import strict_paths
 from swarmlet._util.trees import remove_tree
 from swarmlet.model.ids import NodeId
 from swarmlet.model.releases.tolerant_decoding import validate_tolerantly
@@ -122,7 +123,7 @@ class ContainerStateDir(Struct, frozen=True):
     def ensure_working_dir(self, account: tuple[int, int] | None) -> Path:
         """Return the scratch working directory, creating it for `account` if needed."""
         work = self.path / "work"
-        if not work.exists():
+        if not strict_paths.exists(work):
             work.mkdir()
             if account is not None:
                 os.chown(work, *account)
@@ -143,11 +144,12 @@ class ContainerStateDir(Struct, frozen=True):
 
 def list_container_dirs(containers: Path) -> Iterator[ContainerStateDir]:
     """Yield all container directories, deleting the remains of interrupted removals."""
-    if not containers.is_dir():
+    if not strict_paths.is_dir(containers):
         return
     for entry in os.scandir(containers):
         if entry.name.startswith("."):
             remove_tree(Path(entry.path))
+        # Lenient check: unlike a path, a directory entry raises every error but absence.
         elif entry.is_dir():
             yield ContainerStateDir(containers / entry.name)
 

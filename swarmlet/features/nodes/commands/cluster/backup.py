@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet._util import strict_paths
 from swarmlet.cli.config_options import IdentityOption
 from swarmlet.cli.connection import connect
 from swarmlet.cli.options import DryRunOption, YesOption, confirm
@@ -37,7 +38,7 @@ def save(
 
     if file == Path("-"):
         raise ActionFailed("NotSaved", "a backup can't be written to standard output: specify a file")
-    if not force and file.exists():
+    if not force and strict_paths.exists(file):
         raise ActionFailed("NotSaved", f"{file} was not written: it already exists; --force replaces it")
     client, images = connect(), FileStreamParser()
     query = StateBackupQuery(consistency="local" if local else "linearizable", without_images=without_images)

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from swarmlet._util import strict_paths
 from swarmlet.cli.config_options import ConfigOption, IdentityOption, SettingsOption
 from swarmlet.cli.options import DryRunOption
 from swarmlet.errors import ActionFailed
@@ -57,7 +58,7 @@ def restore(
         if password_file:
             access = read_access(source, password_file, ca_file, ssh_key, known_hosts)
             head, backups = restore_from_repository(loaded, access, state, other_cluster=other_cluster, dry_run=dry_run)
-        elif source.startswith(("s3:", "sftp:")) or Path(source).is_dir():
+        elif source.startswith(("s3:", "sftp:")) or strict_paths.is_dir(Path(source)):
             raise typer.BadParameter("a repository needs --password-file")
         else:
             head = restore_from_file(loaded, Path(source), other_cluster, identity, without_secrets, dry_run=dry_run)

@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
 
+from swarmlet._util import strict_paths
 from swarmlet.features.volumes.storage.helper import FROZEN_NAME, Refused
 
 CONTAINER_CGROUP_PATTERN = r"/sys/fs/cgroup/([\w@:-][\w@:.\\-]*/)*[\w-]*[0-9a-f]{64}(\.scope)?"
@@ -54,7 +55,7 @@ def thaw(directory: Path, cgroups: Sequence[str]) -> None:
     """Thaw the cgroups that still exist."""
     for path in _resolve(cgroups):
         with suppress(FileNotFoundError):
-            if (path / "freezer.state").exists():
+            if strict_paths.exists(path / "freezer.state"):
                 (path / "freezer.state").write_text("THAWED")
             else:
                 (path / "cgroup.freeze").write_text("0")
@@ -76,13 +77,14 @@ def _record_of(directory: Path, cgroup: Path) -> Path:
 def _freeze(cgroup: Path) -> bool:
     """Ask the kernel to freeze a cgroup, and return whether none of its processes runs any more."""
     try:
-        if (state := cgroup / "freezer.state").exists():
+        state = cgroup / "freezer.state"
+        if strict_paths.exists(state):
             state.write_text("FROZEN")
             return state.read_text().strip() == "FROZEN"
         (cgroup / "cgroup.freeze").write_text("1")
         return "frozen 1" in (cgroup / "cgroup.events").read_text()
     except OSError:
-        if cgroup.exists():
+        if strict_paths.exists(cgroup):
             raise
         return True  # the container has exited
 

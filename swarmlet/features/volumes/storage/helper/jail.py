@@ -10,6 +10,7 @@ import resource
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
+from swarmlet._util import strict_paths
 from swarmlet.features.volumes.storage.helper import Refused
 from swarmlet.features.volumes.storage.helper.linux import (
     MS_NODEV,
@@ -97,7 +98,7 @@ def enter_sandbox(root: Path, programs: Collection[str]) -> None:
     # Without MS_NOEXEC, with which access(2) would deny that a file is executable.
     mount("tmpfs", "data", MS_NOSUID | MS_NODEV, "tmpfs", options)
     for shared in sorted({*PROGRAM_PATHS, *DEVICES, *NETWORK_PATHS, *programs} - {"/etc/passwd"}):
-        if not Path(shared.lstrip("/")).exists():
+        if not strict_paths.exists(Path(shared.lstrip("/"))):
             _share(Path(shared))
     user = os.geteuid() or SANDBOX_UID
     _write_files({"etc/passwd": f"sandbox:x:{user}:{user}::{DATA}:/bin/sh\n"})  # ssh needs an account
@@ -157,11 +158,11 @@ def _unshare(namespaces: int) -> None:
 
 
 def _share(path: Path) -> None:
-    if not path.exists():
+    if not strict_paths.exists(path):
         return
     inside = path.relative_to("/")
     inside.parent.mkdir(parents=True, exist_ok=True)
-    if path.is_dir():
+    if strict_paths.is_dir(path):
         inside.mkdir()
     else:
         inside.touch()

@@ -61,7 +61,7 @@ def _resolve(directory: Path, tree: str, *, must_be_btrfs: bool = False) -> Path
 
 def _resolve_data(directory: Path, tree: str, *, must_be_btrfs: bool = False) -> Path:
     data = _resolve(directory, tree, must_be_btrfs=must_be_btrfs) / "data"
-    if data.is_symlink():
+    if strict_paths.is_symlink(data):
         raise Refused(f"{data} is a symbolic link")
     return data
 
@@ -124,11 +124,11 @@ def _remove(directory: Path, tree: str) -> None:
 
 def _empty_tree(path: Path) -> None:
     for entry in path.iterdir():
-        if is_btrfs(path) and not entry.is_symlink():
+        if is_btrfs(path) and not strict_paths.is_symlink(entry):
             _delete_subvolumes(entry)
-        if os.geteuid() != 0 and not entry.is_symlink():
+        if os.geteuid() != 0 and not strict_paths.is_symlink(entry):
             run("chmod", "-R", "u+rwX", entry)
-        if os.path.lexists(entry):
+        if strict_paths.lexists(entry):
             run("rm", "-rf", entry)
 
 

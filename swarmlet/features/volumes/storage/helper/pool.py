@@ -21,7 +21,7 @@ HOST_RESERVE_BYTES = 64 << 20
 def mount_pool(directory: Path, size_bytes: int, may_create: bool) -> str:
     """Mount the pool and grow it to `size_bytes`. Return "mounted", or "absent" if there is none and none is wanted."""
     pool, image = directory / POOL_NAME, directory / IMAGE_NAME
-    if pool.is_symlink() or image.is_symlink():
+    if strict_paths.is_symlink(pool) or strict_paths.is_symlink(image):
         raise Refused(f"{pool} and {image} must not be symbolic links")
     if os.geteuid() != 0 or Path("/proc/self/uid_map").read_text().split()[2] != str(2**32 - 1):
         if not may_create:
@@ -37,7 +37,7 @@ def mount_pool(directory: Path, size_bytes: int, may_create: bool) -> str:
         if not may_create:
             return "absent"
         _create_image(image, size_bytes)
-    if not pool.is_mount():
+    if not strict_paths.is_mount(pool):
         run("mount", "-t", "btrfs", "-o", "loop,nodev,nosuid,noatime,nodiscard", image, pool)
     device = run("findmnt", "--noheadings", "--nofsroot", "--output=SOURCE", "--mountpoint", pool).split()[-1]
     with suppress(OSError):

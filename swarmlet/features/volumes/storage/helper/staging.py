@@ -20,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from swarmlet._util import strict_paths
 from swarmlet._util.no_follow import open_host_path
 from swarmlet.features.volumes.storage.helper import NAME_PATTERN, STAGING_NAME, Refused
 from swarmlet.features.volumes.storage.helper.linux import (
@@ -105,7 +106,7 @@ def _mount_all(home: Path, descriptors: dict[str, int]) -> None:
 
 
 def _release(home: Path) -> None:
-    if home.is_mount():
+    if strict_paths.is_mount(home):
         # Otherwise the unmounting would propagate to the host's own mounts below the staged paths.
         mount("", home, MS_REC | MS_PRIVATE)
         call("umount2", os.fsencode(home), MNT_DETACH)
