@@ -46,18 +46,26 @@ class VoterClocks:
         return self._time.clock_jumped_at
 
     async def run(self) -> None:
-        """Keep the time up to date until cancelled."""
+        """Follow the leader's time until cancelled. On the leader, the duties keep it up to date."""
         with subscribe_to_signals(self._consensus.role_changed) as role_changed:
             while True:
                 role_changed.clear()
-                await self._refresh()
+                if not self._consensus.is_leader:
+                    await self._follow_leader()
                 await wait_for_event(role_changed, seconds_until_next_interval(CHECK_INTERVAL_S))
 
     async def confirm(self) -> None:
         """Update the time now if this node's clock has jumped or the leader has changed. Usually this does not wait."""
         self._note_leadership()
-        if self._time.is_in_doubt(self._wall(), time.monotonic()):
-            await self._refresh()
+        if not self._time.is_in_doubt(self._wall(), time.monotonic()):
+            return
+        # A node that is cut off must still serve reads, so a failure leaves the time as it is.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CONFIRMATION_TIMEOUT_S):
+                if self._consensus.is_leader:
+                    await self.compare()
+                else:
+                    await self._follow_leader()
 
     async def compare(self) -> None:
         """Compare the voters' clocks if that is due, as it is in each new term. The leader calls this before deciding.
@@ -70,15 +78,6 @@ class VoterClocks:
             async with self._comparing:  # one poll serves all duties
                 if self._is_comparison_due():
                     await self._compare()
-
-    async def _refresh(self) -> None:
-        # A node that is cut off must still serve reads, so a failure leaves the time as it is.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(CONFIRMATION_TIMEOUT_S):
-                if self._consensus.is_leader:
-                    await self.compare()
-                else:
-                    await self._follow_leader()
 
     async def _follow_leader(self) -> None:
         async with self._comparing:  # one call serves all requests
