@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import time
 from functools import partial
 from pathlib import Path
 from posixpath import normpath
@@ -10,6 +9,7 @@ from posixpath import normpath
 from aiohttp import web
 from msgspec.structs import replace
 
+from swarmlet._util import strict_paths
 from swarmlet._util.channel import Channel
 from swarmlet.api.access.forwarding import NETWORK
 from swarmlet.api.agent_context import ClusterSnapshot
@@ -151,7 +151,7 @@ async def request_backup(call: Call[BackupRunRequest]) -> WriteReply:
     name, request = call.path["volume"], call.body
 
     def build(state: ClusterState) -> Transaction:
-        return build_backup_request(state, name, BackupRequest(**dict(request)), time.time())
+        return build_backup_request(state, name, BackupRequest(**dict(request)), call.now())
 
     return await call.commit(build)
 
@@ -202,7 +202,7 @@ async def remove_backup(call: Call) -> WriteReply:
     await call.catch_up()
 
     def build(state: ClusterState) -> Transaction:
-        return build_backup_removal(state, call.path["volume"], call.path["backup"], time.time())
+        return build_backup_removal(state, call.path["volume"], call.path["backup"], call.now())
 
     return await call.commit(build)
 
@@ -292,7 +292,7 @@ async def _check_access(outbound: OutboundRules, access: RepositoryAccess, *, is
 
     if access.url == NODES_URL:
         return False
-    if access.url.startswith("/") and not await asyncio.to_thread(Path(access.url).is_dir):
+    if access.url.startswith("/") and not await asyncio.to_thread(strict_paths.is_dir, Path(access.url)):
         if is_single_node:
             raise BackupFailed(f"{access.url} is not a directory on the node: mount its disk, or create it")
         return False  # only the nodes with data need it

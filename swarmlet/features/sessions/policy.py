@@ -4,7 +4,6 @@ A debug container sees the task's processes, and through them its files and moun
 task's service were deployed with the debug image, user and capabilities.
 """
 
-import time
 from collections.abc import Mapping
 
 from swarmlet.api.agent_context import AgentContext
@@ -30,11 +29,11 @@ from swarmlet.workloads.admission.tenancy import may_pull_image
 KEPT_FIELDS = ("image", "signed_by", "entrypoint", "command", "user", "read_only", "cap_add", "cap_drop", "limits")
 
 
-def admit_exec_user(state: ClusterState, task: Task, user: str) -> None:
+def admit_exec_user(state: ClusterState, task: Task, user: str, now: float) -> None:
     """Check that the policy allows exec as `user`, ignoring the task's existing violations. Raises `AdmissionError`."""
     before = _findings(state, task, task.template, {})
     after = _findings(state, task, task.template.model_copy(update={"user": user}), {})
-    _refuse([finding for finding in after if finding not in before or finding.key == "user"])
+    _refuse([finding for finding in after if finding not in before or finding.key == "user"], now)
 
 
 async def admit_debug_container(
@@ -60,8 +59,9 @@ async def admit_debug_container(
     }
     pinner = ImagePinner(agent, principal, stack)
     judged = await pinner.pin_template(own.model_copy(update=changes))
-    _refuse(_findings(agent.consensus.replica.state, task, judged, pinner.unverified, request.image))
-    if refusals := list(check_image(agent.consensus.replica.state, task.service, judged.image, time.time(), "1h")):
+    now = agent.clocks.now()
+    _refuse(_findings(agent.consensus.replica.state, task, judged, pinner.unverified, request.image), now)
+    if refusals := list(check_image(agent.consensus.replica.state, task.service, judged.image, now, "1h")):
         raise AdmissionError(*refusals)
     options = ContainerOptions(
         security=own.options.security,
@@ -85,6 +85,6 @@ def _findings(
     return list(checker.findings(task.service, spec))
 
 
-def _refuse(findings: list[PolicyFinding]) -> None:
-    if refusals := build_refusals(findings, time.time(), is_session=True):
+def _refuse(findings: list[PolicyFinding], now: float) -> None:
+    if refusals := build_refusals(findings, now, is_session=True):
         raise AdmissionError(*refusals)
