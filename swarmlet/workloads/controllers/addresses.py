@@ -14,6 +14,8 @@ from ipaddress import IPv4Address, IPv4Network
 from itertools import chain
 from typing import Any
 
+from msgspec import Struct
+
 from swarmlet.model.frozen import StoredModel
 from swarmlet.model.ids import NodeId
 from swarmlet.model.kinds import KINDS
@@ -37,94 +39,146 @@ RELEASED_MAX = 1_024
 """Released addresses remembered per kind. Older ones count as never used."""
 
 
+class _AddressPool(Struct, frozen=True):
+    """A range of addresses, and the objects that each need one of them."""
+
+    prefix: str
+    """The key prefix of the stored allocations."""
+    owner_field: str
+    """The field of an allocation that names its owner."""
+    owners: Collection[str]
+    cidr: str
+    offsets: range
+    """The usable addresses, counted from the start of the range."""
+    build_allocation: Callable[[str, str], StoredModel]
+    """Builds the stored object from an address and its owner."""
+
+
 def allocate_service_ips(state: ClusterState, virtual: str) -> list[Transaction]:
     """Allocate and release service IPs in the CIDR range `virtual`. An empty range disables service IPs."""
-    usable = range(RESERVED_ADDRESSES, IPv4Network(virtual).num_addresses - 1) if virtual else range(0)
+    if not virtual:
+        return []
 
-    def given(address: str, service: Any) -> StoredModel:
+    def build_allocation(address: str, service: Any) -> StoredModel:
         return ServiceIp(address=address, service=service)
 
-    return _allocate(state, ADDRESSES, "service", state.services, virtual, usable, given)
+    offsets = range(RESERVED_ADDRESSES, IPv4Network(virtual).num_addresses - 1)
+    return _allocate(state, _AddressPool(ADDRESSES, "service", state.services, virtual, offsets, build_allocation))
 
 
 def allocate_node_subnets(state: ClusterState, range_: str) -> list[Transaction]:
     """Allocate and release node subnets in the CIDR range `range_`. If it is empty, the engines choose addresses."""
-    first_ones = range(0, IPv4Network(range_).num_addresses, SUBNET_ADDRESSES) if range_ else range(0)
-
-    def given(subnet: str, node: Any) -> StoredModel:
-        return Subnet(subnet=subnet, node=node)
-
-    return _allocate(state, SUBNETS, "node", state.nodes, range_, first_ones, given)
-
-
-def _allocate(
-    state: ClusterState,
-    prefix: str,
-    field: str,
-    owners: Collection[str],
-    range_: str,
-    places: range,
-    given: Callable[[str, str], StoredModel],
-) -> list[Transaction]:
-    """Allocate addresses to owners that lack one. `field` names the owner field; `places` are the usable offsets."""
-    table = state.tables[prefix]
     if not range_:
         return []
-    outside = [stored for address, stored in table.objects.items() if not is_in_cidr(address, range_)]
-    without = set(owners) - table.by[field].keys() | {getattr(stored.value, field) for stored in outside}
-    releases = batch_transactions(
-        _release_orphaned(state, prefix, owners, range_), f"{prefix.removesuffix('/')} released"
-    )
-    released = state.tables[RELEASED].by["kind"].get(prefix, {})
-    if not without and len(released) <= RELEASED_MAX:
+
+    def build_allocation(subnet: str, node: Any) -> StoredModel:
+        return Subnet(subnet=subnet, node=node)
+
+    # A subnet is identified by its first address.
+    offsets = range(0, IPv4Network(range_).num_addresses, SUBNET_ADDRESSES)
+    return _allocate(state, _AddressPool(SUBNETS, "node", state.nodes, range_, offsets, build_allocation))
+
+
+def _allocate(state: ClusterState, pool: _AddressPool) -> list[Transaction]:
+    """Release the addresses of deleted owners, and allocate addresses to the owners that lack one."""
+    table = state.tables[pool.prefix]
+    kind_name = pool.prefix.removesuffix("/")
+    releases = batch_transactions(_release_orphaned(state, pool), f"{kind_name} released")
+
+    # When the configured range changes, the owners of the old addresses need new ones.
+    out_of_range = [stored for address, stored in table.objects.items() if not is_in_cidr(address, pool.cidr)]
+    displaced_owners = {getattr(stored.value, pool.owner_field) for stored in out_of_range}
+    existing_owners = set(pool.owners)
+    new_owners = existing_owners - table.by[pool.owner_field].keys()
+    owners_in_need = new_owners | displaced_owners
+
+    release_records = state.tables[RELEASED].by["kind"].get(pool.prefix, {})
+    if not owners_in_need and len(release_records) <= RELEASED_MAX:
         return releases
-    by_age = sorted(released.values(), key=lambda stored: (stored.revision, stored.key))
-    oldest_first = {stored.value.address: stored.value.owner for stored in by_age}
-    taken = table.objects.keys() - {stored.value.key.removeprefix(prefix) for stored in outside}
-    allocated = dict(_pick_free_addresses(without & set(owners), IPv4Network(range_), places, taken, oldest_first))
-    steps = [stored.build_delete() for stored in outside]
-    steps += [build_write(given(address, owner), None) for owner, address in allocated.items()]
-    forgotten = {*allocated.values(), *list(oldest_first)[:-RELEASED_MAX]}
-    steps += [released[address].build_delete() for address in sorted(forgotten & released.keys())]
-    return releases + batch_transactions(steps, f"{len(without)} of {prefix.removesuffix('/')} allocated")
+
+    # Choose the addresses. The one that was released longest ago is the least likely to be still in use.
+    former_owners: dict[str, str] = {}
+    for record in sorted(release_records.values(), key=lambda record: (record.revision, record.key)):
+        former_owners[record.value.address] = record.value.owner
+    old_addresses = {stored.value.key.removeprefix(pool.prefix) for stored in out_of_range}
+    taken_addresses = table.objects.keys() - old_addresses
+    new_addresses = _pick_free_addresses(pool, owners_in_need & existing_owners, taken_addresses, former_owners)
+
+    steps = [stored.build_delete() for stored in out_of_range]
+    for owner, address in new_addresses.items():
+        allocation = pool.build_allocation(address, owner)
+        steps.append(build_write(allocation, None))
+
+    # Forget the release of each address that is in use again, and the oldest releases beyond the limit.
+    excess_addresses = list(former_owners)[:-RELEASED_MAX]
+    forgotten_addresses = {*new_addresses.values(), *excess_addresses} & release_records.keys()
+    steps += [release_records[address].build_delete() for address in sorted(forgotten_addresses)]
+    return releases + batch_transactions(steps, f"{len(owners_in_need)} of {kind_name} allocated")
 
 
-def _release_orphaned(state: ClusterState, prefix: str, owners: Collection[str], range_: str) -> Iterator[Transaction]:
+def _release_orphaned(state: ClusterState, pool: _AddressPool) -> Iterator[Transaction]:
     """Release the addresses of deleted owners. Garbage collection would delete them without remembering the owner."""
-    (of,) = KINDS[prefix].owners
-    owned = state.tables[prefix].by[of.field]
-    for owner in sorted(owned.keys() - owners):
-        for address, entry in owned[owner].items():
-            if of.prefix + owner not in state.unreadable and is_in_cidr(address, range_):
-                note = ReleasedAddress(address=address, kind=prefix, owner=owner)
-                compares = entry.unchanged_precondition, RevisionPrecondition(of.prefix + owner, 0)
-                yield Transaction(compares, (Delete(entry.key), put(note.key, note)))
+    (ownership,) = KINDS[pool.prefix].owners
+    allocations_by_owner = state.tables[pool.prefix].by[ownership.field]
+    for owner in sorted(allocations_by_owner.keys() - pool.owners):
+        owner_key = ownership.prefix + owner
+        if owner_key in state.unreadable:
+            continue  # the owner exists, but a newer version wrote it
+        for address, allocation in allocations_by_owner[owner].items():
+            if not is_in_cidr(address, pool.cidr):
+                continue  # it cannot be reused, so `_allocate` deletes it without a record
+            record = ReleasedAddress(address=address, kind=pool.prefix, owner=owner)
+            owner_is_absent = RevisionPrecondition(owner_key, 0)
+            guards = (allocation.unchanged_precondition, owner_is_absent)
+            yield Transaction(guards, (Delete(allocation.key), put(record.key, record)))
 
 
 def _pick_free_addresses(
-    owners: Collection[str], network: IPv4Network, places: range, taken: Collection[str], released: Mapping[str, str]
-) -> Iterator[tuple[str, str]]:
-    """Yield (owner, free address) until the range is full. `released` maps address to former owner, oldest first."""
-    taken, start = set(taken), int(network.network_address)
-    spare = [entry for entry in released if int(IPv4Address(entry)) - start in places]
-    former = {released[address]: [address] for address in spare}
-    for owner in sorted(owners, key=lambda owner: (owner not in former, owner)):
-        if len(taken) >= len(places):
-            return
-        first = zlib.crc32(owner.encode())
-        in_turn = (str(network[places[(first + further) % len(places)]]) for further in range(len(places)))
-        choices = chain(former.get(owner, ()), (address for address in in_turn if address not in released), spare)
-        address = next((choice for choice in choices if choice not in taken), None)
-        if address is not None:
-            taken.add(address)
-            yield owner, address
+    pool: _AddressPool, owners: Collection[str], taken_addresses: Collection[str], former_owners: Mapping[str, str]
+) -> dict[str, str]:
+    """Choose a free address for each owner, until the range is full.
+
+    `former_owners` maps each released address to its last owner, oldest release first.
+    """
+    network = IPv4Network(pool.cidr)
+    released_addresses = []
+    previous_address_of: dict[str, list[str]] = {}
+    for address, owner in former_owners.items():
+        offset = int(IPv4Address(address)) - int(network.network_address)
+        if offset in pool.offsets:
+            released_addresses.append(address)
+            previous_address_of[owner] = [address]
+
+    def generate_unused_addresses(owner: str) -> Iterator[str]:
+        """Yield the addresses that have no former owner, starting at the hash of the owner's name."""
+        start = zlib.crc32(owner.encode())
+        for distance in range(len(pool.offsets)):
+            offset = pool.offsets[(start + distance) % len(pool.offsets)]
+            address = str(network[offset])
+            if address not in former_owners:
+                yield address
+
+    taken = set(taken_addresses)
+    new_addresses = {}
+    # Returning owners choose first, so that no other owner takes their previous address.
+    for owner in sorted(owners, key=lambda owner: (owner not in previous_address_of, owner)):
+        if len(taken) >= len(pool.offsets):
+            break
+        # Another owner's released address is the last resort, because clients may have cached it.
+        candidates = chain(previous_address_of.get(owner, ()), generate_unused_addresses(owner), released_addresses)
+        for address in candidates:
+            if address not in taken:
+                taken.add(address)
+                new_addresses[owner] = address
+                break
+    return new_addresses
 
 
 def subnet_exhaustion_warnings(state: ClusterState, node: NodeId, range_: str) -> list[str]:
     """Return a warning if the node has no subnet because the range is exhausted."""
     if not range_ or node not in state.nodes or state.subnet_of(node) is not None:
         return []
-    most = IPv4Network(range_).num_addresses // SUBNET_ADDRESSES
-    if len(state.tables[SUBNETS].objects) < most:
+    subnet_count = IPv4Network(range_).num_addresses // SUBNET_ADDRESSES
+    if len(state.tables[SUBNETS].objects) < subnet_count:
         return []  # the next pass allocates one
-    return [f"tasks on this node have no cluster-wide addresses: {range_} only has subnets for {most} nodes"]
+    return [f"tasks on this node have no cluster-wide addresses: {range_} only has subnets for {subnet_count} nodes"]

@@ -1,6 +1,7 @@
 """The inputs and results of a reconcile pass: settings, state, transactions to propose and problems to report."""
 
 from collections.abc import Iterator, Mapping
+from itertools import islice
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -39,8 +40,10 @@ class ControllerSettings(Struct, frozen=True):
 
 
 DEFAULT_SETTINGS = ControllerSettings()
-LINES_MAX, NODES_SHOWN_MAX = 8, 50
-"""Limits per service problem, which is gossiped and must stay readable."""
+LINES_MAX = 8
+"""Messages per service problem, which is gossiped and must stay readable."""
+NODES_SHOWN_MAX = 50
+"""Nodes whose refusals a service problem lists."""
 
 
 class ReconcileInput(Struct, frozen=True):
@@ -74,21 +77,29 @@ def quarantine_unreadable(inputs: ReconcileInput) -> ReconcileInput:
     As with a fault (`isolation`), none of their tasks is started, stopped or deleted. Services with a task on an
     undecodable node are quarantined too, because that node is left out and its tasks would count as lost.
     """
-    state, observed = inputs.state, inputs.observed
+    state = inputs.state
     if not state.unreadable:
         return inputs
-    unreadable = state.unreadable.values()
-    aside = {
-        unreadable_key.service: f"a newer version wrote it: {unreadable_key.problem}"
-        for unreadable_key in unreadable
-        if unreadable_key.service
-    }
-    hidden = {NodeId(key.removeprefix(NODES)) for key in state.unreadable if key.startswith(NODES)} - state.nodes.keys()
-    for task in state.tasks.values() if hidden else ():
-        if task.value.node in hidden:
-            aside.setdefault(task.value.service, f"it has tasks on {task.value.node}, which a newer version wrote")
-    nodes = {id_: node for id_, node in observed.nodes.items() if id_ not in hidden}
-    return replace(inputs, aside={**inputs.aside, **aside}, observed=replace(observed, nodes=nodes))
+
+    reasons: dict[ServiceId, str] = {}
+    unreadable_nodes: set[NodeId] = set()
+    for key, unreadable in state.unreadable.items():
+        if unreadable.service:
+            reasons[unreadable.service] = f"a newer version wrote it: {unreadable.problem}"
+        if key.startswith(NODES):
+            unreadable_nodes.add(NodeId(key.removeprefix(NODES)))
+    unreadable_nodes -= state.nodes.keys()
+
+    if unreadable_nodes:
+        for stored in state.tasks.values():
+            task = stored.value
+            if task.node in unreadable_nodes:
+                reasons.setdefault(task.service, f"it has tasks on {task.node}, which a newer version wrote")
+
+    # Hide those nodes from gossip too. Otherwise the pass would take them for new nodes and try to create them.
+    readable_nodes = {id_: node for id_, node in inputs.observed.nodes.items() if id_ not in unreadable_nodes}
+    observed = replace(inputs.observed, nodes=readable_nodes)
+    return replace(inputs, aside={**inputs.aside, **reasons}, observed=observed)
 
 
 class ProblemCollector(Struct):
@@ -96,6 +107,7 @@ class ProblemCollector(Struct):
 
     lines: list[str] = field(default_factory=list)
     per_node: dict[str, str] = field(default_factory=dict)
+    """Why each node, by name, refuses the service's tasks."""
     unplaceable: list[UnplaceableTasks] = field(default_factory=list)
     awaited: set[str] = field(default_factory=set)
 
@@ -106,13 +118,15 @@ class ProblemCollector(Struct):
 
     def to_problem(self, service: ServiceId) -> ServiceProblem:
         """Build the service's `ServiceProblem` from the collected messages."""
-        shown = dict(list(self.per_node.items())[:NODES_SHOWN_MAX])
-        left = len(self.per_node) - len(shown)
-        lines = [*self.lines, f"{left} more nodes are not shown"] if left else self.lines
+        shown_refusals = dict(islice(self.per_node.items(), NODES_SHOWN_MAX))
+        omitted_count = len(self.per_node) - len(shown_refusals)
+        lines = list(self.lines)
+        if omitted_count:
+            lines.append(f"{omitted_count} more nodes are not shown")
         return ServiceProblem(
             service=service,
             message="; ".join(lines),
-            per_node=shown,
+            per_node=shown_refusals,
             unplaceable=tuple(self.unplaceable),
             awaited=tuple(sorted(self.awaited)),
         )
@@ -154,21 +168,22 @@ class ReconcileResult(Struct, frozen=True):
     @property
     def transactions(self) -> list[Transaction]:
         """All transactions, in the order in which they must be proposed."""
-        return [
-            *self.node_transactions,
-            *(transaction for turn in self.service_transactions.values() for transaction in turn),
-            *self.others,
-        ]
+        ordered = list(self.node_transactions)
+        for transactions in self.service_transactions.values():
+            ordered += transactions
+        return ordered + self.others
 
     def batches(self) -> Iterator[list[ServiceId]]:
         """Yield groups of services to propose concurrently, so that a node failure costs one Raft round trip."""
-        batch, operations = list[ServiceId](), 0
-        for service, turn in self.service_transactions.items():
-            count = sum(len(transaction.operations) for transaction in turn)
-            if batch and operations + count > BATCH_OPERATIONS_MAX:
+        batch: list[ServiceId] = []
+        batch_operation_count = 0
+        for service, transactions in self.service_transactions.items():
+            operation_count = sum(len(transaction.operations) for transaction in transactions)
+            if batch and batch_operation_count + operation_count > BATCH_OPERATIONS_MAX:
                 yield batch
-                batch, operations = [], 0
+                batch = []
+                batch_operation_count = 0
             batch.append(service)
-            operations += count
+            batch_operation_count += operation_count
         if batch:
             yield batch

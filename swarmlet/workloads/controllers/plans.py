@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec import Struct, field
 
-from swarmlet.model.ids import NO_NODE, ServiceId, StackName
+from swarmlet.model.ids import NO_NODE, ServiceId, StackName, TaskId
 from swarmlet.model.service.job import RunId
 from swarmlet.workloads.controllers.jobs.one_off import plan_one_off_runs
 from swarmlet.workloads.controllers.jobs.runs import JobRunPlan, plan_runs
@@ -35,20 +35,33 @@ class ReconcilePlans(Struct, frozen=True):
     @classmethod
     def build(cls, view: ClusterView, among: Collection[ServiceId] | None = None) -> "ReconcilePlans":
         """Plan all services, or only those in `among`, which must include every service they share a pod with."""
-        plans, declared = cls(), view.state.services
-        for id_ in sorted(declared if among is None else among):
-            if id_ in declared and id_ not in view.aside:
-                with view.service_scope(id_):
-                    if declared[id_].value.spec.job is None:
-                        plans.services[id_] = plan_service(view, declared[id_])
-                    else:
-                        plans.runs.update(plan_runs(view, declared[id_]))
-                    plans.runs.update(plan_one_off_runs(view, declared[id_]))
+        plans = cls()
+        service_ids = view.state.services if among is None else among
+        for service_id in sorted(service_ids):
+            stored = view.state.services.get(service_id)
+            if stored is None or service_id in view.aside:
+                continue  # removed or quarantined
+            with view.service_scope(service_id):
+                if stored.value.spec.job is None:
+                    plans.services[service_id] = plan_service(view, stored)
+                else:
+                    plans.runs.update(plan_runs(view, stored))
+                plans.runs.update(plan_one_off_runs(view, stored))
+        # This needs all plans, because a pod is evicted as a whole, within the budgets of all its services.
         stop_evicted_groups(view, plans.services)
         return plans
 
     def __or__(self, others: "ReconcilePlans") -> "ReconcilePlans":
-        return ReconcilePlans(dict(sorted((self.services | others.services).items())), self.runs | others.runs)
+        # Keep the services in the order that a full pass has.
+        services = self.services | others.services
+        return ReconcilePlans(dict(sorted(services.items())), self.runs | others.runs)
+
+    def collect_stopped_tasks(self) -> frozenset[TaskId]:
+        """Return the tasks that the plans have decided to stop so far."""
+        task_ids: set[TaskId] = set()
+        for plan in (*self.services.values(), *self.runs.values()):
+            task_ids.update(plan.stops)
+        return frozenset(task_ids)
 
     @property
     def changes_capacity(self) -> bool:
@@ -56,79 +69,112 @@ class ReconcilePlans(Struct, frozen=True):
 
         Active job runs count, as their needs are not known yet.
         """
-        runs = (run.run.state.is_active or run.stops for run in self.runs.values())
-        return any(service.vacancies or service.stops for service in self.services.values()) or any(runs)
+        if any(plan.vacancies or plan.stops for plan in self.services.values()):
+            return True
+        return any(plan.run.state.is_active or plan.stops for plan in self.runs.values())
 
 
 Groups = Mapping[PodKey, Sequence[TaskRecord]]
+"""Evicted tasks that stop together: a pod instance, or a single task under a key of its own."""
 
 
 def stop_evicted_groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> None:
     """Stop evicted task groups within the disruption budgets. Call it after the per-service plans are made."""
-    groups = _groups(view, plans)
-    concerned = {key: _services_of(view, key, tasks) for key, tasks in groups.items()}
-    budgets = {id_: _budget(plans[id_], groups) for ids in concerned.values() for id_ in ids}
-    homeless, waiting = Counter[ServiceId](), defaultdict[ServiceId, list[ServiceId]](list)
-    for key in sorted(groups, key=lambda key: (sum(map(_may_serve, groups[key])), key)):
-        tasks, services = groups[key], [plans[id_].service for id_ in concerned[key]]
-        used_up = next(
-            (other.task.service for other in tasks if not budgets[other.task.service].allows_stop(other)), None
-        )
-        if not all(may_stop_first(view, task, services) for task in tasks):
-            homeless.update(other.task.service for other in tasks)
-        elif used_up is not None:
+    groups = _group_evicted_tasks(view, plans)
+    services_by_group: dict[PodKey, set[ServiceId]] = {}
+    budgets: dict[ServiceId, DisruptionBudget] = {}
+    for key, tasks in groups.items():
+        services_by_group[key] = _services_of(view, key, tasks)
+        for service_id in services_by_group[key]:
+            budgets[service_id] = _compute_budget(plans[service_id], groups)
+
+    def budget_needed(key: PodKey) -> tuple[int, PodKey]:
+        serving_count = sum(map(_may_serve, groups[key]))
+        return serving_count, key
+
+    # For the reports: how many of a service's tasks have no node to go to, and whose budget each other task waits for.
+    unplaceable_counts = Counter[ServiceId]()
+    awaited_budgets = defaultdict[ServiceId, list[ServiceId]](list)
+    for key in sorted(groups, key=budget_needed):
+        tasks = groups[key]
+        services = [plans[service_id].service for service_id in services_by_group[key]]
+        exhausted_service = _find_exhausted_budget(tasks, budgets)
+        if not all(may_stop_first(view, record, services) for record in tasks):
+            unplaceable_counts.update(record.task.service for record in tasks)
+        elif exhausted_service is not None:
             for record in tasks:
-                waiting[record.task.service].append(used_up)
+                awaited_budgets[record.task.service].append(exhausted_service)
         else:
-            for id_ in concerned[key]:
-                budgets[id_].unavailable += 1
-            for record in tasks:
-                plan = plans[record.task.service]
-                plan.stop_task(
-                    record,
-                    record.eviction_reason,
-                    plan.compare,
-                    record.node_unchanged_precondition,
-                    if_others_stay=True,
-                )
-                plan.remove_stopping_tasks()
-    for id_, count in homeless.items():
-        plans[id_].report_no_eligible_node(view, count)
-    for id_, obstacles in waiting.items():
-        what, whose = "task waits" if len(obstacles) == 1 else "tasks wait", obstacles[0]
-        of = "" if whose == id_ else f"{whose}'s "
-        plans[id_].report.add_message(f"{len(obstacles)} {what} for eviction: {of}{budgets[whose]}")
+            for service_id in services_by_group[key]:
+                budgets[service_id].unavailable += 1
+            _stop_group(tasks, plans)
+
+    for service_id, count in unplaceable_counts.items():
+        plans[service_id].report_no_eligible_node(view, count)
+    for service_id, budget_owners in awaited_budgets.items():
+        subject = "1 task waits" if len(budget_owners) == 1 else f"{len(budget_owners)} tasks wait"
+        owner = budget_owners[0]
+        owner_prefix = "" if owner == service_id else f"{owner}'s "
+        plans[service_id].report.add_message(f"{subject} for eviction: {owner_prefix}{budgets[owner]}")
 
 
-def _groups(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> Groups:
-    found: dict[PodKey, list[TaskRecord]] = defaultdict(list)
-    for id_, plan in plans.items():
+def _find_exhausted_budget(
+    tasks: Iterable[TaskRecord], budgets: Mapping[ServiceId, DisruptionBudget]
+) -> ServiceId | None:
+    """Return the first service whose disruption budget does not allow its task to stop."""
+    for record in tasks:
+        service_id = record.task.service
+        if not budgets[service_id].allows_stop(record):
+            return service_id
+    return None
+
+
+def _stop_group(tasks: Iterable[TaskRecord], plans: Mapping[ServiceId, ServicePlan]) -> None:
+    for record in tasks:
+        plan = plans[record.task.service]
+        # The budget has counted on the service's other tasks, so the stop commits only if they are unchanged.
+        plan.stop_task(
+            record, record.eviction_reason, plan.compare, record.node_unchanged_precondition, if_others_stay=True
+        )
+        plan.remove_stopping_tasks()
+
+
+def _group_evicted_tasks(view: ClusterView, plans: Mapping[ServiceId, ServicePlan]) -> Groups:
+    groups: dict[PodKey, list[TaskRecord]] = defaultdict(list)
+    for service_id, plan in plans.items():
         for record in plan.leaving:
             key = pod_key_of(record.task)
-            alone = PodKey(StackName(id_), record.id, record.task.slot)
-            found[key if key is not None and key in view.pods.leaving else alone].append(record)
-    return found
+            if key is None or key not in view.pods.leaving:
+                # The task leaves alone. Its id makes a key that no pod has.
+                key = PodKey(StackName(service_id), record.id, record.task.slot)
+            groups[key].append(record)
+    return groups
 
 
 def _services_of(view: ClusterView, key: PodKey, tasks: Iterable[TaskRecord]) -> set[ServiceId]:
     """Return the pod's current members and the services of its existing tasks."""
-    return {service.id for service in view.pods.members.get((key.stack, key.pod), ())} | {
-        record.task.service for record in tasks
-    }
+    members = view.pods.members.get((key.stack, key.pod), ())
+    member_ids = {member.id for member in members}
+    task_owners = {record.task.service for record in tasks}
+    return member_ids | task_owners
 
 
-def _budget(plan: ServicePlan, groups: Groups) -> DisruptionBudget:
-    budget = DisruptionBudget.from_slots(
-        plan.service.spec.max_unavailable, plan.slots.values(), plan.desired_replicas, plan.excused
-    )
-    own = plan.service.stack, plan.service.spec.template.pod
-    slots = [
-        plan.slots.get((key.slot, NO_NODE)) for key in groups if key[:2] == own and key.slot <= plan.desired_replicas
-    ]
-    lost_till_then = sum(
-        slot is None or not (_may_serve(slot.best_task) or slot.best_task.id in plan.excused) for slot in slots
-    )
-    budget.unavailable = max(0, budget.unavailable - lost_till_then)
+def _compute_budget(plan: ServicePlan, groups: Groups) -> DisruptionBudget:
+    """Return the service's disruption budget, without the unavailable replicas whose own pod is being evicted."""
+    spec = plan.service.spec
+    budget = DisruptionBudget.from_slots(spec.max_unavailable, plan.slots.values(), plan.desired_replicas, plan.excused)
+
+    # Such a replica cannot recover before its pod has moved. If it used up the budget, two pods could wait for each
+    # other forever.
+    stuck_count = 0
+    for key in groups:
+        is_own_pod = key.stack == plan.service.stack and key.pod == spec.template.pod
+        if not is_own_pod or key.slot > plan.desired_replicas:
+            continue
+        slot = plan.slots.get((key.slot, NO_NODE))
+        if slot is None or not (_may_serve(slot.best_task) or slot.best_task.id in plan.excused):
+            stuck_count += 1
+    budget.unavailable = max(0, budget.unavailable - stuck_count)
     return budget
 
 

@@ -15,15 +15,17 @@ each service's transactions, and last the new replica counts, which the next pas
 An exception while reconciling a service is raised as its `ServiceFault` (see `isolation`).
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import islice
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from enum import IntEnum, auto
+from typing import NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.objects import Task
 from swarmlet.model.observed import ServiceProblem
-from swarmlet.model.transaction import Transaction, put
+from swarmlet.model.transaction import RevisionPrecondition, Transaction, put
 from swarmlet.workloads.controllers.addresses import allocate_node_subnets, allocate_service_ips
 from swarmlet.workloads.controllers.changes.clock_skew import reset_future_timestamps
 from swarmlet.workloads.controllers.changes.garbage_collection import collect_garbage
@@ -58,28 +60,77 @@ class ScheduledPlans(Struct, frozen=True):
     """So far only for jobs, whose runs are decided during placement."""
 
 
+class FullPass(NamedTuple):
+    """The result of a full pass, with the intermediate values that incremental passes continue from.
+
+    These are None if the pass only repaired timestamps.
+    """
+
+    result: ReconcileResult
+    view: ClusterView | None
+    decisions: ServiceDecisions | None
+
+
+class _PlacementRank(IntEnum):
+    """The order in which services of equal priority get capacity, first to last.
+
+    Slots that had a task come before new ones, so that on a full cluster new slots cannot displace existing ones.
+    A pinned service comes first among its kind, because it has no other node to go to.
+    """
+
+    PINNED_REPLACEMENT = auto()
+    STOP_FIRST_REPLACEMENT = auto()
+    """A rollout has stopped the slot's task in order to start this one."""
+    REPLACEMENT = auto()
+    PINNED_NEW = auto()
+    NEW = auto()
+
+
+class _ServiceSteps(Struct, frozen=True):
+    """A service's task creations and stops, by the way in which they must be committed."""
+
+    with_nodes: list[Transaction] = field(default_factory=list)
+    """Steps that must commit together with this pass's update of a node."""
+    independent: list[Transaction] = field(default_factory=list)
+    scale_down: list[Transaction] = field(default_factory=list)
+    """Stops that are right only while the service's other tasks stay."""
+
+
 def reconcile(inputs: ReconcileInput) -> ReconcileResult:
     """Run a full reconcile pass from scratch. Raises `ServiceFault` for a service that is not quarantined."""
-    return run_full_pass(inputs, Allocations())[0]
+    return run_full_pass(inputs, Allocations()).result
 
 
-def run_full_pass(
-    inputs: ReconcileInput, allocations: Allocations
-) -> tuple[ReconcileResult, ClusterView | None, ServiceDecisions | None]:
-    """Reconcile all services, and also return the cluster view and decisions (None if only timestamps are repaired)."""
+def run_full_pass(inputs: ReconcileInput, allocations: Allocations) -> FullPass:
+    """Reconcile all services, and also return the cluster view and the decisions."""
+    # Timestamps from a leader with a fast clock would stall every timer. Repair them first, and run again at once.
     if corrections := reset_future_timestamps(inputs.state, inputs.now):
-        return ReconcileResult([], {}, corrections, wake_at=inputs.now), None, None
+        result = ReconcileResult([], {}, others=corrections, wake_at=inputs.now)
+        return FullPass(result, view=None, decisions=None)
+
     inputs = quarantine_unreadable(inputs)
     view = ClusterView.from_input(inputs)
-    decided = plan_and_place_services(view, allocations)
-    outcome = build_reconcile_result(inputs, view, decided, known={})
-    services = inputs.state.services
-    disturbed = (id_ in view.aside or services[id_].value.spec.job is None for id_ in outcome.problems)
-    if inputs.settings.rebalance and not outcome.transactions and not any(disturbed):
-        others = auto_rebalance(view)
-        wake_times = [*view.wake_times.values(), *([outcome.wake_at] if outcome.wake_at else [])]
-        outcome = replace(outcome, others=others, wake_at=min(wake_times, default=None))
-    return outcome, view, decided
+    decisions = plan_and_place_services(view, allocations)
+    result = build_reconcile_result(inputs, view, decisions, known={})
+
+    if inputs.settings.rebalance and _is_cluster_settled(view, result):
+        moves = auto_rebalance(view)
+        # Rebalancing sets timers of its own.
+        wake_times = list(view.wake_times.values())
+        if result.wake_at:
+            wake_times.append(result.wake_at)
+        result = replace(result, others=moves, wake_at=min(wake_times, default=None))
+    return FullPass(result, view, decisions)
+
+
+def _is_cluster_settled(view: ClusterView, result: ReconcileResult) -> bool:
+    """Return whether the pass changes nothing, no service is quarantined, and only jobs have problems."""
+    if result.transactions:
+        return False
+    for service_id in result.problems:
+        if service_id in view.aside or view.state.services[service_id].value.spec.job is None:
+            return False
+    return True
 
 
 def plan_and_place_services(
@@ -95,80 +146,107 @@ def plan_and_place_services(
     view.clear_reconcile_timers(among or ())
     plans = ReconcilePlans.build(view, among)
     if among is not None and plans.changes_capacity:
-        more = set(competing) - set(among)
-        among = more | set(among)
-        view.clear_reconcile_timers(more)
-        plans |= ReconcilePlans.build(view, more)
-    return _finish(view, place_planned_tasks(view, plans, allocations, among), among)
+        # Capacity goes by priority, so the services that wait for some must take part as well.
+        competitors = set(competing) - set(among)
+        among = competitors | set(among)
+        view.clear_reconcile_timers(competitors)
+        plans |= ReconcilePlans.build(view, competitors)
+    scheduled = place_planned_tasks(view, plans, allocations, among)
+    return _build_decisions(view, scheduled, among)
 
 
 def place_planned_tasks(
     view: ClusterView, planned: ReconcilePlans, allocations: Allocations, among: Collection[ServiceId] | None
 ) -> ScheduledPlans:
     """Place tasks by priority, filling all empty slots before any surge tasks."""
-    allocations.invalidate(planned, view.services_with_tasks() if among is None else among)
-    placing = TaskPlacer(view, CapacityReservations(view, planned, allocations, is_full_pass=among is None))
-    plans, declared, decisions = planned.services, view.state.services, ServiceDecisions(frozenset(among or ()))
-    ids = (declared.keys() if among is None else declared.keys() & among) - view.aside
-    # At equal priority services come before jobs, which can wait.
-    ranks = (
-        (
-            -declared[id_].value.spec.priority,
-            declared[id_].value.spec.job is not None,
-            _placement_rank(view, plans.get(id_)),
-            id_,
-        )
-        for id_ in ids
-    )
-    by_priority = [declared[id_] for *_, id_ in sorted(ranks)]
-    for service in by_priority:
-        with view.service_scope(service.value.id):
-            if service.value.spec.job is not None:
-                reconcile_job(view, service, placing, decisions)
+    services = view.state.services
+    if among is None:
+        allocations.invalidate(planned, view.services_with_tasks())
+        service_ids = services.keys() - view.aside
+    else:
+        allocations.invalidate(planned, among)
+        service_ids = (services.keys() & among) - view.aside
+    reservations = CapacityReservations(view, planned, allocations, is_full_pass=among is None)
+    placer = TaskPlacer(view, reservations)
+    decisions = ServiceDecisions(asked=frozenset(among or ()))
+
+    def placement_order(service_id: ServiceId) -> tuple[int, bool, _PlacementRank, ServiceId]:
+        spec = services[service_id].value.spec
+        is_job = spec.job is not None  # at equal priority services come before jobs, which can wait
+        return -spec.priority, is_job, _placement_rank(view, planned.services.get(service_id)), service_id
+
+    # Empty slots come first, because each is a replica that does not serve.
+    ordered_ids = sorted(service_ids, key=placement_order)
+    for service_id in ordered_ids:
+        stored = services[service_id]
+        with view.service_scope(service_id):
+            if stored.value.spec.job is not None:
+                reconcile_job(view, stored, placer, decisions)
             else:
-                placing.place_missing_tasks(plans[service.value.id], beside=False)
-    for id_ in (stored.value.id for stored in by_priority if stored.value.id in plans):
-        with view.service_scope(id_):
-            placing.place_missing_tasks(plans[id_], beside=True)
-    for id_ in sorted(ids & {run.value.service for run in view.state.one_off_runs.values()}):
-        with view.service_scope(id_):
-            place_one_off_runs(view, id_, placing, decisions)
+                placer.place_missing_tasks(planned.services[service_id], beside=False)
+
+    # Surge tasks can wait, because the tasks that they replace still run.
+    for service_id in ordered_ids:
+        if service_id in planned.services:
+            with view.service_scope(service_id):
+                placer.place_missing_tasks(planned.services[service_id], beside=True)
+
+    # One-off commands get the capacity that is left.
+    services_with_commands = {run.value.service for run in view.state.one_off_runs.values()}
+    for service_id in sorted(service_ids & services_with_commands):
+        with view.service_scope(service_id):
+            place_one_off_runs(view, service_id, placer, decisions)
     return ScheduledPlans(planned, decisions)
 
 
-def _placement_rank(view: ClusterView, plan: ServicePlan | None) -> int:
-    """Rank a service among equal priorities, so that on a full cluster new slots cannot displace existing ones."""
-    vacancies = plan.vacancies if plan is not None else ()
-    is_pinned = plan is not None and plan.service.id in view.volumes.pinned
-    if plan is None or not any(vacancy.key in plan.newest for vacancy in vacancies):
-        return 3 if is_pinned else 4  # the members of a placement group have no other node to go to
+def _placement_rank(view: ClusterView, plan: ServicePlan | None) -> _PlacementRank:
+    """Rank a service among equal priorities. A job has no service plan."""
+    if plan is None:
+        return _PlacementRank.NEW
+    is_pinned = plan.service.id in view.volumes.pinned
+    replaces_a_task = any(vacancy.key in plan.newest for vacancy in plan.vacancies)
+    if not replaces_a_task:
+        return _PlacementRank.PINNED_NEW if is_pinned else _PlacementRank.NEW
     if is_pinned:
-        return 0
-    return 1 if any(plan.stopped_predecessor(vacancy) for vacancy in vacancies) else 2
+        return _PlacementRank.PINNED_REPLACEMENT
+    if any(plan.stopped_predecessor(vacancy) for vacancy in plan.vacancies):
+        return _PlacementRank.STOP_FIRST_REPLACEMENT
+    return _PlacementRank.REPLACEMENT
 
 
-def _finish(view: ClusterView, placed: ScheduledPlans, among: Collection[ServiceId] | None) -> ServiceDecisions:
-    plans, decisions = placed.plans, placed.decisions
-    of_jobs, decisions.service_transactions = decisions.service_transactions, {}
-    for id_, plan in plans.services.items():
-        with view.service_scope(id_):
+def _build_decisions(
+    view: ClusterView, scheduled: ScheduledPlans, among: Collection[ServiceId] | None
+) -> ServiceDecisions:
+    """Turn the plans, whose tasks now have nodes, into each service's transactions and problems."""
+    plans = scheduled.plans
+    decisions = scheduled.decisions
+    # Placement has already produced the transactions of job runs. Set them aside, because they must come last.
+    run_transactions = decisions.service_transactions
+    decisions.service_transactions = {}
+
+    for service_id, plan in plans.services.items():
+        with view.service_scope(service_id):
             finalize_plan(plan)
             expire_dead_tasks(view, plan)
             add_service_transactions(view, plan, decisions)
         if plan.report.lines:
-            decisions.problems[id_] = plan.report.to_problem(id_)
-    there = view.services_with_tasks() - view.aside
-    for id_ in sorted(there if among is None else there & set(among)):
-        with view.service_scope(id_):
-            if stops := stop_orphaned_tasks(view, id_):
-                add_removal_transactions(view, id_, stops, decisions)
-    for id_, turn in of_jobs.items():
-        # Leftover tasks of removed runs stop before a new run starts.
-        decisions.service_transactions.setdefault(id_, []).extend(turn)
-    wanting = {id_ for id_, plan in plans.services.items() if plan.vacancies or plan.waits_for_data_node}
-    decisions.requesting_capacity = frozenset(
-        wanting | {run.service.id for run in plans.runs.values() if run.vacancies}
-    )
+            decisions.problems[service_id] = plan.report.to_problem(service_id)
+
+    # No plan covers the tasks of removed services and runs. They stop before a new run starts.
+    task_owners = view.services_with_tasks() - view.aside
+    if among is not None:
+        task_owners &= set(among)
+    for service_id in sorted(task_owners):
+        with view.service_scope(service_id):
+            if stops := stop_orphaned_tasks(view, service_id):
+                add_removal_transactions(view, service_id, stops, decisions)
+    for service_id, transactions in run_transactions.items():
+        decisions.service_transactions.setdefault(service_id, []).extend(transactions)
+
+    # Incremental passes revisit these services when capacity may have become free.
+    waiting_services = {id_ for id_, plan in plans.services.items() if plan.vacancies or plan.waits_for_data_node}
+    waiting_jobs = {plan.service.id for plan in plans.runs.values() if plan.vacancies}
+    decisions.requesting_capacity = frozenset(waiting_services | waiting_jobs)
     return decisions
 
 
@@ -184,32 +262,53 @@ def build_reconcile_result(
 
     `known` holds the previous pass's problems. `collects` enables the work that only a commit can cause.
     """
-    problems = {id_: plan for id_, plan in known.items() if id_ not in decided.asked}
-    problems |= {id_: _quarantine_problem(id_, inputs.aside.get(id_, "")) for id_ in view.aside}
+    # A service that this pass did not cover keeps its problem.
+    problems = {id_: problem for id_, problem in known.items() if id_ not in decided.asked}
+    for service_id in view.aside:
+        problems[service_id] = _quarantine_problem(service_id, inputs.aside.get(service_id, ""))
     problems |= decided.problems
-    of_nodes = build_node_transactions(view, decided)
-    of_services = {id_: turn for id_, turn in decided.service_transactions.items() if turn}
-    written = _written_keys([*of_nodes, *(service_id for turn in of_services.values() for service_id in turn)])
-    others = batch_transactions(record_exit_codes(view, written), "record the exit status of tasks")
+
+    # Each controller below skips the objects that an earlier one writes, since its own guard would then fail.
+    node_transactions = build_node_transactions(view, decided)
+    written_keys = _written_keys(node_transactions)
+    service_transactions = {}
+    for service_id, transactions in decided.service_transactions.items():
+        if transactions:
+            service_transactions[service_id] = transactions
+            written_keys |= _written_keys(transactions)
+
+    others = batch_transactions(record_exit_codes(view, written_keys), "record the exit status of tasks")
     if collects:
-        others += batch_transactions(
-            sync_volume_options(view.state, view.volumes.usage, written), "volume options changed"
-        )
-    written |= _written_keys(others)
-    scaled, wake_times = autoscale_services(inputs, lambda id_: (record.task for record in view.tasks_of(id_)), written)
-    others += scaled
-    asleep, idle = scale_idle_to_zero(inputs, written | _written_keys(others))
-    others, wake_times = others + asleep, wake_times + idle
+        option_updates = sync_volume_options(view.state, view.volumes.usage, written_keys)
+        others += batch_transactions(option_updates, "volume options changed")
+    written_keys |= _written_keys(others)
+
+    def tasks_of(service_id: ServiceId) -> Iterator[Task]:
+        return (record.task for record in view.tasks_of(service_id))
+
+    # The next pass acts on the new replica counts.
+    scalings, autoscale_wake_times = autoscale_services(inputs, tasks_of, written_keys)
+    others += scalings
+    written_keys |= _written_keys(scalings)
+    sleeps, idle_wake_times = scale_idle_to_zero(inputs, written_keys)
+    others += sleeps
+
     others += allocate_service_ips(inputs.state, inputs.settings.service_addresses)
     others += allocate_node_subnets(inputs.state, inputs.settings.task_addresses)
-    others += collect_garbage(inputs.state, written | _written_keys(others)) if collects else []
-    return ReconcileResult(
-        of_nodes, of_services, others, problems, min([*view.wake_times.values(), *wake_times], default=None)
-    )
+    if collects:
+        written_keys |= _written_keys(others)
+        others += collect_garbage(inputs.state, written_keys)
+
+    wake_at = min([*view.wake_times.values(), *autoscale_wake_times, *idle_wake_times], default=None)
+    return ReconcileResult(node_transactions, service_transactions, others, problems, wake_at)
 
 
 def _written_keys(transactions: Iterable[Transaction]) -> set[str]:
-    return {operation.key for done in transactions for operation in done.operations}
+    keys = set()
+    for transaction in transactions:
+        for operation in transaction.operations:
+            keys.add(operation.key)
+    return keys
 
 
 def _quarantine_problem(service: ServiceId, why: str) -> ServiceProblem:
@@ -228,38 +327,57 @@ NODES_NAMED_MAX = 10
 
 def add_service_transactions(view: ClusterView, plan: ServicePlan, decisions: ServiceDecisions) -> None:
     """Turn a service's plan into ordered transactions and add them to `decisions`."""
-    joined, alone, surplus = _steps(view, plan)
-    summary = _reason(plan.service.id, plan.stops.values(), len(plan.creations), len(plan.cancelled_evictions))
-    reason, progress, of_rollout = summary, plan.progress, plan.progress.to_transaction()
-    if of_rollout and not progress.rollback_transaction:
-        # Store the rollout's state before moving its tasks.
-        reason = f"{progress.describe()}; {summary}" if alone else progress.describe()
-        alone.insert(0, of_rollout)
-    staying = (
-        task.unchanged_precondition
-        for task in view.tasks_of(plan.service.id)
-        if task.should_run and task.id not in plan.stops
-    )
-    survivors = tuple(islice(staying, SURVIVORS_COMPARED_MAX)) if surplus else ()
-    transactions = batch_transactions(alone, reason) + batch_transactions(surplus, summary, survivors)
-    # Spared tasks may guard the scale-down, so write them afterwards.
-    transactions += batch_transactions(
-        [request_eviction(task.stored, "") for task in plan.cancelled_evictions if task.id not in plan.stops], summary
-    )
-    if of_rollout and progress.rollback_transaction:
-        # Write the service only after the transactions that it guards.
-        transactions += batch_transactions([of_rollout], progress.describe())
-    decisions.with_nodes += joined
+    steps = _classify_steps(view, plan)
+    summary = _summarize(plan.service.id, plan.stops.values(), len(plan.creations), len(plan.cancelled_evictions))
+    progress = plan.progress
+    rollout_step = progress.to_transaction()
+
+    # Store the rollout's state before moving its tasks.
+    if rollout_step and not progress.rollback_transaction:
+        reason = f"{progress.describe()}; {summary}" if steps.independent else progress.describe()
+        transactions = batch_transactions([rollout_step, *steps.independent], reason)
+    else:
+        transactions = batch_transactions(steps.independent, summary)
+
+    if steps.scale_down:
+        transactions += batch_transactions(steps.scale_down, summary, _guard_remaining_tasks(view, plan))
+
+    # Tasks whose eviction is withdrawn may guard the scale-down, so write them afterwards.
+    withdrawals = [request_eviction(task.stored, "") for task in plan.cancelled_evictions if task.id not in plan.stops]
+    transactions += batch_transactions(withdrawals, summary)
+
+    # A rollback writes the service, so it must follow the transactions that the unchanged service guards.
+    if rollout_step and progress.rollback_transaction:
+        transactions += batch_transactions([rollout_step], progress.describe())
+
+    decisions.with_nodes += steps.with_nodes
     decisions.service_transactions[plan.service.id] = transactions
+
+
+def _guard_remaining_tasks(view: ClusterView, plan: ServicePlan) -> tuple[RevisionPrecondition, ...]:
+    """Return guards on the tasks that stay, so that a scale-down fails to commit if one of them has been stopped."""
+    guards: list[RevisionPrecondition] = []
+    for record in view.tasks_of(plan.service.id):
+        if len(guards) == SURVIVORS_COMPARED_MAX:
+            break
+        if record.should_run and record.id not in plan.stops:
+            guards.append(record.unchanged_precondition)
+    return tuple(guards)
 
 
 def add_removal_transactions(
     view: ClusterView, service: ServiceId, stops: Sequence[StopDecision], decisions: ServiceDecisions
 ) -> None:
     """Add the transactions that stop the leftover tasks of a removed service or job run."""
-    decisions.with_nodes += [stop.to_transaction(view.now) for stop in stops if stop.depends_on_node_update]
-    alone = [stop.to_transaction(view.now) for stop in stops if not stop.depends_on_node_update]
-    decisions.service_transactions.setdefault(service, []).extend(batch_transactions(alone, _reason(service, stops)))
+    independent_steps = []
+    for stop in stops:
+        step = stop.to_transaction(view.now)
+        if stop.depends_on_node_update:
+            decisions.with_nodes.append(step)
+        else:
+            independent_steps.append(step)
+    transactions = decisions.service_transactions.setdefault(service, [])
+    transactions += batch_transactions(independent_steps, _summarize(service, stops))
 
 
 def build_node_transactions(view: ClusterView, decisions: ServiceDecisions) -> list[Transaction]:
@@ -267,40 +385,56 @@ def build_node_transactions(view: ClusterView, decisions: ServiceDecisions) -> l
 
     Node objects are written last, after the changes that depend on them.
     """
-    changed = [record for record in view.nodes.values() if record.changes]
-    steps = [Transaction((record.unchanged_precondition,), (put(record.node.key, record.node),)) for record in changed]
-    summary = ", ".join(f"{record.node.name} is {record.node.status}" for record in changed[:NODES_NAMED_MAX])
-    return batch_transactions([*decisions.with_nodes, *steps], summary)
+    steps = list(decisions.with_nodes)
+    descriptions = []
+    for record in view.nodes.values():
+        if record.changes:
+            node = record.node
+            steps.append(Transaction((record.unchanged_precondition,), (put(node.key, node),)))
+            descriptions.append(f"{node.name} is {node.status}")
+    return batch_transactions(steps, ", ".join(descriptions[:NODES_NAMED_MAX]))
 
 
-def _steps(view: ClusterView, plan: ServicePlan) -> tuple[list[Transaction], list[Transaction], list[Transaction]]:
+def _classify_steps(view: ClusterView, plan: ServicePlan) -> _ServiceSteps:
     """Split the service's steps into those tied to a node update, independent ones and scale-down stops."""
-    joined: list[Transaction] = []
-    alone: list[Transaction] = []
-    surplus: list[Transaction] = []
-    created = {creation.task.id: creation for creation in plan.creations}
-    successors = {
-        plan.newest[key].id: id_
-        for id_, other_placement in created.items()
-        if (key := other_placement.vacancy.key) in plan.newest
-    }
-    for id_, stop in plan.stops.items():
-        step, touches = stop.to_transaction(view.now), stop.depends_on_node_update
-        if id_ in successors:
-            successor = created.pop(successors[id_])
-            step, touches = step.merge(successor.step), touches or successor.node.changes
-        if stop.if_others_stay and not stop.drop:
-            if not touches:  # otherwise defer to the next pass: it depends on both the old node and the other tasks
-                surplus.append(step)
+    unpaired_creations = {creation.task.id: creation for creation in plan.creations}
+    successor_of: dict[TaskId, TaskId] = {}
+    for task_id, creation in unpaired_creations.items():
+        if predecessor := plan.newest.get(creation.vacancy.key):
+            successor_of[predecessor.id] = task_id
+
+    steps = _ServiceSteps()
+    for task_id, stop in plan.stops.items():
+        step = stop.to_transaction(view.now)
+        depends_on_node_update = stop.depends_on_node_update
+        # A stop and the creation of the slot's next task form one step, so that neither commits without the other.
+        if task_id in successor_of:
+            successor = unpaired_creations.pop(successor_of[task_id])
+            step = step.merge(successor.step)
+            depends_on_node_update |= successor.node.changes
+
+        depends_on_other_tasks = stop.if_others_stay and not stop.drop
+        if depends_on_other_tasks and depends_on_node_update:
+            continue  # it cannot be in both transactions, so the next pass decides again
+        if depends_on_other_tasks:
+            steps.scale_down.append(step)
+        elif depends_on_node_update:
+            steps.with_nodes.append(step)
         else:
-            (joined if touches else alone).append(step)
-    for placement in created.values():
-        (joined if placement.node.changes else alone).append(placement.step)
-    return joined, alone, surplus
+            steps.independent.append(step)
+
+    for creation in unpaired_creations.values():
+        if creation.node.changes:
+            steps.with_nodes.append(creation.step)
+        else:
+            steps.independent.append(creation.step)
+    return steps
 
 
-def _reason(service: ServiceId, stops: Collection[StopDecision], created: int = 0, spared: int = 0) -> str:
+def _summarize(service: ServiceId, stops: Collection[StopDecision], created: int = 0, spared: int = 0) -> str:
+    """Describe a transaction, as in "shop.web: tasks 2 created, 1 marked for shutdown"."""
     stopped = sum(not stop.drop for stop in stops)
     forgotten = len(stops) - stopped
     counts = {"created": created, "marked for shutdown": stopped, "forgotten": forgotten, "left in place": spared}
-    return f"{service}: tasks " + ", ".join(f"{count} {what}" for what, count in counts.items() if count)
+    changes = [f"{count} {action}" for action, count in counts.items() if count]
+    return f"{service}: tasks {', '.join(changes)}"

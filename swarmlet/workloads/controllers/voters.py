@@ -66,6 +66,7 @@ class GossipView(Struct, frozen=True):
     """Each node's liveness, zone and role, as input to voter selection."""
 
     of: Mapping[NodeId, Liveness]
+    """The liveness of each node."""
     gone_since: Mapping[NodeId, float] = field(default_factory=dict)
     """When each DEAD or LEFT node became so, on the clock of `now`. A missing entry means just now."""
     zones: Mapping[NodeId, str] = field(default_factory=dict)
@@ -85,9 +86,18 @@ class GossipView(Struct, frozen=True):
 
 
 def target_voter_count(live: int, lasting: int, staying: int, voters: int) -> int:
-    """Return the target voter count from the numbers of live, not-yet-dead, not-departed and voting nodes."""
+    """Return the target voter count.
+
+    Args:
+        live: The number of nodes that are alive now.
+        lasting: The number of nodes that are alive, or absent for less than `dead_after_s`.
+        staying: The number of nodes that have not left for good, including dead ones.
+        voters: The current number of voters.
+    """
+    # Growing takes seven nodes but staying at five takes only five, so a node that flaps changes nothing.
     if live >= 7 or (voters >= 5 and lasting >= 5):
         return 5
+    # Failures never shrink three voters to one, because the missing voter may only be partitioned.
     if live >= 3 or (voters >= 3 and staying >= 3):
         return 3
     return 1
@@ -106,72 +116,107 @@ def next_membership_change(
     """
     if consensus.change_in_flight:
         return None
-    scene = _MembershipSnapshot(consensus, members, now, settings)
-    outsiders = scene.live - consensus.voters - consensus.learners
-    if outsiders:
-        return AddLearners(outsiders)
-    if listed is not None and listed <= scene.able:
-        target = listed
-    elif listed is None or consensus.voters & members.workers:
-        target = _select_voters(scene)
-    else:  # until every listed node can vote
-        target = consensus.voters
-    is_safe = has_majority(consensus.voters, scene.live) and has_majority(target, scene.live)
-    if target != consensus.voters and is_safe:
-        return ChangeVoters(target, (consensus.voters - target) & scene.left)
-    departed = consensus.learners & scene.left
-    return RemoveMember(min(departed)) if departed else None
+    snapshot = _MembershipSnapshot(consensus, members, now, settings)
+
+    # New nodes come first. Adding learners is always safe, because they do not affect the quorum.
+    new_nodes = snapshot.live - consensus.voters - consensus.learners
+    if new_nodes:
+        return AddLearners(new_nodes)
+
+    # An operator's list applies once every node on it can vote. Until then, only a demotion changes the voters.
+    has_demoted_voter = bool(consensus.voters & members.workers)
+    if listed is not None and listed <= snapshot.able_to_vote:
+        new_voters = listed
+    elif listed is None or has_demoted_voter:
+        new_voters = _select_voters(snapshot)
+    else:
+        new_voters = consensus.voters
+
+    # Joint consensus commits only with a majority of both the old and the new voters.
+    is_safe = has_majority(consensus.voters, snapshot.live) and has_majority(new_voters, snapshot.live)
+    if new_voters != consensus.voters and is_safe:
+        former_voters = consensus.voters - new_voters
+        return ChangeVoters(new_voters, former_voters & snapshot.departed)
+
+    departed_learners = consensus.learners & snapshot.departed
+    if departed_learners:
+        return RemoveMember(min(departed_learners))
+    return None
 
 
 def next_membership_check_s(
     consensus: ConsensusStatus, members: GossipView, now: float, settings: VoterSettings = DEFAULT_SETTINGS
 ) -> float | None:
     """Return the seconds until a timeout may make a membership change due, or None."""
-    limits = {Liveness.DEAD: (settings.dead_after_s,), Liveness.LEFT: (settings.dead_after_s, settings.left_after_s)}
-    ahead = [
-        limit - members.gone_for_s(node, now)
-        for node in consensus.voters | consensus.learners
-        for limit in limits.get(members.of.get(node, Liveness.ALIVE), ())
-    ]
-    return min((wait_s for wait_s in ahead if wait_s > 0), default=None)
+    waits_s = []
+    for node in consensus.voters | consensus.learners:
+        liveness = members.of.get(node)
+        gone_for_s = members.gone_for_s(node, now)
+        # Any absent node is first replaced as a voter. A node that left on purpose later loses its membership too.
+        if liveness in GONE:
+            waits_s.append(settings.dead_after_s - gone_for_s)
+        if liveness is Liveness.LEFT:
+            waits_s.append(settings.left_after_s - gone_for_s)
+    return min((wait_s for wait_s in waits_s if wait_s > 0), default=None)
 
 
 class _MembershipSnapshot:
     """A snapshot that classifies the nodes for voter selection."""
 
     def __init__(self, consensus: ConsensusStatus, members: GossipView, now: float, settings: VoterSettings) -> None:
-        self.consensus, self.members = consensus, members
-        self.live = frozenset(n for n, member in members.of.items() if member is Liveness.ALIVE) | {consensus.leader}
-        known = consensus.voters | consensus.learners | self.live
-        gone_for_s = {node: members.gone_for_s(node, now) for node in known - {consensus.leader}}
-        self.given_up = frozenset(node for node, gone_s in gone_for_s.items() if gone_s >= settings.dead_after_s)
-        self.left = frozenset(
-            node
-            for node, gone_s in gone_for_s.items()
-            if members.of.get(node) is Liveness.LEFT and gone_s >= settings.left_after_s
-        )
-        known -= members.workers
-        lasting, staying = len(known - self.given_up), len(known - self.left)
-        self.desired = target_voter_count(len(self.live - members.workers), lasting, staying, len(consensus.voters))
-        near = consensus.commit_index - settings.lag_entries_max
-        match = consensus.match_index
-        self.ready = frozenset(n for n in consensus.learners & self.live & known if n in match and match[n] >= near)
-        self.able = (consensus.voters - members.workers) | self.ready
+        self.consensus = consensus
+        self.members = members
+        seen_alive = frozenset(node for node, liveness in members.of.items() if liveness is Liveness.ALIVE)
+        self.live = seen_alive | {consensus.leader}
+        all_nodes = consensus.voters | consensus.learners | self.live
 
-    def best(self, candidates: Iterable[NodeId], beside: Iterable[NodeId]) -> NodeId:
-        """Pick the candidate to promote: from the emptiest zone, then with the longest log."""
-        crowd = Counter(map(self.members.zone, beside))
-        match = self.consensus.match_index
-        return min(candidates, key=lambda node: (crowd[self.members.zone(node)], -match.get(node, 0), node))
+        # An absent node counts as present until its timeout, so that an agent's restart changes nothing.
+        self.dead: set[NodeId] = set()
+        """Nodes that have been absent, for any reason, long enough to be replaced as voters."""
+        self.departed: set[NodeId] = set()
+        """Nodes that left on purpose and are no longer expected back."""
+        for node in all_nodes - {consensus.leader}:
+            gone_for_s = members.gone_for_s(node, now)
+            if gone_for_s >= settings.dead_after_s:
+                self.dead.add(node)
+            if members.of.get(node) is Liveness.LEFT and gone_for_s >= settings.left_after_s:
+                self.departed.add(node)
 
-    def worst(self, candidates: Iterable[NodeId], among: Iterable[NodeId]) -> NodeId:
-        """Pick the voter to demote: unreachable first, then by most crowded zone and shortest log."""
-        crowd = Counter(map(self.members.zone, among))
-        match = self.consensus.match_index
-        return min(
-            candidates,
-            key=lambda node: (node in self.live, -crowd[self.members.zone(node)], match.get(node, 0), node),
-        )
+        # Workers never vote, so they do not raise the number of voters either.
+        eligible = all_nodes - members.workers
+        live_count = len(eligible & self.live)
+        not_dead_count = len(eligible - self.dead)
+        not_departed_count = len(eligible - self.departed)
+        self.target_count = target_voter_count(live_count, not_dead_count, not_departed_count, len(consensus.voters))
+
+        # A voter that lags behind could not acknowledge new entries, so a learner must catch up first.
+        required_index = consensus.commit_index - settings.lag_entries_max
+        caught_up = {node for node, index in consensus.match_index.items() if index >= required_index}
+        self.promotable = consensus.learners & self.live & eligible & caught_up
+        self.able_to_vote = (consensus.voters - members.workers) | self.promotable
+
+    def choose_promotion(self, candidates: Iterable[NodeId], voters: Iterable[NodeId]) -> NodeId:
+        """Pick the candidate to add to `voters`: from the emptiest zone, then with the longest log."""
+        voters_per_zone = self.count_per_zone(voters)
+
+        def rank(node: NodeId) -> tuple[int, int, NodeId]:
+            log_length = self.consensus.match_index.get(node, 0)
+            return voters_per_zone[self.members.zone(node)], -log_length, node
+
+        return min(candidates, key=rank)
+
+    def choose_demotion(self, candidates: Iterable[NodeId], voters: Iterable[NodeId]) -> NodeId:
+        """Pick the candidate to remove from `voters`: unreachable first, then by most crowded zone and shortest log."""
+        voters_per_zone = self.count_per_zone(voters)
+
+        def rank(node: NodeId) -> tuple[bool, int, int, NodeId]:
+            log_length = self.consensus.match_index.get(node, 0)
+            return node in self.live, -voters_per_zone[self.members.zone(node)], log_length, node
+
+        return min(candidates, key=rank)
+
+    def count_per_zone(self, nodes: Iterable[NodeId]) -> Counter[Zone]:
+        return Counter(map(self.members.zone, nodes))
 
 
 def has_majority(voters: frozenset[NodeId], live: frozenset[NodeId]) -> bool:
@@ -179,38 +224,56 @@ def has_majority(voters: frozenset[NodeId], live: frozenset[NodeId]) -> bool:
     return len(voters & live) >= majority(len(voters))
 
 
-def _select_voters(scene: _MembershipSnapshot) -> frozenset[NodeId]:
-    voters = scene.consensus.voters - scene.members.workers
-    target = set(voters - scene.given_up)
-    while len(target) > scene.desired:
-        target.discard(scene.worst(target - {scene.consensus.leader}, target))
-    added: list[NodeId] = []
-    for spare in (scene.ready, voters & scene.given_up):
-        # A dead voter keeps its seat while there is no replacement.
-        while len(target) < scene.desired and spare - target:
-            added.append(scene.best(spare - target, target))
-            target.add(added[-1])
-    if len(target) % 2 == 0 and len(target) > len(voters) - len(voters & scene.given_up) and added:
-        target.discard(added[-1])
-    if target == voters:
-        return _spread(scene, frozenset(target))
-    return frozenset(target)
+def _select_voters(snapshot: _MembershipSnapshot) -> frozenset[NodeId]:
+    """Return the voters that the cluster should have next."""
+    current_voters = snapshot.consensus.voters - snapshot.members.workers
+    dead_voters = current_voters & snapshot.dead
+    selected = set(current_voters - dead_voters)
+    surviving_count = len(selected)
+
+    # Shrink to the target count. The leader keeps its vote.
+    while len(selected) > snapshot.target_count:
+        demoted = snapshot.choose_demotion(selected - {snapshot.consensus.leader}, selected)
+        selected.discard(demoted)
+
+    # Fill the free seats with learners. A dead voter keeps its seat while there is no replacement.
+    last_added: NodeId | None = None
+    for candidates in (snapshot.promotable, dead_voters):
+        while len(selected) < snapshot.target_count and candidates - selected:
+            last_added = snapshot.choose_promotion(candidates - selected, selected)
+            selected.add(last_added)
+
+    # Too few candidates may leave an even count, which tolerates no more failures than one voter fewer.
+    has_grown = len(selected) > surviving_count
+    if last_added is not None and has_grown and len(selected) % 2 == 0:
+        selected.discard(last_added)
+
+    # Improving the spread is the least urgent change, so it waits until no other is needed.
+    if selected == current_voters:
+        return _improve_zone_spread(snapshot, frozenset(selected))
+    return frozenset(selected)
 
 
-def _spread(scene: _MembershipSnapshot, voters: frozenset[NodeId]) -> frozenset[NodeId]:
+def _improve_zone_spread(snapshot: _MembershipSnapshot, voters: frozenset[NodeId]) -> frozenset[NodeId]:
     """Swap one voter for a learner in an emptier zone, if all voters are alive and it improves the spread."""
-    others = voters - {scene.consensus.leader}
-    if not (others and scene.ready and voters <= scene.live):
+    followers = voters - {snapshot.consensus.leader}
+    are_all_alive = voters <= snapshot.live
+    if not followers or not snapshot.promotable or not are_all_alive:
         return voters
-    leaving = scene.worst(others, voters)
-    staying = voters - {leaving}
-    spread = staying | {scene.best(scene.ready, staying)}
-    return spread if _zone_imbalance(scene, spread) < _zone_imbalance(scene, voters) else voters
+
+    demoted = snapshot.choose_demotion(followers, voters)
+    remaining_voters = voters - {demoted}
+    promoted = snapshot.choose_promotion(snapshot.promotable, remaining_voters)
+    new_voters = remaining_voters | {promoted}
+    if _zone_imbalance(snapshot, new_voters) < _zone_imbalance(snapshot, voters):
+        return new_voters
+    return voters
 
 
-def _zone_imbalance(scene: _MembershipSnapshot, voters: frozenset[NodeId]) -> int:
+def _zone_imbalance(snapshot: _MembershipSnapshot, voters: frozenset[NodeId]) -> int:
     """Measure zone imbalance. Each swap must lower it, so swaps cannot oscillate."""
-    return sum(count * count for count in Counter(map(scene.members.zone, voters)).values())
+    # The sum of squares is smallest when the voters are spread evenly.
+    return sum(count * count for count in snapshot.count_per_zone(voters).values())
 
 
 VOTER_LIST = VOTERS + "list"
@@ -225,34 +288,52 @@ def pin_voters(
 
     `voters` holds the current voters.
     """
-    known = {id_: (node.name, node.liveness is Liveness.ALIVE) for id_, node in observed.nodes.items()}
-    known = {id_: stored for id_, stored in known.items() if state.role_of(id_)}
-    chosen = {resolve_node_id(name, known): name for name in names}
-    if not chosen:
+    # Gossip may still mention nodes that are no longer members. Those have no role.
+    members = {}
+    for node_id, node in observed.nodes.items():
+        if state.role_of(node_id):
+            members[node_id] = (node.name, node.liveness is Liveness.ALIVE)
+    names_by_node = {resolve_node_id(name, members): name for name in names}
+    _check_voter_list(state, observed, voters, names_by_node)
+
+    voter_list = VoterList(nodes=tuple(sorted(names_by_node)))
+    stored = state.voter_list
+    names_text = ", ".join(sorted(names))
+    if stored is not None and stored.value == voter_list:
+        return Transaction((stored.unchanged_precondition,), (), reason=f"voters: {names_text} already")
+    return build_write(voter_list, stored, f"voters: {names_text}")
+
+
+def _check_voter_list(
+    state: ClusterState, observed: ObservedState, current_voters: frozenset[NodeId], names_by_node: Mapping[NodeId, str]
+) -> None:
+    """Raise `AdmissionError` unless the listed nodes may vote and could form a quorum now."""
+    count = len(names_by_node)
+    if count == 0:
         raise _refused("no-voters", "a cluster needs at least one voter: specify at least one node")
-    if len(chosen) > VOTERS_MAX:
-        many = f"{len(chosen)} voters are too many: every change would wait for a majority"
-        raise _refused("too-many-voters", f"{many}; specify {VOTERS_MAX} at most")
-    for node, name in chosen.items():
+    if count > VOTERS_MAX:
+        problem = f"{count} voters are too many: every change would wait for a majority"
+        raise _refused("too-many-voters", f"{problem}; specify {VOTERS_MAX} at most")
+    for node, name in names_by_node.items():
         if state.role_of(node) is not NodeRole.VOTER:
             raise _refused(
                 "not-a-voter", f"'{name}' does not have the role voter: run `swarmlet node promote {name}` first"
             )
-    gone = {node: name for node, name in chosen.items() if observed.liveness(node) is not Liveness.ALIVE}
-    for node, name in gone.items():
-        if node not in voters:
-            absent = f"'{name}' is {observed.liveness(node) or 'unknown'} and is not a voter yet"
-            raise _refused("voter-not-alive", f"{absent}, so it cannot receive the Raft log: start its agent first")
-    alive = len(chosen) - len(gone)
-    if alive < majority(len(chosen)):
-        few = f"only {alive} of these {len(chosen)} are alive ({', '.join(sorted(gone.values()))} not)"
-        raise _refused("no-quorum", f"{few}, but a quorum needs a majority: specify more nodes that are alive")
-    desired = VoterList(nodes=tuple(sorted(chosen)))
-    stored = state.voter_list
-    shown = ", ".join(sorted(names))
-    if stored is not None and stored.value == desired:
-        return Transaction((stored.unchanged_precondition,), (), reason=f"voters: {shown} already")
-    return build_write(desired, stored, f"voters: {shown}")
+
+    # An absent voter may stay on the list, as long as a majority is alive. A new voter has to catch up first.
+    absent_names = []
+    for node, name in names_by_node.items():
+        liveness = observed.liveness(node)
+        if liveness is Liveness.ALIVE:
+            continue
+        if node not in current_voters:
+            problem = f"'{name}' is {liveness or 'unknown'} and is not a voter yet"
+            raise _refused("voter-not-alive", f"{problem}, so it cannot receive the Raft log: start its agent first")
+        absent_names.append(name)
+    alive_count = count - len(absent_names)
+    if alive_count < majority(count):
+        problem = f"only {alive_count} of these {count} are alive ({', '.join(sorted(absent_names))} not)"
+        raise _refused("no-quorum", f"{problem}, but a quorum needs a majority: specify more nodes that are alive")
 
 
 def unpin_voters(state: ClusterState) -> Transaction:

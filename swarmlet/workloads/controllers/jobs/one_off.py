@@ -49,15 +49,18 @@ def start_one_off_run(
         AdmissionError: If the service is unknown or exclusive, has too many commands running, or admission refuses the
         task.
     """
-    stored, id_ = require_service(state, service), one_off_id(service, name)
+    stored = require_service(state, service)
+    id_ = one_off_id(service, name)
     if id_ in state.one_off_runs:
         return Transaction((), ())
     if stored.value.spec.template.exclusive:
         message = f"'{service}' is exclusive and cannot have a second task: use 'swarmlet exec {service}'"
         raise AdmissionError(AdmissionRefusal("exclusive", SERVICES + service, message))
-    if sum(run.value.state.is_active for run in state.one_off_runs_of(service)) >= ACTIVE_RUNS_MAX:
+    active_count = sum(run.value.state.is_active for run in state.one_off_runs_of(service))
+    if active_count >= ACTIVE_RUNS_MAX:
         message = f"'{service}' already has {ACTIVE_RUNS_MAX} one-off commands running: wait until one has ended"
         raise AdmissionError(AdmissionRefusal("run-conflict", SERVICES + service, message, RefusalKind.CONFLICT))
+
     run = OneOffRun(
         id=id_,
         service=service,
@@ -69,26 +72,31 @@ def start_one_off_run(
         overrides=overrides,
         needs_dependencies=needs_dependencies,
     )
+    # The overrides change the task's template, so admission checks the spec that will really run.
     change = DesiredChange({service: _as_job(stored.value, run)}, is_one_off=True)
-    compares = admit_change(state, change, now=now).compares
-    return build_write(run, None, f"{service}: one-off command {id_} requested").with_preconditions(*compares)
+    guards = admit_change(state, change, now=now).compares
+    return build_write(run, None, f"{service}: one-off command {id_} requested").with_preconditions(*guards)
 
 
 def remove_one_off_run(state: ClusterState, service: ServiceId, name: str) -> Transaction:
     """Return the transaction that deletes a one-off run, if it exists. The leader then stops and deletes its task."""
     stored = state.one_off_runs.get(one_off_id(service, name))
-    return (
-        stored.build_delete(f"{service}: one-off command {stored.value.id} removed") if stored else Transaction((), ())
-    )
+    if stored is None:
+        return Transaction((), ())
+    return stored.build_delete(f"{service}: one-off command {stored.value.id} removed")
 
 
 def plan_one_off_runs(view: ClusterView, service: Versioned[Service]) -> dict[RunId, JobRunPlan]:
     """Plan each of the service's one-off runs as the only run of a job."""
     plans = {}
     for stored in view.state.one_off_runs_of(service.value.id):
-        job = replace(service, value=service.value.model_copy(update={"spec": _as_job(service.value, stored.value)}))
-        plan = plan_run(view, job, Versioned(stored.value, stored.revision), is_latest=True, redeployed=False)
-        if stored.value.state.is_active and not plan.run.state.is_active and plan.tasks:
+        # The job exists only in this plan. It keeps the service's store revision, which guards the task's creation.
+        job = service.value.model_copy(update={"spec": _as_job(service.value, stored.value)})
+        versioned_job = replace(service, value=job)
+        plan = plan_run(view, versioned_job, Versioned(stored.value, stored.revision), is_latest=True, redeployed=False)
+
+        ends_in_this_pass = stored.value.state.is_active and not plan.run.state.is_active
+        if ends_in_this_pass and plan.tasks:
             assert isinstance(plan.run, OneOffRun)
             plan.run = plan.run.model_copy(update={"exit_code": plan.tasks[-1].exit_code})
         plans[stored.value.id] = plan
@@ -97,12 +105,15 @@ def plan_one_off_runs(view: ClusterView, service: Versioned[Service]) -> dict[Ru
 
 def _as_job(service: Service, run: OneOffRun) -> ServiceSpec:
     """Return the service as a job that runs the command once and serves nothing."""
-    spec, template = service.spec, service.spec.template
+    spec = service.spec
+    template = spec.template
+    # Two of the overrides are container options. The others are fields of the template.
     overrides = run.overrides.model_dump(exclude_none=True)
     options = {name: overrides.pop(name) for name in ("tty", "stdin_open")}
     options["logging"] = Logging()  # the output is read from the task's log
-    task = {
+    template_changes = {
         **overrides,
+        # The command is not a replica: it is never restarted or probed, and gets no traffic.
         "restart": RestartPolicy(condition=RestartCondition.NEVER),
         "health_check": None,
         "image_health_check": ImageHealthCheck(),
@@ -118,7 +129,7 @@ def _as_job(service: Service, run: OneOffRun) -> ServiceSpec:
     placement = spec.placement.model_copy(update={"affinities": (beside_a_replica,), "per_node_max": 0})
     return spec.model_copy(
         update={
-            "template": template.model_copy(update=task),
+            "template": template.model_copy(update=template_changes),
             "job": run.policy,
             "mode": ServiceMode.REPLICATED,
             "replicas": 1,

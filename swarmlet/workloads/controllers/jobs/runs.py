@@ -23,7 +23,7 @@ of an unscheduled job is always kept, if need be without tasks, since dependents
 nothing. A task that may still be running is never deleted.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from msgspec import Struct
 
@@ -49,17 +49,17 @@ ABANDONED_OUTCOMES = (TaskOutcome.LOST, TaskOutcome.STOPPED)
 """Outcomes that can be recorded while the task is still running on its node."""
 
 
-def _ending(
+def _record_outcome(
     record: TaskRecord,
     outcome: TaskOutcome,
     reason: str,
-    *because: RevisionPrecondition,
+    *guards: RevisionPrecondition,
     code: StopCode = StopCode.OTHER,
 ) -> StopDecision:
     """Return the stop decision that records a task's outcome."""
     if record.on_lost_node:
-        because += (record.node_unchanged_precondition,)
-    return StopDecision(record, reason, because, outcome=outcome, code=code)
+        guards += (record.node_unchanged_precondition,)  # the decision is void if the node has returned
+    return StopDecision(record, reason, guards, outcome=outcome, code=code)
 
 
 class JobRunPlan(Plan, kw_only=True):
@@ -74,7 +74,7 @@ class JobRunPlan(Plan, kw_only=True):
 
     def preempt(self, record: TaskRecord, reason: str, compare: RevisionPrecondition) -> None:
         """Preempt one of the job run's tasks, on condition (`compare`) that the preempting service is unchanged."""
-        self.stops[record.id] = _ending(record, TaskOutcome.LOST, reason, compare)
+        self.stops[record.id] = _record_outcome(record, TaskOutcome.LOST, reason, compare)
         self.run = self.run.model_copy(update={"lost": self.run.lost + 1})
 
     def end(self, state: RunState, now: float, reason: str = "") -> None:
@@ -83,203 +83,275 @@ class JobRunPlan(Plan, kw_only=True):
 
 
 class _Completion(Struct):
-    done: bool = False
-    failures: int = 0
-    failed_at: float = 0.0
-    why: str = ""
-    lost: int = 0
-    running: int = 0
+    """The progress of one of a run's completions, derived from all tasks that have attempted it."""
+
+    has_succeeded: bool = False
+    failure_count: int = 0
+    last_failed_at: float = 0.0
+    last_failure_reason: str = ""
+    lost_count: int = 0
+    """Attempts that were interrupted through no fault of the job. They use up no retry."""
+    running_count: int = 0
     """Tasks that may be running. More than one only after a fault."""
-    newest: TaskRecord | None = None
+    newest_task: TaskRecord | None = None
 
 
 def plan_runs(view: ClusterView, service: Versioned[Service]) -> dict[RunId, JobRunPlan]:
     """Plan all runs of one job, oldest first."""
-    stored = view.state.job_runs_of(service.value.id)
-    deployed = [run.value.id for run in stored if run.value.cause is RunTrigger.DEPLOY]
-    superseded = frozenset(deployed[:-1])
-    return {
-        run.value.id: plan_run(view, service, run, is_latest=run is stored[-1], redeployed=run.value.id in superseded)
-        for run in stored
-    }
+    runs = view.state.job_runs_of(service.value.id)
+    deploy_run_ids = [run.value.id for run in runs if run.value.cause is RunTrigger.DEPLOY]
+    superseded_ids = frozenset(deploy_run_ids[:-1])
+    plans = {}
+    for run in runs:
+        run_id = run.value.id
+        plans[run_id] = plan_run(view, service, run, is_latest=run is runs[-1], redeployed=run_id in superseded_ids)
+    return plans
 
 
 def plan_run(
     view: ClusterView, service: Versioned[Service], stored: Versioned[JobRun], *, is_latest: bool, redeployed: bool
 ) -> JobRunPlan:
     """Record a run's task outcomes and decide its state. `redeployed` means a later deploy has superseded it."""
-    run, tasks = stored.value, view.run_tasks.get(stored.value.id, [])
+    run = stored.value
     plan = JobRunPlan(
         service=service.value,
         compare=service.unchanged_precondition,
         run_id=run.id,
         before=stored,
         run=run,
-        tasks=tasks,
+        tasks=view.run_tasks.get(run.id, []),
     )
-    plan.stops = {ending.record.id: ending for ending in _observed_endings(view, plan)}
-    slots = _slots(view, plan)
+    undecided_tasks = [record for record in plan.tasks if record.task.outcome is TaskOutcome.NONE]
+    for record in undecided_tasks:
+        if stop := _decide_outcome(view, plan, record):
+            plan.stops[record.id] = stop
+
+    # The counters are derived from the tasks each time, so a new leader cannot count a completion twice.
+    completions = _tally_completions(view, plan)
     if run.state.is_active:
-        all_ = slots.values()
-        counted = {"succeeded": sum(tally.done for tally in all_), "failed": sum(tally.failures for tally in all_)}
-        plan.run = run.model_copy(update={**counted, "lost": sum(tally.lost for tally in all_)})
-        _decide_run_state(view, plan, slots, is_latest, redeployed)
+        counters = {
+            "succeeded": sum(completion.has_succeeded for completion in completions.values()),
+            "failed": sum(completion.failure_count for completion in completions.values()),
+            "lost": sum(completion.lost_count for completion in completions.values()),
+        }
+        plan.run = run.model_copy(update=counters)
+        _decide_run_state(view, plan, completions, is_latest, redeployed)
+
+    # Stop the remaining tasks of a run that has ended, in this pass or before.
     if not plan.run.state.is_active:
         reason = plan.run.reason or f"the run has {plan.run.state}"
-        for record in tasks:
-            if record.task.outcome is TaskOutcome.NONE and record.id not in plan.stops:
-                plan.stops[record.id] = _ending(record, TaskOutcome.STOPPED, reason)
-    plan.busy = plan.run.state.is_active or any(slot.running for slot in slots.values())
+        for record in undecided_tasks:
+            if record.id not in plan.stops:
+                plan.stops[record.id] = _record_outcome(record, TaskOutcome.STOPPED, reason)
+
+    plan.busy = plan.run.state.is_active or any(completion.running_count for completion in completions.values())
     return plan
 
 
 def plan_missing_job_tasks(view: ClusterView, plan: JobRunPlan) -> None:
     """Add to the plan each task of a job run that should start now. Call only once the run may begin."""
-    if not plan.run.state.is_active:
+    run = plan.run
+    if not run.state.is_active:
         return
-    slots, policy = _slots(view, plan), plan.run.policy
-    free = policy.max_parallel_tasks(plan.run.completions) - sum(slot.running for slot in slots.values())
-    for number, slot in sorted(slots.items()):
-        if free <= 0:
+    completions = _tally_completions(view, plan)
+    running_count = sum(completion.running_count for completion in completions.values())
+    startable_count = run.policy.max_parallel_tasks(run.completions) - running_count
+
+    for number, completion in sorted(completions.items()):
+        if startable_count <= 0:
             return
-        if slot.done or slot.running or _is_abandoned(view, plan, number, slot):
+        if completion.has_succeeded or completion.running_count or _is_abandoned(view, plan, number, completion):
             continue
-        if slot.failures:
-            due = slot.failed_at + policy.retry_delay_s(slot.failures)
-            view.schedule_reconcile(due)
-            if view.now < due:
+        if completion.failure_count:
+            retry_at = completion.last_failed_at + run.policy.retry_delay_s(completion.failure_count)
+            view.schedule_reconcile(retry_at)
+            if view.now < retry_at:
                 continue
-        key = number, plan.run.nodes[number - 1] if plan.run.nodes else NO_NODE
-        plan.vacancies.append(MissingTask(key, plan.service, beside=False))
-        if slot.newest:
-            plan.newest[key] = slot.newest
-        free -= 1
+
+        # A global job has one completion for each of its nodes, numbered from 1.
+        node = run.nodes[number - 1] if run.nodes else NO_NODE
+        slot_key = (number, node)
+        plan.vacancies.append(MissingTask(slot_key, plan.service, beside=False))
+        if completion.newest_task:
+            plan.newest[slot_key] = completion.newest_task
+        startable_count -= 1
 
 
-def _observed_endings(view: ClusterView, plan: JobRunPlan) -> Iterable[StopDecision]:
-    for record in plan.tasks:
-        if record.task.outcome is not TaskOutcome.NONE:
-            continue
-        if record.succeeded:
-            yield _ending(record, TaskOutcome.SUCCEEDED, "completed")
-        elif not record.should_run:
-            yield _ending(record, TaskOutcome.STOPPED, record.task.stop_reason, code=record.task.stop_code)
-        elif record.readiness is TaskReadiness.ENDED:
-            yield from _classify_failure(view, plan, record)
-        elif record.readiness is TaskReadiness.LOST and _is_given_up(view, plan.service, record):
-            yield _ending(record, TaskOutcome.LOST, "node lost")
-        elif reason := volume_stop_reason(view, plan.service, record):
-            yield _ending(record, TaskOutcome.LOST, reason)
-        elif is_drain_overdue(view, record):
-            yield _ending(record, TaskOutcome.LOST, f"{record.eviction_reason}, past its deadline")
-        elif _must_evict_now(record, plan.service):
-            yield _ending(record, TaskOutcome.LOST, record.eviction_reason)
+def _decide_outcome(view: ClusterView, plan: JobRunPlan, record: TaskRecord) -> StopDecision | None:
+    """Return the outcome to record for a task that has none yet, or None if the task carries on."""
+    if record.succeeded:
+        return _record_outcome(record, TaskOutcome.SUCCEEDED, "completed")
+    if not record.should_run:
+        return _record_outcome(record, TaskOutcome.STOPPED, record.task.stop_reason, code=record.task.stop_code)
+    if record.readiness is TaskReadiness.ENDED:
+        return _classify_failure(view, plan, record)
+
+    # The remaining cases are not the job's fault, so the task counts as lost and uses up no retry.
+    if record.readiness is TaskReadiness.LOST and _is_given_up(view, plan.service, record):
+        return _record_outcome(record, TaskOutcome.LOST, "node lost")
+    if reason := volume_stop_reason(view, plan.service, record):
+        return _record_outcome(record, TaskOutcome.LOST, reason)
+    if is_drain_overdue(view, record):  # until the deadline, a drain lets jobs finish
+        return _record_outcome(record, TaskOutcome.LOST, f"{record.eviction_reason}, past its deadline")
+    if _must_evict_now(record, plan.service):
+        return _record_outcome(record, TaskOutcome.LOST, record.eviction_reason)
+    return None
 
 
-def _is_given_up(view: ClusterView, job: Service, lost: TaskRecord) -> bool:
+def _is_given_up(view: ClusterView, job: Service, record: TaskRecord) -> bool:
     """Return whether a job no longer waits for the silent node of a task."""
-    if lost.node is None:
-        return True
-    if lost.task.template.needs_lease:
-        view.schedule_reconcile(lost.lease_end)
-        return lost.lease_end <= view.now
+    if record.node is None:
+        return True  # the node was removed
+    if record.task.template.needs_lease:
+        # Silence proves nothing: the task may be running until its lease ends.
+        view.schedule_reconcile(record.lease_end)
+        return record.lease_end <= view.now
+
+    # Giving up helps only if the retry can run on another node.
+    can_move = not view.data_of(job, record.task.slot) and has_eligible_node(view, [job])
     # A global job abandons the completion instead, or one dead node would block all later runs.
     is_global = job.spec.mode is ServiceMode.GLOBAL
-    can_move = not view.data_of(job, lost.task.slot) and has_eligible_node(view, [job])
-    return (is_global or can_move) and view.is_overdue(lost.node, job)
+    return (is_global or can_move) and view.is_overdue(record.node, job)
 
 
 def _must_evict_now(record: TaskRecord, job: Service) -> bool:
     """Return whether the task must leave at once: its node cannot start it, or has a taint it does not tolerate."""
-    node, status = record.node, record.status
+    node = record.node
     if node is None:
         return False
-    is_stranded = (
-        record.eviction_reason != "" and node.disk_failed and status is not None and status.is_awaiting_container
-    )
-    return is_stranded or find_evicting_taint(node.node, job.spec) is not None
+    awaits_container = record.status is not None and record.status.is_awaiting_container
+    if record.eviction_reason and node.disk_failed and awaits_container:
+        return True
+    return find_evicting_taint(node.node, job.spec) is not None
 
 
-def _classify_failure(view: ClusterView, plan: JobRunPlan, record: TaskRecord) -> Iterable[StopDecision]:
+def _classify_failure(view: ClusterView, plan: JobRunPlan, record: TaskRecord) -> StopDecision | None:
+    """Return the outcome of a task that has exited without success, or None while its exit code may still arrive."""
     status = record.status
     assert status is not None, "exited, as reported by its node"
-    unseen_before = sum(
-        other.task.slot == record.task.slot and other.task.stop_code is StopCode.UNKNOWN_EXIT for other in plan.tasks
-    )
     if status.exit_code is not None:
-        yield _ending(record, TaskOutcome.FAILED, f"exit status {status.exit_code}")
-    elif status.never_ready or unseen_before >= UNKNOWN_EXIT_RERUNS_MAX:  # its agent saw that it could not start
-        yield _ending(record, TaskOutcome.FAILED, status.message)
-    elif not is_exit_code_pending(view, record):
-        yield _ending(record, TaskOutcome.LOST, RERUN_AFTER_UNKNOWN_EXIT, code=StopCode.UNKNOWN_EXIT)
+        return _record_outcome(record, TaskOutcome.FAILED, f"exit status {status.exit_code}")
+    if status.never_ready:  # its agent saw that it could not start
+        return _record_outcome(record, TaskOutcome.FAILED, status.message)
+
+    # The exit code was lost, as in a reboot. Such reruns use up no retry, so they need a limit of their own.
+    rerun_count = 0
+    for attempt in plan.tasks:
+        if attempt.task.slot == record.task.slot and attempt.task.stop_code is StopCode.UNKNOWN_EXIT:
+            rerun_count += 1
+    if rerun_count >= UNKNOWN_EXIT_RERUNS_MAX:
+        return _record_outcome(record, TaskOutcome.FAILED, status.message)
+    if is_exit_code_pending(view, record):
+        return None
+    return _record_outcome(record, TaskOutcome.LOST, RERUN_AFTER_UNKNOWN_EXIT, code=StopCode.UNKNOWN_EXIT)
 
 
-def _slots(view: ClusterView, plan: JobRunPlan) -> dict[int, _Completion]:
-    slots = {number: _Completion() for number in range(1, plan.run.completions + 1)}
-    for record in plan.tasks:
-        slot = slots.setdefault(record.task.slot, _Completion())
-        ending = plan.stops.get(record.id)
-        outcome = ending.outcome if ending else record.task.outcome
-        slot.newest = record
-        slot.done |= outcome is TaskOutcome.SUCCEEDED
-        slot.lost += outcome is TaskOutcome.LOST
-        slot.running += _may_run(view, record, outcome)
-        if outcome is TaskOutcome.FAILED:
-            slot.failures += 1
-            slot.failed_at = view.now if ending else record.task.stopped_at
-            reason = ending.reason if ending else record.task.stop_reason
-            slot.why = f"{reason} on {view.node_name(record.task.node)}"
-    return slots
+def _tally_completions(view: ClusterView, plan: JobRunPlan) -> dict[int, _Completion]:
+    """Return the progress of each completion by its number, including the outcomes that this pass records."""
+    completions = {number: _Completion() for number in range(1, plan.run.completions + 1)}
+    for record in plan.tasks:  # oldest first, so the latest attempt's details remain
+        completion = completions.setdefault(record.task.slot, _Completion())
+        completion.newest_task = record
+
+        if stop := plan.stops.get(record.id):
+            outcome = stop.outcome
+            stopped_at = view.now
+            reason = stop.reason
+        else:
+            outcome = record.task.outcome
+            stopped_at = record.task.stopped_at
+            reason = record.task.stop_reason
+
+        if _may_run(view, record, outcome):
+            completion.running_count += 1
+        if outcome is TaskOutcome.SUCCEEDED:
+            completion.has_succeeded = True
+        elif outcome is TaskOutcome.LOST:
+            completion.lost_count += 1
+        elif outcome is TaskOutcome.FAILED:
+            completion.failure_count += 1
+            completion.last_failed_at = stopped_at
+            completion.last_failure_reason = f"{reason} on {view.node_name(record.task.node)}"
+    return completions
 
 
 def _may_run(view: ClusterView, record: TaskRecord, outcome: TaskOutcome) -> bool:
+    """Return whether a task counts against the run's parallelism, because its container may be running."""
     if outcome is TaskOutcome.NONE:
         return True
     if outcome not in ABANDONED_OUTCOMES or record.on_lost_node or record.readiness is TaskReadiness.ENDED:
         return False
+    # The leader has given the task up, but its node may not have stopped it yet.
     return record.should_run or not view.is_task_dead(record)
 
 
 def _decide_run_state(
-    view: ClusterView, plan: JobRunPlan, slots: dict[int, _Completion], is_latest: bool, redeployed: bool
+    view: ClusterView, plan: JobRunPlan, completions: dict[int, _Completion], is_latest: bool, redeployed: bool
 ) -> None:
-    run, policy, now = plan.run, plan.run.policy, view.now
-    open_ = [number for number, slot in slots.items() if not slot.done and not _is_abandoned(view, plan, number, slot)]
-    exhausted = [number for number, slot in sorted(slots.items()) if not slot.done and slot.failures > policy.retries]
+    """End an active run if it has succeeded, has failed or is obsolete. The first rule that applies decides."""
+    run = plan.run
+    policy = run.policy
+    now = view.now
+
+    has_work_left = False
+    exhausted_numbers = []
+    for number, completion in completions.items():
+        if completion.has_succeeded:
+            continue
+        if not _is_abandoned(view, plan, number, completion):
+            has_work_left = True
+        if completion.failure_count > policy.retries:
+            exhausted_numbers.append(number)
+
+    # A jump of the cluster's clock restarts the deadline, instead of failing the run.
     deadline_at = max(run.created_at, view.clock_jumped_at) + policy.deadline_s
     if policy.deadline_s:
         view.schedule_reconcile(deadline_at)
-    if not open_ and run.succeeded:
+
+    if not has_work_left and run.succeeded:
         plan.end(RunState.SUCCEEDED, now)
-    elif not open_:
+    elif not has_work_left:
         plan.end(RunState.FAILED, now, "all of its nodes were lost or are no longer eligible")
-    elif run.cause is RunTrigger.ONE_OFF and run.lost:
+    elif run.cause is RunTrigger.ONE_OFF and run.lost:  # a one-off command never gets a second task
         plan.end(
             RunState.FAILED,
             now,
             "its node was lost, or the task was evicted or had to release a volume; the command may have run partially",
         )
-    elif run.revision != plan.service.revision and not (run.cause is RunTrigger.ONE_OFF and run.started):
-        plan.end(RunState.CANCELLED, now, "a new revision was deployed")
-    elif plan.service.is_stopped and run.cause is not RunTrigger.ONE_OFF:
-        plan.end(RunState.CANCELLED, now, "the job was stopped")
-    elif redeployed:
-        plan.end(RunState.CANCELLED, now, "the job was redeployed")
-    elif policy.concurrency is ConcurrencyPolicy.REPLACE and not is_latest:
-        plan.end(RunState.CANCELLED, now, "replaced by a later run")
-    elif exhausted:
-        slot = slots[exhausted[0]]
-        times = "" if slot.failures == 1 else f" {slot.failures} times, most recently"
-        plan.end(RunState.FAILED, now, f"completion {exhausted[0]} failed{times}: {slot.why}")
+    elif cancellation_reason := _find_cancellation_reason(plan, is_latest, redeployed):
+        plan.end(RunState.CANCELLED, now, cancellation_reason)
+    elif exhausted_numbers:
+        number = min(exhausted_numbers)
+        completion = completions[number]
+        times = "" if completion.failure_count == 1 else f" {completion.failure_count} times, most recently"
+        plan.end(RunState.FAILED, now, f"completion {number} failed{times}: {completion.last_failure_reason}")
     elif policy.deadline_s and now >= deadline_at:
         plan.end(RunState.FAILED, now, f"deadline: not finished after {policy.deadline_s:g} s")
 
 
-def _is_abandoned(view: ClusterView, plan: JobRunPlan, number: int, slot: _Completion) -> bool:
+def _find_cancellation_reason(plan: JobRunPlan, is_latest: bool, redeployed: bool) -> str:
+    """Return why the run is no longer wanted; empty if it may continue."""
+    run = plan.run
+    # A one-off command may finish after a deploy once it has started, and runs even if its service is stopped.
+    is_one_off = run.cause is RunTrigger.ONE_OFF
+    if run.revision != plan.service.revision and not (is_one_off and run.started):
+        return "a new revision was deployed"
+    if plan.service.is_stopped and not is_one_off:
+        return "the job was stopped"
+    if redeployed:
+        return "the job was redeployed"
+    if run.policy.concurrency is ConcurrencyPolicy.REPLACE and not is_latest:
+        return "replaced by a later run"
+    return ""
+
+
+def _is_abandoned(view: ClusterView, plan: JobRunPlan, number: int, completion: _Completion) -> bool:
     """Return whether a global job's completion is abandoned with its node. Exhausted retries remain a failure."""
-    if not plan.run.nodes or slot.running or slot.failures > plan.run.policy.retries:
+    run = plan.run
+    is_global = bool(run.nodes)
+    if not is_global or completion.running_count or completion.failure_count > run.policy.retries:
         return False
-    record = view.nodes.get(plan.run.nodes[number - 1])
+    record = view.nodes.get(run.nodes[number - 1])
     if record is None or view.is_overdue(record, plan.service):
         return True
     return not view.eligibility.allows_service(record.node, plan.service.spec)
@@ -291,33 +363,48 @@ TASKS_KEPT_MAX = 20
 
 def expire_runs(view: ClusterView, job: ServiceId) -> list[Transaction]:
     """Return transactions that delete the job's finished runs and tasks beyond its history limits."""
-    policy, runs = view.state.services[job].value.spec.job, view.state.job_runs_of(job)
+    policy = view.state.services[job].value.spec.job
     assert policy is not None, f"{job} is not a job"
-    succeeded = [run.value.id for run in runs if run.value.state is RunState.SUCCEEDED]
-    finished = [run for run in runs if not run.value.state.is_active]
-    failed = [run.value.id for run in finished if run.value.state is not RunState.SUCCEEDED]
-    kept = {*succeeded[::-1][: policy.history_succeeded], *failed[::-1][: policy.history_failed]}
-    awaited = [] if policy.schedule else runs[-1:]
-    steps = [step for run in finished for step in _expire(view, run, run.value.id in kept, run in awaited)]
+    runs = view.state.job_runs_of(job)
+    finished_runs = [run for run in runs if not run.value.state.is_active]
+
+    # The history has the newest runs of each kind. Cancelled runs count as failed.
+    succeeded_ids = []
+    failed_ids = []
+    for run in reversed(finished_runs):
+        if run.value.state is RunState.SUCCEEDED:
+            succeeded_ids.append(run.value.id)
+        else:
+            failed_ids.append(run.value.id)
+    history_ids = {*succeeded_ids[: policy.history_succeeded], *failed_ids[: policy.history_failed]}
+
+    steps: list[Transaction] = []
+    for run in finished_runs:
+        # Dependents may wait for the latest run of an unscheduled job.
+        is_awaited = not policy.schedule and run is runs[-1]
+        steps += _expire_run(view, run, is_in_history=run.value.id in history_ids, is_awaited=is_awaited)
     return batch_transactions(steps, f"{job}: retention period expired")
 
 
-def _expire(view: ClusterView, run: Versioned[JobRun], is_kept: bool, is_awaited: bool) -> Iterator[Transaction]:
+def _expire_run(
+    view: ClusterView, run: Versioned[JobRun], *, is_in_history: bool, is_awaited: bool
+) -> Iterator[Transaction]:
+    """Yield the deletions of a finished run's surplus tasks, or of the run itself once it has no tasks."""
     tasks = view.run_tasks.get(run.value.id, [])
-    if any(other.task.outcome is TaskOutcome.NONE for other in tasks):
+    if any(record.task.outcome is TaskOutcome.NONE for record in tasks):
         return  # its outcome is still being recorded
-    tasks = sorted(
-        tasks,
-        key=lambda other_record: (
-            other_record.task.outcome is TaskOutcome.FAILED,
-            other_record.task.created_at,
-            other_record.id,
-        ),
-    )
-    for record in tasks[: -TASKS_KEPT_MAX if is_kept else None]:
-        if record.task.outcome not in ABANDONED_OUTCOMES or view.is_task_dead(
-            record
-        ):  # otherwise it may still be running
+
+    # Deleting a task deletes its logs, so failed tasks go last, and otherwise the oldest go first.
+    def deletion_order(record: TaskRecord) -> tuple[bool, float, str]:
+        return record.task.outcome is TaskOutcome.FAILED, record.task.created_at, record.id
+
+    expired_tasks = sorted(tasks, key=deletion_order)
+    if is_in_history:
+        expired_tasks = expired_tasks[:-TASKS_KEPT_MAX]
+    for record in expired_tasks:
+        may_be_running = record.task.outcome in ABANDONED_OUTCOMES and not view.is_task_dead(record)
+        if not may_be_running:
             yield record.stored.build_delete().with_preconditions(run.unchanged_precondition)
-    if not is_kept and not is_awaited and not tasks:
+
+    if not is_in_history and not is_awaited and not tasks:
         yield run.build_delete()

@@ -45,18 +45,23 @@ def start_due_run(view: ClusterView, service: Versioned[Service], runs: Iterable
     policy = service.value.spec.job
     assert policy is not None, f"{service.value.id} is not a job"
     stored = view.state.jobs.get(service.value.id)
-    before = stored.value if stored else Job(service=service.value.id)
+    old_job = stored.value if stored else Job(service=service.value.id)
     if service.value.is_stopped or service.value.hold:
         # The schedule counts anew from the next start, so the times in between are not reported as missed.
-        after, run = before.model_copy(update={"schedule_key": ""}), None
+        new_job = old_job.model_copy(update={"schedule_key": ""})
+        run = None
     elif policy.schedule:
-        after, run = _run_for_schedule(view, service.value, before, runs)
+        new_job, run = _run_for_schedule(view, service.value, old_job, runs)
     else:
-        after, run = _run_for_deploy(view, service, before)
-    if after == before and stored is not None:
+        new_job, run = _run_for_deploy(view, service, old_job)
+    if new_job == old_job and stored is not None:
         return None
-    noted = build_write(after, stored).with_preconditions(service.unchanged_precondition)
-    return noted.merge(build_write(run, None)) if run else noted
+
+    # The job records that the run is no longer due. Both commit together, so no other leader can start it again.
+    transaction = build_write(new_job, stored).with_preconditions(service.unchanged_precondition)
+    if run:
+        transaction = transaction.merge(build_write(run, None))
+    return transaction
 
 
 def new_run(
@@ -88,16 +93,20 @@ def new_run(
 
 def run_id(service: ServiceId, cause: RunTrigger, basis: str) -> RunId:
     """Derive a deterministic run id from the service, the cause and a unique `basis`."""
-    return RunId(hashlib.sha256("\n".join((service, cause, basis)).encode()).hexdigest()[:12])
+    identity = "\n".join((service, cause, basis))
+    return RunId(hashlib.sha256(identity.encode()).hexdigest()[:12])
 
 
 def skip_used_run_numbers(state: ClusterState, job: Job) -> Job:
     """Return the job with its run counter raised past any runs left from before it was removed and redeployed."""
-    highest = max((run.value.number for run in state.job_runs_of(job.service)), default=0)
-    return job if highest <= job.last_number else job.model_copy(update={"last_number": highest})
+    highest_number = max((run.value.number for run in state.job_runs_of(job.service)), default=0)
+    if highest_number <= job.last_number:
+        return job
+    return job.model_copy(update={"last_number": highest_number})
 
 
 def _run_for_deploy(view: ClusterView, versioned: Versioned[Service], job: Job) -> tuple[Job, JobRun | None]:
+    """Return the updated job, and a new run if the service's current revision has not had one."""
     service = versioned.value
     if job.deployed == service.revision:
         return job, None
@@ -105,8 +114,10 @@ def _run_for_deploy(view: ClusterView, versioned: Versioned[Service], job: Job) 
         return job.model_copy(update={"deployed": service.revision}), None
     nodes = global_job_nodes(view, service)
     if nodes is None:
-        return job, None
-    job = skip_used_run_numbers(view.state, job).model_copy(update={"deployed": service.revision})
+        return job, None  # the run stays due until the global job has a node
+
+    job = skip_used_run_numbers(view.state, job)
+    job = job.model_copy(update={"deployed": service.revision})
     # Run numbers restart after a job is removed, but ids must not repeat: old runs and tasks may still exist.
     basis = f"{versioned.revision}\n{service.revision}\n{job.last_number + 1}"
     return new_run(service, job, RunTrigger.DEPLOY, basis, view.now, nodes)
@@ -115,40 +126,53 @@ def _run_for_deploy(view: ClusterView, versioned: Versioned[Service], job: Job) 
 def _run_for_schedule(
     view: ClusterView, service: Service, job: Job, runs: Iterable[JobRunPlan]
 ) -> tuple[Job, JobRun | None]:
+    """Return the job with its schedule processed up to now, and a new run if a scheduled time has come."""
     policy = service.spec.job
     assert policy is not None
+    now = view.now
     schedule = parse_schedule(policy.schedule, policy.time_zone)
+
+    # A new or changed schedule counts from now.
     schedule_key = f"{policy.schedule} {policy.time_zone}"
     if job.schedule_key != schedule_key:
-        job = skip_used_run_numbers(view.state, job).model_copy(
-            update={"schedule_key": schedule_key, "scheduled_until": view.now}
-        )
-    due = schedule.times_between(job.scheduled_until, view.now)
-    upcoming = schedule.next_after(max(job.scheduled_until, view.now))
-    if upcoming is not None:
-        view.schedule_reconcile(upcoming)
-    if not due:
+        job = skip_used_run_numbers(view.state, job)
+        job = job.model_copy(update={"schedule_key": schedule_key, "scheduled_until": now})
+
+    due_times = schedule.times_between(job.scheduled_until, now)
+    next_time = schedule.next_after(max(job.scheduled_until, now))
+    if next_time is not None:
+        view.schedule_reconcile(next_time)
+    if not due_times:
         return job, None
-    latest = (schedule.times_between(view.now - START_DEADLINE_S, view.now) or due)[-1]
-    job = job.model_copy(update={"scheduled_until": latest})
-    missed = due[:-1] if latest == due[-1] else due
-    too_late = view.now - latest > START_DEADLINE_S
-    if missed or too_late:
-        count = len(missed) + too_late
-        last = latest if too_late else missed[-1]
-        job = job.model_copy(update={"missed": job.missed + count, "missed_last": last})
-    if too_late:
+
+    # Only the latest time may run. The list of due times is limited, so after a long outage it may lack that time.
+    recent_times = schedule.times_between(now - START_DEADLINE_S, now)
+    latest_time = recent_times[-1] if recent_times else due_times[-1]
+    job = job.model_copy(update={"scheduled_until": latest_time})
+
+    # All earlier times are missed, and so is the latest one after its deadline.
+    missed_times = list(due_times)
+    if missed_times[-1] == latest_time:
+        missed_times.pop()
+    is_too_late = now - latest_time > START_DEADLINE_S
+    if is_too_late:
+        missed_times.append(latest_time)
+    if missed_times:
+        job = job.model_copy(update={"missed": job.missed + len(missed_times), "missed_last": missed_times[-1]})
+    if is_too_late:
         return job, None
-    started, run = new_run(
-        service, job, RunTrigger.SCHEDULE, f"{latest:.3f}", view.now, global_job_nodes(view, service) or (), latest
-    )
+
+    # Admission applies the concurrency policy. A run that it refuses is skipped, not postponed.
+    nodes = global_job_nodes(view, service) or ()
+    job_with_run, run = new_run(service, job, RunTrigger.SCHEDULE, f"{latest_time:.3f}", now, nodes, latest_time)
+    busy_run_ids = [plan.run.id for plan in runs if plan.busy]
     try:
-        admit_change(
-            view.state, DesiredChange(run=run, beside=[plan.run.id for plan in runs if plan.busy]), Initiator.CLUSTER
-        )
+        admit_change(view.state, DesiredChange(run=run, beside=busy_run_ids), Initiator.CLUSTER)
     except AdmissionError:
-        return job.model_copy(update={"skipped": job.skipped + 1, "skipped_last": latest}), None
-    return (job, None) if run.id in view.state.job_runs else (started, run)
+        return job.model_copy(update={"skipped": job.skipped + 1, "skipped_last": latest_time}), None
+    if run.id in view.state.job_runs:
+        return job, None  # the id is derived from the scheduled time, so this time has had its run
+    return job_with_run, run
 
 
 def global_job_nodes(view: ClusterView, service: Service) -> tuple[NodeId, ...] | None:
@@ -168,20 +192,27 @@ def start_requested_run(
 
     Raises `AdmissionError`.
     """
-    declared = require_job(state, service)
+    stored_service = require_job(state, service)
+    # A client that retries its request sends the same token.
     if run_id(service, RunTrigger.REQUEST, token) in state.job_runs:
         return Transaction((), (), reason=f"{service}: already started")
-    if declared.value.is_stopped:
+    if stored_service.value.is_stopped:
         message = f"'{service}' is stopped: run 'swarmlet stack start {service}' first"
-        raise AdmissionError(AdmissionRefusal("stopped", declared.key, message, RefusalKind.CONFLICT))
-    stored = state.jobs.get(service)
-    before = skip_used_run_numbers(state, stored.value if stored else Job(service=service))
-    nodes = tuple(hosts) if declared.value.spec.mode is ServiceMode.GLOBAL else ()
-    job, run = new_run(declared.value, before, RunTrigger.REQUEST, token, now, nodes)
-    active = [stored.value.id for stored in state.job_runs_of(service) if stored.value.state.is_active]
-    admit_change(state, DesiredChange(run=run, beside=active))
-    begun = build_write(job, stored, f"{service} run {run.number}: requested").merge(build_write(run, None))
-    return begun.with_preconditions(declared.unchanged_precondition)
+        raise AdmissionError(AdmissionRefusal("stopped", stored_service.key, message, RefusalKind.CONFLICT))
+
+    stored_job = state.jobs.get(service)
+    job = stored_job.value if stored_job else Job(service=service)
+    job = skip_used_run_numbers(state, job)
+    nodes = tuple(hosts) if stored_service.value.spec.mode is ServiceMode.GLOBAL else ()
+    job, run = new_run(stored_service.value, job, RunTrigger.REQUEST, token, now, nodes)
+
+    # Admission applies the concurrency policy.
+    active_run_ids = [stored.value.id for stored in state.job_runs_of(service) if stored.value.state.is_active]
+    admit_change(state, DesiredChange(run=run, beside=active_run_ids))
+
+    transaction = build_write(job, stored_job, f"{service} run {run.number}: requested")
+    transaction = transaction.merge(build_write(run, None))
+    return transaction.with_preconditions(stored_service.unchanged_precondition)
 
 
 def cancel_job_run(state: ClusterState, run: RunId, now: float) -> Transaction:
@@ -199,6 +230,9 @@ def cancel_job_run(state: ClusterState, run: RunId, now: float) -> Transaction:
 def rerun_failed_jobs(state: ClusterState, services: Iterable[Service]) -> Iterator[Transaction]:
     """Yield steps that rerun failed or cancelled jobs which a deploy leaves unchanged."""
     for service in services:
-        run = job_run_awaited_by_deploy(state, service) if service.spec.job is not None else None
+        if service.spec.job is None:
+            continue
+        run = job_run_awaited_by_deploy(state, service)
         if run is not None and run.state in (RunState.FAILED, RunState.CANCELLED):
+            # The next pass then finds that the current revision has had no run.
             yield state.jobs[service.id].build_update(deployed=RevisionHash(""))

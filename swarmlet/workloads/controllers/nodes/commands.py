@@ -46,12 +46,14 @@ def build_node_update(
     before = stored.value
     after = before
     if cordoned is not None:
-        after = after.model_copy(update={"cordoned": cordoned, "drain": after.drain if cordoned else None})
+        drain = before.drain if cordoned else None  # uncordoning ends a drain
+        after = after.model_copy(update={"cordoned": cordoned, "drain": drain})
     if labels:
-        requested = sorted({**before.labels, **labels}.items())
-        after = after.model_copy(update={"labels": {key: value for key, value in requested if value is not None}})
+        merged_labels = {**before.labels, **labels}
+        new_labels = {key: value for key, value in sorted(merged_labels.items()) if value is not None}
+        after = after.model_copy(update={"labels": new_labels})
     if taints or untaint:
-        after = after.model_copy(update={"taints": _taints(before, taints, untaint)})
+        after = after.model_copy(update={"taints": _merge_taints(before, taints, untaint)})
     if ssh is not None:
         after = after.model_copy(update={"ssh": ssh})
     return _write(state, stored, after, f"node {before.name}: {_describe_update(before, after)}")
@@ -62,10 +64,13 @@ def build_node_drain(state: ClusterState, name: str, now: float, deadline_s: flo
     stored = find_stored_node(state, name)
     before = stored.value
     since = before.drain.since if before.drain else now
-    requested = Drain(since=since, deadline=None if deadline_s is None else now + deadline_s)
-    after = before.model_copy(update={"cordoned": True, "drain": requested})
-    within = "" if deadline_s is None else f" within {deadline_s:g} s"
-    return _write(state, stored, after, f"node {before.name}: drain{within}")
+    reason = f"node {before.name}: drain"
+    deadline = None
+    if deadline_s is not None:
+        reason += f" within {deadline_s:g} s"
+        deadline = now + deadline_s
+    after = before.model_copy(update={"cordoned": True, "drain": Drain(since=since, deadline=deadline)})
+    return _write(state, stored, after, reason)
 
 
 def build_node_deletion(state: ClusterState, name: str) -> Transaction:
@@ -88,9 +93,14 @@ def _write(state: ClusterState, stored: Versioned[Node], after: Node, reason: st
     return Transaction(compares, (put(after.key, after),), reason=reason)
 
 
-def _taints(before: Node, requested: Iterable[Taint], unwanted: Collection[TaintSelector]) -> tuple[Taint, ...]:
-    kept = [taint for taint in before.taints if not any(selector.matches(taint) for selector in unwanted)]
-    taints = {(taint.key, taint.effect): taint for taint in (*kept, *requested)}
+def _merge_taints(node: Node, additions: Iterable[Taint], removals: Collection[TaintSelector]) -> tuple[Taint, ...]:
+    """Return the node's taints after the change, sorted. Each pair of key and effect occurs at most once."""
+    taints = {}
+    for taint in node.taints:
+        if not any(selector.matches(taint) for selector in removals):
+            taints[taint.key, taint.effect] = taint
+    for taint in additions:
+        taints[taint.key, taint.effect] = taint
     return tuple(taint for _, taint in sorted(taints.items()))
 
 

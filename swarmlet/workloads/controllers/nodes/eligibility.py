@@ -36,7 +36,8 @@ class NodeEligibility:
 
     def __init__(self, nodes: Mapping[NodeId, SchedulerNode], held: Container[ServiceId] = ()) -> None:
         """`held` lists the services that are pinned by their data (`view.volumes.VolumeRelations.pinned`)."""
-        self._nodes, self._held = nodes, held
+        self._nodes = nodes
+        self._pinned_services = held
         self._cache: dict[tuple[int, NodeId], tuple[ServiceSpec, str]] = {}
         """Keyed by the spec's `id()`. The spec is kept alive so that its id is not reused."""
 
@@ -46,43 +47,60 @@ class NodeEligibility:
 
     def ineligibility_reason(self, spec: ServiceSpec, node: NodeId) -> str:
         """Return why the node violates the service's constraints or platform; empty if it matches."""
-        account, placement = self._nodes.get(node), spec.placement
-        if account is None or account.capacity is None:
-            return ""
-        runs_image = placement.architectures is None or account.architecture in placement.architectures
+        scheduler_node = self._nodes.get(node)
+        if scheduler_node is None or scheduler_node.capacity is None:
+            return ""  # a node is assumed to match until its facts have arrived
+
+        # A service that restricts nothing needs neither the scheduler's filters nor a cache entry.
+        placement = spec.placement
+        runs_image = placement.architectures is None or scheduler_node.architecture in placement.architectures
         if runs_image and not placement.constraints and not placement.platform:
             return ""
+
         key = (id(spec), node)
         if key not in self._cache:
-            self._cache[key] = spec, _ineligible_because(spec, account)
-        return self._cache[key][1]
+            self._cache[key] = spec, _run_eligibility_filters(spec, scheduler_node)
+        _, reason = self._cache[key]
+        return reason
 
     def allows_service(self, node: Node, spec: ServiceSpec, *, has_task: bool = False) -> bool:
         """Return whether the node's constraints, taints and drain state allow a task of the service."""
-        is_tainted = any(_is_untolerated(taint, spec) for taint in node.taints)
-        is_open = has_task or (not is_tainted and self._has_role_for(spec, node.id))
-        return is_open and not must_leave_node(node, spec) and not self.ineligibility_reason(spec, node.id)
+        # No-schedule taints and `node.role` constraints keep new tasks away, but never remove an existing one.
+        if not has_task:
+            is_tainted = any(_is_untolerated(taint, spec) for taint in node.taints)
+            if is_tainted or not self._has_role_for(spec, node.id):
+                return False
+        return not must_leave_node(node, spec) and not self.ineligibility_reason(spec, node.id)
 
     def _has_role_for(self, spec: ServiceSpec, node: NodeId) -> bool:
-        account = self._nodes.get(node)
-        roles = (constraint for constraint in spec.placement.constraints if constraint.attribute == ROLE)
-        return account is None or all(constraint.is_satisfied_by(account.role) for constraint in roles)
+        scheduler_node = self._nodes.get(node)
+        if scheduler_node is None:
+            return True
+        for constraint in spec.placement.constraints:
+            if constraint.attribute == ROLE and not constraint.is_satisfied_by(scheduler_node.role):
+                return False
+        return True
 
     def is_pinned_by_data(self, service: ServiceId) -> bool:
         """Return whether local volumes tie the service, or another member of its pod, to particular nodes."""
-        return service in self._held
+        return service in self._pinned_services
 
     def misplacement_reason(self, service: ServiceId, spec: ServiceSpec, node: NodeId) -> str:
         """Return why a task must leave a node that no longer matches its service; empty if it may stay."""
-        return "" if service in self._held else self.ineligibility_reason(spec, node)
+        if service in self._pinned_services:
+            return ""  # its data is on this node
+        return self.ineligibility_reason(spec, node)
 
     def accepts_new_tasks(self, node: NodeId, spec: ServiceSpec) -> bool:
         """Return whether the node accepts new tasks of the service, ignoring capacity."""
-        account = self._nodes[node]
-        is_alive = account.status is NodeStatus.UP and account.liveness is Liveness.ALIVE
-        is_impaired = account.disk_failed or account.lacks_log
-        is_closed = account.cordoned or is_impaired or any(_is_untolerated(taint, spec) for taint in account.taints)
-        return is_alive and not is_closed and not self.ineligibility_reason(spec, node)
+        scheduler_node = self._nodes[node]
+        if scheduler_node.status is not NodeStatus.UP or scheduler_node.liveness is not Liveness.ALIVE:
+            return False
+        if scheduler_node.cordoned or scheduler_node.disk_failed or scheduler_node.lacks_log:
+            return False
+        if any(_is_untolerated(taint, spec) for taint in scheduler_node.taints):
+            return False
+        return not self.ineligibility_reason(spec, node)
 
     def cannot_start_reason(self, task: Task, spec: ServiceSpec, status: TaskStatus | None) -> str:
         """Return why a task should move off a node that cannot start it (missing image, failed disk, no log).
@@ -90,28 +108,37 @@ class NodeEligibility:
         The result is empty if no other node would do better, or for pod members and global tasks. The caller checks
         data pinning.
         """
-        account = self._nodes.get(task.node)
-        if account is None or spec.mode is ServiceMode.GLOBAL or task.template.pod:
+        node = self._nodes.get(task.node)
+        if node is None or spec.mode is ServiceMode.GLOBAL or task.template.pod:
             return ""
+
         if status is None:
-            is_stranded = account.lacks_log and account.liveness is Liveness.ALIVE
-            has_alternative = is_stranded and any(self.accepts_new_tasks(node, spec) for node in self._nodes)
-            return f"{account.name} {LACKS_LOG}" if has_alternative else ""
-        missing_image = bool(status.missing_image) and status.missing_image not in account.images
-        lacks_disk = account.disk_failed and status.is_awaiting_container
-        if not (missing_image or lacks_disk):
+            # A node that does not receive the Raft log never learns of its task.
+            if node.lacks_log and node.liveness is Liveness.ALIVE and self._is_accepted_anywhere(spec):
+                return f"{node.name} {LACKS_LOG}"
             return ""
-        if lacks_disk and any(self.accepts_new_tasks(node, spec) for node in self._nodes):
-            return f"{account.name} {DISK_FAILED}"
-        alive = (node for node in self._nodes.values() if node.liveness is Liveness.ALIVE)
-        others_have_it = missing_image and any(status.missing_image in node.images for node in alive)
-        return f"{account.name} cannot pull the image, which other nodes have" if others_have_it else ""
+
+        if node.disk_failed and status.is_awaiting_container and self._is_accepted_anywhere(spec):
+            return f"{node.name} {DISK_FAILED}"
+
+        # The pull might fail on every node, so the task moves only if a live node has the image already.
+        if status.missing_image and status.missing_image not in node.images:
+            for other_node in self._nodes.values():
+                if other_node.liveness is Liveness.ALIVE and status.missing_image in other_node.images:
+                    return f"{node.name} cannot pull the image, which other nodes have"
+        return ""
+
+    def _is_accepted_anywhere(self, spec: ServiceSpec) -> bool:
+        return any(self.accepts_new_tasks(node, spec) for node in self._nodes)
 
 
-def _ineligible_because(spec: ServiceSpec, node: SchedulerNode) -> str:
-    lasting = tuple(constraint for constraint in spec.placement.constraints if constraint.attribute != ROLE)
-    placement = spec.placement.model_copy(update={"constraints": lasting})
-    request = build_placement_request(_NOBODY, spec.template, spec.model_copy(update={"placement": placement}))
+def _run_eligibility_filters(spec: ServiceSpec, node: SchedulerNode) -> str:
+    """Return why the scheduler's filters for constraints and platform reject the node; empty if they accept it."""
+    # The voters change automatically, which must not evict tasks. So `node.role` constraints are left out.
+    constraints = tuple(constraint for constraint in spec.placement.constraints if constraint.attribute != ROLE)
+    placement = spec.placement.model_copy(update={"constraints": constraints})
+    spec_without_roles = spec.model_copy(update={"placement": placement})
+    request = build_placement_request(_NOBODY, spec.template, spec_without_roles)
     refusal = PreparedRules.for_request(request, _NO_CLUSTER, _RULES).rejection_reason(node)
     return f"{node.name}: {refusal}" if refusal else ""
 
@@ -120,17 +147,25 @@ def find_eviction_reason(
     task: Task, record: NodeRecord | None, service: Service | None, eligibility: NodeEligibility, now: float
 ) -> str:
     """Return why the task must be evicted from its node; empty if it may stay."""
-    spec = service.spec if service else None
-    if record is not None:
-        node = record.node
-        if node.drain is not None and (node.drain.is_overdue(now) or not eligibility.is_pinned_by_data(task.service)):
-            return f"{node.name} is drained"
-        if (taint := find_evicting_taint(node, spec)) is not None:
-            return f"{node.name} has the taint {taint.key}"
-        is_current = service is not None and task.revision == service.revision
-        if service is not None and (is_current or service.spec.mode is ServiceMode.GLOBAL or task.template.pod):
-            return eligibility.misplacement_reason(service.id, service.spec, node.id) or task.relocate
-    return task.relocate
+    requested_reason = task.relocate
+    if record is None:
+        return requested_reason
+    node = record.node
+
+    # A pinned task stays on a draining node until its volumes have moved, or until the deadline.
+    if node.drain is not None and (node.drain.is_overdue(now) or not eligibility.is_pinned_by_data(task.service)):
+        return f"{node.name} is drained"
+    taint = find_evicting_taint(node, service.spec if service else None)
+    if taint is not None:
+        return f"{node.name} has the taint {taint.key}"
+    if service is None:
+        return requested_reason
+
+    # The rollout moves tasks of other revisions anyway. It cannot move a global task or a single member of a pod.
+    is_current = task.revision == service.revision
+    if is_current or service.spec.mode is ServiceMode.GLOBAL or task.template.pod:
+        return eligibility.misplacement_reason(service.id, service.spec, node.id) or requested_reason
+    return requested_reason
 
 
 def is_stop_first(spec: ServiceSpec) -> bool:
@@ -146,8 +181,10 @@ def must_leave_node(node: Node, spec: ServiceSpec | None) -> bool:
 
 def find_evicting_taint(node: Node, spec: ServiceSpec | None) -> Taint | None:
     """Return the node's first no-execute taint that the service does not tolerate."""
-    found = (taint for taint in node.taints if taint.effect is TaintEffect.NO_EXECUTE and _is_untolerated(taint, spec))
-    return next(found, None)
+    for taint in node.taints:
+        if taint.effect is TaintEffect.NO_EXECUTE and _is_untolerated(taint, spec):
+            return taint
+    return None
 
 
 def _is_untolerated(taint: Taint, spec: ServiceSpec | None) -> bool:

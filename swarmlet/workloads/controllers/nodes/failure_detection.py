@@ -17,6 +17,7 @@ TCP probes tell a failed agent from a failed host. If only the agent is down, it
 - Probing ends with the agent's grace period, after which the result no longer matters.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 
@@ -42,25 +43,35 @@ def locally_failed_nodes(
     own: NodeId, observed: ObservedState, committed: Iterable[NodeId], listened_s: float, unseen_after_s: float
 ) -> frozenset[NodeId]:
     """Return the nodes that the local failure detector declared dead, or never saw within `unseen_after_s`."""
-    gone = {id_ for id_, node in observed.nodes.items() if node.liveness is Liveness.DEAD}
+    failed_nodes = {id_ for id_, node in observed.nodes.items() if node.liveness is Liveness.DEAD}
     if listened_s >= unseen_after_s:
-        gone |= set(committed) - observed.nodes.keys()
-    return frozenset(gone - {own})
+        # Gossip cannot declare a node dead that it has never seen, such as one that stays off after a cluster restart.
+        failed_nodes |= set(committed) - observed.nodes.keys()
+    return frozenset(failed_nodes - {own})
 
 
 def quorum_failed_nodes(
     voter_sets: Iterable[frozenset[NodeId]], opinions: Mapping[NodeId, FailureReport], now: float
 ) -> frozenset[NodeId]:
     """Return the nodes that a majority of every non-empty voter set reports as failed."""
-    fresh = {voter: opinion for voter, opinion in opinions.items() if now - opinion.heard_at <= FAILURE_REPORT_TTL_S}
-    verdicts = [_majority_of(voters, fresh) for voters in voter_sets if voters]
-    return frozenset.intersection(*verdicts) if verdicts else frozenset()
+    # During joint consensus there are two voter sets, and both must agree.
+    verdicts = [_failed_by_majority(voters, opinions, now) for voters in voter_sets if voters]
+    if not verdicts:
+        return frozenset()
+    return frozenset.intersection(*verdicts)
 
 
-def _majority_of(voters: frozenset[NodeId], opinions: Mapping[NodeId, FailureReport]) -> frozenset[NodeId]:
-    reports = [opinions[voter].gone for voter in voters if voter in opinions]
-    accused = frozenset[NodeId]().union(*reports)
-    return frozenset(node for node in accused if sum(node in gone for gone in reports) >= majority(len(voters)))
+def _failed_by_majority(
+    voters: frozenset[NodeId], reports: Mapping[NodeId, FailureReport], now: float
+) -> frozenset[NodeId]:
+    votes_by_node = Counter[NodeId]()
+    for voter in voters:
+        report = reports.get(voter)
+        if report is not None and now - report.heard_at <= FAILURE_REPORT_TTL_S:
+            votes_by_node.update(report.gone)
+    # The majority is that of all voters, including the silent ones, so an isolated leader cannot fail the others.
+    votes_needed = majority(len(voters))
+    return frozenset(node for node, votes in votes_by_node.items() if votes >= votes_needed)
 
 
 def count_reachable_voters(own: NodeId, voters: frozenset[NodeId], observed: ObservedState) -> int:
@@ -87,9 +98,12 @@ class TcpProbeResult(Enum):
 
 
 class _Host(Struct):
+    """The probe history of a host whose agent has fallen silent."""
+
     silent_since: float
     probed_at: float | None = None
     refused: bool = False
+    """The host has refused a connection, which shows that it is up."""
     back_at: float | None = None
     """When its agent became reachable again."""
 
@@ -103,13 +117,25 @@ class HostReachabilityTracker:
 
     def observe(self, liveness: Mapping[NodeId, Liveness], now: float) -> list[NodeId]:
         """Update the unreachable hosts from gossip liveness and return those due for a probe, longest wait first."""
-        silent = {node for node, node_liveness in liveness.items() if node_liveness in SILENT}
-        self._hosts = {node: host for node, host in self._hosts.items() if node in silent or self._lingers(host, now)}
-        for node in silent:
+        silent_nodes = {node for node, node_liveness in liveness.items() if node_liveness in SILENT}
+
+        # A returned agent stays failed in other voters' reports for a while. Its host counts as up for that long.
+        for node in self._hosts.keys() - silent_nodes:
+            host = self._hosts[node]
+            if host.back_at is None:
+                host.back_at = now
+            if not host.refused or now - host.back_at >= FAILURE_REPORT_TTL_S:
+                del self._hosts[node]
+
+        due_nodes = []
+        for node in silent_nodes:
+            # An agent that falls silent again after its return starts a new history.
             if node not in self._hosts or self._hosts[node].back_at is not None:
-                self._hosts[node] = _Host(now)
-        due = [node for node in silent if self._is_due(self._hosts[node], now)]
-        return sorted(due, key=lambda node: (self._hosts[node].probed_at or 0.0, node))[:CONCURRENT_PROBES_MAX]
+                self._hosts[node] = _Host(silent_since=now)
+            if self._is_probe_due(self._hosts[node], now):
+                due_nodes.append(node)
+        due_nodes.sort(key=lambda node: (self._hosts[node].probed_at or 0.0, node))
+        return due_nodes[:CONCURRENT_PROBES_MAX]
 
     @property
     def needs_polling(self) -> bool:
@@ -121,10 +147,13 @@ class HostReachabilityTracker:
         host = self._hosts.get(node)
         if host is None:
             return False
-        refused = probe is TcpProbeResult.REFUSED or (probe is TcpProbeResult.TAKEN and host.refused)
-        is_news = host.probed_at is None or host.refused != refused
-        host.probed_at, host.refused = now, refused
-        return is_news
+        # Accepting after a refusal means that the agent is restarting. Accepting from the start means that it hangs.
+        is_restarting = probe is TcpProbeResult.TAKEN and host.refused
+        is_host_up = probe is TcpProbeResult.REFUSED or is_restarting
+        has_changed = host.probed_at is None or host.refused != is_host_up
+        host.probed_at = now
+        host.refused = is_host_up
+        return has_changed
 
     def hosts_up_without_agent(self, now: float) -> frozenset[NodeId]:
         """Return the hosts that are up although their agent is down."""
@@ -134,21 +163,17 @@ class HostReachabilityTracker:
 
     def awaiting_first_probe(self, now: float) -> frozenset[NodeId]:
         """Return the hosts whose first probe is still in progress."""
-        return frozenset(
-            node
-            for node, host in self._hosts.items()
-            if host.probed_at is None and host.back_at is None and now - host.silent_since < 2 * TCP_PROBE_WITHIN_S
-        )
+        nodes = set()
+        for node, host in self._hosts.items():
+            is_undecided = host.probed_at is None and host.back_at is None
+            if is_undecided and now - host.silent_since < 2 * TCP_PROBE_WITHIN_S:
+                nodes.add(node)
+        return frozenset(nodes)
 
-    def _lingers(self, host: _Host, now: float) -> bool:
-        """Return whether to keep tracking a host whose agent is reachable again."""
-        host.back_at = now if host.back_at is None else host.back_at
-        return host.refused and now - host.back_at < FAILURE_REPORT_TTL_S
-
-    def _is_due(self, host: _Host, now: float) -> bool:
-        return self._is_in_grace_period(host, now) and (
-            host.probed_at is None or now - host.probed_at >= TCP_PROBE_EVERY_S
-        )
+    def _is_probe_due(self, host: _Host, now: float) -> bool:
+        if not self._is_in_grace_period(host, now):
+            return False  # its tasks are replaced whatever a probe finds
+        return host.probed_at is None or now - host.probed_at >= TCP_PROBE_EVERY_S
 
     def _is_in_grace_period(self, host: _Host, now: float) -> bool:
         return now - host.silent_since < self.agent_grace_s + TCP_PROBE_EVERY_S

@@ -21,14 +21,18 @@ def raise_feature_level(
 ) -> Transaction | None:
     """Return the transaction that raises the feature level to what all nodes and Raft `members` support, or None."""
     if state.upgrade is not None and state.upgrade.value.state is not UpgradeState.SUCCEEDED:
+        return None  # nodes may still revert to the old version
+
+    all_nodes = _member_ids(state, observed) | set(members)
+    common_level = min((node_feature_level(observed, node) for node in all_nodes), default=FIRST_LEVEL)
+    new_level = min(common_level, SUPPORTED_LEVEL)
+    if state.feature_level is not None and new_level <= state.active_feature_level:
         return None
-    everybody = _member_ids(state, observed) | set(members)
-    level = min((node_feature_level(observed, node) for node in everybody), default=FIRST_LEVEL)
-    if state.feature_level is not None and min(level, SUPPORTED_LEVEL) <= state.active_feature_level:
-        return None
-    raised = FeatureLevel(level=min(level, SUPPORTED_LEVEL))
-    transaction = build_write(raised, state.feature_level, f"all nodes support feature level {level}")
-    return transaction.with_preconditions(RevisionPrecondition(UPGRADE_KEY, state.revision_of(UPGRADE_KEY)))
+
+    reason = f"all nodes support feature level {common_level}"
+    transaction = build_write(FeatureLevel(level=new_level), state.feature_level, reason)
+    no_upgrade_has_begun = RevisionPrecondition(UPGRADE_KEY, state.revision_of(UPGRADE_KEY))
+    return transaction.with_preconditions(no_upgrade_has_begun)
 
 
 def node_feature_level(observed: ObservedState, node: NodeId) -> int:
@@ -42,38 +46,43 @@ def outdated_node_names(state: ClusterState, observed: ObservedState) -> list[st
 
     Live nodes that have not reported their facts yet are omitted, since they may have just joined.
     """
-    names = {id_: node.value.name for id_, node in state.nodes.items()}
-    names |= {id_: node.name for id_, node in observed.nodes.items()}
-    silent = {id_ for id_, node in observed.nodes.items() if node.liveness is Liveness.ALIVE and node.facts is None}
-    return sorted(
-        names[node]
-        for node in _member_ids(state, observed) - silent
-        if node_feature_level(observed, node) < SUPPORTED_LEVEL
-    )
+    names = []
+    for node_id in _member_ids(state, observed):
+        node = observed.nodes.get(node_id)
+        if node is not None and node.liveness is Liveness.ALIVE and node.facts is None:
+            continue
+        if node_feature_level(observed, node_id) < SUPPORTED_LEVEL:
+            names.append(node.name if node else state.nodes[node_id].value.name)
+    return sorted(names)
 
 
 def version_skew_warnings(state: ClusterState, observed: ObservedState) -> list[str]:
     """Return warnings about nodes that are too old for the cluster, or absent and blocking an upgrade."""
-    alive = {node.name: node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE}
-    too_old = sorted(
-        name for name, node in alive.items() if node.facts is not None and node.level < state.active_feature_level
-    )
-    messages = [
-        (
-            f"{name} runs a version older than the cluster's feature level and cannot read all of the cluster state: "
-            "upgrade it"
-        )
-        for name in too_old
-    ]
-    absent = outdated_node_names(state, observed) if state.active_feature_level < SUPPORTED_LEVEL else []
-    if absent and alive.keys().isdisjoint(absent):
-        messages.append(
-            f"this version's new features are waiting for {', '.join(absent)}, last seen with an older version: "
-            "upgrade them, or `swarmlet node forget` those that will not return"
-        )
+    live_nodes = {node.name: node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE}
+    messages = []
+    for name in sorted(live_nodes):
+        node = live_nodes[name]
+        if node.facts is not None and node.level < state.active_feature_level:
+            messages.append(
+                f"{name} runs a version older than the cluster's feature level and cannot read all of the cluster "
+                "state: upgrade it"
+            )
+
+    # Warn about outdated nodes only once all of them are absent, so that they alone hold the level back.
+    if state.active_feature_level < SUPPORTED_LEVEL:
+        outdated_names = outdated_node_names(state, observed)
+        if outdated_names and live_nodes.keys().isdisjoint(outdated_names):
+            messages.append(
+                f"this version's new features are waiting for {', '.join(outdated_names)}, last seen with an older "
+                "version: upgrade them, or `swarmlet node forget` those that will not return"
+            )
     return messages
 
 
 def _member_ids(state: ClusterState, observed: ObservedState) -> set[NodeId]:
-    alive = (id_ for id_, node in observed.nodes.items() if node.liveness is Liveness.ALIVE)
-    return {*state.nodes, *filter(state.role_of, alive)}
+    """Return the stored nodes, and the live nodes that have joined but are not stored yet."""
+    member_ids = set(state.nodes)
+    for node_id, node in observed.nodes.items():
+        if node.liveness is Liveness.ALIVE and state.role_of(node_id):
+            member_ids.add(node_id)
+    return member_ids

@@ -21,7 +21,7 @@ from swarmlet.model.ids import NodeId, ServiceId, stack_of
 from swarmlet.model.image_cache import image_name_hash
 from swarmlet.model.objects import Node, NodeStatus, Service
 from swarmlet.model.observed import Liveness, ObservedNode, Phase
-from swarmlet.model.service.placement import Placement, Toleration, normalize_architecture
+from swarmlet.model.service.placement import Constraint, Placement, ServiceAffinity, Toleration, normalize_architecture
 from swarmlet.model.spec import Resources, ServiceMode, ServiceSpec, TaskTemplate, sum_resources
 from swarmlet.model.transaction import RevisionPrecondition, Versioned
 from swarmlet.workloads.controllers.outcome import ControllerSettings, ReconcileInput
@@ -71,31 +71,45 @@ class NodeRecord(Struct, frozen=True):
 
 def node_records(inputs: ReconcileInput) -> dict[NodeId, NodeRecord]:
     """Compute every node's next state from the store, gossip and the voters' failure reports."""
-    state, observed, now, settings = inputs.state, inputs.observed, inputs.now, inputs.settings
-    listening_since, records = inputs.listening_since, {}
-    for id_ in sorted({*state.nodes, *observed.nodes}):
-        stored, seen = state.nodes.get(id_), observed.nodes.get(id_)
-        before = stored.value if stored else None
-        known_from = (
-            node_startup_grace_deadline(before, listening_since, settings)
-            if before and listening_since is not None
-            else None
+    state = inputs.state
+    records = {}
+    for node_id in sorted({*state.nodes, *inputs.observed.nodes}):
+        stored = state.nodes.get(node_id)
+        stored_node = stored.value if stored else None
+        observed = inputs.observed.nodes.get(node_id)
+
+        failure_status = _find_failure_status(inputs, node_id, stored_node)
+        node = _next_node_state(stored_node, observed, inputs.now, failure_status)
+        if node is not None:
+            node = _apply_identity(node, state.identities.get(node_id), is_new=stored_node is None)
+        if node is None:
+            continue  # gossip mentions it, but it is not a member
+
+        # Containers keep running without their agent, so they get a grace period before they count as lost.
+        grace_ends_at = node.status_since + inputs.settings.agent_grace_s
+        has_left_for_good = node.status is NodeStatus.LEFT and inputs.now >= grace_ends_at
+        records[node_id] = NodeRecord(
+            node=node,
+            revision=stored.revision if stored else 0,
+            changes=node != stored_node,
+            observed=observed,
+            gone=node.status is NodeStatus.DOWN or has_left_for_good,
         )
-        is_gone = id_ in inputs.gone and (seen is not None or (known_from is not None and now >= known_from))
-        gone_as = NodeStatus.LEFT if id_ in inputs.hosts_without_agent else NodeStatus.DOWN
-        after = _next_node_state(before, seen, now, gone_as if is_gone else None)
-        if after is not None:
-            after = _apply_identity(after, state.identities.get(id_), is_new=before is None)
-        if after is not None:
-            left_for_good = after.status is NodeStatus.LEFT and now >= after.status_since + settings.agent_grace_s
-            records[id_] = NodeRecord(
-                node=after,
-                revision=stored.revision if stored else 0,
-                changes=after != before,
-                observed=seen,
-                gone=after.status is NodeStatus.DOWN or left_for_good,
-            )
     return records
+
+
+def _find_failure_status(inputs: ReconcileInput, node_id: NodeId, stored_node: Node | None) -> NodeStatus | None:
+    """Return the status of a node that the voters report as failed, or None if it does not count as failed."""
+    if node_id not in inputs.gone:
+        return None
+    if node_id not in inputs.observed.nodes:
+        # The leader has never heard from the node, which may just be starting, as after a restart of the cluster.
+        if stored_node is None or inputs.listening_since is None:
+            return None
+        if inputs.now < node_startup_grace_deadline(stored_node, inputs.listening_since, inputs.settings):
+            return None
+    # A host that still responds has only lost its agent.
+    return NodeStatus.LEFT if node_id in inputs.hosts_without_agent else NodeStatus.DOWN
 
 
 def _apply_identity(node: Node, stored: Versioned[NodeIdentity] | None, *, is_new: bool) -> Node | None:
@@ -103,8 +117,11 @@ def _apply_identity(node: Node, stored: Versioned[NodeIdentity] | None, *, is_ne
     if stored is None or stored.value.is_removed:
         return None if is_new else node
     identity = stored.value
-    initial = {"labels": identity.labels, "taints": identity.taints} if is_new else {}
-    return node.model_copy(update={"name": identity.name, "is_worker": identity.role is NodeRole.NODE, **initial})
+    update: dict[str, object] = {"name": identity.name, "is_worker": identity.role is NodeRole.NODE}
+    if is_new:  # later, labels and taints belong to the operator's commands
+        update["labels"] = identity.labels
+        update["taints"] = identity.taints
+    return node.model_copy(update=update)
 
 
 def node_startup_grace_deadline(node: Node, listening_since: float, settings: ControllerSettings) -> float:
@@ -113,31 +130,39 @@ def node_startup_grace_deadline(node: Node, listening_since: float, settings: Co
 
 
 def _next_node_state(
-    before: Node | None, seen: ObservedNode | None, now: float, gone_as: NodeStatus | None
+    node: Node | None, observed: ObservedNode | None, now: float, failure_status: NodeStatus | None
 ) -> Node | None:
-    status = gone_as or (STATUS_OF.get(seen.liveness) if seen else None)
-    if before is None:
+    """Return the stored node with its new status, a new node, or None if there should be none."""
+    # Gossip alone can mark a node as up or left. If it only suspects the node or finds it dead, the status stays.
+    status = failure_status
+    if status is None and observed is not None:
+        status = STATUS_OF.get(observed.liveness)
+
+    if node is None:
         # A node never seen alive here is not a member yet: gossip may still mention long-dead nodes.
-        if seen is None or status is not NodeStatus.UP:
+        if observed is None or status is not NodeStatus.UP:
             return None
-        return Node(id=seen.id, name=seen.name, status=status, status_since=now)
-    if before.status is not NodeStatus.UP and seen is None:
-        return before
-    if before.status is NodeStatus.DOWN and status is NodeStatus.LEFT:
-        return before  # its tasks were replaced already, so a late leave message changes nothing
+        return Node(id=observed.id, name=observed.name, status=status, status_since=now)
+    if node.status is not NodeStatus.UP and observed is None:
+        return node
+    if node.status is NodeStatus.DOWN and status is NodeStatus.LEFT:
+        return node  # its tasks were replaced already, so a late leave message changes nothing
+
     update: dict[str, object] = {}
-    if status is not None and status is not before.status:
+    if status is not None and status is not node.status:
         update = {"status": status, "status_since": now}
-        if gone_as is not None and before.status is NodeStatus.UP:
+        if failure_status is not None and node.status is NodeStatus.UP:
             # An unplanned exit: a crashed agent counts as flapping, like a failed host.
-            update["recent_failures"] = (*before.recent_failures, now)[-DOWNS_KEPT_MAX:]
-    if seen is not None and status is NodeStatus.UP and seen.name != before.name:
-        update["name"] = seen.name
-    return before.model_copy(update=update) if update else before
+            update["recent_failures"] = (*node.recent_failures, now)[-DOWNS_KEPT_MAX:]
+    if observed is not None and status is NodeStatus.UP and observed.name != node.name:
+        update["name"] = observed.name
+    return node.model_copy(update=update) if update else node
 
 
-MANAGER, WORKER = "manager", "worker"
-"""Docker Swarm's words for who votes and who does not."""
+MANAGER = "manager"
+"""Docker Swarm's word for a node that votes."""
+WORKER = "worker"
+"""Docker Swarm's word for a node that does not vote."""
 FLAP_WINDOW_S = 600.0
 """How long a node failure counts as recent."""
 IMAGE_MISSED_S = 60.0
@@ -151,7 +176,16 @@ def build_scheduler_node(
 ) -> SchedulerNode:
     """Build the scheduler's view of a node, without tasks. `level` is the cluster's feature level."""
     facts = seen.facts if seen else None
-    capacity = Resources(cpus=facts.cpus, memory_bytes=facts.memory_bytes, devices=facts.devices) if facts else None
+    capacity = None
+    labels: dict[str, str] = {}
+    if facts:
+        capacity = Resources(cpus=facts.cpus, memory_bytes=facts.memory_bytes, devices=facts.devices)
+        labels.update(facts.self_declared_labels(is_worker=node.is_worker))
+    labels.update(node.labels)  # the stored labels override those that the node declares itself
+
+    # Ports that the agent or other programs use count as taken by one task.
+    taken_ports = (*seen.ports.agent, *seen.ports.others) if seen else ()
+    recent_failure_count = sum(now - failed_at < FLAP_WINDOW_S for failed_at in node.recent_failures)
     return SchedulerNode(
         id=node.id,
         name=node.name,
@@ -159,7 +193,7 @@ def build_scheduler_node(
         liveness=seen.liveness if seen else None,
         capacity=capacity,
         device_ids=facts.device_ids if facts else {},
-        labels={**(facts.self_declared_labels(is_worker=node.is_worker) if facts else {}), **node.labels},
+        labels=labels,
         role=MANAGER if node.id in voters else WORKER,
         os=LINUX if facts else "",
         architecture=normalize_architecture(facts.architecture) if facts else "",
@@ -171,18 +205,20 @@ def build_scheduler_node(
         distances_ms=seen.distances_ms if seen else {},
         disk_failed=seen is not None and seen.node_problems.disk_failed,
         lacks_log=seen is not None and seen.connectivity.lacks_log,
-        recent_failures=sum(now - at < FLAP_WINDOW_S for at in node.recent_failures),
-        host_ports=dict.fromkeys((*seen.ports.agent, *seen.ports.others), 1) if seen else {},
+        recent_failures=recent_failure_count,
+        host_ports=dict.fromkeys(taken_ports, 1),
     )
 
 
 def failed_image_pulls(seen: ObservedNode, now: float) -> frozenset[tuple[str, str]]:
     """Return the stacks and images whose pulls failed on the node. Recently stopped tasks count too."""
-    lacking = (status for status in seen.tasks.values() if status.missing_image)
-    still = (
-        status for status in lacking if status.phase is not Phase.STOPPED or now - status.changed_at < IMAGE_MISSED_S
-    )
-    return frozenset((stack_of(status.service), status.missing_image) for status in still)
+    failures = set()
+    for status in seen.tasks.values():
+        if not status.missing_image:
+            continue
+        if status.phase is not Phase.STOPPED or now - status.changed_at < IMAGE_MISSED_S:
+            failures.add((stack_of(status.service), status.missing_image))
+    return frozenset(failures)
 
 
 def build_placement_request(
@@ -202,37 +238,66 @@ def build_placement_request(
 
 def merge_pod_request(own: PlacementRequest, members: Iterable[Service]) -> PlacementRequest:
     """Merge the requirements of all pod members into one request, keeping the preferences of `own`."""
-    requests = [build_placement_request(member.id, member.spec.template, member.spec) for member in members]
+    reservations = []
+    placements = []
+    host_ports: list[int] = []
+    for member in members:
+        request = build_placement_request(member.id, member.spec.template, member.spec)
+        reservations.append(request.reservations)
+        placements.append(request.placement)
+        host_ports.extend(request.host_ports)
     return replace(
         own,
-        reservations=sum_resources([request.reservations for request in requests]),
-        placement=_merge_placements(own.placement, [request.placement for request in requests]),
-        host_ports=tuple(sorted({port for request in requests for port in request.host_ports})),
+        reservations=sum_resources(reservations),
+        placement=_merge_placements(own.placement, placements),
+        host_ports=tuple(sorted(set(host_ports))),
         is_global=False,
     )
 
 
 def _merge_placements(own: Placement, placements: Iterable[Placement]) -> Placement:
     """Combine placements into the union of their requirements and the intersection of their tolerations."""
-    placements = list(placements)
-    required = (affinity for placement in placements for affinity in placement.affinities if affinity.required)
-    preferred = (affinity for affinity in own.affinities if not affinity.required)
-    limits = [placement.per_node_max for placement in placements if placement.per_node_max]
-    known = [set(placement.architectures) for placement in placements if placement.architectures is not None]
+    constraints: list[Constraint] = []
+    required_affinities: list[ServiceAffinity] = []
+    platforms = []
+    toleration_lists = []
+    architecture_sets = []
+    per_node_limits = []
+    for placement in placements:
+        constraints += placement.constraints
+        required_affinities += [affinity for affinity in placement.affinities if affinity.required]
+        platforms.append(placement.platform)
+        toleration_lists.append(placement.tolerations)
+        if placement.architectures is not None:
+            architecture_sets.append(set(placement.architectures))
+        if placement.per_node_max:
+            per_node_limits.append(placement.per_node_max)
+
+    # The node must be able to run every member's image.
+    architectures = None
+    if architecture_sets:
+        architectures = tuple(sorted(set.intersection(*architecture_sets)))
+    # "linux/arm64" is more specific than "linux".
+    most_specific_platform = max(platforms, key=lambda platform: platform.count("/"), default="")
+    preferred_affinities = [affinity for affinity in own.affinities if not affinity.required]
     return own.model_copy(
         update={
-            "architectures": tuple(sorted(set.intersection(*known))) if known else None,
-            "constraints": tuple(dict.fromkeys(one for placement in placements for one in placement.constraints)),
-            "platform": max(
-                (placement.platform for placement in placements), key=lambda platform: platform.count("/"), default=""
-            ),
-            "tolerations": reduce(_intersect_tolerations, (placement.tolerations for placement in placements)),
-            "affinities": tuple(dict.fromkeys((*required, *preferred))),
-            "per_node_max": min(limits, default=0),
+            "architectures": architectures,
+            "constraints": tuple(dict.fromkeys(constraints)),
+            "platform": most_specific_platform,
+            "tolerations": reduce(_intersect_tolerations, toleration_lists),
+            "affinities": tuple(dict.fromkeys(required_affinities + preferred_affinities)),
+            "per_node_max": min(per_node_limits, default=0),
         }
     )
 
 
 def _intersect_tolerations(ours: tuple[Toleration, ...], theirs: tuple[Toleration, ...]) -> tuple[Toleration, ...]:
-    shared = (one.intersection(other) for one in ours for other in theirs)
-    return tuple(dict.fromkeys(node for node in shared if node is not None))
+    """Return tolerations for exactly the taints that both lists tolerate."""
+    shared_tolerations = []
+    for our_toleration in ours:
+        for their_toleration in theirs:
+            overlap = our_toleration.intersection(their_toleration)
+            if overlap is not None:
+                shared_tolerations.append(overlap)
+    return tuple(dict.fromkeys(shared_tolerations))

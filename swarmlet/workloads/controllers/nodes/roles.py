@@ -8,6 +8,7 @@
 """
 
 from collections.abc import Iterable, Mapping
+from itertools import chain
 
 from swarmlet.model.authority import ROOTS
 from swarmlet.model.frozen import FieldOf
@@ -33,18 +34,22 @@ def build_role_change(state: ClusterState, observed: ObservedState, name: str, r
     reason = f"node {stored.value.name}: role {role}"
     if stored.value.role is role:
         return Transaction((), (), reason=f"{reason} (unchanged)")
-    seen = observed.nodes.get(stored.value.node)
-    if role is NodeRole.VOTER and seen is not None and seen.connectivity.is_outbound_only:
-        ports = describe_peer_ports(seen.address.port)
-        message = f"{seen.name} accepts no connections, so it cannot vote: forward {ports} to it, and restart its agent"
+    node_id = stored.value.node
+    peer = observed.nodes.get(node_id)
+    if role is NodeRole.VOTER and peer is not None and peer.connectivity.is_outbound_only:
+        ports = describe_peer_ports(peer.address.port)
+        message = f"{peer.name} accepts no connections, so it cannot vote: forward {ports} to it, and restart its agent"
         raise AdmissionError(AdmissionRefusal("outbound-only", stored.key, message, RefusalKind.CONFLICT))
+
+    # Only the role is stored here. The leader then adjusts the Raft membership (see `voters`).
     steps = [_update_identity(state, stored, role=role)]
-    if role is NodeRole.NODE:
+    is_demotion = role is NodeRole.NODE
+    if is_demotion:
         _check_another_can_lead(state, observed, stored.value)
-        steps += _remove_from_voter_list(state, stored.value.node)
-    if (node := state.nodes.get(stored.value.node)) is not None:
-        steps.append(node.build_update(is_worker=role is NodeRole.NODE))
-    return _guarded_transaction(state, stored.value.node, steps, reason)
+        steps += _remove_from_voter_list(state, node_id)
+    if node_id in state.nodes:
+        steps.append(state.nodes[node_id].build_update(is_worker=is_demotion))
+    return _guarded_transaction(state, node_id, steps, reason)
 
 
 def build_node_removal(
@@ -55,38 +60,47 @@ def build_node_removal(
     `quorums` holds the current voter set, or both sets during joint consensus.
     """
     stored = find_node_identity(state, name)
-    id_, name = stored.value.node, stored.value.name
+    node_id = stored.value.node
+    name = stored.value.name  # the caller may have given the id
     if stored.value.role is NodeRole.VOTER:
         _check_another_can_lead(state, observed, stored.value)
-    others = _alive(state, observed) - {id_}
-    if any(id_ in voters and not has_majority(voters, others) for voters in quorums):
+
+    # Peers reject a removed voter before Raft has dropped it, so the other voters must form a live majority.
+    other_live_nodes = _live_members(state, observed) - {node_id}
+    if any(node_id in voters and not has_majority(voters, other_live_nodes) for voters in quorums):
         message = (
             f"without {name} the cluster would lose quorum and accept no more changes: start the other voters, or "
             f"run `swarmlet node demote {name}` first"
         )
         raise AdmissionError(AdmissionRefusal("no-quorum", stored.key, message, RefusalKind.CONFLICT))
-    steps = [_update_identity(state, stored, is_removed=True, removed_at=now), *_remove_from_voter_list(state, id_)]
-    if id_ in state.nodes:
-        steps.append(state.nodes[id_].build_delete())
-    return _guarded_transaction(state, id_, steps, f"node {name}: removed")
+
+    # The identity stays, so that peers keep rejecting the node. Deleting the `Node` has its tasks replaced at once.
+    steps = [_update_identity(state, stored, is_removed=True, removed_at=now)]
+    steps += _remove_from_voter_list(state, node_id)
+    if node_id in state.nodes:
+        steps.append(state.nodes[node_id].build_delete())
+    return _guarded_transaction(state, node_id, steps, f"node {name}: removed")
 
 
 def find_node_identity(state: ClusterState, name: str) -> Versioned[NodeIdentity]:
     """Look up a node identity by name or id, even if the node joined but never ran. Raises `AdmissionError`."""
     members = _members(state)
-    return members[resolve_node_id(name, {id_: (stored.value.name, True) for id_, stored in members.items()})]
+    # All members count as up here, so none is preferred if several share the name.
+    candidates = {id_: (stored.value.name, True) for id_, stored in members.items()}
+    return members[resolve_node_id(name, candidates)]
 
 
 def _members(state: ClusterState) -> Mapping[NodeId, Versioned[NodeIdentity]]:
     return {id_: stored for id_, stored in state.identities.items() if not stored.value.is_removed}
 
 
-def _alive(state: ClusterState, observed: ObservedState) -> frozenset[NodeId]:
+def _live_members(state: ClusterState, observed: ObservedState) -> frozenset[NodeId]:
     return frozenset(id_ for id_ in _members(state) if observed.liveness(id_) is Liveness.ALIVE)
 
 
 def _check_another_can_lead(state: ClusterState, observed: ObservedState, leaving: NodeIdentity) -> None:
-    if not any(state.role_of(id_) is NodeRole.VOTER for id_ in _alive(state, observed) - {leaving.node}):
+    other_live_nodes = _live_members(state, observed) - {leaving.node}
+    if not any(state.role_of(node) is NodeRole.VOTER for node in other_live_nodes):
         message = f"{leaving.name} is the last live node with the role voter: `swarmlet node promote` another first"
         raise AdmissionError(AdmissionRefusal("last-voter", leaving.key, message, RefusalKind.CONFLICT))
 
@@ -95,23 +109,28 @@ def _update_identity(
     state: ClusterState, stored: Versioned[NodeIdentity], **fields: FieldOf[NodeIdentity]
 ) -> Transaction:
     if stored.value.role is NodeRole.VOTER:
+        # A former voter still has the keys of the current CA roots, so record which roots these are.
         roots = state.tables[ROOTS].objects.values()
-        fields["known_roots"] = tuple(sorted(root_digest(stored.value.certificate) for stored in roots))
+        fields["known_roots"] = tuple(sorted(root_digest(root.value.certificate) for root in roots))
     return stored.build_update(**fields)
 
 
 def _remove_from_voter_list(state: ClusterState, node: NodeId) -> list[Transaction]:
-    listed = state.voter_list
-    if listed is None or node not in listed.value.nodes:
+    voter_list = state.voter_list
+    if voter_list is None or node not in voter_list.value.nodes:
         return []
-    others = tuple(other_node for other_node in listed.value.nodes if other_node != node)
-    return [listed.build_update(nodes=others) if others else listed.build_delete()]
+    remaining_voters = tuple(voter for voter in voter_list.value.nodes if voter != node)
+    if not remaining_voters:
+        return [voter_list.build_delete()]  # the leader selects the voters again
+    return [voter_list.build_update(nodes=remaining_voters)]
 
 
 def _guarded_transaction(state: ClusterState, node: NodeId, steps: list[Transaction], reason: str) -> Transaction:
-    voters = (stored.key for stored in _members(state).values() if stored.value.role is NodeRole.VOTER)
-    read = sorted({IDENTITIES + node, NODES + node, VOTER_LIST, *voters})
-    operations = tuple(operation for step in steps for operation in step.operations)
-    return Transaction(
-        tuple(RevisionPrecondition(key, state.revision_of(key)) for key in read), operations, reason=reason
-    )
+    """Merge the steps, guarded by every voter's identity, so that concurrent changes cannot remove too many voters."""
+    guarded_keys = {IDENTITIES + node, NODES + node, VOTER_LIST}
+    for identity in _members(state).values():
+        if identity.value.role is NodeRole.VOTER:
+            guarded_keys.add(identity.key)
+    guards = tuple(RevisionPrecondition(key, state.revision_of(key)) for key in sorted(guarded_keys))
+    operations = chain.from_iterable(step.operations for step in steps)
+    return Transaction(guards, tuple(operations), reason=reason)

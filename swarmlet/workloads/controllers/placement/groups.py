@@ -28,34 +28,50 @@ def group_refusals(
     may_preempt: bool,
 ) -> dict[NodeId, str]:
     """Return, for each node that cannot run the whole group, the first member that it rejects and why."""
-    requests, members = _requests(state, group), frozenset(group.replicas)
+    requests = _build_member_requests(state, group)
     filters = [ledger.prepare_filters(request) for request in requests]
-    trials = {id_: replace(account).copy_reservations_from(account) for id_, account in ledger.cluster.nodes.items()}
-    priority = min(request.priority for request in requests)
+
+    # Try the group on copies of the nodes' accounts, so that the ledger stays unchanged.
+    trial_accounts = {}
+    for node, account in ledger.cluster.nodes.items():
+        trial_accounts[node] = replace(account).copy_reservations_from(account)
+
+    # Free the resources of the tasks that would make way for the group.
+    members = frozenset(group.replicas)
+    group_priority = min(request.priority for request in requests)
     for allocation in existing:
         task = allocation.task.task
+        # A replicated task is identified by its slot, and a global one by its node.
         is_member = Replica(task.service, task.slot) in members or Replica(task.service, 0, task.node) in members
-        is_victim = may_preempt and allocation.request.priority < priority and not task.template.pod
-        if (is_member or is_victim or not allocation.task.should_run) and allocation.node in trials:
-            trials[allocation.node].update_reservations(allocation.request, -1, allocation.leaving)
+        is_victim = may_preempt and allocation.request.priority < group_priority and not task.template.pod
+        is_stopping = not allocation.task.should_run
+        if (is_member or is_victim or is_stopping) and allocation.node in trial_accounts:
+            account = trial_accounts[allocation.node]
+            account.update_reservations(allocation.request, count=-1, leaving=allocation.leaving)
+
+    # Book one member after another on each node, until a filter rejects one.
     refusals = {}
-    for id_, trial in trials.items():
-        for request, prepared in zip(requests, filters, strict=True):
-            if reason := prepared.rejection_reason(trial):
-                refusals[id_] = f"{reason} (for {request.service})" if len(requests) > 1 else reason
+    for node, account in trial_accounts.items():
+        for request, member_filters in zip(requests, filters, strict=True):
+            if reason := member_filters.rejection_reason(account):
+                refusals[node] = f"{reason} (for {request.service})" if len(requests) > 1 else reason
                 break
-            trial.update_reservations(request)
+            account.update_reservations(request)
     return refusals
 
 
-def _requests(state: ClusterState, group: PlacementGroup) -> list[PlacementRequest]:
+def _build_member_requests(state: ClusterState, group: PlacementGroup) -> list[PlacementRequest]:
     """Return a request for each member, without affinities to other members, which one node always satisfies."""
-    requests, services = [], group.services
+    member_services = group.services
+    requests = []
     for replica in group.replicas:
         spec = state.services[replica.service].value.spec
         affinities = tuple(
-            affinity for affinity in spec.placement.affinities if affinity.anti or affinity.service not in services
+            affinity
+            for affinity in spec.placement.affinities
+            if affinity.anti or affinity.service not in member_services
         )
         placement = spec.placement.model_copy(update={"affinities": affinities})
-        requests.append(replace(build_placement_request(replica.service, spec.template, spec), placement=placement))
+        request = build_placement_request(replica.service, spec.template, spec)
+        requests.append(replace(request, placement=placement))
     return requests or [_NO_TASK]

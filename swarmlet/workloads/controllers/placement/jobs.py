@@ -5,6 +5,8 @@ earlier run is still busy, unless its policy allows concurrency. A pass writes a
 `TASKS_PER_PASS_MAX` tasks; that write triggers the next pass.
 """
 
+from msgspec import Struct
+
 from swarmlet.model.frozen import encode
 from swarmlet.model.ids import ServiceId
 from swarmlet.model.objects import Service
@@ -25,119 +27,167 @@ TASKS_PER_PASS_MAX = 100
 """Tasks of one run that fit into one transaction."""
 
 
+class _RunUpdate(Struct, frozen=True):
+    """The transaction that writes a run together with its new and finished tasks."""
+
+    step: Transaction
+    depends_on_node_update: bool = False
+    """It must commit together with this pass's update of a node."""
+
+
 def reconcile_job(
     view: ClusterView, service: Versioned[Service], placing: TaskPlacer, decisions: ServiceDecisions
 ) -> None:
     """Reconcile one job. Call it after all higher priorities, so that its preempted tasks are known."""
-    id_, report = service.value.id, ProblemCollector()
-    transactions = decisions.service_transactions[id_] = []
-    runs = [placing.reservations.plans.runs[run.value.id] for run in view.state.job_runs_of(id_)]
+    job_id = service.value.id
+    report = ProblemCollector()
+    transactions: list[Transaction] = []
+    decisions.service_transactions[job_id] = transactions
+    run_plans = [placing.reservations.plans.runs[run.value.id] for run in view.state.job_runs_of(job_id)]
+
+    # Create the run that a deploy or the schedule calls for. Its tasks start in the next pass.
     try:
-        started = start_due_run(view, service, runs)
+        trigger_step = start_due_run(view, service, run_plans)
     except BadSchedule as error:
         report.add_message(str(error))
     else:
-        transactions += batch_transactions([started] if started else [], f"{id_}: a run is due or was missed")
-        job = view.state.jobs.get(id_)
-        if job is not None and (held_up := schedule_stall_message(job.value, view.now)):
-            report.add_message(held_up)
-    in_the_way = False
-    for plan in runs:
+        if trigger_step:
+            transactions += batch_transactions([trigger_step], f"{job_id}: a run is due or was missed")
+        job = view.state.jobs.get(job_id)
+        if job is not None and (stall_message := schedule_stall_message(job.value, view.now)):
+            report.add_message(stall_message)
+
+    # Advance the existing runs. The oldest goes first, because later ones may have to wait for it.
+    is_earlier_run_busy = False
+    for plan in run_plans:
         plan.report = report
-        if not _is_blocked(view, plan, in_the_way):
+        if not _is_blocked(view, plan, is_earlier_run_busy):
             plan_missing_job_tasks(view, plan)
-            _start(plan, placing)
-        in_the_way |= plan.busy
-        step, rests_on_change = _run_transaction(view, plan)
-        if step is not None and rests_on_change:
-            decisions.with_nodes.append(step)
-        elif step is not None:
-            transactions += batch_transactions([step], _describe(plan))
-    transactions += expire_runs(view, id_)
+            _place_run_tasks(plan, placing)
+        if plan.busy:
+            is_earlier_run_busy = True
+
+        update = _build_run_update(view, plan)
+        if update is None:
+            continue
+        if update.depends_on_node_update:
+            decisions.with_nodes.append(update.step)
+        else:
+            transactions += batch_transactions([update.step], _describe_run_update(plan))
+
+    transactions += expire_runs(view, job_id)
     if report.lines:
-        decisions.problems[id_] = report.to_problem(id_)
+        decisions.problems[job_id] = report.to_problem(job_id)
 
 
 def place_one_off_runs(view: ClusterView, service: ServiceId, placing: TaskPlacer, decisions: ServiceDecisions) -> None:
     """Start a service's one-off commands, record how they ended, and delete those that no client has cleaned up."""
     for stored in view.state.one_off_runs_of(service):
         plan = placing.reservations.plans.runs[stored.value.id]
-        is_waiting = stored.value.needs_dependencies and plan.run.state is RunState.PENDING
-        wait = unmet_dependencies(view, view.state.services[service].value, is_first=True) if is_waiting else None
+
+        # As in Compose, the command starts only after the service's dependencies.
+        wait = None
+        if stored.value.needs_dependencies and plan.run.state is RunState.PENDING:
+            wait = unmet_dependencies(view, view.state.services[service].value, is_first=True)
         if wait is None:
             plan_missing_job_tasks(view, plan)
-            _start(plan, placing)
+            _place_run_tasks(plan, placing)
         elif wait.is_permanent:
             plan.end(RunState.FAILED, view.now, f"it {wait.text}; --no-deps runs it regardless")
         else:
             plan.report.add_message(wait.text)
             plan.report.awaited.update(wait.awaited)
+
+        # Obstacles are reported on the run, because they are not a problem of the service.
         if plan.run.state.is_active:
-            # Reported on the run, because it is not a problem of the service.
-            nodes = [f"{node}: {why}" for node, why in plan.report.per_node.items()][:NODES_SHOWN_MAX]
-            plan.run = plan.run.model_copy(update={"reason": "; ".join((*plan.report.lines, *nodes))})
-        step, rests_on_change = _run_transaction(view, plan)
-        if step is None and not plan.run.state.is_active:
+            node_refusals = [f"{node}: {refusal}" for node, refusal in plan.report.per_node.items()]
+            obstacles = plan.report.lines + node_refusals[:NODES_SHOWN_MAX]
+            plan.run = plan.run.model_copy(update={"reason": "; ".join(obstacles)})
+
+        update = _build_run_update(view, plan)
+        if update is None and not plan.run.state.is_active:
+            # The client normally deletes its finished run, but it may have disconnected.
             expires_at = plan.run.ended_at + view.settings.dead_kept_s
             view.schedule_reconcile(expires_at)
-            step = stored.build_delete() if view.now >= expires_at else None
-        if step is not None and rests_on_change:
-            decisions.with_nodes.append(step)
-        elif step is not None:
+            if view.now >= expires_at:
+                update = _RunUpdate(stored.build_delete())
+
+        if update is None:
+            continue
+        if update.depends_on_node_update:
+            decisions.with_nodes.append(update.step)
+        else:
             reason = f"{service}: one-off command {plan.run.id} ({plan.run.state})"
-            decisions.service_transactions.setdefault(service, []).extend(batch_transactions([step], reason))
+            transactions = decisions.service_transactions.setdefault(service, [])
+            transactions += batch_transactions([update.step], reason)
 
 
-def _is_blocked(view: ClusterView, plan: JobRunPlan, in_the_way: bool) -> bool:
+def _is_blocked(view: ClusterView, plan: JobRunPlan, is_earlier_run_busy: bool) -> bool:
+    """Return whether a run must wait before its first task, and report why."""
     run = plan.run
     if run.started or not run.state.is_active:
         return False
-    if in_the_way and run.policy.concurrency is not ConcurrencyPolicy.ALLOW:
+    if is_earlier_run_busy and run.policy.concurrency is not ConcurrencyPolicy.ALLOW:
         plan.report.add_message(f"run {run.number} waits for the tasks of an earlier run to stop")
         return True
-    if waiting := unmet_dependencies(view, plan.service):
-        plan.report.add_message(f"run {run.number} {waiting.text}")
-        plan.report.awaited.update(waiting.awaited)
-    return waiting is not None
+    wait = unmet_dependencies(view, plan.service)
+    if wait is None:
+        return False
+    plan.report.add_message(f"run {run.number} {wait.text}")
+    plan.report.awaited.update(wait.awaited)
+    return True
 
 
-def _start(plan: JobRunPlan, placing: TaskPlacer) -> None:
-    if plan.vacancies:
-        size_bytes = len(encode(plan.service.spec.template))
-        room = min(TASKS_PER_PASS_MAX - len(plan.stops), max(BYTES_MAX // size_bytes, 1))
-        is_one_off = plan.run.cause is RunTrigger.ONE_OFF
-        of = "1 task" if is_one_off else f"{plan.run.completions} tasks of run {plan.run.number}"
-        placing.place(plan, plan.vacancies[: max(room, 0)], of)
+def _place_run_tasks(plan: JobRunPlan, placing: TaskPlacer) -> None:
+    """Place as many of the run's missing tasks as fit into its one transaction. The next pass continues."""
+    if not plan.vacancies:
+        return
+    limit_by_count = max(TASKS_PER_PASS_MAX - len(plan.stops), 0)
+    # Every task contains a copy of the template.
+    template_bytes = len(encode(plan.service.spec.template))
+    limit_by_size = max(BYTES_MAX // template_bytes, 1)
+    limit = min(limit_by_count, limit_by_size)
+
+    is_one_off = plan.run.cause is RunTrigger.ONE_OFF
+    total_text = "1 task" if is_one_off else f"{plan.run.completions} tasks of run {plan.run.number}"
+    placing.place(plan, plan.vacancies[:limit], total_text)
 
 
-def _run_transaction(view: ClusterView, plan: JobRunPlan) -> tuple[Transaction | None, bool]:
-    """Return the run's transaction for this pass, and whether it depends on a node update of the same pass."""
-    endings, created = list(plan.stops.values())[:TASKS_PER_PASS_MAX], plan.creations
-    if len(endings) < len(plan.stops) and plan.run.state is not plan.before.value.state:
+def _build_run_update(view: ClusterView, plan: JobRunPlan) -> _RunUpdate | None:
+    """Bring `plan.run` up to date and return the transaction that stores it, or None if nothing has changed."""
+    stored_run = plan.before.value
+    stops = list(plan.stops.values())[:TASKS_PER_PASS_MAX]
+    if len(stops) < len(plan.stops) and plan.run.state is not stored_run.state:
         # Not all task outcomes fit, so decide the run's state after the rest is recorded.
-        plan.run = plan.run.model_copy(update={"state": plan.before.value.state, "ended_at": 0.0, "reason": ""})
-    if created:
-        changes = {"state": RunState.RUNNING, "started": plan.run.started + len(created)}
-        changes |= {} if plan.run.started else {"started_at": view.now}
+        plan.run = plan.run.model_copy(update={"state": stored_run.state, "ended_at": 0.0, "reason": ""})
+    if plan.creations:
+        changes = {"state": RunState.RUNNING, "started": plan.run.started + len(plan.creations)}
+        if not plan.run.started:
+            changes["started_at"] = view.now
         plan.run = plan.run.model_copy(update=changes)
-    if plan.run == plan.before.value and not endings:
-        return None, False
+    if plan.run == stored_run and not stops:
+        return None
+
+    # The tasks commit only together with the run, so two leaders cannot exceed its parallelism.
     step = build_write(plan.run, plan.before).with_preconditions(plan.compare)
-    for part in (
-        *(ending.to_transaction(view.now) for ending in endings),
-        *(creation.step for creation in created),
-    ):
-        step = step.merge(part)
-    rests_on_change = any(ending.depends_on_node_update for ending in endings) or any(
-        placement.node.changes for placement in created
-    )
-    return step, rests_on_change
+    depends_on_node_update = False
+    for stop in stops:
+        step = step.merge(stop.to_transaction(view.now))
+        depends_on_node_update |= stop.depends_on_node_update
+    for creation in plan.creations:
+        step = step.merge(creation.step)
+        depends_on_node_update |= creation.node.changes
+    return _RunUpdate(step, depends_on_node_update)
 
 
-def _describe(plan: JobRunPlan) -> str:
-    run, created = plan.run, len(plan.creations)
-    parts = [f"{created} tasks started"] if created else []
-    parts += [f"{len(plan.stops)} tasks finished"] if plan.stops else []
+def _describe_run_update(plan: JobRunPlan) -> str:
+    run = plan.run
+    changes = []
+    if plan.creations:
+        changes.append(f"{len(plan.creations)} tasks started")
+    if plan.stops:
+        changes.append(f"{len(plan.stops)} tasks finished")
     if run.state is not plan.before.value.state:
-        parts.append(f"{run.state}{': ' if run.reason else ''}{run.reason}")
-    return f"{run.service} run {run.number}: {', '.join(parts) or 'counted'}"
+        changes.append(f"{run.state}: {run.reason}" if run.reason else f"{run.state}")
+    summary = ", ".join(changes) or "counted"
+    return f"{run.service} run {run.number}: {summary}"

@@ -8,6 +8,8 @@
   and problem-free. It is stateless: the replacement's age provides the pause.
 """
 
+from collections.abc import Mapping
+
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -46,63 +48,85 @@ class RebalancePlan(Struct, frozen=True):
 
 def plan_rebalance(inputs: ReconcileInput, moves_max: int = MOVES_MAX) -> RebalancePlan:
     """Plan the moves for an operator's rebalance request, up to `moves_max`."""
-    return run_with_fault_isolation(
-        lambda aside: _rebalance(ClusterView.from_input(replace(inputs, aside=aside)), moves_max)
-    )
+
+    def plan_without(quarantined: Mapping[ServiceId, str]) -> RebalancePlan:
+        view = ClusterView.from_input(replace(inputs, aside=quarantined))
+        return _plan_moves(view, moves_max)
+
+    return run_with_fault_isolation(plan_without)
 
 
 def auto_rebalance(view: ClusterView) -> list[Transaction]:
     """Request at most one automatic move, if the cluster has been idle for `QUIET_PERIOD_S`."""
-    everyone = [task for tasks in view.tasks.values() for task in tasks]
-    last = max((max(record.task.created_at, record.task.stopped_at) for record in everyone), default=0.0)
-    if view.now < last + QUIET_PERIOD_S:
-        view.schedule_reconcile(last + QUIET_PERIOD_S)
+    last_change_at = 0.0
+    is_any_task_moving = False
+    for records in view.tasks.values():
+        for record in records:
+            last_change_at = max(last_change_at, record.task.created_at, record.task.stopped_at)
+            if record.should_run and record.eviction_reason:
+                is_any_task_moving = True
+
+    # Each move creates a task, so the quiet period also separates one move from the next.
+    quiet_at = last_change_at + QUIET_PERIOD_S
+    if view.now < quiet_at:
+        view.schedule_reconcile(quiet_at)
         return []
-    if any(record.eviction_reason for record in everyone if record.should_run):
+    if is_any_task_moving:
         return []
-    turn = int(view.now / INTERVAL_S) * SERVICES_MAX
-    found = _rebalance(view, 1, turn)
+
+    # The clock selects the batch of services, so nothing has to be remembered between passes.
+    batch_offset = int(view.now / INTERVAL_S) * SERVICES_MAX
+    plan = _plan_moves(view, moves_max=1, batch_offset=batch_offset)
     view.schedule_reconcile(view.now + INTERVAL_S)
-    return [found.transaction] if found.moves else []
+    return [plan.transaction] if plan.moves else []
 
 
-def _rebalance(view: ClusterView, moves_max: int, turn: int | None = None) -> RebalancePlan:
+def _plan_moves(view: ClusterView, moves_max: int, batch_offset: int | None = None) -> RebalancePlan:
+    """Ask the scheduler which tasks would be better placed on other nodes, and request their eviction."""
     plans = ReconcilePlans.build(view)
     ledger = build_allocations(view, plans).build_cluster_capacity(view)
-    services = [
-        (build_placement_request(id_, plan.service.spec.template, plan.service.spec), _movable(view, plan))
-        for id_, plan in _round_robin_batch(plans.services, turn)
-        if _may_move(view, plan)
-    ]
-    found = find_rebalancing_moves(ledger, services, moves_max)
-    steps = [request_eviction(view.state.tasks[move.task], f"{REASON} ({move.why})", move.target) for move in found]
-    reason = f"rebalance: {len(found)} tasks will move"
-    transactions = batch_transactions(steps, reason)
-    return RebalancePlan(
-        found, transactions[0] if transactions else Transaction((), (), reason="the cluster is balanced")
-    )
+
+    candidates = []
+    for plan in _round_robin_batch(plans.services, batch_offset):
+        if _may_move(view, plan):
+            service = plan.service
+            request = build_placement_request(service.id, service.spec.template, service.spec)
+            candidates.append((request, _find_movable_tasks(view, plan)))
+    moves = find_rebalancing_moves(ledger, candidates, moves_max)
+
+    evictions = [request_eviction(view.state.tasks[move.task], f"{REASON} ({move.why})", move.target) for move in moves]
+    transactions = batch_transactions(evictions, f"rebalance: {len(moves)} tasks will move")
+    if not transactions:
+        return RebalancePlan(moves, Transaction((), (), reason="the cluster is balanced"))
+    return RebalancePlan(moves, transactions[0])
 
 
-def _round_robin_batch(plans: dict[ServiceId, ServicePlan], turn: int | None) -> list[tuple[ServiceId, ServicePlan]]:
-    """Return all plans, or a round-robin batch that starts at offset `turn`."""
-    everyone = list(plans.items())
-    if turn is None or len(everyone) <= SERVICES_MAX:
-        return everyone
-    first = turn % len(everyone)
-    return (everyone[first:] + everyone[:first])[:SERVICES_MAX]
+def _round_robin_batch(plans: dict[ServiceId, ServicePlan], offset: int | None) -> list[ServicePlan]:
+    """Return all plans, or a round-robin batch that starts at `offset`."""
+    all_plans = list(plans.values())
+    if offset is None or len(all_plans) <= SERVICES_MAX:
+        return all_plans
+    start = offset % len(all_plans)
+    rotated_plans = all_plans[start:] + all_plans[:start]
+    return rotated_plans[:SERVICES_MAX]
 
 
 def _may_move(view: ClusterView, plan: ServicePlan) -> bool:
+    """Return whether rebalancing may move the service's tasks."""
     spec = plan.service.spec
-    settled = not plan.stops and not plan.vacancies and not plan.report.lines
-    loose = not plan.is_global and not spec.template.pod and not view.requires_stop_first(plan.service)
-    return settled and loose and spec.placement.strategy is not PlacementStrategy.BINPACK
+    if plan.stops or plan.vacancies or plan.report.lines:
+        return False  # it has not converged
+    if plan.is_global or spec.template.pod:
+        return False  # its tasks cannot choose their nodes one by one
+    if view.requires_stop_first(plan.service):
+        return False  # a move would interrupt the replica
+    return spec.placement.strategy is not PlacementStrategy.BINPACK
 
 
-def _movable(view: ClusterView, plan: ServicePlan) -> MovableTasks:
+def _find_movable_tasks(view: ClusterView, plan: ServicePlan) -> MovableTasks:
     """Return the service's movable tasks by node, oldest first."""
-    found: dict[NodeId, list[TaskId]] = {}
+    tasks_by_node: dict[NodeId, list[TaskId]] = {}
     for record in view.tasks_of(plan.service.id):
         if record.should_run and not record.eviction_reason and record.readiness is TaskReadiness.READY:
-            found.setdefault(record.task.node, []).append(record.id)
-    return found
+            tasks_by_node.setdefault(record.task.node, []).append(record.id)
+    return tasks_by_node

@@ -38,16 +38,26 @@ Each search blocks the agent for about 0.25 ms.
 
 
 def lowest_priority(state: ClusterState, aside: Container[ServiceId] = ()) -> int:
-    """Return the lowest priority of any service or job with runs. Only higher priorities can preempt."""
-    services = (stored.value for id_, stored in state.services.items() if id_ not in aside)
-    priorities = (
-        service.spec.priority for service in services if service.spec.job is None or state.job_runs_of(service.id)
-    )
+    """Return the lowest priority of any service or job with runs. Only higher priorities can preempt.
+
+    The quarantined services in `aside` do not count, because their tasks are never preempted.
+    """
+    priorities = []
+    for service_id, stored in state.services.items():
+        if service_id in aside:
+            continue
+        service = stored.value
+        if service.spec.job is None or state.job_runs_of(service.id):
+            priorities.append(service.spec.priority)
     return min(priorities, default=0)
 
 
 class CapacityReservations(Struct):
-    """Node capacity during one reconcile pass, with reservations of the capacity that stopping tasks will free."""
+    """Node capacity during one reconcile pass, with reservations of the capacity that stopping tasks will free.
+
+    It has two accounts of the nodes' free capacity. The `ledger` says what fits now. The projection says what will fit
+    once all stopping tasks are gone, and is built only when a task does not fit now. Bookings go into both.
+    """
 
     view: ClusterView
     plans: ReconcilePlans
@@ -55,11 +65,13 @@ class CapacityReservations(Struct):
     is_full_pass: bool = True
     """The plans cover all services (a full pass)."""
     _ledger: ClusterCapacity | None = None
-    _future: "_Projection | None" = None
-    _searched: int = 0
+    _projection: "_Projection | None" = None
+    _searched_node_count: int = 0
     """Nodes searched by successful preemptions."""
-    _placed: list[SuccessfulPlacement] = field(default_factory=list)
-    _kept: dict[ServiceSlot, SuccessfulPlacement] = field(default_factory=dict)
+    _placements: list[SuccessfulPlacement] = field(default_factory=list)
+    """The tasks placed in this pass, for a projection that is built later."""
+    _holds: dict[ServiceSlot, SuccessfulPlacement] = field(default_factory=dict)
+    """Capacity set aside for the members of pods and placement groups that are not placed yet."""
 
     @property
     def ledger(self) -> ClusterCapacity:
@@ -71,105 +83,131 @@ class CapacityReservations(Struct):
     @property
     def is_preemption_exhausted(self) -> bool:
         """Whether this reconcile pass has exhausted its preemption budget and must place nothing more."""
-        return self._searched > len(self.view.nodes) + EXTRA_NODE_SEARCHES_MAX
+        return self._searched_node_count > len(self.view.nodes) + EXTRA_NODE_SEARCHES_MAX
 
     def record_placement(self, placed: SuccessfulPlacement) -> None:
         """Count a placed task against the nodes' projected future capacity as well."""
-        self._placed.append(placed)
-        if self._future is not None:
-            self._future.ledger.assign(placed.node, placed.request)
+        self._placements.append(placed)
+        if self._projection is not None:
+            self._projection.ledger.assign(placed.node, placed.request)
 
     def hold_capacity(self, slot: ServiceSlot, node: NodeId, room: PlacementRequest) -> None:
         """Set aside current and projected capacity on a node for a pod member that is not placed yet."""
-        kept = self._kept[slot] = SuccessfulPlacement(node, self.ledger.reserve(node, room, leaving=True))
-        if self._future is not None:
-            self._future.ledger.assign(node, kept.request, leaving=True)
+        # A `leaving` booking takes resources, but does not count as a task for spreading and anti-affinity.
+        booked_request = self.ledger.reserve(node, room, leaving=True)
+        self._holds[slot] = SuccessfulPlacement(node, booked_request)
+        if self._projection is not None:
+            self._projection.ledger.assign(node, booked_request, leaving=True)
 
     def release_held_capacity(self, slot: ServiceSlot) -> None:
         """Release the capacity that `hold_capacity` held for the replica slot."""
-        if kept := self._kept.pop(slot, None):
-            for ledger in [self.ledger, *([self._future.ledger] if self._future else [])]:
-                ledger.release(kept.node, kept.request, leaving=True)
+        hold = self._holds.pop(slot, None)
+        if hold is None:
+            return
+        self.ledger.release(hold.node, hold.request, leaving=True)
+        if self._projection is not None:
+            self._projection.ledger.release(hold.node, hold.request, leaving=True)
 
     def reserve(self, plan: Plan, request: PlacementRequest, only: NodeId | None) -> bool:
-        """Reserve future capacity for a task that does not fit now, preempting if needed. Return whether it worked."""
+        """Reserve future capacity for a task that does not fit now, preempting if needed. Return whether it worked.
+
+        `only` is the node that the task must run on, if any.
+        """
         if request.priority <= lowest_priority(self.view.state, self.view.aside):
             return False
         if not self.is_full_pass:
             raise NeedsFullPass  # the victim may belong to a service outside this incremental pass
-        future = self._projected()
-        placed = future.place(request, only)
-        if placed is None:
-            searched = future.preemption.searched
-            found = future.preemption.find_victims(request, only)
-            if found is None:
+
+        # Preempt only if the tasks that are stopping anyway, such as an earlier pass's victims, free too little.
+        projection = self._ensure_projection()
+        placement = projection.place(request, only)
+        if placement is None:
+            searched_before = projection.preemption.searched
+            preemption = projection.preemption.find_victims(request, only)
+            if preemption is None:
                 return False
-            self._searched += future.preemption.searched - searched
-            self._displace(future, plan, found)
-            placed = SuccessfulPlacement(found.node, future.ledger.reserve(found.node, request))
-        self.ledger.assign(placed.node, placed.request)
+            self._searched_node_count += projection.preemption.searched - searched_before
+            self._stop_victims(projection, plan, preemption)
+            booked_request = projection.ledger.reserve(preemption.node, request)
+            placement = SuccessfulPlacement(preemption.node, booked_request)
+
+        # Book the waiting task as if it ran already, so that no lower priority moves in.
+        self.ledger.assign(placement.node, placement.request)
         return True
 
     def fits_after_stops(self, request: PlacementRequest, only: NodeId | None) -> bool:
         """Return whether the task will fit once stopping tasks are gone, without reserving anything."""
         if all(allocation.task.should_run for allocation in self.allocations.all(self.view)):
             return False
-        future = self._projected()
-        placed = future.place(request, only)
-        if placed is not None:
-            future.ledger.release(placed.node, placed.request)
-        return placed is not None
+        projection = self._ensure_projection()
+        placement = projection.place(request, only)
+        if placement is None:
+            return False
+        projection.ledger.release(placement.node, placement.request)  # it was only a trial
+        return True
 
-    def _displace(self, future: "_Projection", plan: Plan, found: PreemptionPlan) -> None:
-        reason = f"preempted by {plan.service.id}, whose priority is {plan.service.spec.priority}"
-        for victim in found.victims:
-            future.ledger.release(found.node, victim.request)
-            future.residents[found.node].remove(victim)
-            task = future.tasks[victim.task].task
-            if task.task.run:
-                self.plans.runs[task.task.run].preempt(task, reason, plan.compare)
+    def _stop_victims(self, projection: "_Projection", preemptor: Plan, preemption: PreemptionPlan) -> None:
+        """Add the victims' stops to the plans of their services and runs, and update both accounts."""
+        reason = f"preempted by {preemptor.service.id}, whose priority is {preemptor.service.spec.priority}"
+        node = preemption.node
+        for victim in preemption.victims:
+            projection.ledger.release(node, victim.request)
+            projection.candidates[node].remove(victim)
+
+            record = projection.allocations[victim.task].task
+            if record.task.run:
+                self.plans.runs[record.task.run].preempt(record, reason, preemptor.compare)
             else:
-                self.plans.services[task.task.service].stop_task(task, reason, plan.compare)
-            self.ledger.release(found.node, victim.request)
-            self.ledger.assign(found.node, victim.request, leaving=True)
+                self.plans.services[record.task.service].stop_task(record, reason, preemptor.compare)
 
-    def _projected(self) -> "_Projection":
-        if self._future is not None:
-            return self._future
-        plans = (*self.plans.services.values(), *self.plans.runs.values())
-        stopping = {task for plan in plans for task in plan.stops}
-        existing = self.allocations.all(self.view)
-        tasks = {
-            resident.task.id: resident
-            for resident in existing
-            if resident.task.should_run and resident.task.id not in stopping
-        }
-        residents: dict[NodeId, list[PreemptionCandidate]] = defaultdict(list)
-        for record in tasks.values():
-            # Tasks of removed services stop anyway, and quarantined services are left alone.
-            if record.is_planned and not record.leaving and not record.task.task.template.pod:
-                residents[record.node].append(PreemptionCandidate(record.task.id, record.request))
-        ledger = self.allocations.build_cluster_capacity(
-            self.view, without=(resident for resident in existing if resident.task.id not in tasks)
-        )
-        for placed in self._placed:
-            ledger.assign(placed.node, placed.request)
-        for placed in self._kept.values():
-            ledger.assign(placed.node, placed.request, leaving=True)
-        self._future = _Projection(ledger, residents, tasks, Preemption(ledger, residents))
-        return self._future
+            # The victim holds its resources until it is gone, but no longer counts for spreading.
+            self.ledger.release(node, victim.request)
+            self.ledger.assign(node, victim.request, leaving=True)
+
+    def _ensure_projection(self) -> "_Projection":
+        """Return the capacity once all stopping tasks are gone, computing it on first use."""
+        if self._projection is not None:
+            return self._projection
+
+        # A task is stopping if this pass or an earlier one has told it to.
+        stopped_in_this_pass = self.plans.collect_stopped_tasks()
+        remaining: dict[TaskId, Allocation] = {}
+        stopping: list[Allocation] = []
+        for allocation in self.allocations.all(self.view):
+            if allocation.task.should_run and allocation.task.id not in stopped_in_this_pass:
+                remaining[allocation.task.id] = allocation
+            else:
+                stopping.append(allocation)
+
+        candidates: dict[NodeId, list[PreemptionCandidate]] = defaultdict(list)
+        for task_id, allocation in remaining.items():
+            # Tasks of removed services stop anyway, quarantined services are left alone, and a partial pod is useless.
+            if allocation.is_planned and not allocation.leaving and not allocation.task.task.template.pod:
+                candidates[allocation.node].append(PreemptionCandidate(task_id, allocation.request))
+
+        # The allocations cover only stored tasks, so repeat this pass's bookings.
+        ledger = self.allocations.build_cluster_capacity(self.view, without=stopping)
+        for placement in self._placements:
+            ledger.assign(placement.node, placement.request)
+        for hold in self._holds.values():
+            ledger.assign(hold.node, hold.request, leaving=True)
+
+        self._projection = _Projection(ledger, candidates, remaining, Preemption(ledger, candidates))
+        return self._projection
 
 
 class _Projection(Struct, frozen=True):
     """The cluster's projected capacity once all stopping tasks are gone."""
 
     ledger: ClusterCapacity
-    residents: dict[NodeId, list[PreemptionCandidate]]
-    tasks: dict[TaskId, Allocation]
+    candidates: dict[NodeId, list[PreemptionCandidate]]
+    """The tasks on each node that may still be preempted."""
+    allocations: dict[TaskId, Allocation]
     preemption: Preemption
 
-    def place(self, request: PlacementRequest, only: NodeId | None) -> SuccessfulPlacement | None:
-        if only is None:
+    def place(self, request: PlacementRequest, required_node: NodeId | None) -> SuccessfulPlacement | None:
+        """Book the request on `required_node`, or on the best node if that is None. Return None if it does not fit."""
+        if required_node is None:
             return self.ledger.try_place(request)
-        answer = self.ledger.place_on(only, request)
-        return answer if isinstance(answer, SuccessfulPlacement) else None
+        placement = self.ledger.place_on(required_node, request)
+        return placement if isinstance(placement, SuccessfulPlacement) else None

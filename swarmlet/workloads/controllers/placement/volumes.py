@@ -13,7 +13,7 @@ from functools import cache, cached_property
 
 from msgspec import Struct, field
 
-from swarmlet.model.ids import NO_NODE, NodeId, ServiceId, TaskId
+from swarmlet.model.ids import NO_NODE, NodeId, TaskId
 from swarmlet.model.objects import Service
 from swarmlet.model.spec import ServiceMode
 from swarmlet.model.transaction import Transaction, build_write
@@ -58,8 +58,10 @@ class VolumeAssigner:
 
     def __init__(self, view: ClusterView, reservations: CapacityReservations, pods: Mapping[PodKey, NodeId]) -> None:
         """`pods` is the placer's live record of the node of each pod instance."""
-        self._view, self._reservations, self._pods = view, reservations, pods
-        self._taken: set[str] = set()
+        self._view = view
+        self._reservations = reservations
+        self._pod_nodes = pods
+        self._assigned_in_this_pass: set[str] = set()
         """The names and host paths of the unprovisioned volumes that this pass has given to a task."""
         # All replicas of a service may share one group. Finding it anew for each would take quadratic time.
         self._group_of = cache(view.volumes.usage.group_of)
@@ -67,128 +69,194 @@ class VolumeAssigner:
 
     def needs_of(self, plan: Plan, vacancy: MissingTask) -> VolumeNeeds | None:
         """Return what a vacancy's volumes require, or None if it has to wait, in which case the plan reports why."""
-        view, state = self._view, self._view.state
+        view = self._view
+        state = view.state
         # Only the template belongs to the vacancy's revision. The other settings apply to all revisions.
-        service, (slot, node) = state.services[vacancy.service.id].value, vacancy.key
+        service = state.services[vacancy.service.id].value
+        slot, node = vacancy.key
         replica = Replica(service.id, 0, node) if service.spec.mode is ServiceMode.GLOBAL else Replica(service.id, slot)
+
+        # Find the volumes that the task mounts, and the placement group that the node-local ones tie it to.
         claims = claims_of(state, service, slot, node, vacancy.service.spec.template)
-        claims = [claim for claim in claims if not (plan.run_id and claim.is_anonymous)]
-        local = [claim.name for claim in claims if is_node_local(state, claim)]
-        group = self._group_of(tuple(local))
+        if plan.run_id:
+            claims = [claim for claim in claims if not claim.is_anonymous]
+        local_names = tuple(claim.name for claim in claims if is_node_local(state, claim))
+        group = self._group_of(local_names)
         if replica not in group.replicas:
-            group = self._group_of(tuple(local), (replica,))
+            group = self._group_of(local_names, (replica,))
         needs = VolumeNeeds(service, claims, group)
-        names = (*needs.group.volumes, *(claim.name for claim in claims))
-        if not self._taken.isdisjoint(key for name in names for key in (name, name.partition("~node-")[0])):
-            return None
+        volume_names = [*group.volumes, *(claim.name for claim in claims)]
+
+        if self._is_any_assigned_in_this_pass(volume_names):
+            return None  # that write triggers the next pass, which sees the volume's node
         if obstacle := waits.describe_unusable_claim(state, claims):
             plan.blocked_reason = f"{describe_vacancy(view, vacancy)} waits, {obstacle}"
             plan.report.add_message(plan.blocked_reason)
             return None
-        pod_claims = (view.volumes.usage.claims.get(Replica(id_, slot), ()) for id_ in self._pod_partners(vacancy))
-        needs.assigned = self._assigned([*local, *(claim.name for own in pod_claims for claim in own)])
-        wait = blocking_operation(state, names) or self._earlier_writer(claims, None if plan.run_id else replica)
-        if not wait and replica.node:
-            needs.claims = [self._first_copy_if_suitable(claim, node) for claim in claims]
-        elif not wait and not needs.assigned and needs.group.volumes:
-            if not self._taken.isdisjoint(self._host_paths(needs.group)):
-                return None
-            wait = self._restrict_to_group(needs)
-        if wait:
-            plan.report.add_message(f"{describe_vacancy(view, vacancy)} waits: {wait}")
-        return None if wait else needs
+
+        # A pod runs on one node, so the volumes of its other members tie this task as well.
+        needs.assigned = self._find_assigned([*local_names, *self._volumes_of_pod_partners(vacancy)])
+
+        wait_reason = blocking_operation(state, volume_names)
+        if not wait_reason:
+            wait_reason = self._describe_earlier_writer(claims, None if plan.run_id else replica)
+        if not wait_reason:
+            if replica.node:
+                # A global task's node is given. Only the names of its volumes remain to be chosen.
+                needs.claims = [self._first_copy_if_suitable(claim, node) for claim in claims]
+            elif not needs.assigned and group.volumes:
+                if not self._assigned_in_this_pass.isdisjoint(self._host_paths(group)):
+                    return None
+                wait_reason = self._restrict_to_group(needs)
+        if wait_reason:
+            plan.report.add_message(f"{describe_vacancy(view, vacancy)} waits: {wait_reason}")
+            return None
+        return needs
 
     def assign(self, needs: VolumeNeeds, node: NodeId) -> tuple[dict[str, VolumeRef], Transaction]:
         """Return a new task's volumes by target, and the step that creates or guards them."""
-        state, step, volumes = self._view.state, Transaction((), ()), dict[str, Volume]()
-        for claim in {claim.name: claim for claim in needs.claims}.values():
-            stored = state.volumes.get(claim.name)
-            if stored and (stored.value.is_provisioned or self._assigned([claim.name])):
-                volumes[claim.name] = stored.value
-                # An operation changes its step without writing the volume.
-                operation = state.volume_operations.get(stored.value.operation)
-                step = step.with_preconditions(
-                    stored.unchanged_precondition, *([operation.unchanged_precondition] if operation else [])
-                )
-                continue
-            volume = volumes[claim.name] = build_volume(needs.service, claim, node, self._view.now)
-            step = step.merge(build_write(volume, stored))
-            self._taken.update(filter(None, (claim.name, claim.host_path)))
-        if not needs.assigned and len(needs.group.replicas) > 1 and step.operations:
+        state = self._view.state
+        step = Transaction((), ())
+        volumes: dict[str, Volume] = {}
+        # A task may mount one volume at several targets.
+        claims_by_name = {claim.name: claim for claim in needs.claims}
+        for name, claim in claims_by_name.items():
+            stored = state.volumes.get(name)
+            if stored and (stored.value.is_provisioned or self._find_assigned([name])):
+                # Guard the volume, so that a stale leader cannot start a task on a former primary.
+                # Guard its operation too, which advances without writing the volume.
+                volumes[name] = stored.value
+                guards = [stored.unchanged_precondition]
+                if operation := state.volume_operations.get(stored.value.operation):
+                    guards.append(operation.unchanged_precondition)
+                step = step.with_preconditions(*guards)
+            else:
+                # The volume is new or holds no data yet, so it is created on the task's node.
+                volumes[name] = build_volume(needs.service, claim, node, self._view.now)
+                step = step.merge(build_write(volumes[name], stored))
+                self._assigned_in_this_pass.add(name)
+                if claim.host_path:
+                    self._assigned_in_this_pass.add(claim.host_path)
+
+        is_first_of_group = not needs.assigned and len(needs.group.replicas) > 1
+        if is_first_of_group and step.operations:
             self._hold_capacity(needs, node)
-        return {claim.mount.target: volumes[claim.name].ref for claim in needs.claims}, step
+        volumes_by_target = {claim.mount.target: volumes[claim.name].ref for claim in needs.claims}
+        return volumes_by_target, step
+
+    def _is_any_assigned_in_this_pass(self, volume_names: Iterable[str]) -> bool:
+        for name in volume_names:
+            # A global task's copy, NAME~node-ID, might yet take the plain name (see `_first_copy_if_suitable`).
+            plain_name = name.partition("~node-")[0]
+            if name in self._assigned_in_this_pass or plain_name in self._assigned_in_this_pass:
+                return True
+        return False
 
     def _restrict_to_group(self, needs: VolumeNeeds) -> str:
         """Restrict a vacancy without assigned volumes to the nodes that suit its group. Return why it must wait."""
-        view, group = self._view, needs.group
-        if followed := self._assigned(group.volumes):
-            needs.assigned = [volume for volume in followed if volume.node == followed[0].node]
-        elif (pod_node := self._node_of_pods(group)) is not None:
-            others = view.nodes.keys() - {pod_node}
-            needs.refusals = dict.fromkeys(others, "does not run the pod that needs its volumes")
-        else:
-            refusals, wait = self._host_path_refusals(group)
-            needs.refusals = refusals if wait else self._capacity_refusals(group, refusals)
-            return wait
-        return ""
+        group = needs.group
+        # The group's node is decided as soon as one of its volumes or pods has a node.
+        group_volumes = self._find_assigned(group.volumes)
+        if group_volumes:
+            group_node = group_volumes[0].node
+            needs.assigned = [volume for volume in group_volumes if volume.node == group_node]
+            return ""
+        pod_node = self._node_of_pods(group)
+        if pod_node is not None:
+            other_nodes = self._view.nodes.keys() - {pod_node}
+            needs.refusals = dict.fromkeys(other_nodes, "does not run the pod that needs its volumes")
+            return ""
+
+        # This task is the first, so it chooses the node for all members.
+        refusals, wait_reason = self._host_path_refusals(group)
+        if not wait_reason:
+            refusals = self._capacity_refusals(group, refusals)
+        needs.refusals = refusals
+        return wait_reason
 
     def _capacity_refusals(self, group: PlacementGroup, refusals: dict[NodeId, str]) -> dict[NodeId, str]:
         """Add the nodes that cannot run the whole group to `refusals`. Preemption is the last resort."""
         if len(group.replicas) == 1:
-            return refusals
-        view, ledger = self._view, self._reservations.ledger
-        existing = self._reservations.allocations.all(view)
-        crowded = group_refusals(view.state, group, ledger, existing, may_preempt=False) | refusals
-        if len(crowded) < len(view.nodes):
-            return crowded
-        return group_refusals(view.state, group, ledger, existing, may_preempt=True) | refusals
+            return refusals  # the scheduler checks a single task itself
+        state = self._view.state
+        ledger = self._reservations.ledger
+        allocations = self._reservations.allocations.all(self._view)
+        refusals_without_preemption = group_refusals(state, group, ledger, allocations, may_preempt=False) | refusals
+        if len(refusals_without_preemption) < len(self._view.nodes):
+            return refusals_without_preemption
+        return group_refusals(state, group, ledger, allocations, may_preempt=True) | refusals
 
     def _host_path_refusals(self, group: PlacementGroup) -> tuple[dict[NodeId, str], str]:
         """Return the nodes that must not get the group's host paths, and why that cannot be decided yet."""
-        view, paths = self._view, self._host_paths(group)
+        view = self._view
+        paths = self._host_paths(group)
         if not paths:
             return {}, ""
-        specs = [view.state.services[id_].value.spec for id_ in group.services]
         refusals = self._nodes_with_another_copy(group, paths)
-        candidates = {
-            id_: record.observed.host_paths if record.observed else {}
-            for id_, record in view.nodes.items()
-            if record.is_up and id_ not in refusals
-            if not any(view.eligibility.ineligibility_reason(spec, id_) for spec in specs)
-        }
-        silent = [view.node_name(id_) for id_, answers in candidates.items() if not answers.keys() >= paths]
-        if silent and len(candidates) > 1:
-            return {}, f"{waits.list_names(silent)} must first report whether {min(paths)} has content there"
-        counts = {id_: sum(answers.get(path, False) for path in paths) for id_, answers in candidates.items()}
-        if most := max(counts.values(), default=0):
-            holders = waits.list_names(view.node_name(id_) for id_, count in counts.items() if count == most)
-            reason = f"lacks the content of {waits.list_names(sorted(paths))}, which is on {holders}"
-            refusals |= {id_: reason for id_, count in counts.items() if count < most}
+
+        # Collect what each node that could run the group has reported: whether each path has content there.
+        specs = [view.state.services[service].value.spec for service in group.services]
+        reports: dict[NodeId, Mapping[str, bool]] = {}
+        for node, record in view.nodes.items():
+            if not record.is_up or node in refusals:
+                continue
+            if not any(view.eligibility.ineligibility_reason(spec, node) for spec in specs):
+                reports[node] = record.observed.host_paths if record.observed else {}
+
+        # If there is a choice, wait for all reports. The content may be on the node that has not answered.
+        silent_nodes = [view.node_name(node) for node, report in reports.items() if not report.keys() >= paths]
+        if silent_nodes and len(reports) > 1:
+            return {}, f"{waits.list_names(silent_nodes)} must first report whether {min(paths)} has content there"
+
+        # Accept only the nodes on which the most paths have content.
+        content_counts: dict[NodeId, int] = {}
+        for node, report in reports.items():
+            content_counts[node] = sum(report.get(path, False) for path in paths)
+        highest_count = max(content_counts.values(), default=0)
+        if highest_count:
+            holders = [view.node_name(node) for node, count in content_counts.items() if count == highest_count]
+            reason = f"lacks the content of {waits.list_names(sorted(paths))}, which is on {waits.list_names(holders)}"
+            for node, count in content_counts.items():
+                if count < highest_count:
+                    refusals[node] = reason
         return refusals, ""
 
     def _nodes_with_another_copy(self, group: PlacementGroup, paths: frozenset[str]) -> dict[NodeId, str]:
         """Return the nodes on which one of the paths is another replica's copy, which two replicas must not share."""
-        first_copies = {
-            name.rpartition("~")[0] if name.rpartition("~")[2].isdigit() else name for name in group.volumes
-        }
-        copies = (
-            stored.value
-            for name, stored in self._view.state.volumes.items()
-            if stored.value.path in paths and name not in group.volumes
-            if name in first_copies or (stored.value.slot > 1 and name.rpartition("~")[0] in first_copies)
-        )
-        return {volume.node: f"has {volume.path} as the copy of another replica" for volume in copies}
+        # The first replica's copy of a volume has the plain name. Those of later replicas are named NAME~SLOT.
+        plain_names = set()
+        for name in group.volumes:
+            prefix, _, suffix = name.rpartition("~")
+            plain_names.add(prefix if suffix.isdigit() else name)
+
+        refusals = {}
+        for name, stored in self._view.state.volumes.items():
+            volume = stored.value
+            if volume.path not in paths or name in group.volumes:
+                continue
+            is_first_copy = name in plain_names
+            is_later_copy = volume.slot > 1 and name.rpartition("~")[0] in plain_names
+            if is_first_copy or is_later_copy:
+                refusals[volume.node] = f"has {volume.path} as the copy of another replica"
+        return refusals
 
     def _find_host_paths(self, group: PlacementGroup) -> frozenset[str]:
-        claims = (claim for replica in group.replicas for claim in self._view.volumes.usage.claims.get(replica, ()))
-        return frozenset(claim.host_path for claim in claims if claim.host_path)
+        paths = set()
+        for replica in group.replicas:
+            for claim in self._view.volumes.usage.claims.get(replica, ()):
+                if claim.host_path:
+                    paths.add(claim.host_path)
+        return frozenset(paths)
 
     def _first_copy_if_suitable(self, claim: VolumeClaim, node: NodeId) -> VolumeClaim:
         """Give a global task the plain volume name, unless the other services that mount it cannot run on its node."""
         view = self._view
-        others = view.volumes.usage.group_of([claim.first_copy]).services if claim.first_copy else ()
-        suits = all(view.eligibility.accepts_new_tasks(node, view.state.services[id_].value.spec) for id_ in others)
-        return claim.as_first_copy() if suits else claim
+        if claim.first_copy:
+            for service in view.volumes.usage.group_of([claim.first_copy]).services:
+                spec = view.state.services[service].value.spec
+                if not view.eligibility.accepts_new_tasks(node, spec):
+                    return claim
+        return claim.as_first_copy()
 
     def _hold_capacity(self, needs: VolumeNeeds, node: NodeId) -> None:
         """Keep the rest of this pass from filling the node before the group's other members follow."""
@@ -196,78 +264,105 @@ class VolumeAssigner:
             template = self._view.state.services[replica.service].value.spec.template
             if replica.service != needs.service.id and not template.pod:  # a pod holds its own capacity
                 request = build_placement_request(replica.service, template)
-                room = PlacementRequest(replica.service, request.reservations, host_ports=request.host_ports)
-                self._reservations.hold_capacity((replica.service, replica.slot), node, room)
+                resources = PlacementRequest(replica.service, request.reservations, host_ports=request.host_ports)
+                self._reservations.hold_capacity((replica.service, replica.slot), node, resources)
 
-    def _pod_partners(self, vacancy: MissingTask) -> list[ServiceId]:
-        members = self._view.pods.members.get((vacancy.pod.stack, vacancy.pod.pod), ()) if vacancy.pod else ()
-        return [member.id for member in members if member.id != vacancy.service.id]
+    def _volumes_of_pod_partners(self, vacancy: MissingTask) -> list[str]:
+        """Return the names of the volumes that the other members of the vacancy's pod instance mount."""
+        pod = vacancy.pod
+        if pod is None:
+            return []
+        names: list[str] = []
+        for member in self._view.pods.members.get((pod.stack, pod.pod), ()):
+            if member.id != vacancy.service.id:
+                claims = self._view.volumes.usage.claims.get(Replica(member.id, pod.slot), ())
+                names += [claim.name for claim in claims]
+        return names
 
     def _node_of_pods(self, group: PlacementGroup) -> NodeId | None:
         """Return the node of a pod instance in the group that already has tasks, if any."""
         for replica in group.replicas:
             service = self._view.state.services[replica.service].value
-            key = PodKey(service.stack, service.spec.template.pod, replica.slot)
-            anchor = self._view.pods.anchors.get(key)
-            if key not in self._view.pods.leaving and (node := anchor.task.node if anchor else self._pods.get(key)):
+            pod = PodKey(service.stack, service.spec.template.pod, replica.slot)
+            if pod in self._view.pods.leaving:
+                continue
+            # An instance without stored tasks may have been placed earlier in this pass.
+            oldest_task = self._view.pods.anchors.get(pod)
+            node = oldest_task.task.node if oldest_task else self._pod_nodes.get(pod)
+            if node:
                 return node
         return None
 
-    def _assigned(self, names: Iterable[str]) -> list[Volume]:
+    def _find_assigned(self, names: Iterable[str]) -> list[Volume]:
         """Return the named volumes that must stay on their node."""
-        stored = (self._view.state.volumes.get(name) for name in dict.fromkeys(names))
-        return [
-            volume
-            for volume in (other.value for other in stored if other)
-            if volume.volume_class is not VolumeClass.NETWORK
-            if volume.is_provisioned
-            or volume.operation
-            or any(_awaits(task, volume) for task in self._users[volume.name])
-        ]
+        assigned = []
+        for name in dict.fromkeys(names):
+            stored = self._view.state.volumes.get(name)
+            if stored is None or stored.value.volume_class is VolumeClass.NETWORK:
+                continue
+            volume = stored.value
+            # An unprovisioned volume holds no data. It may change its node once no task or operation relies on it.
+            if volume.is_provisioned or volume.operation or _is_awaited(volume, self._tasks_by_volume[volume.name]):
+                assigned.append(volume)
+        return assigned
 
-    def _earlier_writer(self, claims: Iterable[VolumeClaim], replica: Replica | None) -> str:
+    def _describe_earlier_writer(self, claims: Iterable[VolumeClaim], replica: Replica | None) -> str:
+        """Describe a task that may still write to one of the claimed volumes; empty if there is none."""
         view = self._view
-        for claim in (claim for claim in claims if excludes_earlier_writers(view.state, claim)):
-            tasks = [*self._users[claim.name], *self._users[claim.host_path]]
+        for claim in claims:
+            if not excludes_earlier_writers(view.state, claim):
+                continue
+            tasks = self._tasks_by_volume[claim.name] + self._tasks_by_volume[claim.host_path]
             if replica is not None and replica.node and is_node_local(view.state, claim):
+                # A global service has a separate copy on each node.
                 tasks = [record for record in tasks if record.task.node == replica.node]
             if writer := find_earlier_writer(view, claim, replica, tasks, self._stopping):
-                where = f"{writer.task.service} on {view.node_name(writer.task.node)}"
-                return f"task {writer.id} of {where} may still write to volume {claim.name}"
+                location = f"{writer.task.service} on {view.node_name(writer.task.node)}"
+                return f"task {writer.id} of {location} may still write to volume {claim.name}"
         return ""
 
     @cached_property
-    def _users(self) -> Mapping[str, list[TaskRecord]]:
+    def _tasks_by_volume(self) -> Mapping[str, list[TaskRecord]]:
         """The tasks that mount each volume, by its name and by its host path."""
-        users = defaultdict[str, list[TaskRecord]](list)
-        records = (
-            record for tasks in (self._view.tasks, self._view.run_tasks) for task in tasks.values() for record in task
-        )
-        for record in sorted((record for record in records if record.task.volumes), key=lambda record: record.id):
-            paths = {host_path_of(mount, record.task.slot) for mount in record.task.template.mounts} - {""}
-            for key in paths | {ref.name for ref in record.task.volumes.values()}:
-                users[key].append(record)
-        return users
+        tasks_with_volumes: list[TaskRecord] = []
+        for records in (*self._view.tasks.values(), *self._view.run_tasks.values()):
+            tasks_with_volumes += [record for record in records if record.task.volumes]
+        tasks_with_volumes.sort(key=lambda record: record.id)
+
+        tasks_by_volume = defaultdict[str, list[TaskRecord]](list)
+        for record in tasks_with_volumes:
+            task = record.task
+            names = {ref.name for ref in task.volumes.values()}
+            host_paths = {host_path_of(mount, task.slot) for mount in task.template.mounts}
+            host_paths.discard("")
+            for name_or_path in host_paths | names:
+                tasks_by_volume[name_or_path].append(record)
+        return tasks_by_volume
 
     @cached_property
     def _stopping(self) -> frozenset[TaskId]:
-        plans = self._reservations.plans
-        return frozenset(task for plan in (*plans.services.values(), *plans.runs.values()) for task in plan.stops)
+        return self._reservations.plans.collect_stopped_tasks()
 
 
 def node_for_one_off(view: ClusterView, service: Service) -> NodeId:
     """Choose the node, and thus the volumes, for a one-off command of a global service, preferring one with a task."""
-    with_task = {record.task.node for record in view.tasks_of(service.id) if record.should_run}
-    nodes = sorted(
-        view.nodes, key=lambda id_: (not view.eligibility.accepts_new_tasks(id_, service.spec), id_ not in with_task)
-    )
-    return nodes[0] if nodes else NO_NODE
+    nodes_with_task = {record.task.node for record in view.tasks_of(service.id) if record.should_run}
+
+    def suitability(node: NodeId) -> tuple[bool, bool]:
+        return view.eligibility.accepts_new_tasks(node, service.spec), node in nodes_with_task
+
+    return max(view.nodes, key=suitability, default=NO_NODE)
 
 
-def _awaits(record: TaskRecord, volume: Volume) -> bool:
-    """Return whether a task is still expected to provision the volume."""
-    is_desired = record.should_run and record.readiness is not TaskReadiness.LOST
-    return is_desired and any(ref.id == volume.id for ref in record.task.volumes.values())
+def _is_awaited(volume: Volume, tasks: Iterable[TaskRecord]) -> bool:
+    """Return whether one of the tasks is still expected to provision the volume."""
+    for record in tasks:
+        if not record.should_run or record.readiness is TaskReadiness.LOST:
+            continue
+        # Compare ids: a volume that is reassigned keeps its name, but gets a new id.
+        if any(ref.id == volume.id for ref in record.task.volumes.values()):
+            return True
+    return False
 
 
 def describe_vacancy(view: ClusterView, vacancy: MissingTask) -> str:

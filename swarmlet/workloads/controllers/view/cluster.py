@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from swarmlet.model.exclusive import ExclusiveTaskLeases
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import DesiredTaskState, NodeStatus, Service, Task
-from swarmlet.model.observed import Liveness, ObservedNode, ObservedState
+from swarmlet.model.observed import Liveness, ObservedNode, ObservedState, TaskStatus
 from swarmlet.model.service.job import RunId
 from swarmlet.model.spec import ServiceMode
 from swarmlet.model.state import ClusterState
@@ -35,6 +35,7 @@ from swarmlet.workloads.controllers.view.pods import (
 )
 from swarmlet.workloads.controllers.view.task import TaskReadiness, TaskRecord, classify_readiness, occupies_node
 from swarmlet.workloads.controllers.view.volumes import VolumeRelations
+from swarmlet.workloads.scheduler import SchedulerNode
 
 __all__ = ["ClusterView", "TaskReadiness", "TaskRecord"]
 
@@ -78,44 +79,69 @@ class ClusterView(Struct):
     with_new_successes: set[ServiceId] = field(default_factory=set)
     """Services with tasks whose successful exit is not stored yet."""
     _subject: ServiceId | None = None
+    """The service of the current `service_scope`."""
     _runs: dict[ServiceId, set[RunId]] = field(default_factory=dict)
     """Each job's runs that have tasks."""
 
     @classmethod
     def from_input(cls, inputs: ReconcileInput) -> "ClusterView":
         """Build the view from a reconcile pass's inputs and set the node-related timers."""
-        state, observed, now, since = inputs.state, inputs.observed, inputs.now, inputs.listening_since
-        nodes, aside = node_records(inputs), include_pod_members(state, inputs.aside)
-        voters, level = inputs.voters, state.active_feature_level
-        scheduled = {
-            id_: build_scheduler_node(node.node, node.observed, voters, now, level) for id_, node in nodes.items()
-        }
+        state = inputs.state
+        nodes = node_records(inputs)
+        quarantined = include_pod_members(state, inputs.aside)
+        scheduler_nodes = _build_scheduler_nodes(nodes, inputs.voters, inputs.now, state.active_feature_level)
         volumes = VolumeRelations.of(state)
         view = cls(
-            now, inputs.settings, state, nodes, voters, NodeEligibility(scheduled, volumes.pinned), volumes, aside
+            now=inputs.now,
+            settings=inputs.settings,
+            state=state,
+            nodes=nodes,
+            voters=inputs.voters,
+            eligibility=NodeEligibility(scheduler_nodes, volumes.pinned),
+            volumes=volumes,
+            aside=quarantined,
+            clock_jumped_at=inputs.clock_jumped_at,
+            node_names=_choose_display_names(nodes),
         )
-        view.node_names, view.clock_jumped_at = _names(nodes), inputs.clock_jumped_at
-        view.refresh_tasks({task.value.service for task in state.tasks.values()}, observed, inputs.leases)
-        view.pods = group_pod_tasks(state, view.tasks, aside)
+
+        # Pods and drains are derived from the task records, so those come first.
+        services_with_tasks = {task.value.service for task in state.tasks.values()}
+        view.refresh_tasks(services_with_tasks, inputs.observed, inputs.leases)
+        view.pods = group_pod_tasks(state, view.tasks, quarantined)
         view.unfinished_drains = frozenset(view.nodes_still_draining())
-        for leased in (sibling for siblings in view.tasks.values() for sibling in siblings if sibling.lease_end):
-            if leased.node is not None and leased.node.node.status is NodeStatus.LEFT:
-                view.schedule_reconcile(leased.lease_end)
-        for record in nodes.values():
-            if record.node.drain is not None and record.node.drain.deadline is not None:
-                view.schedule_reconcile(record.node.drain.deadline)
-            if record.node.status is NodeStatus.LEFT:
-                view.schedule_reconcile(record.node.status_since + inputs.settings.agent_grace_s)
-            if since is not None and record.is_up and record.observed is None:
-                view.schedule_reconcile(node_startup_grace_deadline(record.node, since, inputs.settings))
+        view._schedule_node_timers(inputs.listening_since)
         return view
+
+    def _schedule_node_timers(self, listening_since: float | None) -> None:
+        """Request a pass for each time at which the state of a node or its tasks changes without an event."""
+        # On a node whose agent has left, a task counts as lost as soon as its lease ends.
+        for records in self.tasks.values():
+            for task in records:
+                if task.lease_end and task.node is not None and task.node.node.status is NodeStatus.LEFT:
+                    self.schedule_reconcile(task.lease_end)
+
+        for record in self.nodes.values():
+            node = record.node
+            if node.drain is not None and node.drain.deadline is not None:
+                self.schedule_reconcile(node.drain.deadline)
+            if node.status is NodeStatus.LEFT:
+                self.schedule_reconcile(node.status_since + self.settings.agent_grace_s)
+            # A node that gossip has never seen may be marked down once it has had time to start.
+            if listening_since is not None and record.is_up and record.observed is None:
+                self.schedule_reconcile(node_startup_grace_deadline(node, listening_since, self.settings))
 
     def data_of(self, service: Service, slot: int) -> list[Volume]:
         """Return the provisioned volumes that tie a replica's next task to a node; empty if it may run anywhere."""
-        claims = claims_of(self.state, service, slot) if service.spec.mode is not ServiceMode.GLOBAL else ()
-        names = sorted({claim.name for claim in claims if is_node_local(self.state, claim)})
-        stored = (self.state.volumes.get(name) for name in names)
-        return [volume.value for volume in stored if volume and volume.value.is_provisioned]
+        if service.spec.mode is ServiceMode.GLOBAL:
+            return []  # each node has its own volumes
+        claims = claims_of(self.state, service, slot)
+        local_names = {claim.name for claim in claims if is_node_local(self.state, claim)}
+        volumes = []
+        for name in sorted(local_names):
+            stored = self.state.volumes.get(name)
+            if stored and stored.value.is_provisioned:
+                volumes.append(stored.value)
+        return volumes
 
     def requires_stop_first(self, service: Service) -> bool:
         """Return whether a replica's old task must have stopped before its replacement starts."""
@@ -125,97 +151,126 @@ class ClusterView(Struct):
         """Return whether a replacement would have to run on the same node, because of the task's volumes."""
         if not self.volumes.concerns(service.id):
             return False
-        replica, usage = Replica(service.id, task.slot), self.volumes.usage
-        has_content = node.observed.host_paths if node and node.observed else {}
-        return (
-            bool(self.data_of(service, task.slot))
-            or len(usage.group_of(replicas=[replica]).replicas) > 1
-            or any(has_content.get(claim.host_path) for claim in usage.claims.get(replica, ()))
-        )
+        if self.data_of(service, task.slot):
+            return True
+
+        # Without data of its own, the replica is still tied by its placement group, or by a host path with content.
+        replica = Replica(service.id, task.slot)
+        group = self.volumes.usage.group_of(replicas=[replica])
+        if len(group.replicas) > 1:
+            return True
+        has_content_by_path = node.observed.host_paths if node and node.observed else {}
+        claims = self.volumes.usage.claims.get(replica, ())
+        return any(has_content_by_path.get(claim.host_path) for claim in claims)
 
     def refresh_tasks(
         self, services: Iterable[ServiceId], observed: ObservedState, leases: ExclusiveTaskLeases
     ) -> None:
         """Rebuild the task records of these services. Pod membership must be recomputed afterwards."""
-        for id_ in sorted(services):
-            for run in self._runs.pop(id_, ()):
-                del self.run_tasks[run]
-            self.tasks.pop(id_, None)
-            by_run: dict[RunId, list[TaskRecord]] = defaultdict(list)
-            for task in self.state.all_tasks_of(id_):
-                by_run[task.value.run].append(self._task_record(task, observed, leases))
-            for siblings in by_run.values():
-                siblings.sort(key=lambda record: (record.task.created_at, record.id))
-            records = [sibling for siblings in by_run.values() for sibling in siblings]
-            for kind, applies in (
-                (self.lacking_images, any(record.status and record.status.missing_image for record in records)),
-                (self.in_pods, any(pod_key_of(record.task) for record in records)),
-                (self.with_leases, any(record.task.template.needs_lease for record in records)),
-                (
-                    self.with_new_successes,
-                    any(task.succeeded and task.task.may_start for task in by_run.get(NO_RUN, ())),
-                ),
-            ):
-                (kind.add if applies else kind.discard)(id_)
-            if NO_RUN in by_run:
-                self.tasks[id_] = by_run.pop(NO_RUN)
-            if by_run:
-                self.run_tasks |= by_run
-                self._runs[id_] = set(by_run)
+        for service in sorted(services):
+            self._forget_tasks(service)
+            records_by_run: dict[RunId, list[TaskRecord]] = defaultdict(list)
+            for stored in self.state.all_tasks_of(service):
+                record = self._build_task_record(stored, observed, leases)
+                records_by_run[stored.value.run].append(record)
+                self._index_task(service, record)
+            for records in records_by_run.values():
+                records.sort(key=lambda record: (record.task.created_at, record.id))
 
-    def _task_record(
-        self, versioned: Versioned[Task], observed: ObservedState, leases: ExclusiveTaskLeases
+            # The tasks that belong to no run are the service's replicas.
+            if NO_RUN in records_by_run:
+                self.tasks[service] = records_by_run.pop(NO_RUN)
+            if records_by_run:
+                self.run_tasks |= records_by_run
+                self._runs[service] = set(records_by_run)
+
+    def _forget_tasks(self, service: ServiceId) -> None:
+        self.tasks.pop(service, None)
+        for run in self._runs.pop(service, ()):
+            del self.run_tasks[run]
+        for index in (self.lacking_images, self.in_pods, self.with_leases, self.with_new_successes):
+            index.discard(service)
+
+    def _index_task(self, service: ServiceId, record: TaskRecord) -> None:
+        """Add the task's service to the sets that spare incremental passes a scan of all tasks."""
+        task = record.task
+        if record.status and record.status.missing_image:
+            self.lacking_images.add(service)
+        if pod_key_of(task):
+            self.in_pods.add(service)
+        if task.template.needs_lease:
+            self.with_leases.add(service)
+        if task.run == NO_RUN and record.succeeded and task.may_start:
+            self.with_new_successes.add(service)
+
+    def _build_task_record(
+        self, stored: Versioned[Task], observed: ObservedState, leases: ExclusiveTaskLeases
     ) -> TaskRecord:
-        task, record = versioned.value, self.nodes.get(versioned.value.node)
+        """Join a stored task with its node, its reported status and its lease."""
+        task = stored.value
+        node = self.nodes.get(task.node)
         status = observed.status(task.node, task.id)
-        stored = self.state.services.get(task.service)
-        service = stored.value if stored else None
-        end = leases.expiry_of(task.id) if task.template.needs_lease else 0.0
-        standing, eviction_reason = classify_readiness(task, record, status, end <= self.now), ""
+        lease_end = leases.expiry_of(task.id) if task.template.needs_lease else 0.0
+        has_lease_ended = lease_end <= self.now
+        readiness = classify_readiness(task, node, status, has_lease_ended)
+
         # An exited task is not evicted: that would repeat its work elsewhere.
-        if standing is not TaskReadiness.ENDED and task.service not in self.aside:
+        eviction_reason = ""
+        if readiness is not TaskReadiness.ENDED and task.service not in self.aside:
             try:
-                eviction_reason = find_eviction_reason(task, record, service, self.eligibility, self.now)
-                if not eviction_reason and service is not None:
-                    stranded = self.eligibility.cannot_start_reason(task, service.spec, status)
-                    eviction_reason = stranded if stranded and not self._is_held_by_data(service, task, record) else ""
+                eviction_reason = self._decide_eviction(task, node, status)
             except Exception as error:
                 raise ServiceFault(task.service, error) from error
-        over = task.desired is DesiredTaskState.STOP and end <= self.now
-        return TaskRecord(task, versioned, status, standing, record, eviction_reason, end, over)
+
+        lease_is_over = task.desired is DesiredTaskState.STOP and has_lease_ended
+        return TaskRecord(task, stored, status, readiness, node, eviction_reason, lease_end, lease_is_over)
+
+    def _decide_eviction(self, task: Task, node: NodeRecord | None, status: TaskStatus | None) -> str:
+        """Return why the task must leave its node; empty if it may stay."""
+        stored_service = self.state.services.get(task.service)
+        service = stored_service.value if stored_service else None
+        reason = find_eviction_reason(task, node, service, self.eligibility, self.now)
+        if reason or service is None:
+            return reason
+
+        # A task also leaves a node that cannot start it, unless its replacement would be sent to the same node.
+        reason = self.eligibility.cannot_start_reason(task, service.spec, status)
+        if reason and self._is_held_by_data(service, task, node):
+            return ""
+        return reason
 
     def update_observed_nodes(self, nodes: Mapping[NodeId, ObservedNode]) -> None:
         """Update the nodes' observed state. Of their facts, only the images may have changed."""
         records = {id_: replace(self.nodes[id_], observed=node) for id_, node in nodes.items() if id_ in self.nodes}
         self.nodes = {**self.nodes, **records}
-        level = self.state.active_feature_level
-        self.eligibility.update_cached_images(
-            {
-                id_: build_scheduler_node(record.node, record.observed, self.voters, self.now, level)
-                for id_, record in records.items()
-            }
-        )
+        scheduler_nodes = _build_scheduler_nodes(records, self.voters, self.now, self.state.active_feature_level)
+        self.eligibility.update_cached_images(scheduler_nodes)
 
     def nodes_still_draining(self) -> Iterator[NodeId]:
         """Yield the draining nodes that still run non-global tasks, possibly repeatedly."""
-        drained = {id_ for id_, record in self.nodes.items() if record.node.drain is not None}
-        for tasks in (*self.tasks.values(), *self.run_tasks.values()) if drained else ():
-            stored = self.state.services.get(tasks[0].task.service)
-            if stored is None or stored.value.spec.mode is not ServiceMode.GLOBAL:
-                for other in tasks:
-                    is_there = other.task.node in drained and occupies_node(other.task, other.status)
-                    if is_there and not (other.is_gone or self.is_task_dead(other)):
-                        yield other.task.node
+        draining_nodes = {id_ for id_, record in self.nodes.items() if record.node.drain is not None}
+        if not draining_nodes:
+            return
+        for records in (*self.tasks.values(), *self.run_tasks.values()):
+            service = self.state.services.get(records[0].task.service)
+            if service is not None and service.value.spec.mode is ServiceMode.GLOBAL:
+                continue  # global tasks leave last, because the others may depend on them
+            for record in records:
+                if record.task.node not in draining_nodes or not occupies_node(record.task, record.status):
+                    continue
+                if not record.is_gone and not self.is_task_dead(record):
+                    yield record.task.node
 
     @contextmanager
     def service_scope(self, service: ServiceId) -> Iterator[None]:
         """Attribute exceptions and timers in the block to this service."""
-        before, self._subject = self._subject, service
+        outer_subject = self._subject
+        self._subject = service
         try:
             with wrap_errors_as_service_fault(service):
                 yield
         finally:
-            self._subject = before
+            self._subject = outer_subject
 
     def schedule_reconcile(self, moment: float) -> None:
         """Request another reconcile pass at the given time, if that is in the future."""
@@ -234,26 +289,30 @@ class ClusterView(Struct):
 
     def is_overdue(self, record: NodeRecord | None, service: Service) -> bool:
         """Return whether a node was removed, or has been silent for longer than the service waits for it."""
-        if record is None or not record.gone:
-            return record is None
+        if record is None:
+            return True
+        if not record.gone:
+            return False
         if record.node.status is NodeStatus.LEFT and service.spec.replace_after_s is None:
             return True  # it has had the agent's grace period instead
-        due_at = record.node.status_since - DETECTION_S + self.replace_after_s(service)
+        silent_since = record.node.status_since - DETECTION_S
+        due_at = silent_since + self.replace_after_s(service)
         self.schedule_reconcile(due_at)
         return self.now >= due_at
 
     def is_task_dead(self, task: TaskRecord) -> bool:
         """Return whether the task was told to stop and its node confirms that, is lost, or does not know it."""
-        return not task.should_run and (task.is_gone or self._is_unknown_there(task))
+        return not task.should_run and (task.is_gone or self._is_unknown_to_its_node(task))
 
-    def _is_unknown_there(self, task: TaskRecord) -> bool:
+    def _is_unknown_to_its_node(self, task: TaskRecord) -> bool:
         """Return whether the node's reports omit the task long after it was told to stop."""
         if task.status is not None or task.node is None or task.node.liveness is not Liveness.ALIVE:
             return False
         if task.task.template.needs_lease:
             return False  # its lease decides
-        if task.node.observed is None or task.node.observed.facts is None or task.node.observed.facts.is_new:
-            return False
+        facts = task.node.observed.facts if task.node.observed else None
+        if facts is None or facts.is_new:
+            return False  # an agent that has just started may not have reported all its tasks yet
         unknown_at = task.task.stopped_at + self.settings.unknown_after_s
         self.schedule_reconcile(unknown_at)
         return self.now >= unknown_at
@@ -283,13 +342,28 @@ class ClusterView(Struct):
         """Return the nodes on which a global service should have a task."""
         if service.is_skipped and service.spec.job is None:
             return []
-        has_task = {record.task.node for record in self.tasks_of(service.id) if record.should_run}
-        takes, spec = self.eligibility.allows_service, service.spec
-        return [node for node in self.up_nodes() if takes(node.node, spec, has_task=node.node.id in has_task)]
+        nodes_with_task = {record.task.node for record in self.tasks_of(service.id) if record.should_run}
+        nodes = []
+        for record in self.up_nodes():
+            has_task = record.node.id in nodes_with_task
+            if self.eligibility.allows_service(record.node, service.spec, has_task=has_task):
+                nodes.append(record)
+        return nodes
 
 
-def _names(nodes: Mapping[NodeId, NodeRecord]) -> dict[NodeId, str]:
-    ids: dict[str, list[NodeId]] = defaultdict(list)
+def _build_scheduler_nodes(
+    nodes: Mapping[NodeId, NodeRecord], voters: Container[NodeId], now: float, level: int
+) -> dict[NodeId, SchedulerNode]:
+    return {id_: build_scheduler_node(node.node, node.observed, voters, now, level) for id_, node in nodes.items()}
+
+
+def _choose_display_names(nodes: Mapping[NodeId, NodeRecord]) -> dict[NodeId, str]:
+    """Return each node's name, or its id if another node has the same name."""
+    ids_by_name: dict[str, list[NodeId]] = defaultdict(list)
     for record in nodes.values():
-        ids[record.node.name].append(record.node.id)
-    return {node: name if len(same) == 1 else node for name, same in ids.items() for node in same}
+        ids_by_name[record.node.name].append(record.node.id)
+    display_names: dict[NodeId, str] = {}
+    for name, node_ids in ids_by_name.items():
+        for node_id in node_ids:
+            display_names[node_id] = name if len(node_ids) == 1 else node_id
+    return display_names

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from swarmlet.model.ids import ServiceId, StackName
+from swarmlet.model.ids import ServiceId, StackName, stack_of
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.spec import ServiceMode, ServiceSpec
 from swarmlet.model.state import ClusterState
@@ -30,8 +30,9 @@ class PodKey(NamedTuple):
 
 def pod_key_of(task: Task) -> PodKey | None:
     """Return the task's pod instance, or None if it is global or in no pod."""
-    pod, slot = task.template.pod, task.slot
-    return PodKey(StackName(task.service.partition(".")[0]), pod, slot) if pod and slot else None
+    if not task.template.pod or not task.slot:  # a global task has slot 0
+        return None
+    return PodKey(stack_of(task.service), task.template.pod, task.slot)
 
 
 def services_by_pod(state: ClusterState) -> dict[tuple[StackName, str], list[Service]]:
@@ -51,17 +52,25 @@ def is_pod_member(spec: ServiceSpec) -> bool:
 
 def include_pod_members(state: ClusterState, services: Collection[ServiceId]) -> frozenset[ServiceId]:
     """Return the given services and all that share a pod with any of them."""
-    pods = [{service.id for service in sharing} for sharing in services_by_pod(state).values()] if services else []
-    return frozenset(services).union(*(pod for pod in pods if not pod.isdisjoint(services)))
+    if not services:
+        return frozenset()
+    included = set(services)
+    for members in services_by_pod(state).values():
+        member_ids = {member.id for member in members}
+        if not member_ids.isdisjoint(services):
+            included |= member_ids
+    return frozenset(included)
 
 
 class PodTasks(Struct, frozen=True):
     """A snapshot of all pod instances."""
 
     members: Mapping[tuple[StackName, str], list[Service]] = field(default_factory=dict)
+    """The services of each (stack, pod)."""
     anchors: Mapping[PodKey, TaskRecord] = field(default_factory=dict)
     """The oldest task of each instance, which determines its node."""
     leaving: frozenset[PodKey] = frozenset()
+    """The instances that are being evicted from their node."""
 
 
 def group_pod_tasks(
@@ -71,32 +80,38 @@ def group_pod_tasks(
 
     Services in `aside`, which must include their pod partners, are skipped.
     """
-    sharing = {pod: services for pod, services in services_by_pod(state).items() if services[0].id not in aside}
-    if not sharing:
+    members_by_pod = {}
+    member_ids: set[ServiceId] = set()
+    for pod, members in services_by_pod(state).items():
+        if members[0].id not in aside:
+            members_by_pod[pod] = members
+            member_ids.update(member.id for member in members)
+    if not members_by_pod:
         return PodTasks()
-    ids = {service.id for services in sharing.values() for service in services}
-    instances: dict[PodKey, list[TaskRecord]] = defaultdict(list)
-    for id_ in sorted(ids):
-        for record in tasks.get(id_, ()):
+
+    tasks_by_instance: dict[PodKey, list[TaskRecord]] = defaultdict(list)
+    for service in sorted(member_ids):
+        for record in tasks.get(service, ()):
             key = pod_key_of(record.task)
             if key is not None and _ties_pod_to_node(record):
-                instances[key].append(record)
-    anchors = {
-        key: min(found, key=lambda other_record: (other_record.task.created_at, other_record.id))
-        for key, found in instances.items()
-    }
-    leaving: dict[PodKey, str] = {}
-    for key, anchor in anchors.items():
-        reasons = [
-            other.eviction_reason
-            for other in instances[key]
-            if other.eviction_reason and other.task.node == anchor.task.node
-        ]
-        if reasons:
-            leaving[key] = reasons[0]
-    for id_ in ids & tasks.keys():
-        tasks[id_][:] = [_with_pod_eviction(task, anchors, leaving) for task in tasks[id_]]
-    return PodTasks(sharing, anchors, frozenset(leaving))
+                tasks_by_instance[key].append(record)
+
+    # An instance is on the node of its oldest task, and must leave that node if any member there must.
+    anchors: dict[PodKey, TaskRecord] = {}
+    eviction_reasons: dict[PodKey, str] = {}
+    for key, records in tasks_by_instance.items():
+        anchor = min(records, key=lambda record: (record.task.created_at, record.id))
+        anchors[key] = anchor
+        for record in records:
+            if record.eviction_reason and record.task.node == anchor.task.node:
+                eviction_reasons[key] = record.eviction_reason
+                break
+
+    for service in member_ids & tasks.keys():
+        records = tasks[service]
+        for index, record in enumerate(records):
+            records[index] = _with_pod_eviction(record, anchors, eviction_reasons)
+    return PodTasks(members_by_pod, anchors, leaving=frozenset(eviction_reasons))
 
 
 def _ties_pod_to_node(record: TaskRecord) -> bool:
@@ -104,12 +119,14 @@ def _ties_pod_to_node(record: TaskRecord) -> bool:
 
 
 def _with_pod_eviction(
-    record: TaskRecord, anchors: Mapping[PodKey, TaskRecord], leaving: Mapping[PodKey, str]
+    record: TaskRecord, anchors: Mapping[PodKey, TaskRecord], eviction_reasons: Mapping[PodKey, str]
 ) -> TaskRecord:
+    """Mark a task as evicted if it is not on the node of its pod instance, or if that instance is being evicted."""
     key = pod_key_of(record.task)
     if key is None or not _ties_pod_to_node(record) or record.eviction_reason:
         return record
-    anchor = anchors[key]
-    if record.task.node != anchor.task.node:
+    if record.task.node != anchors[key].task.node:
         return replace(record, eviction_reason=f"its pod {key.pod} is on another node")
-    return replace(record, eviction_reason=leaving[key]) if key in leaving else record
+    if key in eviction_reasons:
+        return replace(record, eviction_reason=eviction_reasons[key])
+    return record

@@ -98,9 +98,12 @@ class TaskRecord(Struct, frozen=True):
     @property
     def exit_code(self) -> int | None:
         """The task's final exit code; None if it has not exited or the code is unknown."""
-        if self.task.final_exit_code is not None or self.status is None or self.phase is not Phase.EXITED:
+        # The leader stores the code, so that it survives the node that reported it.
+        if self.task.final_exit_code is not None:
             return self.task.final_exit_code
-        return self.status.exit_code
+        if self.status is not None and self.status.phase is Phase.EXITED:
+            return self.status.exit_code
+        return None
 
 
 def classify_readiness(
@@ -182,6 +185,8 @@ def group_into_slots(
     for record in tasks:
         key = slot_key(record.task, mode)
         slot = slots.setdefault(key, ReplicaSlot(key))
-        stays = record.task.revision == revision and not record.eviction_reason
-        (slot.updated if stays else slot.outdated).append(record)
+        if record.task.revision == revision and not record.eviction_reason:
+            slot.updated.append(record)
+        else:
+            slot.outdated.append(record)
     return dict(sorted(slots.items()))

@@ -27,19 +27,32 @@ class VolumeRelations(Struct, frozen=True):
     def of(cls, state: ClusterState) -> "VolumeRelations":
         """Derive the relations. They stay valid until a service, a volume or a node changes."""
         usage = VolumeUsage(state)
-        claims = [(replica, claim) for replica, own in usage.claims.items() for claim in own]
-        local = {replica.service for replica, claim in claims if not replica.node and is_node_local(state, claim)}
-        stacks: dict[NodeId, frozenset[StackName]] = {}
-        for replica, claim in claims:
-            if not replica.node and is_node_local(state, claim) and (stored := state.volumes.get(claim.name)):
-                node = stored.value.node
-                stacks[node] = stacks.get(node, frozenset()) | {stack_of(replica.service)}
+        users: set[ServiceId] = set()
+        writers: set[ServiceId] = set()
+        pinned: set[ServiceId] = set()
+        stacks_by_node: dict[NodeId, frozenset[StackName]] = {}
+        for replica, claims in usage.claims.items():
+            service = replica.service
+            users.add(service)
+            for claim in claims:
+                if excludes_earlier_writers(state, claim):
+                    writers.add(service)
+
+                # A volume restricts the choice of node only if it is local, and a global task has no choice anyway.
+                is_global = bool(replica.node)
+                if is_global or not is_node_local(state, claim):
+                    continue
+                if state.services[service].value.spec.job is None:
+                    pinned.add(service)
+                if stored := state.volumes.get(claim.name):
+                    node = stored.value.node
+                    stacks_by_node[node] = stacks_by_node.get(node, frozenset()) | {stack_of(service)}
         return cls(
             usage,
-            users=frozenset(replica.service for replica in usage.claims),
-            writers=frozenset(replica.service for replica, claim in claims if excludes_earlier_writers(state, claim)),
-            pinned=include_pod_members(state, {id_ for id_ in local if state.services[id_].value.spec.job is None}),
-            stacks_by_node=stacks,
+            users=frozenset(users),
+            writers=frozenset(writers),
+            pinned=include_pod_members(state, pinned),
+            stacks_by_node=stacks_by_node,
         )
 
     def concerns(self, service: ServiceId) -> bool:
