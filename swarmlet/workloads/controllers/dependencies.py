@@ -62,149 +62,223 @@ def unmet_dependencies(view: ClusterView, service: Service, *, is_first: bool = 
         return DependencyWait(service.hold)
     if not service.spec.depends_on or service.is_skipped:
         return None
-    tasks = [record for record in view.tasks_of(service.id) if record.task.stop_code is not StopCode.SERVICE_REMOVED]
-    tasks = [record for record in tasks if not (is_first or record.is_retired(service))]
-    if _has_begun(view, service, tasks):
+
+    # Tasks from before a removal, stop or restart do not count, so the service then waits like a new one.
+    own_tasks = []
+    if not is_first:
+        for record in view.tasks_of(service.id):
+            if record.task.stop_code is StopCode.SERVICE_REMOVED or record.is_retired(service):
+                continue
+            own_tasks.append(record)
+    if _has_begun(view, service, own_tasks):
         return None
-    found = {name: _wait(view, service, name, is_first=not tasks) for name in sorted(service.spec.depends_on)}
-    waits = [wait for wait in found.values() if wait is not None]
-    if not waits and not tasks:
+    is_first_start = not own_tasks
+
+    waits = []
+    awaited_names = []
+    for name in sorted(service.spec.depends_on):
+        wait = _wait_for_dependency(view, service, name, is_first=is_first_start)
+        if wait is not None:
+            waits.append(wait)
+            awaited_names.append(name)
+    if not waits and is_first_start:
         waits = _indirect_waits(view, service)
     if not waits:
         return None
+
     text = "waits for " + " and ".join(wait.text for wait in waits)
-    awaited = tuple(name for name, wait in found.items() if wait is not None)
-    return DependencyWait(text, any(wait.is_permanent for wait in waits), is_first=not tasks, awaited=awaited)
+    is_permanent = any(wait.is_permanent for wait in waits)
+    return DependencyWait(text, is_permanent, is_first=is_first_start, awaited=tuple(awaited_names))
 
 
 def _indirect_waits(view: ClusterView, service: Service) -> list[DependencyWait]:
-    """Return the waits for the dependencies of its init services, which do not run again after a stop."""
-    init_ids = (service_id(service.stack, name) for name in init_dependencies(service.spec))
-    completed = [view.state.services[id_].value for id_ in init_ids if id_ in view.state.services]
-    found = (_wait(view, init, name, is_first=True) for init in completed for name in sorted(init.spec.depends_on))
-    return list(dict.fromkeys(wait for wait in found if wait is not None))
+    """Return the waits for the dependencies of its init services, which do not run again after a stop.
+
+    Thus `web` still starts after `db` when only `migrate` connects them.
+    """
+    waits = []
+    for init_name in init_dependencies(service.spec):
+        init_service = view.state.services.get(service_id(service.stack, init_name))
+        if init_service is None:
+            continue
+        for name in sorted(init_service.value.spec.depends_on):
+            wait = _wait_for_dependency(view, init_service.value, name, is_first=True)
+            if wait is not None:
+                waits.append(wait)
+    return list(dict.fromkeys(waits))  # several init services may wait for the same dependency
 
 
 def find_dependencies(state: ClusterState, services: Iterable[Service]) -> list[Service]:
     """Return the direct and indirect dependencies of services of one stack."""
-    found: dict[str, Service] = {}
-    pending = list(services)
-    while pending:  # each dependency is added once
-        service = pending.pop()
+    dependencies: dict[str, Service] = {}
+    unvisited = list(services)
+    while unvisited:  # each dependency is added once
+        service = unvisited.pop()
         for name in service.spec.depends_on:
-            if name not in found and (stored := state.services.get(service_id(service.stack, name))):
-                found[name] = stored.value
-                pending.append(stored.value)
-    return list(found.values())
+            if name in dependencies:
+                continue
+            stored = state.services.get(service_id(service.stack, name))
+            if stored is not None:
+                dependencies[name] = stored.value
+                unvisited.append(stored.value)
+    return list(dependencies.values())
 
 
 def is_winding_down(view: ClusterView, service: Service) -> bool:
     """Return whether a task that a stop or restart has retired may still be running."""
-    if service.spec.job is not None:
-        runs = view.state.job_runs_of(service.id) if service.is_stopped else ()
-        tasks = [record for run in runs for record in view.run_tasks.get(run.value.id, ())]
-    else:
+    tasks: list[TaskRecord] = []
+    if service.spec.job is None:
         tasks = view.tasks_of(service.id)
+    elif service.is_stopped:  # a restart leaves a job's runs alone
+        for run in view.state.job_runs_of(service.id):
+            tasks += view.run_tasks.get(run.value.id, ())
     return any(record.is_retired(service) and not view.is_task_dead(record) for record in tasks)
 
 
 def has_dependents_winding_down(view: ClusterView, service: Service) -> bool:
     """Return whether services that are stopped or restarted along with this one still need it."""
-    siblings = (stored.value for stored in view.state.services.values() if stored.value.stack == service.stack)
-    stopping = [sibling for sibling in siblings if is_winding_down(view, sibling)]
-    return any(dependency.id == service.id for dependency in find_dependencies(view.state, stopping))
+    stopping_services = []
+    for stored in view.state.services.values():
+        sibling = stored.value
+        if sibling.stack == service.stack and is_winding_down(view, sibling):
+            stopping_services.append(sibling)
+    still_needed = find_dependencies(view.state, stopping_services)
+    return any(dependency.id == service.id for dependency in still_needed)
 
 
 def _has_begun(view: ClusterView, service: Service, tasks: list[TaskRecord]) -> bool:
     """Return whether the service has had a task of its current revision since that revision was deployed."""
-    stored = view.state.rollouts.get(service.id)
-    if stored is None or stored.value.revision != service.revision:
+    rollout = view.state.rollouts.get(service.id)
+    if rollout is None or rollout.value.revision != service.revision:
         return False
-    since = stored.value.started_at
-    return any(
-        record.task.revision == service.revision and record.task.created_at >= since for record in reversed(tasks)
-    )
+    deployed_at = rollout.value.started_at
+    for record in reversed(tasks):  # the newest task is the likeliest match
+        if record.task.revision == service.revision and record.task.created_at >= deployed_at:
+            return True
+    return False
 
 
-def _wait(view: ClusterView, service: Service, name: str, is_first: bool) -> DependencyWait | None:
-    condition, optional = service.spec.depends_on[name], name in service.spec.optional_dependencies
-    found = view.state.services.get(service_id(service.stack, name))
-    if found is None:
-        return DependencyWait(f"{name}, which does not exist") if is_first and not optional else None
-    dependency = found.value
+def _wait_for_dependency(view: ClusterView, service: Service, name: str, is_first: bool) -> DependencyWait | None:
+    """Return why the service waits for its dependency `name`, or None. With `is_first` it has had no task yet."""
+    condition = service.spec.depends_on[name]
+    is_optional = name in service.spec.optional_dependencies
+    stored = view.state.services.get(service_id(service.stack, name))
+    if stored is None:
+        if is_first and not is_optional:
+            return DependencyWait(f"{name}, which does not exist")
+        return None
+    dependency = stored.value
     if dependency.is_skipped:
         return None
-    # After a rollback, the failed init service of the newer release must not keep the older one from starting again.
+
+    # A server, which keeps running, is awaited by a first task and by each run of an init service, and by any new
+    # revision if it is about to be away. Any other wait needs a link between the two revisions. Otherwise, after a
+    # rollback, the failed init service of the newer release would keep the older one from starting again.
     is_server = condition is not DependencyCondition.COMPLETED
-    is_replaced = is_server and _is_being_replaced(view, dependency)
-    is_unconditional = is_replaced or (is_server and (is_first or is_init_service(service.spec)))
-    if not is_unconditional and not _blocks_new_revision(service, dependency, condition):
+    is_being_replaced = is_server and _is_being_replaced(view, dependency)
+    is_always_awaited = is_server and (is_being_replaced or is_first or is_init_service(service.spec))
+    if not is_always_awaited and not _blocks_new_revision(service, dependency, condition):
         return None
+
     if dependency.spec.job is not None:
         wait = _wait_for_run(view, dependency, dependency.spec.job, condition)
-        return None if optional and wait and wait.is_permanent else wait
-    tasks = [
-        record
-        for record in view.tasks_of(dependency.id)
-        if record.should_run
-        and not record.is_retired(dependency)
-        and (record.task.revision == dependency.revision or (not is_replaced and _may_be_outdated(dependency, service)))
-    ]
-    if dependency.is_stopped and not (tasks and all(record.succeeded for record in tasks)):
-        return None if optional else DependencyWait(f"{name}, which is stopped")
-    if optional and any(_fails(task) for task in tasks):
+        has_failed = wait is not None and wait.is_permanent
+        return None if is_optional and has_failed else wait
+
+    # An outdated task that is about to be stopped must not satisfy the condition.
+    accepts_outdated = not is_being_replaced and _may_be_outdated(dependency, service)
+    tasks = []
+    for record in view.tasks_of(dependency.id):
+        is_current = record.task.revision == dependency.revision
+        if record.should_run and not record.is_retired(dependency) and (is_current or accepts_outdated):
+            tasks.append(record)
+    return _wait_for_tasks(view, dependency, tasks, condition, is_optional=is_optional)
+
+
+def _wait_for_tasks(
+    view: ClusterView,
+    dependency: Service,
+    tasks: list[TaskRecord],
+    condition: DependencyCondition,
+    *,
+    is_optional: bool,
+) -> DependencyWait | None:
+    """Wait until each of a dependency's slots has one of `tasks` that meets the condition."""
+    name = dependency.spec.name
+    if dependency.is_stopped:
+        # A stop keeps completed tasks, since they are the record that an init service has run.
+        has_completed = bool(tasks) and all(record.succeeded for record in tasks)
+        if not has_completed:
+            return None if is_optional else DependencyWait(f"{name}, which is stopped")
+    if is_optional and any(_is_failing(record) for record in tasks):
         return None
     if condition is DependencyCondition.COMPLETED:
-        ended_badly = next(
-            (record for record in tasks if record.readiness is TaskReadiness.ENDED and not record.succeeded), None
-        )
-        if ended_badly is not None:
-            status = "an unknown status" if ended_badly.exit_code is None else f"status {ended_badly.exit_code}"
-            return DependencyWait(f"{name}, which exited with {status}", is_permanent=ended_badly.exit_code is not None)
+        failure = _wait_for_failed_init_task(name, tasks)
+        if failure is not None:
+            return failure
+
     mode = dependency.spec.mode
-    desired = (
-        len(view.global_service_nodes(dependency))
-        if mode is ServiceMode.GLOBAL
-        else view.state.desired_replicas_of(dependency)
-    )
-    met = len({slot_key(record.task, mode) for record in tasks if _meets(record, condition)})
-    if met >= desired:
+    if mode is ServiceMode.GLOBAL:
+        desired_count = len(view.global_service_nodes(dependency))
+    else:
+        desired_count = view.state.desired_replicas_of(dependency)
+    satisfied_slots = {slot_key(record.task, mode) for record in tasks if _meets_condition(record, condition)}
+    if len(satisfied_slots) >= desired_count:
         return None
-    hint = _EARLY_HEALTH_HINT if condition is DependencyCondition.HEALTHY and any(map(_is_early, tasks)) else ""
-    return DependencyWait(f"{name} ({met} of {desired} tasks {_CONDITION_LABELS[condition]}{hint})")
+
+    progress = f"{len(satisfied_slots)} of {desired_count} tasks {_CONDITION_LABELS[condition]}"
+    if condition is DependencyCondition.HEALTHY and any(_has_provisional_health(record) for record in tasks):
+        progress += _EARLY_HEALTH_HINT
+    return DependencyWait(f"{name} ({progress})")
+
+
+def _wait_for_failed_init_task(name: str, tasks: list[TaskRecord]) -> DependencyWait | None:
+    for record in tasks:
+        if record.readiness is not TaskReadiness.ENDED or record.succeeded:
+            continue
+        if record.exit_code is None:
+            return DependencyWait(f"{name}, which exited with an unknown status")  # it reruns automatically
+        return DependencyWait(f"{name}, which exited with status {record.exit_code}", is_permanent=True)
+    return None
 
 
 def _blocks_new_revision(service: Service, dependency: Service, condition: DependencyCondition) -> bool:
     """Return whether a new revision of a running service must wait for this dependency."""
+    # A deploy writes the revisions of an init service's dependents into its template.
     if condition is DependencyCondition.COMPLETED:
-        return dependency.spec.template.linked_revisions.get(service.spec.name) == declared_revision(
-            service.spec.template
-        )
-    own = service.spec.template.linked_revisions.get(dependency.spec.name)
-    return dependency.spec.name in service.spec.restarts_with and own == declared_revision(dependency.spec.template)
+        linked_revision = dependency.spec.template.linked_revisions.get(service.spec.name)
+        return linked_revision == declared_revision(service.spec.template)
+
+    # With `restart: true`, the link points the other way.
+    if dependency.spec.name not in service.spec.restarts_with:
+        return False
+    linked_revision = service.spec.template.linked_revisions.get(dependency.spec.name)
+    return linked_revision == declared_revision(dependency.spec.template)
 
 
 def _is_being_replaced(view: ClusterView, service: Service) -> bool:
     """Return whether a service has a single replica, and a stop-first update that has neither ended nor failed."""
-    spec, stored = service.spec, view.state.rollouts.get(service.id)
+    spec = service.spec
     if spec.job or spec.mode is ServiceMode.GLOBAL or view.state.desired_replicas_of(service) != 1:
         return False
-    if stored and stored.value.revision == service.revision and stored.value.state is not RolloutState.RUNNING:
+    rollout = view.state.rollouts.get(service.id)
+    if rollout and rollout.value.revision == service.revision and rollout.value.state is not RolloutState.RUNNING:
         return False
     return view.requires_stop_first(service)
 
 
 def _may_be_outdated(dependency: Service, service: Service) -> bool:
     """Return whether a dependency's earlier revisions count. Those of init and `restart: true` dependencies do not."""
-    awaited = service.spec.depends_on[dependency.spec.name] is DependencyCondition.COMPLETED
-    return not awaited and dependency.spec.name not in service.spec.restarts_with
+    name = dependency.spec.name
+    is_init = service.spec.depends_on[name] is DependencyCondition.COMPLETED
+    return not is_init and name not in service.spec.restarts_with
 
 
-def _fails(record: TaskRecord) -> bool:
+def _is_failing(record: TaskRecord) -> bool:
     if record.readiness is TaskReadiness.ENDED:
         return not record.succeeded
-    unhealthy = record.status is not None and record.status.health is Health.UNHEALTHY
-    return unhealthy or record.phase is Phase.BACKOFF
+    is_unhealthy = record.status is not None and record.status.health is Health.UNHEALTHY
+    return is_unhealthy or record.phase is Phase.BACKOFF
 
 
 def _wait_for_run(
@@ -213,29 +287,31 @@ def _wait_for_run(
     """Wait for a job's run to start or succeed, depending on the condition. Scheduled jobs never block."""
     if policy.schedule:
         return None
-    run, missing = job_run_awaited_by_deploy(view.state, job), "succeeded"
-    if condition is DependencyCondition.STARTED:
-        missing = "started"
-        if run is not None and run.started:
+    needs_only_start = condition is DependencyCondition.STARTED
+    run = job_run_awaited_by_deploy(view.state, job)
+    if run is not None:
+        if run.state is RunState.SUCCEEDED or (needs_only_start and run.started):
             return None
-    if run is not None and run.state is RunState.SUCCEEDED:
-        return None
-    if run is not None and not run.state.is_active:
-        return DependencyWait(f"{job.spec.name}, whose run {run.number} {run.state}: {run.reason}", is_permanent=True)
-    return DependencyWait(f"{job.spec.name} (its run has not {missing})")
+        if not run.state.is_active:
+            text = f"{job.spec.name}, whose run {run.number} {run.state}: {run.reason}"
+            return DependencyWait(text, is_permanent=True)
+    awaited_event = "started" if needs_only_start else "succeeded"
+    return DependencyWait(f"{job.spec.name} (its run has not {awaited_event})")
 
 
-def _meets(record: TaskRecord, condition: DependencyCondition) -> bool:
+def _meets_condition(record: TaskRecord, condition: DependencyCondition) -> bool:
     if condition is DependencyCondition.COMPLETED:
         return record.readiness is TaskReadiness.ENDED and record.succeeded
     if condition is DependencyCondition.HEALTHY:
-        return record.readiness is TaskReadiness.READY and not _is_early(record)
+        return record.readiness is TaskReadiness.READY and not _has_provisional_health(record)
+    # The remaining condition is `service_started`.
     if record.readiness is TaskReadiness.ENDED:
         return True
     return record.phase is Phase.RUNNING and record.readiness in (TaskReadiness.READY, TaskReadiness.UNREADY)
 
 
-def _is_early(record: TaskRecord) -> bool:
+def _has_provisional_health(record: TaskRecord) -> bool:
+    """Return whether the task has passed only a health check that ran earlier than Docker would run it."""
     return record.status is not None and record.status.is_provisional
 
 
@@ -264,11 +340,13 @@ ENDS_RECORDED_MAX = 1_000
 
 def rerun_failed_init_services(state: ClusterState, services: Iterable[Service], now: float) -> Iterator[Transaction]:
     """Yield steps that rerun failed init services which a deploy leaves unchanged."""
-    kept = {service.id: service.revision for service in services}
-    for versioned in state.tasks.values():
-        task = versioned.value
-        if task.desired is DesiredTaskState.RUN and task.final_exit_code and kept.get(task.service) == task.revision:
-            yield versioned.build_update(desired=DesiredTaskState.STOP, stop_reason=RERUN_AFTER_FAILURE, stopped_at=now)
+    deployed_revisions = {service.id: service.revision for service in services}
+    for stored in state.tasks.values():
+        task = stored.value
+        has_failed = task.desired is DesiredTaskState.RUN and bool(task.final_exit_code)
+        # Stopping the task empties its slot, which the next pass refills.
+        if has_failed and deployed_revisions.get(task.service) == task.revision:
+            yield stored.build_update(desired=DesiredTaskState.STOP, stop_reason=RERUN_AFTER_FAILURE, stopped_at=now)
 
 
 def record_exit_codes(view: ClusterView, settled: Iterable[str]) -> list[Transaction]:
@@ -277,31 +355,43 @@ def record_exit_codes(view: ClusterView, settled: Iterable[str]) -> list[Transac
     The keys in `settled`, which this pass already writes, are skipped. An init task whose exit code was lost, for
     example in a power failure, is stopped so that it gets replaced.
     """
-    keys, awaited = frozenset(settled), init_services(view.state)
-    tasks = (
-        task for id_ in sorted(view.with_new_successes | awaited) for task in view.tasks_of(id_) if task.should_run
-    )
-    ended = (task for task in tasks if task.readiness is TaskReadiness.ENDED and task.task.key not in keys)
-    results = (task for task in ended if task.succeeded or task.task.service in awaited)
-    news = (task for task in results if task.task.final_exit_code is None)
-    return [change for step in islice(news, ENDS_RECORDED_MAX) if (change := _record_exit(view, step)) is not None]
+    transactions = []
+    for record in islice(_unrecorded_exits(view, frozenset(settled)), ENDS_RECORDED_MAX):
+        transaction = _record_exit(view, record)
+        if transaction is not None:
+            transactions.append(transaction)
+    return transactions
+
+
+def _unrecorded_exits(view: ClusterView, written_keys: frozenset[str]) -> Iterator[TaskRecord]:
+    """Yield the tasks whose exit must be stored and is not yet."""
+    init_ids = init_services(view.state)
+    for id_ in sorted(view.with_new_successes | init_ids):
+        for record in view.tasks_of(id_):
+            if not record.should_run or record.readiness is not TaskReadiness.ENDED:
+                continue
+            if record.task.key in written_keys or record.task.final_exit_code is not None:
+                continue
+            if record.succeeded or id_ in init_ids:
+                yield record
 
 
 def _record_exit(view: ClusterView, record: TaskRecord) -> Transaction | None:
+    """Return the step that stores an ended task's exit code, or reruns it if the code is lost; None to do neither."""
     if record.exit_code is not None:
         return record.stored.build_update(final_exit_code=record.exit_code)
+
+    # The slot's stopped tasks show how often this revision has been rerun already.
     slot = slot_key(record.task, ServiceMode.REPLICATED)  # also correct for global services, whose tasks have no slot
-    others = (other.task for other in view.tasks_of(record.task.service) if other.task.revision == record.task.revision)
-    if (
-        sum(
-            other.stop_code is StopCode.UNKNOWN_EXIT and slot_key(other, ServiceMode.REPLICATED) == slot
-            for other in others
-        )
-        >= UNKNOWN_EXIT_RERUNS_MAX
-    ):
+    rerun_count = 0
+    for sibling in view.tasks_of(record.task.service):
+        task = sibling.task
+        was_rerun = task.revision == record.task.revision and task.stop_code is StopCode.UNKNOWN_EXIT
+        if was_rerun and slot_key(task, ServiceMode.REPLICATED) == slot:
+            rerun_count += 1
+    if rerun_count >= UNKNOWN_EXIT_RERUNS_MAX or is_exit_code_pending(view, record):
         return None
-    if is_exit_code_pending(view, record):
-        return None
+
     return record.stored.build_update(
         desired=DesiredTaskState.STOP,
         stop_reason=RERUN_AFTER_UNKNOWN_EXIT,
@@ -312,12 +402,18 @@ def _record_exit(view: ClusterView, record: TaskRecord) -> Transaction | None:
 
 def is_exit_code_pending(view: ClusterView, record: TaskRecord) -> bool:
     """Return whether the task ended so recently that its exit code may still arrive, and schedule a wake-up."""
-    unseen_until = task_changed_at(view, record) + EXIT_CODE_WAIT_S
-    view.schedule_reconcile(unseen_until)
-    return view.now < unseen_until
+    wait_ends_at = task_changed_at(view, record) + EXIT_CODE_WAIT_S
+    view.schedule_reconcile(wait_ends_at)
+    return view.now < wait_ends_at
 
 
 def init_services(state: ClusterState) -> set[ServiceId]:
     """Return the services that others wait for with `service_completed_successfully`."""
-    waiting = (stored.value for stored in state.services.values() if stored.value.spec.depends_on)
-    return {service_id(service.stack, name) for service in waiting for name in init_dependencies(service.spec)}
+    init_ids = set()
+    for stored in state.services.values():
+        service = stored.value
+        if not service.spec.depends_on:
+            continue
+        for name in init_dependencies(service.spec):
+            init_ids.add(service_id(service.stack, name))
+    return init_ids

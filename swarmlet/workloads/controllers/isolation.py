@@ -56,31 +56,32 @@ def wrap_errors_as_service_fault(service: ServiceId) -> Iterator[None]:
 @contextmanager
 def isolate_object(subject: str, transactions: list[Transaction], faults: dict[str, Exception]) -> Iterator[None]:
     """Record an unexpected exception about one object, such as `volume NAME`, and drop the block's transactions."""
-    count = len(transactions)
+    count_before = len(transactions)
     try:
         yield
     except Exception as error:  # noqa: BLE001 - the duty logs it, and reports it as a problem
-        del transactions[count:]
+        del transactions[count_before:]
         faults[subject] = error
 
 
 def run_with_fault_isolation(decide: Callable[[Mapping[ServiceId, str]], T]) -> T:
     """Call `decide` until it succeeds, quarantining each service that raises a `ServiceFault`."""
-    aside: dict[ServiceId, str] = {}
-    while True:
+    quarantined: dict[ServiceId, str] = {}
+    while True:  # each service is quarantined at most once
         try:
-            return decide(aside)
+            return decide(quarantined)
         except ServiceFault as fault:
-            if fault.service in aside:
-                raise
-            aside[fault.service] = str(fault)
+            if fault.service in quarantined:
+                raise  # its quarantine has not helped
+            quarantined[fault.service] = str(fault)
 
 
 class _Fault(Struct, frozen=True):
     text: str
     revision: int
     """Store revision of the service at the time of the fault. A newer one is retried at once."""
-    times: int
+    count: int
+    """Consecutive faults at that revision."""
     retry_at: float
 
 
@@ -91,17 +92,22 @@ class ServiceQuarantine(Struct):
 
     def record_fault(self, service: ServiceId, text: str, state: ClusterState, now: float) -> None:
         """Record a service's fault and schedule its retry with back-off."""
-        revision, before = state.revision_of(SERVICES + service), self._faults.get(service)
-        times = before.times + 1 if before is not None and before.revision == revision else 1
-        self._faults[service] = _Fault(text, revision, times, now + RETRY.delay_s(times))
+        revision = state.revision_of(SERVICES + service)
+        previous = self._faults.get(service)
+        count = 1
+        # The back-off starts again when the service has changed.
+        if previous is not None and previous.revision == revision:
+            count = previous.count + 1
+        self._faults[service] = _Fault(text, revision, count, retry_at=now + RETRY.delay_s(count))
 
     def quarantined(self, state: ClusterState, now: float) -> dict[ServiceId, str]:
         """Return the services that are currently quarantined, with their error messages."""
-        return {
-            service: fault.text
-            for service, fault in self._faults.items()
-            if now < fault.retry_at and fault.revision == state.revision_of(SERVICES + service)
-        }
+        messages = {}
+        for service, fault in self._faults.items():
+            is_unchanged = fault.revision == state.revision_of(SERVICES + service)
+            if is_unchanged and now < fault.retry_at:
+                messages[service] = fault.text
+        return messages
 
     def error_messages(self) -> dict[ServiceId, str]:
         """Return the last error message of every faulty service."""
@@ -132,12 +138,15 @@ class StepDownPolicy(Struct):
         self.failed += 1
         if self.failed < FAILED_ROUNDS_MAX:
             return False
+        # If all voters fail alike, leadership must not circle without pause.
         if self._handed_over_at is not None and now < self._handed_over_at + HANDOVER_INTERVAL_MIN_S:
             return False
-        self.failed, self._handed_over_at = 0, now
+        self.failed = 0
+        self._handed_over_at = now
         return True
 
 
 def next_voter_in_ring(own: NodeId, others: frozenset[NodeId]) -> NodeId | None:
     """Return the voter that follows this node in id order, wrapping around."""
-    return min((node for node in others if node > own), default=min(others, default=None))
+    later_voters = [node for node in others if node > own]
+    return min(later_voters or others, default=None)

@@ -45,16 +45,17 @@ class CanaryAnalysisRun(Struct, frozen=True):
             return None
         if state.last_healthy_revision(service.id, service.revision) is None:
             return None
-        # A different latency limit changes which requests count as slow.
-        window = (
-            f"{rollout.step}/{rollout.failures_count_from or rollout.started_at:.3f}/{canary.analysis.latency_s_max:g}"
-        )
+
+        # Nodes count requests per window, so a new name starts the counts again. It includes the latency limit,
+        # because that changes which requests count as slow.
+        counted_from = rollout.failures_count_from or rollout.started_at
+        window = f"{rollout.step}/{counted_from:.3f}/{canary.analysis.latency_s_max:g}"
         return cls(service, canary.analysis, window)
 
     def new_tasks(self, state: ClusterState) -> list[TaskId]:
         """Return the ids of the canary tasks, which run the new revision."""
-        tasks = (stored.value for stored in state.tasks_of(self.service.id))
-        return [task.id for task in tasks if task.revision == self.service.revision]
+        tasks = state.tasks_of(self.service.id)
+        return [stored.value.id for stored in tasks if stored.value.revision == self.service.revision]
 
     def verdict(self, nodes: Iterable[ObservedNode]) -> CanaryVerdict:
         """Sum the nodes' request counts for this window and compare them with the limits."""
@@ -68,25 +69,32 @@ class CanaryAnalysisRun(Struct, frozen=True):
 
 def active_canary_analyses(state: ClusterState) -> dict[ServiceId, CanaryAnalysisRun]:
     """Return the active canary analyses, for which the nodes must count requests."""
-    analyses = (
-        CanaryAnalysisRun.for_current_step(state, state.services[id_].value, rollout.value)
-        for id_, rollout in state.rollouts.items()
-        if rollout.value.state is RolloutState.RUNNING and id_ in state.services
-    )
-    return {run.service.id: run for run in analyses if run is not None}
+    analyses = {}
+    for service_id, rollout in state.rollouts.items():
+        if rollout.value.state is not RolloutState.RUNNING or service_id not in state.services:
+            continue
+        analysis = CanaryAnalysisRun.for_current_step(state, state.services[service_id].value, rollout.value)
+        if analysis is not None:
+            analyses[analysis.service.id] = analysis
+    return analyses
 
 
 def _evaluate(total: CanaryCounts, limits: CanaryAnalysis) -> CanaryVerdict:
+    # With too few requests, passing would promote an untested version, and failing would undo every night-time deploy.
     if total.requests < limits.requests_min:
         return CanaryVerdict(
             f"the canary has received {total.requests} of the {limits.requests_min} requests that it needs"
         )
-    for count, percent_max, what in (
+
+    checks = (
         (total.errors, limits.error_percent_max, "failed"),
+        # A latency limit at the 99th percentile allows 1 % of the requests to be slower.
         (total.slow, 100 - limits.percentile, f"took longer than {limits.latency_s_max:g} s"),
-    ):
-        percent = 100 * count / total.requests
+    )
+    for bad_count, percent_max, symptom in checks:
+        percent = 100 * bad_count / total.requests
         if round(percent - percent_max, PERCENT_DIGITS) > 0:
             figures = f"{percent:.3g} %, the limit is {percent_max:g} %"
-            return CanaryVerdict(f"{count} of {total.requests} requests to the canary {what} ({figures})", True)
+            reason = f"{bad_count} of {total.requests} requests to the canary {symptom} ({figures})"
+            return CanaryVerdict(reason, has_failed=True)
     return CanaryVerdict()

@@ -18,24 +18,24 @@ from swarmlet.workloads.controllers.view.task import SlotKey, TaskRecord, slot_k
 
 def expire_dead_tasks(view: ClusterView, plan: ServicePlan) -> None:
     """Add deletions to the plan for the service's dead tasks that exceed the retention limits."""
-    mode, succeeded = plan.service.spec.mode, {creation.vacancy.key for creation in plan.creations}
-    dead: dict[SlotKey, list[TaskRecord]] = defaultdict(list)
+    dead_by_slot: dict[SlotKey, list[TaskRecord]] = defaultdict(list)
     for record in view.tasks_of(plan.service.id):
         if view.is_task_dead(record) or (record.id in plan.stops and record.is_gone):
-            dead[slot_key(record.task, mode)].append(record)
-    desired = frozenset(plan.desired_slots)
-    for key, tasks in dead.items():
-        tasks.sort(
-            key=lambda other_record: (_stopped_at(view, other_record), other_record.task.created_at, other_record.id),
-            reverse=True,
-        )
-        for rank, record in enumerate(tasks):
-            if record is plan.newest[key] and key in desired and key not in succeeded:
-                continue
+            dead_by_slot[slot_key(record.task, plan.service.spec.mode)].append(record)
+
+    desired_slots = frozenset(plan.desired_slots)
+    refilled_slots = {creation.vacancy.key for creation in plan.creations}
+    for key, dead_tasks in dead_by_slot.items():
+        awaits_successor = key in desired_slots and key not in refilled_slots
+        dead_tasks.sort(key=lambda record: (_stopped_at(view, record), record.task.created_at, record.id), reverse=True)
+        for rank, record in enumerate(dead_tasks):
+            if record is plan.newest[key] and awaits_successor:
+                continue  # its successor's id will be derived from it
             _expire_one(view, plan, record, rank)
 
 
 def _expire_one(view: ClusterView, plan: ServicePlan, record: TaskRecord, rank: int) -> None:
+    """Plan to delete a dead task unless it is retained. `rank` is 0 for the slot's most recently stopped task."""
     expires_at = _stopped_at(view, record) + view.settings.dead_kept_s
     if rank < view.settings.dead_kept_max and view.now < expires_at:
         view.schedule_reconcile(expires_at)
@@ -50,28 +50,35 @@ def stop_orphaned_tasks(view: ClusterView, service: ServiceId) -> list[StopDecis
     """Stop the tasks of a removed service or run and delete them once dead. Garbage collection deletes the runs."""
     stored = view.state.services.get(service)
     # Revision 0 requires the service to be still absent, so that these stops cannot hit a redeployed one.
-    because, is_job = (
-        RevisionPrecondition(SERVICES + service, stored.revision if stored else 0),
-        stored and stored.value.spec.job,
-    )
-    runs = view.state.job_runs if is_job else {}
-    one_offs = view.state.one_off_runs if stored else {}
-    left = [task for task in view.run_tasks_of(service) if task.task.run not in runs and task.task.run not in one_offs]
-    left += view.tasks_of(service) if stored is None or is_job else []
+    service_guard = RevisionPrecondition(SERVICES + service, stored.revision if stored else 0)
+
+    # A run owns its tasks only while its service exists, and a job run only while that service is a job.
+    is_job = stored is not None and stored.value.spec.job is not None
+    job_runs = view.state.job_runs if is_job else {}
+    one_off_runs = view.state.one_off_runs if stored else {}
+    orphans = []
+    for record in view.run_tasks_of(service):
+        run = record.task.run
+        if run not in job_runs and run not in one_off_runs:
+            orphans.append(record)
+    # A service that has become a job has no replicas any more.
+    if stored is None or is_job:
+        orphans += view.tasks_of(service)
+
     stops = []
-    for record in left:
+    for record in orphans:
+        guards: tuple[RevisionPrecondition, ...] = (service_guard,)
         if record.should_run:
             # The task is deleted without confirmation because its node is lost, which must still hold at commit.
-            node = (record.node_unchanged_precondition,) if record.on_lost_node else ()
-            stops.append(
-                StopDecision(
-                    record, "service removed", (because, *node), drop=record.is_gone, code=StopCode.SERVICE_REMOVED
-                )
-            )
+            if record.on_lost_node:
+                guards += (record.node_unchanged_precondition,)
+            stop = StopDecision(record, "service removed", guards, drop=record.is_gone, code=StopCode.SERVICE_REMOVED)
+            stops.append(stop)
         elif view.is_task_dead(record):
-            stops.append(StopDecision(record, "service removed", (because,), drop=True))
+            stops.append(StopDecision(record, "service removed", guards, drop=True))
     return stops
 
 
 def _stopped_at(view: ClusterView, record: TaskRecord) -> float:
+    """Return when a dead task was told to stop, which is now if this pass stops it."""
     return view.now if record.should_run else record.task.stopped_at

@@ -50,8 +50,12 @@ class DisruptionBudget(Struct):
         cls, limit: MaxUnavailable, slots: Collection[ReplicaSlot], desired: int, excused: Container[TaskId] = ()
     ) -> "DisruptionBudget":
         """Compute the disruption budget from the service's replicas. Tasks in `excused` count as serving."""
-        serving = sum(slot.best_task.readiness in SERVING or slot.best_task.id in excused for slot in slots)
-        return cls(limit.count_for(desired), max(0, desired - serving))
+        serving_count = 0
+        for slot in slots:
+            task = slot.best_task
+            if task.readiness in SERVING or task.id in excused:
+                serving_count += 1
+        return cls(allowed=limit.count_for(desired), unavailable=max(0, desired - serving_count))
 
     def allows_stop(self, record: TaskRecord) -> bool:
         """Return whether the replica slot's only task may be stopped now."""
@@ -59,10 +63,12 @@ class DisruptionBudget(Struct):
 
     def try_consume(self, record: TaskRecord) -> bool:
         """Return whether the task may be stopped, and if so count its slot as unavailable."""
-        allowed = self.allows_stop(record)
-        if allowed and record.readiness in SERVING:
+        if not self.allows_stop(record):
+            return False
+        # The slot of any other task is already counted as unavailable.
+        if record.readiness in SERVING:
             self.unavailable += 1
-        return allowed
+        return True
 
     def __str__(self) -> str:
         return f"max_unavailable is {self.allowed}, and {self.unavailable} are unavailable"
@@ -88,9 +94,11 @@ def may_stop_first(view: ClusterView, task: TaskRecord, services: Collection[Ser
 
 def has_eligible_node(view: ClusterView, services: Collection[Service]) -> bool:
     """Return whether any node accepts new tasks of all the services, ignoring capacity."""
-    return any(
-        all(view.eligibility.accepts_new_tasks(node, service.spec) for service in services) for node in view.nodes
-    )
+    for node in view.nodes:
+        accepts_all = all(view.eligibility.accepts_new_tasks(node, service.spec) for service in services)
+        if accepts_all:
+            return True
+    return False
 
 
 def is_evicted_with_pod(view: ClusterView, service: Service, slot: ReplicaSlot) -> bool:
@@ -98,14 +106,12 @@ def is_evicted_with_pod(view: ClusterView, service: Service, slot: ReplicaSlot) 
 
     If the slot has two tasks, the evicted one is replaced like any outdated task.
     """
-    if not view.pods.leaving:
+    if not view.pods.leaving or len(slot) != 1:
         return False
-    tasks = evicted_tasks(slot)
-    return (
-        len(slot) == len(tasks) == 1
-        and pod_key_of(tasks[0].task) in view.pods.leaving
-        and view.requires_stop_first(service)
-    )
+    evicted = evicted_tasks(slot)
+    if not evicted:
+        return False
+    return pod_key_of(evicted[0].task) in view.pods.leaving and view.requires_stop_first(service)
 
 
 def slots_needing_replacement(
@@ -114,12 +120,15 @@ def slots_needing_replacement(
     """Return the replicas, each with its evicted task, whose replacement must start while that task still runs."""
     if service.spec.mode is ServiceMode.GLOBAL or view.requires_stop_first(service):
         return []
-    waiting = [
-        slot
-        for slot in slots
-        if len(evicted_tasks(slot)) == 1 and len(slot) <= 2 and find_replacement_task(slot, context) is None
-    ]
-    return [(slot, evicted_tasks(slot)[0]) for slot in waiting if not is_stopped_by_blue_green_switch(slot, context)]
+    replicas = []
+    for slot in slots:
+        evicted = evicted_tasks(slot)
+        # A slot may hold one more task besides the evicted one: a new task that cannot take over.
+        if len(evicted) != 1 or len(slot) > 2:
+            continue
+        if find_replacement_task(slot, context) is None and not is_stopped_by_blue_green_switch(slot, context):
+            replicas.append((slot, evicted[0]))
+    return replicas
 
 
 def evicted_tasks(slot: ReplicaSlot) -> list[TaskRecord]:

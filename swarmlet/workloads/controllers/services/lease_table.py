@@ -26,58 +26,92 @@ class LeaseTable:
 
     def __init__(self) -> None:
         self._term = 0
-        self._began = 0.0
-        self._granted: dict[TaskId, float] = {}
+        self._term_began_at = 0.0
+        self._granted_at: dict[TaskId, float] = {}
         """The time of each task's latest lease."""
-        self._stopping: dict[TaskId, float] = {}
+        self._stopping_since: dict[TaskId, float] = {}
         """When each stopping task was first seen as such."""
         self._closed: set[TaskId] = set()
 
     def begin_term(self, term: int, now: float) -> None:
         """Reset the table if the term is new. Call this first, with a `now` later than the election."""
-        if term != self._term:
-            self._term, self._began = term, now
-            self._granted, self._stopping, self._closed = {}, {}, set()
+        if term == self._term:
+            return
+        self._term = term
+        self._term_began_at = now
+        self._granted_at = {}
+        self._stopping_since = {}
+        self._closed = set()
 
     def grant(self, node: NodeId, requested: Collection[TaskId], state: ClusterState, now: float) -> list[TaskId]:
         """Renew the requested leases and return those granted. Read `state` after confirming leadership."""
-        leased, desired = self._observe(state.tasks, now), defaultdict[ServiceId, set[TaskId]](set)
-        for id_, task in leased.items():
+        leased_tasks = self._observe(state.tasks, now)
+
+        # A service has at most one such task, unless it has just become exclusive.
+        exclusive_by_service: dict[ServiceId, set[TaskId]] = defaultdict(set)
+        for task_id, task in leased_tasks.items():
             if task.desired is DesiredTaskState.RUN and task.template.exclusive:
-                desired[task.service].add(id_)  # at most one, unless the service has just become exclusive
-        # Refusing the renewal fences a writer whose volume has another epoch or primary by now.
-        requested_tasks = (leased[id_] for id_ in requested if id_ in leased and not volume_problem(state, leased[id_]))
-        granted = [task.id for task in requested_tasks if self._may_run(node, task, desired[task.service], now)]
-        self._granted |= dict.fromkeys(granted, now)
+                exclusive_by_service[task.service].add(task_id)
+
+        granted = []
+        for task_id in requested:
+            if task_id not in leased_tasks:
+                continue
+            task = leased_tasks[task_id]
+            # Refusing the renewal fences a writer whose volume has another epoch or primary by now.
+            if volume_problem(state, task):
+                continue
+            if self._may_run(node, task, exclusive_by_service[task.service], now):
+                granted.append(task.id)
+        self._granted_at |= dict.fromkeys(granted, now)
         return granted
 
     def expiry_times(self, tasks: Tasks, now: float, wall_now: float) -> ExclusiveTaskLeases:
         """Return each lease's wall-clock expiry, and close the expired leases of stopping tasks."""
-        ends = {id_: self._end(task) for id_, task in self._observe(tasks, now).items()}
-        # The caller may start a successor on this result, so a late request must not revive the lease.
-        self._closed |= {id_ for id_ in self._stopping if ends[id_] <= now}
-        return ExclusiveTaskLeases(
-            {id_: wall_now + end - now for id_, end in ends.items()},
-            wall_now + self._began + LEASE_S * LEADER_WAIT_FACTOR - now,
-        )
+        wall_expiries = {}
+        for task_id, task in self._observe(tasks, now).items():
+            expires_at = self._expiry_of(task)
+            # The caller may start a successor on this result, so a late request must not revive the lease.
+            if task_id in self._stopping_since and expires_at <= now:
+                self._closed.add(task_id)
+            wall_expiries[task_id] = wall_now + expires_at - now
+
+        # A task that this leader does not know yet may hold a lease from an earlier term.
+        default_expiry = wall_now + self._term_began_at + LEASE_S * LEADER_WAIT_FACTOR - now
+        return ExclusiveTaskLeases(wall_expiries, default_expiry)
 
     def _observe(self, tasks: Tasks, now: float) -> dict[TaskId, Task]:
         """Drop stale entries and return the tasks that need a lease."""
-        leased = {id_: task.value for id_, task in tasks.items() if task.value.template.needs_lease}
-        stopping = {id_ for id_, task in leased.items() if task.desired is DesiredTaskState.STOP}
-        self._stopping = {id_: self._stopping.get(id_, now) for id_ in stopping}
-        self._closed &= stopping
-        self._granted = {id_: at for id_, at in self._granted.items() if id_ in leased}
-        return leased
+        leased_tasks = {}
+        stopping_since = {}
+        for task_id, stored in tasks.items():
+            task = stored.value
+            if not task.template.needs_lease:
+                continue
+            leased_tasks[task_id] = task
+            if task.desired is DesiredTaskState.STOP:
+                stopping_since[task_id] = self._stopping_since.get(task_id, now)
+
+        self._stopping_since = stopping_since
+        self._closed.intersection_update(stopping_since)
+        self._granted_at = {task_id: at for task_id, at in self._granted_at.items() if task_id in leased_tasks}
+        return leased_tasks
 
     def _may_run(self, node: NodeId, task: Task, desired: set[TaskId], now: float) -> bool:
         """Return whether the task may get a lease. `desired` holds its service's exclusive tasks that should run."""
-        if task.node != node or task.id in self._closed or (task.template.exclusive and desired - {task.id}):
+        if task.node != node or task.id in self._closed:
             return False
+        rivals = desired - {task.id}
+        if task.template.exclusive and rivals:
+            return False
+        if task.id not in self._stopping_since:
+            return True
         # Without a limit, a task that never finishes stopping would block its successor forever.
         patience_s = task.template.stop_timeout_s + STOPPING_SLACK_S
-        return task.id not in self._stopping or now < self._stopping[task.id] + patience_s
+        return now < self._stopping_since[task.id] + patience_s
 
-    def _end(self, task: Task) -> float:
+    def _expiry_of(self, task: Task) -> float:
         # No entry does not mean no lease: the previous leader may have granted one just before this term.
-        return self._granted.get(task.id, self._began) + task.template.lease_s * LEADER_WAIT_FACTOR
+        granted_at = self._granted_at.get(task.id, self._term_began_at)
+        # The leader waits longer than the lease lasts, because the node's clock may run at another rate.
+        return granted_at + task.template.lease_s * LEADER_WAIT_FACTOR

@@ -29,7 +29,12 @@ from swarmlet.model.spec import ServiceMode
 from swarmlet.model.transaction import RevisionPrecondition, Transaction, Versioned
 from swarmlet.model.volume_claims import Replica
 from swarmlet.workloads.controllers.changes.steps import StopDecision
-from swarmlet.workloads.controllers.dependencies import has_dependents_winding_down, is_winding_down, unmet_dependencies
+from swarmlet.workloads.controllers.dependencies import (
+    DependencyWait,
+    has_dependents_winding_down,
+    is_winding_down,
+    unmet_dependencies,
+)
 from swarmlet.workloads.controllers.nodes.records import NodeRecord
 from swarmlet.workloads.controllers.outcome import ProblemCollector
 from swarmlet.workloads.controllers.services import eviction, revision_history, rollout, silence
@@ -65,13 +70,21 @@ class MissingTask(Struct, frozen=True):
     @property
     def node(self) -> NodeId | None:
         """The node that the new task must run on, or None if the scheduler may choose."""
-        return self.key[1] or (self.leaving.task.relocate_to if self.leaving else None) or None
+        _, slot_node = self.key
+        if slot_node:
+            return slot_node  # a global service's slot
+        if self.leaving is not None and self.leaving.task.relocate_to:
+            return self.leaving.task.relocate_to
+        return None
 
     @property
     def pod(self) -> PodKey | None:
         """The pod instance that the new task belongs to, if any."""
-        slot, spec = self.key[0], self.service.spec
-        return PodKey(self.service.stack, spec.template.pod, slot) if slot and is_pod_member(spec) else None
+        slot_index, _ = self.key
+        spec = self.service.spec
+        if slot_index and is_pod_member(spec):
+            return PodKey(self.service.stack, spec.template.pod, slot_index)
+        return None
 
 
 class TaskCreation(Struct, frozen=True):
@@ -106,8 +119,12 @@ class Plan(Struct, kw_only=True):
 
     def stopped_predecessor(self, vacancy: MissingTask) -> TaskRecord | None:
         """Return the replica slot's previous task if a stop-first rollout stopped it to start this one."""
-        last = None if vacancy.beside else self.newest.get(vacancy.key)
-        return last if last is not None and last.task.stop_code is StopCode.STOP_FIRST else None
+        if vacancy.beside:
+            return None
+        previous = self.newest.get(vacancy.key)
+        if previous is not None and previous.task.stop_code is StopCode.STOP_FIRST:
+            return previous
+        return None
 
 
 class ServicePlan(Plan, kw_only=True):
@@ -138,9 +155,16 @@ class ServicePlan(Plan, kw_only=True):
     @property
     def is_interrupted(self) -> bool:
         """Whether a slot is empty because its task had to release a volume, which is not the rollout's fault."""
-        last = (self.newest[key] for key in self.desired_slots if key not in self.slots and key in self.newest)
-        codes = (self.stops[record.id].code if record.id in self.stops else record.task.stop_code for record in last)
-        return StopCode.VOLUME in codes
+        for key in self.desired_slots:
+            if key in self.slots or key not in self.newest:
+                continue
+            last_task = self.newest[key]
+            # A stop that this pass has planned is not in the stored task yet.
+            planned_stop = self.stops.get(last_task.id)
+            stop_code = last_task.task.stop_code if planned_stop is None else planned_stop.code
+            if stop_code is StopCode.VOLUME:
+                return True
+        return False
 
     def stop_task(
         self,
@@ -155,14 +179,20 @@ class ServicePlan(Plan, kw_only=True):
 
     def report_no_eligible_node(self, view: ClusterView, count: int) -> None:
         """Report that `count` tasks have no eligible node to move to, with each node's reason."""
-        what = "task stays where it is" if count == 1 else "tasks stay where they are"
-        self.blocked_reason = f"{count} {what}: no node meets the service's requirements"
+        outcome = "task stays where it is" if count == 1 else "tasks stay where they are"
+        self.blocked_reason = f"{count} {outcome}: no node meets the service's requirements"
         self.report.add_message(self.blocked_reason)
-        for id_, record in view.nodes.items():
-            if why := view.eligibility.ineligibility_reason(self.service.spec, id_) or (
-                DISK_FAILED if record.disk_failed else ""
-            ):
-                self.report.per_node.setdefault(view.node_name(id_), why)
+        for node_id, node in view.nodes.items():
+            reason = view.eligibility.ineligibility_reason(self.service.spec, node_id)
+            if not reason and node.disk_failed:
+                reason = DISK_FAILED
+            if reason:
+                self.report.per_node.setdefault(view.node_name(node_id), reason)
+
+    def slotted_tasks(self) -> Iterator[TaskRecord]:
+        """Yield the tasks of all slots."""
+        for slot in self.slots.values():
+            yield from slot
 
     def remove_stopping_tasks(self) -> None:
         """Remove the tasks that are planned to stop from their slots, and drop empty slots."""
@@ -177,13 +207,13 @@ class ServicePlan(Plan, kw_only=True):
 
 def plan_service(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
     """Decide which of the service's tasks to stop and which slots to fill."""
-    plan = _start(view, versioned)
+    plan = _start_plan(view, versioned)
     # Before the early return, because a volume operation cannot wait for a service to wind down.
     _release_volumes(view, plan)
     if plan.service.is_stopped or is_winding_down(view, plan.service):
         _stop_retired_tasks(view, plan)
         return plan
-    _one_new_task_per_slot(plan)
+    _stop_duplicate_tasks(plan)
     if plan.is_global:
         _clear_closed_nodes(plan)
     else:
@@ -194,44 +224,65 @@ def plan_service(view: ClusterView, versioned: Versioned[Service]) -> ServicePla
 
 def _stop_retired_tasks(view: ClusterView, plan: ServicePlan) -> None:
     """Carry out a stop or restart. Meanwhile no task starts, and a rollout neither advances nor fails."""
-    retired = [record for slot in plan.slots.values() for record in slot if record.is_retired(plan.service)]
-    if retired and not has_dependents_winding_down(view, plan.service):
-        for record in retired:
-            plan.stop_task(record, "service stopped" if plan.service.is_stopped else "service restarted", plan.compare)
-        plan.remove_stopping_tasks()
+    retired_tasks = [record for record in plan.slotted_tasks() if record.is_retired(plan.service)]
+    # Services stop in the reverse of their start order, so this one outlasts its dependents.
+    if not retired_tasks or has_dependents_winding_down(view, plan.service):
+        return
+    reason = "service stopped" if plan.service.is_stopped else "service restarted"
+    for record in retired_tasks:
+        plan.stop_task(record, reason, plan.compare)
+    plan.remove_stopping_tasks()
 
 
 def _advance(view: ClusterView, plan: ServicePlan) -> None:
     """Advance the rollout, evict tasks and list the vacancies."""
     progress = plan.progress
+
+    # Judge the rollout before it changes any task.
     progress.check_for_failure(plan.slots.values())
-    wait = unmet_dependencies(view, plan.service)
-    if wait is not None and wait.is_permanent and progress.rollback_transaction is None:
-        progress.fail_permanently(wait.text)
+    dependency_wait = unmet_dependencies(view, plan.service)
+    if dependency_wait is not None and dependency_wait.is_permanent and progress.rollback_transaction is None:
+        progress.fail_permanently(dependency_wait.text)
     if progress.rollback_transaction is not None:
         # The rollback changes the revision, so any further decision would be for the wrong one.
         return
+
     context = progress.advance(plan.slots.values())
-    if wait is not None:
+    if dependency_wait is not None:
         context = replace(context, held=True)
+
+    # Stops come first, because the vacancies depend on the tasks that remain.
     for stop in rollout.stop_obsolete_tasks(view, plan.slots.values(), context, plan.compare):
         plan.stops[stop.record.id] = stop
     plan.remove_stopping_tasks()
     _stop_outdated_first(view, plan, context)
     _stop_evicted(view, plan, context)
-    other = _exclusive_wait_reason(view, plan.service)
-    if not other:
-        plan.vacancies = _Vacancies(view, plan, context).vacancies()
-    if wait is not None:
-        fallbacks = [vacancy for vacancy in plan.vacancies if vacancy.service is not plan.service]
-        plan.vacancies = [] if wait.is_first else fallbacks
-        plan.report.add_message(wait.text)
-        plan.report.awaited.update(wait.awaited)
-    elif other and len(plan.slots) < plan.desired_replicas:
-        plan.report.add_message(other)
+
+    _plan_vacancies(view, plan, context, dependency_wait)
+
     progress.mark_done_if_complete(plan.slots.values(), context)
     _report_held_drains(view, plan)
     _report_stuck_rollout(view, plan)
+
+
+def _plan_vacancies(
+    view: ClusterView, plan: ServicePlan, context: RolloutContext, dependency_wait: DependencyWait | None
+) -> None:
+    """List the slots that get a new task now, or report what their tasks wait for."""
+    exclusive_wait = _exclusive_wait_reason(view, plan.service)
+    if not exclusive_wait:
+        plan.vacancies = _Vacancies(view, plan, context).vacancies()
+
+    if dependency_wait is not None:
+        if dependency_wait.is_first:
+            plan.vacancies = []
+        else:
+            # Only the current revision waits. A lost task may still return with an earlier one.
+            plan.vacancies = [vacancy for vacancy in plan.vacancies if vacancy.service is not plan.service]
+        plan.report.add_message(dependency_wait.text)
+        plan.report.awaited.update(dependency_wait.awaited)
+    elif exclusive_wait and len(plan.slots) < plan.desired_replicas:
+        plan.report.add_message(exclusive_wait)
 
 
 def _exclusive_wait_reason(view: ClusterView, service: Service) -> str:
@@ -239,11 +290,13 @@ def _exclusive_wait_reason(view: ClusterView, service: Service) -> str:
 
     This uses the state before the pass, because a task that the pass stops may just have renewed its lease.
     """
-    for record in view.tasks_of(service.id) if service.spec.template.exclusive else ():
+    if not service.spec.template.exclusive:
+        return ""
+    for record in view.tasks_of(service.id):
         if record.should_run or not view.is_task_dead(record):
             view.schedule_reconcile(record.lease_end)
-            node = view.node_name(record.task.node)
-            return f"waits until task {record.id} on {node} has stopped or its lease has expired"
+            node_name = view.node_name(record.task.node)
+            return f"waits until task {record.id} on {node_name} has stopped or its lease has expired"
     return ""
 
 
@@ -254,43 +307,52 @@ def finalize_plan(plan: ServicePlan) -> None:
     plan.report.add_message(plan.progress.message)
 
 
-def _start(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
-    service, mode = versioned.value, versioned.value.spec.mode
-    everyone = view.tasks_of(service.id)
-    running = [record for record in everyone if record.should_run]
-    is_global = mode is ServiceMode.GLOBAL
-    lost = silence.classify_lost_tasks(view, service, running)
-    slotless = {record.id for record in (*lost.vacating, *lost.given_up)}
-    if is_global:
-        desired_slots = [(0, record.node.id) for record in view.global_service_nodes(service)]
-    else:
-        # A stopped service keeps its slots, and with them the logs of their last tasks.
-        replicas = service.spec.replicas if service.is_stopped else view.state.desired_replicas_of(service)
-        desired_slots = [(slot, NO_NODE) for slot in range(1, replicas + 1)]
+def _start_plan(view: ClusterView, versioned: Versioned[Service]) -> ServicePlan:
+    """Group the service's tasks into slots, load its rollout, and stop the lost tasks that are given up."""
+    service = versioned.value
+    mode = service.spec.mode
+    all_tasks = view.tasks_of(service.id)
+    running_tasks = [record for record in all_tasks if record.should_run]
+
+    # A lost task that leaves its slot makes that slot empty, so the ordinary rules replace it.
+    lost = silence.classify_lost_tasks(view, service, running_tasks)
+    slotless_ids = {record.id for record in lost.vacating + lost.given_up}
+    slotted_tasks = [record for record in running_tasks if record.id not in slotless_ids]
+
+    newest_by_slot: dict[SlotKey, TaskRecord] = {}
+    for record in sorted(all_tasks, key=lambda record: (record.task.generation, record.task.created_at, record.id)):
+        newest_by_slot[slot_key(record.task, mode)] = record
+
+    desired_slots = _list_desired_slots(view, service)
     progress = RolloutProgress.load_or_start(view, versioned, len(desired_slots))
     plan = ServicePlan(
         service=service,
         compare=versioned.unchanged_precondition,
-        slots=group_into_slots((record for record in running if record.id not in slotless), mode, service.revision),
+        slots=group_into_slots(slotted_tasks, mode, service.revision),
         desired_slots=desired_slots,
-        newest={
-            slot_key(record.task, mode): record
-            for record in sorted(
-                everyone, key=lambda record: (record.task.generation, record.task.created_at, record.id)
-            )
-        },
+        newest=newest_by_slot,
         progress=progress,
         started_at=progress.rollout.started_at,
     )
+
     for record in lost.given_up:
-        left = record.node is not None and record.node.node.status is NodeStatus.LEFT
+        has_node_left = record.node is not None and record.node.node.status is NodeStatus.LEFT
+        reason = "node left" if has_node_left else "node lost"
         # The node's precondition makes the stop fail if the node has returned meanwhile.
-        plan.stop_task(record, "node left" if left else "node lost", plan.compare, record.node_unchanged_precondition)
+        plan.stop_task(record, reason, plan.compare, record.node_unchanged_precondition)
         # A task that needs a lease is kept, because its successor must wait until that has expired.
-        plan.stops[record.id].drop = is_global and not record.task.template.needs_lease
+        plan.stops[record.id].drop = plan.is_global and not record.task.template.needs_lease
     if lost.awaited:
         plan.report.add_message(silence.describe_awaited_tasks(view, service, lost.awaited))
     return plan
+
+
+def _list_desired_slots(view: ClusterView, service: Service) -> list[SlotKey]:
+    if service.spec.mode is ServiceMode.GLOBAL:
+        return [(0, record.node.id) for record in view.global_service_nodes(service)]
+    # A stopped service keeps its slots, and with them the logs of their last tasks.
+    replicas = service.spec.replicas if service.is_stopped else view.state.desired_replicas_of(service)
+    return [(index, NO_NODE) for index in range(1, replicas + 1)]
 
 
 def _clear_closed_nodes(plan: ServicePlan) -> None:
@@ -303,34 +365,48 @@ def _clear_closed_nodes(plan: ServicePlan) -> None:
 
 
 def _release_volumes(view: ClusterView, plan: ServicePlan) -> None:
-    for record in (record for slot in plan.slots.values() for record in slot):
+    """Stop the tasks that must let go of a volume. No disruption budget applies."""
+    for record in plan.slotted_tasks():
         if reason := volume_stop_reason(view, plan.service, record):
             plan.stop_task(record, reason, plan.compare, code=StopCode.VOLUME)
     plan.remove_stopping_tasks()
 
 
-def _one_new_task_per_slot(plan: ServicePlan) -> None:
+def _stop_duplicate_tasks(plan: ServicePlan) -> None:
+    """Keep only the best updated task of each slot. A slot has two if a node returns after its task was replaced."""
     for slot in plan.slots.values():
-        kept = slot.new_task
-        for other in slot.updated:
-            if kept is not None and other is not kept:
-                plan.stop_task(other, f"duplicate of task {kept.id}", plan.compare, kept.unchanged_precondition)
+        best = slot.new_task
+        if best is None:
+            continue
+        for record in slot.updated:
+            if record is not best:
+                plan.stop_task(record, f"duplicate of task {best.id}", plan.compare, best.unchanged_precondition)
     plan.remove_stopping_tasks()
 
 
 def _clear_surplus_slots(view: ClusterView, plan: ServicePlan) -> None:
+    """Scale a replicated service down to its desired number of slots."""
+    slots = plan.slots.values()
+    replicas = plan.desired_replicas
     if plan.service.spec.template.pod:
         # A pod's members keep the same slots.
-        surplus = [slot for slot in plan.slots.values() if slot.key[0] > plan.desired_replicas]
+        surplus_slots = [slot for slot in slots if _index_of(slot) > replicas]
     elif plan.service.id in view.volumes.pinned or plan.service.id in view.volumes.writers:
         # Data belongs to a slot number. If slot 3 stayed, its successor would be slot 1, on another copy.
-        surplus = [slot for slot in plan.slots.values() if not 1 <= slot.key[0] <= plan.desired_replicas]
+        surplus_slots = [slot for slot in slots if not 1 <= _index_of(slot) <= replicas]
     else:
-        surplus = _least_valuable(plan.slots.values(), len(plan.slots) - plan.desired_replicas)
-    for slot in surplus:
+        surplus_slots = _least_valuable(slots, len(slots) - replicas)
+
+    for slot in surplus_slots:
         for record in slot:
             plan.stop_task(record, "scaled down", plan.compare, if_others_stay=True)
     plan.remove_stopping_tasks()
+
+
+def _index_of(slot: ReplicaSlot) -> int:
+    """Return a slot's replica index, which counts from 1; 0 for a slot that is tied to a node."""
+    index, _ = slot.key
+    return index
 
 
 def _least_valuable(slots: Collection[ReplicaSlot], count: int) -> list[ReplicaSlot]:
@@ -338,32 +414,42 @@ def _least_valuable(slots: Collection[ReplicaSlot], count: int) -> list[ReplicaS
     if count <= 0:
         return []
     worth = {slot.key: (slot.best_task.readiness, bool(slot.updated)) for slot in slots}
-    there: dict[NodeId, list[ReplicaSlot]] = defaultdict(list)
-    for slot in sorted(slots, key=lambda slot: (worth[slot.key], -slot.key[0])):
-        there[slot.best_task.task.node].append(slot)
-    crowd = {slot.key: len(alike) - place for alike in there.values() for place, slot in enumerate(alike)}
-    return sorted(slots, key=lambda slot: (worth[slot.key], -crowd[slot.key], -slot.key[0], slot.key))[:count]
+
+    slots_by_node: dict[NodeId, list[ReplicaSlot]] = defaultdict(list)
+    for slot in sorted(slots, key=lambda slot: (worth[slot.key], -_index_of(slot))):
+        slots_by_node[slot.best_task.task.node].append(slot)
+
+    # A slot's crowding is the number of slots that its node still has when its turn to be removed comes.
+    # Removing the highest first therefore evens out the nodes.
+    crowding: dict[SlotKey, int] = {}
+    for node_slots in slots_by_node.values():
+        for position, slot in enumerate(node_slots):
+            crowding[slot.key] = len(node_slots) - position
+
+    removal_order = sorted(slots, key=lambda slot: (worth[slot.key], -crowding[slot.key], -_index_of(slot), slot.key))
+    return removal_order[:count]
 
 
 def _stop_outdated_first(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
+    """Advance a stop-first rollout: stop the next batch's old tasks. Their slots are refilled when they are gone."""
     if context.held or not context.stop_first:
         return
     slots = plan.slots.values()
-    outdated = sum(not slot.updated and not eviction.evicted_tasks(slot) for slot in slots)
     has_volumes = plan.service.id in view.volumes.users
-    is_pinned = has_volumes and any(view.data_of(plan.service, slot.key[0]) for slot in slots)
-    if outdated and not plan.is_global and not is_pinned and not eviction.has_eligible_node(view, _group(view, plan)):
-        plan.report_no_eligible_node(view, outdated)
+
+    # Stop nothing if no node would take the new tasks. A replica with data has only one possible node, which
+    # `_keeps_old_task` checks below.
+    outdated_count = sum(not slot.updated and not eviction.evicted_tasks(slot) for slot in slots)
+    is_pinned = has_volumes and any(view.data_of(plan.service, _index_of(slot)) for slot in slots)
+    needs_eligible_node = outdated_count > 0 and not plan.is_global and not is_pinned
+    if needs_eligible_node and not eviction.has_eligible_node(view, _placement_group_services(view, plan)):
+        plan.report_no_eligible_node(view, outdated_count)
         return
+
     budget = DisruptionBudget.from_slots(plan.service.spec.max_unavailable, slots, plan.desired_replicas)
-    among = [
-        slot
-        for slot in slots
-        if not eviction.is_evicted_with_pod(view, plan.service, slot)
-        and all(eviction.may_stop_first(view, task, [plan.service]) for task in eviction.evicted_tasks(slot))
-    ]
-    chosen: list[TaskRecord] = []
-    for slot in rollout.next_slots_to_update(view, slots, context, among):
+    candidate_slots = [slot for slot in slots if _may_rollout_stop(view, plan.service, slot)]
+    tasks_to_stop: list[TaskRecord] = []
+    for slot in rollout.next_slots_to_update(view, slots, context, candidate_slots):
         # Check before stopping: a serving task must not be traded for one that cannot start.
         if has_volumes and _keeps_old_task(view, plan, slot):
             continue
@@ -371,39 +457,63 @@ def _stop_outdated_first(view: ClusterView, plan: ServicePlan, context: RolloutC
             continue
         if not budget.try_consume(slot.best_task):
             break
-        chosen += slot.outdated
-    for record in chosen:
+        tasks_to_stop += slot.outdated
+
+    for record in tasks_to_stop:
         reason = record.eviction_reason or "stopped for a new revision"
         code = StopCode.OTHER if record.eviction_reason else StopCode.STOP_FIRST
         plan.stop_task(record, reason, plan.compare, if_others_stay=True, code=code)
-    if not chosen and not plan.blocked_reason and context.new_max is None and any(slot.outdated for slot in among):
+
+    # If old tasks remain and neither a canary step nor another obstacle explains it, report the budget.
+    is_unexplained = not tasks_to_stop and not plan.blocked_reason and context.new_max is None
+    if is_unexplained and any(slot.outdated for slot in candidate_slots):
         plan.blocked_reason = str(budget)
     plan.remove_stopping_tasks()
 
 
+def _may_rollout_stop(view: ClusterView, service: Service, slot: ReplicaSlot) -> bool:
+    """Return whether the rules of eviction let a stop-first rollout stop the slot's tasks."""
+    if eviction.is_evicted_with_pod(view, service, slot):
+        return False  # `plans` stops the whole pod at once
+    return all(eviction.may_stop_first(view, task, [service]) for task in eviction.evicted_tasks(slot))
+
+
 def _awaits_image(view: ClusterView, plan: ServicePlan, old: TaskRecord) -> bool:
     """Return whether a serving task must keep running because its node lacks the new image, and report why."""
-    spec, progress = plan.service.spec, plan.progress
+    spec = plan.service.spec
+    progress = plan.progress
     facts = old.node.observed.facts if old.node and old.node.observed else None
     if facts is None or facts.prepulls is None or not old.task.needs_prepull(spec.template):
         return False
+    # The wait only shortens the downtime of a task that serves and may stay on its node.
     if old.readiness is not TaskReadiness.READY or old.eviction_reason:
         return False
-    error = facts.prepulls.get(image_name_hash(spec.template.image))
-    if error == "" or view.eligibility.misplacement_reason(plan.service.id, spec, old.task.node):
+
+    # The node reports nothing while it pulls, and then an error, which is empty after a success.
+    pull_error = facts.prepulls.get(image_name_hash(spec.template.image))
+    if pull_error == "":
         return False
-    node = view.node_name(old.task.node)
-    plan.blocked_reason = f"{node} can't pull the new image: {error}" if error else f"{node} pulls the new image"
+    if view.eligibility.misplacement_reason(plan.service.id, spec, old.task.node):
+        return False  # the new task will run on another node
+
+    node_name = view.node_name(old.task.node)
+    if pull_error:
+        plan.blocked_reason = f"{node_name} can't pull the new image: {pull_error}"
+    else:
+        plan.blocked_reason = f"{node_name} pulls the new image"
     plan.report.add_message(f"the old task keeps running while {plan.blocked_reason}")
-    if error and progress.rollback_transaction is None:
-        since = max(progress.rollout.started_at, progress.rollout.failures_count_from)
-        view.schedule_reconcile(since + spec.rollout.failure_grace_period_s)
-        if view.now >= since + spec.rollout.failure_grace_period_s:
+
+    # A failing pull gets the same grace period as a failing task.
+    if pull_error and progress.rollback_transaction is None:
+        counted_from = max(progress.rollout.started_at, progress.rollout.failures_count_from)
+        grace_ends_at = counted_from + spec.rollout.failure_grace_period_s
+        view.schedule_reconcile(grace_ends_at)
+        if view.now >= grace_ends_at:
             progress.fail_permanently(plan.blocked_reason)
     return True
 
 
-def _group(view: ClusterView, plan: ServicePlan) -> list[Service]:
+def _placement_group_services(view: ClusterView, plan: ServicePlan) -> list[Service]:
     """Return the service and those that volumes connect it to."""
     if plan.service.id not in view.volumes.users:
         return [plan.service]
@@ -414,20 +524,25 @@ def _group(view: ClusterView, plan: ServicePlan) -> list[Service]:
 def _keeps_old_task(view: ClusterView, plan: ServicePlan, slot: ReplicaSlot) -> bool:
     """Return whether the replica slot's task must keep running because its replacement has no place, and report why."""
     old = slot.best_task
-    why, refusal = ("", "") if old.eviction_reason else waits.replacement_obstacle(view, plan.service, old)
-    if why:
-        subject = f"replica {old.task.slot}" if old.task.slot else f"the task on {view.node_name(old.task.node)}"
-        plan.blocked_reason, plan.waits_for_data_node = f"{subject} is not replaced yet, {why}", True
+    if old.eviction_reason:
+        return False
+    obstacle = waits.replacement_obstacle(view, plan.service, old)
+    node_name = view.node_name(old.task.node)
+    if obstacle.description:
+        subject = f"replica {old.task.slot}" if old.task.slot else f"the task on {node_name}"
+        plan.blocked_reason = f"{subject} is not replaced yet, {obstacle.description}"
+        plan.waits_for_data_node = True
         plan.report.add_message(plan.blocked_reason)
-    if refusal:
-        plan.report.per_node.setdefault(view.node_name(old.task.node), refusal)
-    return bool(why)
+    if obstacle.node_refusal:
+        plan.report.per_node.setdefault(node_name, obstacle.node_refusal)
+    return bool(obstacle.description)
 
 
 def _report_held_drains(view: ClusterView, plan: ServicePlan) -> None:
+    """Report the tasks that stay on a draining node because their data is there."""
     if not view.eligibility.is_pinned_by_data(plan.service.id):
         return
-    for task in (task for slot in plan.slots.values() for task in slot):
+    for task in plan.slotted_tasks():
         is_draining = task.node is not None and task.node.node.drain is not None
         if is_draining and not task.eviction_reason and task.readiness is not TaskReadiness.ENDED:
             plan.report.add_message(waits.describe_held_drain(view, task))
@@ -435,40 +550,55 @@ def _report_held_drains(view: ClusterView, plan: ServicePlan) -> None:
 
 def _stop_evicted(view: ClusterView, plan: ServicePlan, context: RolloutContext) -> None:
     """Stop the evicted tasks that may or must stop now. Stop-first evictions are left to `plans`."""
-    slots, spec = plan.slots.values(), plan.service.spec
-    if not any(record.eviction_reason for slot in slots for record in slot.outdated):
+    slots = plan.slots.values()
+    evicting_slots = [slot for slot in slots if slot.outdated and eviction.evicted_tasks(slot)]
+    if not evicting_slots:
         return
-    best, policy = (slot.best_task for slot in slots), spec.rollout
-    plan.excused = frozenset(
-        record.id for record in best if record.id in context.failed or is_stuck_since_creation(view, record, policy)
-    )
+
+    # A task that failed its rollout or never served may never serve, so evictions do not wait for it.
+    excused_ids: set[TaskId] = set()
     for slot in slots:
+        best = slot.best_task
+        if best.id in context.failed or is_stuck_since_creation(view, best, plan.service.spec.rollout):
+            excused_ids.add(best.id)
+    plan.excused = frozenset(excused_ids)
+
+    for slot in evicting_slots:
         for task in eviction.evicted_tasks(slot):
-            if eviction.is_drain_overdue(view, task):
-                plan.stop_task(
-                    task, f"{task.eviction_reason}, past its deadline", plan.compare, task.node_unchanged_precondition
-                )
-            elif eviction.is_evicted_with_pod(view, plan.service, slot):
-                plan.leaving.append(task)
-            elif plan.is_global:
-                if task.task.node not in view.unfinished_drains:
-                    plan.stop_task(task, task.eviction_reason, plan.compare, task.node_unchanged_precondition)
-            elif task.readiness is TaskReadiness.UNREADY:
-                plan.stop_task(task, task.eviction_reason, plan.compare, task.node_unchanged_precondition)
-            elif view.requires_stop_first(plan.service) and rollout.find_replacement_task(slot, context) is None:
-                plan.leaving.append(task)
+            _evict_task(view, plan, context, slot, task)
     plan.remove_stopping_tasks()
+
+
+def _evict_task(
+    view: ClusterView, plan: ServicePlan, context: RolloutContext, slot: ReplicaSlot, task: TaskRecord
+) -> None:
+    """Stop an evicted task now, queue it for the disruption budget, or let it serve until it is replaced."""
+    guards = (plan.compare, task.node_unchanged_precondition)
+    if eviction.is_drain_overdue(view, task):
+        plan.stop_task(task, f"{task.eviction_reason}, past its deadline", *guards)
+    elif eviction.is_evicted_with_pod(view, plan.service, slot):
+        plan.leaving.append(task)
+    elif plan.is_global:
+        # A global service leaves last, because the node's other tasks may need it.
+        if task.task.node not in view.unfinished_drains:
+            plan.stop_task(task, task.eviction_reason, *guards)
+    elif task.readiness is TaskReadiness.UNREADY:
+        # It serves nothing, so it needs neither a replacement nor budget.
+        plan.stop_task(task, task.eviction_reason, *guards)
+    elif view.requires_stop_first(plan.service) and rollout.find_replacement_task(slot, context) is None:
+        plan.leaving.append(task)
 
 
 def _report_stuck_rollout(view: ClusterView, plan: ServicePlan) -> None:
     """Report the failing new tasks that keep old ones from being stopped."""
-    waited_for = [slot.new_task for slot in plan.slots.values() if slot.outdated and slot.new_task is not None]
-    stuck = [(other_record, why) for other_record in waited_for if (why := rollout.describe_task_failure(other_record))]
-    if stuck:
-        # No count here: the rollout's own message counts failed tasks, which may be fewer.
-        plan.report.add_message("the rollout waits for new tasks that do not become ready; the old ones are kept")
-        for record, why in stuck:
-            plan.report.per_node.setdefault(view.node_name(record.task.node), f"task {record.id} {why}")
+    for slot in plan.slots.values():
+        new_task = slot.new_task if slot.outdated else None
+        if new_task is None:
+            continue
+        if failure := rollout.describe_task_failure(new_task):
+            # No count here: the rollout's own message counts failed tasks, which may be fewer. Repeats are dropped.
+            plan.report.add_message("the rollout waits for new tasks that do not become ready; the old ones are kept")
+            plan.report.per_node.setdefault(view.node_name(new_task.task.node), f"task {new_task.id} {failure}")
 
 
 class _Vacancies(Struct, frozen=True):
@@ -479,86 +609,113 @@ class _Vacancies(Struct, frozen=True):
     context: RolloutContext
 
     def vacancies(self) -> list[MissingTask]:
+        """Return the vacancies: empty slots, eviction replacements, stand-ins, and the rollout's next batch."""
         slots = self.plan.slots.values()
-        successors = islice(
-            self._successors(), max(0, self.context.at_once - rollout.count_eviction_replacements(slots, self.context))
-        )
-        stand_ins = islice(self._stand_ins(), max(0, rollout.remaining_surge(slots, self.context)))
-        followers = [*successors, *stand_ins]
-        return [*self._empty_slots(), *followers, *self._turns(len(followers))]
 
-    def _empty_slots(self) -> Iterator[MissingTask]:
-        earlier, share = (
-            self.context.fallback_service,
-            rollout.remaining_new_slots(self.plan.slots.values(), self.context),
-        )
+        # Evictions have their own allowance, so that a stuck rollout cannot block a drain.
+        eviction_room = self.context.at_once - rollout.count_eviction_replacements(slots, self.context)
+        replacements = list(islice(self._eviction_replacements(), max(0, eviction_room)))
+
+        surge_room = rollout.remaining_surge(slots, self.context)
+        stand_ins = list(islice(self._stand_ins(), max(0, surge_room)))
+
+        refills = list(self._refills())
+        next_batch = list(self._next_batch(surge_taken=len(replacements) + len(stand_ins)))
+        return refills + replacements + stand_ins + next_batch
+
+    def _refills(self) -> Iterator[MissingTask]:
+        """Yield a vacancy for each empty slot. A partial rollout fills only its share with the new revision."""
+        fallback = self.context.fallback_service
+        remaining_share = rollout.remaining_new_slots(self.plan.slots.values(), self.context)
         # Slots that had the new revision get its share first, so that they do not go back to the old one.
-        for key in sorted(self._empty_keys(), key=lambda key: not self._had_new(key)):
-            if earlier is None or share > 0 or (self.context.held and self._had_new(key)):
-                share -= 1
+        for key in sorted(self._empty_keys(), key=lambda key: not self._had_new_revision(key)):
+            if fallback is None or remaining_share > 0 or (self.context.held and self._had_new_revision(key)):
+                remaining_share -= 1
                 yield MissingTask(key, self.plan.service, beside=False)
             else:
-                yield MissingTask(key, earlier, beside=False)
+                yield MissingTask(key, fallback, beside=False)
 
     def _empty_keys(self) -> list[SlotKey]:
-        slots, lingering = self.plan.slots, self._lingering()
-        empty = [key for key in self.plan.desired_slots if key not in slots and key not in lingering]
+        """Return the desired slots that have no task and may get one now."""
+        filled_slots = self.plan.slots
+        lingering_keys = self._lingering_keys()
+        empty_keys = [key for key in self.plan.desired_slots if key not in filled_slots and key not in lingering_keys]
         if self.plan.is_global:
-            return [key for key in empty if self.view.nodes[key[1]].is_alive]
-        return empty[: max(0, self.plan.desired_replicas - len(slots) - len(lingering))]
+            return [(index, node) for index, node in empty_keys if self.view.nodes[node].is_alive]
+        # After a scale-down, a slot with a higher index may have stayed. It counts in place of an empty one.
+        missing_count = self.plan.desired_replicas - len(filled_slots) - len(lingering_keys)
+        return empty_keys[: max(0, missing_count)]
 
-    def _lingering(self) -> set[SlotKey]:
+    def _lingering_keys(self) -> set[SlotKey]:
         """Return the stop-first slots whose previous task is not gone yet."""
-        if not (self.context.stop_first or self.view.requires_stop_first(self.plan.service)):
+        service = self.plan.service
+        if not (self.context.stop_first or self.view.requires_stop_first(service)):
             return set()
-        tasks = self.view.tasks_of(self.plan.service.id)
-        # A task that was told to stop still holds its ports and volumes until it has stopped.
-        there = (record for record in tasks if not (record.is_gone or self.view.is_task_dead(record)))
-        return {slot_key(record.task, self.plan.service.spec.mode) for record in there} - self.plan.slots.keys()
+        occupied_keys: set[SlotKey] = set()
+        for record in self.view.tasks_of(service.id):
+            # A task that was told to stop still holds its ports and volumes until it has stopped.
+            if not (record.is_gone or self.view.is_task_dead(record)):
+                occupied_keys.add(slot_key(record.task, service.spec.mode))
+        return occupied_keys - self.plan.slots.keys()
 
-    def _had_new(self, key: SlotKey) -> bool:
-        return key in self.plan.newest and self.plan.newest[key].task.revision == self.plan.service.revision
+    def _had_new_revision(self, key: SlotKey) -> bool:
+        last_task = self.plan.newest.get(key)
+        return last_task is not None and last_task.task.revision == self.plan.service.revision
 
-    def _successors(self) -> Iterator[MissingTask]:
+    def _eviction_replacements(self) -> Iterator[MissingTask]:
+        """Yield a vacancy beside each evicted task that keeps serving until it is replaced."""
         slots = self.plan.slots.values()
-        for slot, task in eviction.slots_needing_replacement(self.view, self.plan.service, slots, self.context):
-            declared = self._successor(slot, task)
-            if declared is not None:
-                yield MissingTask(slot.key, declared, beside=True, leaving=task)
+        for slot, evicted in eviction.slots_needing_replacement(self.view, self.plan.service, slots, self.context):
+            service = self._service_for_replacement(slot, evicted)
+            if service is not None:
+                yield MissingTask(slot.key, service, beside=True, leaving=evicted)
 
-    def _successor(self, slot: ReplicaSlot, task: TaskRecord) -> Service | None:
+    def _service_for_replacement(self, slot: ReplicaSlot, evicted: TaskRecord) -> Service | None:
         """Return the service at the revision for an evicted task's replacement, or None if it is unavailable."""
-        if slot.updated or self.context.failed:  # the new revision is not taking over here, or fails elsewhere
-            before = revision_history.service_at_revision(self.view.state, self.plan.service, task.task.revision)
-            if before is not None or slot.updated:
-                return before
-        earlier = self.context.fallback_service
-        return self.plan.service if earlier is None or task.task.revision == self.plan.service.revision else earlier
+        current = self.plan.service
+        # If the new revision is not taking over here, or fails elsewhere, keep the evicted task's revision.
+        if slot.updated or self.context.failed:
+            same_revision = revision_history.service_at_revision(self.view.state, current, evicted.task.revision)
+            if same_revision is not None or slot.updated:
+                return same_revision
+
+        # An eviction must not advance a partial rollout, so only an updated slot gets the new revision.
+        fallback = self.context.fallback_service
+        if fallback is None or evicted.task.revision == current.revision:
+            return current
+        return fallback
 
     def _stand_ins(self) -> Iterator[MissingTask]:
         """Yield old-revision vacancies for slots that have only a new task which is not serving."""
-        context, earlier = self.context, self.context.fallback_service
-        if earlier is None or not (context.blue_green or context.held):
+        context = self.context
+        fallback = context.fallback_service
+        if fallback is None or not (context.blue_green or context.held):
             return
         for slot in self.plan.slots.values():
             new_task = slot.new_task
-            if not slot.outdated and new_task is not None and (context.blue_green or is_failing(new_task.status)):
-                yield MissingTask(slot.key, earlier, beside=True)
+            if slot.outdated or new_task is None:
+                continue
+            # Before a blue-green switch, even a healthy new task gets no traffic.
+            if context.blue_green or is_failing(new_task.status):
+                yield MissingTask(slot.key, fallback, beside=True)
 
-    def _turns(self, taken: int) -> Iterator[MissingTask]:
-        """Yield the slots that a start-first rollout updates next."""
+    def _next_batch(self, surge_taken: int) -> Iterator[MissingTask]:
+        """Yield the slots that a start-first rollout updates next. Other vacancies use `surge_taken` of the surge."""
         if self.context.held or self.context.stop_first:
             return
-        slots, is_global = self.plan.slots.values(), self.plan.is_global
-        waiting = [
-            slot
-            for slot in slots
-            # A global slot is tied to its node, so a new task would be evicted at once.
-            if not eviction.evicted_tasks(slot)
-            or (not is_global and rollout.is_stopped_by_blue_green_switch(slot, self.context))
-        ]
-        context = replace(self.context, surge=self.context.surge - taken)
-        for slot in rollout.next_slots_to_update(self.view, slots, context, waiting):
-            host = self.view.nodes.get(slot.key[1])
-            if not is_global or (host is not None and host.is_alive):
+        slots = self.plan.slots.values()
+        candidate_slots = [slot for slot in slots if self._may_update(slot)]
+        context = replace(self.context, surge=self.context.surge - surge_taken)
+        for slot in rollout.next_slots_to_update(self.view, slots, context, candidate_slots):
+            _, node_id = slot.key
+            node = self.view.nodes.get(node_id)
+            if not self.plan.is_global or (node is not None and node.is_alive):
                 yield MissingTask(slot.key, self.plan.service, beside=True)
+
+    def _may_update(self, slot: ReplicaSlot) -> bool:
+        """Return whether the rollout gives the slot its new task, rather than leaving the slot to an eviction."""
+        if not eviction.evicted_tasks(slot):
+            return True
+        if self.plan.is_global:
+            return False  # a global slot is tied to its node, so a new task would be evicted at once
+        return rollout.is_stopped_by_blue_green_switch(slot, self.context)

@@ -57,21 +57,29 @@ def service_at_last_healthy(state: ClusterState, service: Service) -> Service | 
 
 def service_at_revision(state: ClusterState, service: Service, revision: RevisionHash) -> Service | None:
     """Return the service at an earlier revision, to replace one of its tasks; None if unknown or incompatible."""
-    matching = (
-        stored.value for stored in revisions_of(state, service.id).values() if stored.value.revision == revision
-    )
-    latest = max(matching, key=lambda revision: revision.number, default=None)
-    return _with_revision(service, latest) if revision != service.revision else None
-
-
-def _with_revision(service: Service, found: Revision | None) -> Service | None:
-    if found is None or _kind(found.spec) != _kind(service.spec):
+    if revision == service.revision:
         return None
-    return service.model_copy(update={"spec": found.spec, "revision": found.revision})
+    # A rollback repeats a revision hash under a new number.
+    history = revisions_of(state, service.id)
+    matches = [stored.value for stored in history.values() if stored.value.revision == revision]
+    latest = max(matches, key=lambda match: match.number, default=None)
+    return _with_revision(service, latest)
 
 
-def _kind(spec: ServiceSpec) -> tuple[object, ...]:
-    return spec.mode, spec.job is None, spec.template.pod, spec.template.exclusive
+def _with_revision(service: Service, earlier: Revision | None) -> Service | None:
+    if earlier is None or not _has_compatible_slots(earlier.spec, service.spec):
+        return None
+    return service.model_copy(update={"spec": earlier.spec, "revision": earlier.revision})
+
+
+def _has_compatible_slots(earlier: ServiceSpec, current: ServiceSpec) -> bool:
+    """Return whether a task of the earlier spec can fill a slot of the current one."""
+    return (
+        earlier.mode == current.mode
+        and (earlier.job is None) == (current.job is None)
+        and earlier.template.pod == current.template.pod
+        and earlier.template.exclusive == current.template.exclusive
+    )
 
 
 def image_digests(state: ClusterState, service: ServiceId, revision: RevisionHash) -> dict[str, str]:
@@ -79,33 +87,51 @@ def image_digests(state: ClusterState, service: ServiceId, revision: RevisionHas
     digests: dict[str, str] = {}
     for _, stored in sorted(revisions_of(state, service).items()):
         if stored.value.revision == revision:
+            # For each architecture, the digest that was pinned first wins.
             digests = {**stored.value.image_digests, **digests}
     return digests
 
 
 def capture_healthy_baseline(state: ClusterState, service: Service, now: float) -> RevisionBaseline:
     """Record the network policy and nodes under which the current revision has just become healthy."""
-    tasks = (stored.value for stored in state.tasks_of(service.id))
-    nodes = {task.node for task in tasks if task.desired is DesiredTaskState.RUN and task.revision == service.revision}
-    names = tuple(sorted(state.nodes[node].value.name for node in nodes if node in state.nodes))
-    policy = summarize_policy(state, service, now)
-    return RevisionBaseline(policy=policy, nodes=names if len(names) <= BASELINE_NODES_MAX else ())
+    node_ids = set()
+    for stored in state.tasks_of(service.id):
+        task = stored.value
+        if task.desired is DesiredTaskState.RUN and task.revision == service.revision:
+            node_ids.add(task.node)
+    node_names = sorted(state.nodes[node].value.name for node in node_ids if node in state.nodes)
+    if len(node_names) > BASELINE_NODES_MAX:
+        node_names = []
+    return RevisionBaseline(policy=summarize_policy(state, service, now), nodes=tuple(node_names))
 
 
 def new_rollout(state: ClusterState, service: Service, now: float, **more: Any) -> Rollout:
     """Create the rollout record for the service's new revision."""
     stored = state.rollouts.get(service.id)
-    before = stored.value if stored else None
+    previous = stored.value if stored else None
+
+    # Blue-green keeps the traffic on the single revision that gets all connections now, if there is one.
     serving = NO_REVISION
-    if before is not None and service.spec.rollout.blue_green:
-        # The single revision that gets all connections, if there is one.
-        serving = before.serving or (before.revision if before.state is RolloutState.DONE else NO_REVISION)
+    if previous is not None and service.spec.rollout.blue_green:
+        if previous.serving:
+            serving = previous.serving
+        elif previous.state is RolloutState.DONE:
+            serving = previous.revision
+
+    last_number = max(revisions_of(state, service.id), default=0)
+    if previous is not None:
+        last_number = max(last_number, previous.number)
+
+    # Start later than all existing tasks, which a leader with a fast clock may have created.
+    started_at = now
+    for task in state.tasks_of(service.id):
+        started_at = max(started_at, task.value.created_at + TIMESTAMP_STEP_S)
+
     return Rollout(
         service=service.id,
-        number=max((*revisions_of(state, service.id), before.number if before else 0)) + 1,
+        number=last_number + 1,
         revision=service.revision,
-        # Later than all existing tasks, which a leader with a fast clock may have created.
-        started_at=max([now, *(stored.value.created_at + TIMESTAMP_STEP_S for stored in state.tasks_of(service.id))]),
+        started_at=started_at,
         replicas=service.spec.replicas,
         serving=serving,
         **more,
@@ -121,7 +147,9 @@ def record_rollout_start(
     why: str = "",
 ) -> Transaction:
     """Return the step that stores a rollout and its revision, closes the previous one and prunes the history."""
-    history, stored = revisions_of(state, service.id), state.rollouts.get(service.id)
+    baseline = None
+    if outcome is RevisionOutcome.HEALTHY:
+        baseline = capture_healthy_baseline(state, service, rollout.started_at)
     revision = Revision(
         service=service.id,
         number=rollout.number,
@@ -131,15 +159,20 @@ def record_rollout_start(
         outcome=outcome,
         reason=rollout.reason,
         image_digests=image_digests(state, service.id, service.revision),
-        baseline=capture_healthy_baseline(state, service, rollout.started_at)
-        if outcome is RevisionOutcome.HEALTHY
-        else None,
+        baseline=baseline,
     )
-    step = build_write(rollout, stored).merge(build_write(revision, None))
-    before = history.get(stored.value.number) if stored else None
-    if before is not None and (before.value.outcome is RevisionOutcome.ROLLING or closing is RevisionOutcome.FAILED):
-        step = step.merge(before.build_update(outcome=closing, reason=why[:REASON_CHARS_MAX]))
-    for old in _too_old(history):
+    previous_rollout = state.rollouts.get(service.id)
+    step = build_write(rollout, previous_rollout).merge(build_write(revision, None))
+
+    # The previous revision keeps an outcome that it already has, unless it has failed since.
+    history = revisions_of(state, service.id)
+    previous = history.get(previous_rollout.value.number) if previous_rollout else None
+    if previous is not None:
+        is_unfinished = previous.value.outcome is RevisionOutcome.ROLLING
+        if is_unfinished or closing is RevisionOutcome.FAILED:
+            step = step.merge(previous.build_update(outcome=closing, reason=why[:REASON_CHARS_MAX]))
+
+    for old in _revisions_to_prune(history):
         step = step.merge(old.build_delete())
     return step
 
@@ -158,61 +191,72 @@ def build_rollback(
 
     Raises `AdmissionError` if admission rejects the old spec, for example because another service now has its ports.
     """
-    before, target = service.value, revisions_of(state, service.value.id)[to]
-    stored = state.rollouts.get(before.id)
+    current = service.value
+    target = revisions_of(state, current.id)[to]
+    spec = restrict_earlier_service(state, current.stack, target.value.spec)
+
     # The replica count is not part of a revision, so keep any scaling done since the rollout began.
-    keeps = keep_replicas or (stored is not None and stored.value.replicas != before.spec.replicas)
-    spec = restrict_earlier_service(state, before.stack, target.value.spec)
-    spec = spec.model_copy(update={"replicas": _replicas_after(state, before, spec, keeps=keeps)})
-    may_stop = spec.max_unavailable.count_for(spec.replicas) > 0
-    if spec.has_overlapping_writes and may_stop and before.spec.rollout.update.order is UpdateOrder.STOP_FIRST:
-        spec = spec.model_copy(
-            update={"rollout": spec.rollout.with_stop_first_order()}
-        )  # the old spec predates this rule
-    admission = admit_change(state, DesiredChange({before.id: spec}), who, now=now)
-    spec = admission.change.services[before.id]
-    after = before.model_copy(update={"spec": spec, "revision": target.value.revision, "is_skipped": False})
+    current_rollout = state.rollouts.get(current.id)
+    was_scaled = current_rollout is not None and current_rollout.value.replicas != current.spec.replicas
+    replicas = _replicas_after_rollback(state, current, spec, keep_replicas=keep_replicas or was_scaled)
+    spec = spec.model_copy(update={"replicas": replicas})
+
+    # The old spec may predate the stop-first order that keeps two tasks from writing to the same files.
+    may_stop_task = spec.max_unavailable.count_for(spec.replicas) > 0
+    is_stop_first_now = current.spec.rollout.update.order is UpdateOrder.STOP_FIRST
+    if spec.has_overlapping_writes and may_stop_task and is_stop_first_now:
+        spec = spec.model_copy(update={"rollout": spec.rollout.with_stop_first_order()})
+
+    admission = admit_change(state, DesiredChange({current.id: spec}), who, now=now)
+    spec = admission.change.services[current.id]
+    restored = current.model_copy(update={"spec": spec, "revision": target.value.revision, "is_skipped": False})
+    service_write = Transaction(
+        (target.unchanged_precondition, *admission.compares), (put(restored.key, restored), *admission.operations)
+    )
+
+    # A rollback is a rollout to the old spec, begun in the same transaction.
     reason = f"back to revision {to}: {why}"[:REASON_CHARS_MAX]
-    rollout = new_rollout(state, after, now, rollback=True, reverts=before.revision, rollback_to=to, reason=reason)
+    rollout = new_rollout(state, restored, now, rollback=True, reverts=current.revision, rollback_to=to, reason=reason)
     # A manual rollback does not mark the revision as failed.
     closing = RevisionOutcome.FAILED if who is Initiator.CLUSTER else RevisionOutcome.ABORTED
-    step = record_rollout_start(state, after, rollout, closing=closing, why=why)
-    return Transaction(
-        (target.unchanged_precondition, *admission.compares), (put(after.key, after), *admission.operations)
-    ).merge(step)
+    return service_write.merge(record_rollout_start(state, restored, rollout, closing=closing, why=why))
 
 
-def _replicas_after(state: ClusterState, before: Service, spec: ServiceSpec, *, keeps: bool) -> int:
+def _replicas_after_rollback(state: ClusterState, current: Service, spec: ServiceSpec, *, keep_replicas: bool) -> int:
     """Return the replica count after a rollback to `spec`, within that spec's limits."""
-    if keeps:
-        spec = spec.model_copy(update={"replicas": before.spec.replicas})
+    if keep_replicas:
+        spec = spec.model_copy(update={"replicas": current.spec.replicas})
     if spec.template.exclusive:
         return min(spec.replicas, 1)
-    sharing = services_by_pod(state).get((before.stack, spec.template.pod), ())
-    pod = next((service.spec.replicas for service in sharing if service.id != before.id), None)
-    return replicas_after_deploy(spec, before.spec) if pod is None else pod
+    # All members of a pod have the same count, and the others are not rolled back.
+    for member in services_by_pod(state).get((current.stack, spec.template.pod), ()):
+        if member.id != current.id:
+            return member.spec.replicas
+    return replicas_after_deploy(spec, current.spec)
 
 
-def _too_old(history: History) -> Iterator[Versioned[Revision]]:
+def _revisions_to_prune(history: History) -> Iterator[Versioned[Revision]]:
     """Yield the revisions to delete so that one more fits."""
     numbers = sorted(history)
-    healthy = [number for number in numbers if history[number].value.outcome is RevisionOutcome.HEALTHY]
-    for number in numbers[: max(0, len(numbers) + 1 - HISTORY_MAX)]:
-        if number != max(healthy, default=0):
+    healthy_numbers = [number for number in numbers if history[number].value.outcome is RevisionOutcome.HEALTHY]
+    last_healthy_number = max(healthy_numbers, default=0)
+    excess = max(0, len(numbers) + 1 - HISTORY_MAX)
+    for number in numbers[:excess]:
+        if number != last_healthy_number:  # the target of the next rollback
             yield history[number]
 
 
 def update_revision(history: History, number: int, changes: Mapping[str, object]) -> Transaction:
     """Return the step that updates a stored revision; empty if nothing changes."""
-    before = history.get(number)
-    if before is None or before.value.model_copy(update=changes) == before.value:
+    stored = history.get(number)
+    if stored is None or stored.value.model_copy(update=changes) == stored.value:
         return Transaction((), ())
-    return before.build_update(**changes)
+    return stored.build_update(**changes)
 
 
 def pause_rollout(state: ClusterState, service: ServiceId) -> Transaction:
     """Return the transaction that pauses a running rollout at a user's request."""
-    stored = _rollout(state, service, "pause")
+    stored = _require_rollout(state, service, "pause")
     if stored.value.state is not RolloutState.RUNNING:
         raise _nothing_to(service, "pause")
     return stored.build_update(
@@ -222,8 +266,10 @@ def pause_rollout(state: ClusterState, service: ServiceId) -> Transaction:
 
 def resume_rollout(state: ClusterState, service: ServiceId, now: float) -> Transaction:
     """Return the transaction that resumes a paused rollout or promotes a waiting canary step."""
-    stored = _rollout(state, service, "resume")
-    rollout, why = stored.value, f"resume the rollout of {service}"
+    stored = _require_rollout(state, service, "resume")
+    rollout = stored.value
+    why = f"resume the rollout of {service}"
+    # Failures count from now, or the ones that paused the rollout would pause it again at once.
     if rollout.state is RolloutState.PAUSED:
         return stored.build_update(why, state=RolloutState.RUNNING, reason="", failures_count_from=now)
     if rollout.state is RolloutState.RUNNING and rollout.step_reached_at:
@@ -233,42 +279,43 @@ def resume_rollout(state: ClusterState, service: ServiceId, now: float) -> Trans
 
 def abort_rollout(state: ClusterState, service: ServiceId, now: float) -> Transaction:
     """Return the transaction that aborts an unfinished rollout and restores the last healthy revision."""
-    stored = _rollout(state, service, "abort")
+    stored = _require_rollout(state, service, "abort")
     if stored.value.state is RolloutState.DONE or stored.value.rollback:
         raise _nothing_to(service, "abort")
     target = state.last_healthy_revision(service, state.services[service].value.revision)
-    return _go_back(state, service, target, now, "aborted", keep_replicas=False)
+    return _build_manual_rollback(state, service, target, now, "aborted", keep_replicas=False)
 
 
 def roll_back_service(state: ClusterState, service: ServiceId, number: int | None, now: float) -> Transaction:
     """Return the transaction that rolls back to revision `number`, or to the previous healthy one if None."""
-    current, history = require_service(state, service).value, revisions_of(state, service)
-    target = (
-        state.last_healthy_revision(service, current.revision) if number is None else _target(service, history, number)
-    )
+    current = require_service(state, service).value
+    if number is None:
+        target = state.last_healthy_revision(service, current.revision)
+    else:
+        target = _require_revision(service, revisions_of(state, service), number)
     if target is not None and target.revision == current.revision:
         raise _refused("already-at-revision", service, f"already matches revision {target.number}")
-    return _go_back(state, service, target, now, "requested", keep_replicas=True)
+    return _build_manual_rollback(state, service, target, now, "requested", keep_replicas=True)
 
 
-def _go_back(
+def _build_manual_rollback(
     state: ClusterState, service: ServiceId, target: Revision | None, now: float, why: str, *, keep_replicas: bool
 ) -> Transaction:
     if target is None:
         raise _refused("no-healthy-revision", service, "has no other healthy revision in its history to roll back to")
-    before = state.services[service]
-    step = build_rollback(state, before, target.number, now, why, Initiator.PERSON, keep_replicas=keep_replicas)
+    current = state.services[service]
+    step = build_rollback(state, current, target.number, now, why, Initiator.PERSON, keep_replicas=keep_replicas)
     return replace(step, reason=f"{service} back to revision {target.number}: {why}")
 
 
-def _target(service: ServiceId, history: History, number: int) -> Revision:
+def _require_revision(service: ServiceId, history: History, number: int) -> Revision:
     if number not in history:
-        kept = ", ".join(map(str, sorted(history))) or "none"
-        raise _refused("unknown-revision", service, f"has no revision {number} in its history; available: {kept}")
+        available = ", ".join(map(str, sorted(history))) or "none"
+        raise _refused("unknown-revision", service, f"has no revision {number} in its history; available: {available}")
     return history[number].value
 
 
-def _rollout(state: ClusterState, service: ServiceId, action: str) -> Versioned[Rollout]:
+def _require_rollout(state: ClusterState, service: ServiceId, action: str) -> Versioned[Rollout]:
     current = require_service(state, service)
     stored = state.rollouts.get(service)
     if stored is None or stored.value.revision != current.value.revision:

@@ -22,7 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.model.frozen import FieldOf
-from swarmlet.model.ids import NodeId, service_id
+from swarmlet.model.ids import NodeId, ServiceId, service_id
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.revision_links import init_dependencies, is_init_service
@@ -46,6 +46,13 @@ from swarmlet.workloads.controllers.view.task import ReplicaSlot, TaskReadiness,
 FAILURES_SHOWN_MAX = 3
 CRASH_LOOP_PROBATION_S = 3600.0
 """A revision that has worked this long is rarely the cause of a crash loop."""
+
+
+class _TaskFailure(Struct, frozen=True):
+    """A new task that counts as failed."""
+
+    record: TaskRecord
+    reason: str
 
 
 class RolloutProgress(Struct):
@@ -74,7 +81,8 @@ class RolloutProgress(Struct):
         if stored is None or stored.value.revision != service.value.revision:
             current = revision_history.new_rollout(view.state, service.value, view.now)
         else:
-            current = _after_clock_jump(_as_declared(stored.value, service.value), view.clock_jumped_at)
+            current = _end_undeclared_blue_green(stored.value, service.value)
+            current = _restart_timers_after_clock_jump(current, view.clock_jumped_at)
         # Blue-green runs both revisions at once, which would put two writers on one volume.
         if current.serving != NO_REVISION and service.value.id in view.volumes.writers:
             current = current.model_copy(update={"serving": NO_REVISION})
@@ -96,9 +104,10 @@ class RolloutProgress(Struct):
     @property
     def policy(self) -> UpdatePolicy:
         """The update or rollback policy in effect, with parallelism 1 during a rolling restart."""
-        paced = self._strategy.effective_update_policy(self._is_rolling_back)
-        one_at_a_time = self.rollout.one_at_a_time and self.rollout.state is not RolloutState.DONE
-        return paced.model_copy(update={"parallelism": 1}) if one_at_a_time else paced
+        policy = self._strategy.effective_update_policy(self._is_rolling_back)
+        if self.rollout.one_at_a_time and self.rollout.state is not RolloutState.DONE:
+            return policy.model_copy(update={"parallelism": 1})
+        return policy
 
     @property
     def _can_fail(self) -> bool:
@@ -107,84 +116,102 @@ class RolloutProgress(Struct):
     @property
     def _analysis(self) -> CanaryAnalysisRun | None:
         """The current canary analysis; None for a service without replicas, which gets no requests."""
-        return (
-            CanaryAnalysisRun.for_current_step(self.view.state, self.service.value, self.rollout)
-            if self.desired
-            else None
-        )
+        if not self.desired:
+            return None
+        return CanaryAnalysisRun.for_current_step(self.view.state, self.service.value, self.rollout)
 
     def _canary_verdict(self) -> CanaryVerdict:
-        if (analysis := self._analysis) is None:
+        analysis = self._analysis
+        if analysis is None:
             return CanaryVerdict()
         return analysis.verdict(node.observed for node in self.view.nodes.values() if node.observed is not None)
 
     def advance(self, slots: Collection[ReplicaSlot]) -> RolloutContext:
         """Advance the canary step or blue-green switch, and return the rollout's current parameters."""
-        declared, is_done = self._strategy, self.rollout.state is RolloutState.DONE
-        # A rollback must not fall back to the revision that it undoes.
-        no_way_back = is_done or self.rollout.rollback or not self._may_fall_back()
-        failed = (slot.new_task.id for slot in slots if slot.new_task is not None and self._failure(slot))
-        context = RolloutContext(
-            revision=self.service.value.revision,
-            policy=self.policy,
-            desired=self.desired,
-            at_once=self.policy.max_parallel_updates(self.desired),
-            surge=compute_max_surge(declared, self.desired, is_rollback=self._is_rolling_back),
-            held=self.rollout.state is RolloutState.PAUSED,
-            blue_green=self.rollout.serving != NO_REVISION,
-            serving=self.rollout.serving,
-            before=None
-            if no_way_back
-            else revision_history.service_at_last_healthy(self.view.state, self.service.value),
-            failed=frozenset(() if is_done else failed),
-            has_next_batch=any(not slot.updated for slot in slots),
-        )
+        context = self._build_context(slots)
         if context.held:
             self.message = f"the rollout is paused: {self.rollout.reason}".removesuffix(": ")
             return context
-        if context.blue_green and not context.has_switched_traffic:
-            settled = rollout.available_new_tasks(self.view, slots, context.policy)
-            if len(settled) == len(slots) >= self.desired:
+
+        # Blue-green: switch the traffic once every slot has an available new task.
+        if context.awaits_blue_green_switch:
+            available = rollout.available_new_tasks(self.view, slots, context.policy)
+            if len(available) == len(slots) >= self.desired:
                 self._change(serving=context.revision)
                 return self.advance(slots)
-        return self._with_canary(context, slots)
+        return self._advance_canary(context, slots)
+
+    def _build_context(self, slots: Collection[ReplicaSlot]) -> RolloutContext:
+        is_done = self.rollout.state is RolloutState.DONE
+        last_healthy = None
+        # A rollback must not fall back to the revision that it undoes.
+        if not is_done and not self.rollout.rollback and self._may_fall_back():
+            last_healthy = revision_history.service_at_last_healthy(self.view.state, self.service.value)
+
+        failures = [] if is_done else self._list_failures(slots)
+        policy = self.policy
+        return RolloutContext(
+            revision=self.service.value.revision,
+            policy=policy,
+            desired=self.desired,
+            at_once=policy.max_parallel_updates(self.desired),
+            surge=compute_max_surge(self._strategy, self.desired, is_rollback=self._is_rolling_back),
+            held=self.rollout.state is RolloutState.PAUSED,
+            blue_green=self.rollout.serving != NO_REVISION,
+            serving=self.rollout.serving,
+            before=last_healthy,
+            failed=frozenset(failure.record.id for failure in failures),
+            has_next_batch=any(not slot.updated for slot in slots),
+        )
 
     def _may_fall_back(self) -> bool:
         """Return whether lost tasks may be replaced with the last healthy revision while the rollout is partial."""
-        spec, target = self.service.value.spec, self._target()
-        return not is_init_service(spec) and not (target and self._may_have_upgraded_files(target))
+        if is_init_service(self.service.value.spec):
+            return False  # an older migration would not undo a newer one
+        target = self._rollback_target()
+        return target is None or not self._may_have_upgraded_files(target)
 
     def _may_have_upgraded_files(self, target: Revision) -> bool:
         observed = ObservedState({id_: node.observed for id_, node in self.view.nodes.items() if node.observed})
         return may_have_upgraded_files(self.view.state, observed, self.service.value, target.spec.template)
 
-    def _with_canary(self, context: RolloutContext, slots: Collection[ReplicaSlot]) -> RolloutContext:
+    def _advance_canary(self, context: RolloutContext, slots: Collection[ReplicaSlot]) -> RolloutContext:
+        """Pass the canary steps that are complete, and limit the updated slots to the share of the current step."""
         canary = self.service.value.spec.rollout.canary
         if canary is None or self.rollout.rollback or self.rollout.state is RolloutState.DONE:
             return context
         while self.rollout.step < len(canary.steps):
             percent = canary.steps[self.rollout.step]
             new_max = math.ceil(self.desired * percent / 100)
-            settled = rollout.available_new_tasks(self.view, slots, context.policy)
-            ready_since = [task_changed_at(self.view, record) for record in settled]
-            if len(ready_since) < new_max:
+            step_context = replace(context, new_max=new_max)
+
+            # A step is reached while its share of the new tasks is available.
+            available = rollout.available_new_tasks(self.view, slots, context.policy)
+            if len(available) < new_max:
                 if self.rollout.step_reached_at:
                     self._change(step_reached_at=0.0)
-                return replace(context, new_max=new_max)
+                return step_context
             if not self.rollout.step_reached_at:
                 self._change(step_reached_at=self.view.now)
+
+            # Without a hold time, only a manual promotion ends the step.
             if canary.hold_s is None:
                 if self._analysis or any(slot.outdated for slot in slots):
                     self.message = f"the rollout waits at {percent} % until it is resumed"
-                return replace(context, new_max=new_max)
+                return step_context
+
             # A task that becomes ready again restarts the hold, so a flapping canary does not pass.
-            hold_until = max([self.rollout.step_reached_at, *ready_since]) + canary.hold_s
+            held_since = self.rollout.step_reached_at
+            for record in available:
+                held_since = max(held_since, task_changed_at(self.view, record))
+            hold_until = held_since + canary.hold_s
             self.view.schedule_reconcile(hold_until)
             if self.view.now < hold_until:
-                return replace(context, new_max=new_max)
+                return step_context
+
             if objection := self._canary_verdict().blocking_reason:
                 self.message = f"the rollout waits at {percent} %: {objection}"
-                return replace(context, new_max=new_max)
+                return step_context
             self._change(step=self.rollout.step + 1, step_reached_at=0.0, failures_count_from=self.view.now)
         return context
 
@@ -192,60 +219,88 @@ class RolloutProgress(Struct):
 
     def check_for_failure(self, slots: Collection[ReplicaSlot]) -> None:
         """Check for failure, and pause or roll back if needed. Call it before any task is changed."""
+        # A crash loop can undo even a finished rollout, if the service asks for that.
         self.crash_loop = self._describe_crash_loop(slots)
-        rolls_back = self.service.value.spec.template.restart.on_crash_loop is CrashLoopAction.ROLLBACK
-        may_roll_back = rolls_back and not self.rollout.rollback and self.rollout.state is not RolloutState.PAUSED
-        if self.crash_loop and may_roll_back and (target := self._target()) is not None:
-            self._roll_back(target, f"{self.crash_loop} (on_crash_loop: rollback)")
-            return
+        wants_rollback = self.service.value.spec.template.restart.on_crash_loop is CrashLoopAction.ROLLBACK
+        may_roll_back = not self.rollout.rollback and self.rollout.state is not RolloutState.PAUSED
+        if self.crash_loop and wants_rollback and may_roll_back:
+            target = self._rollback_target()
+            if target is not None:
+                self._roll_back(target, f"{self.crash_loop} (on_crash_loop: rollback)")
+                return
         if not self._can_fail:
             return
-        declared = self.service.value.spec.rollout
-        failed = [(slot.new_task, why) for slot in slots if slot.new_task is not None and (why := self._failure(slot))]
-        too_many = len(failed) > self.policy.failure_ratio_max * self.desired
-        overdue = any(
-            is_readiness_overdue(self.view, record, declared, self.rollout.failures_count_from) for record, _ in failed
+
+        # A rollout must end with all tasks new or all old. So failures within the allowed ratio are tolerated
+        # only until a failed task's deadline.
+        failures = self._list_failures(slots)
+        exceeds_ratio = len(failures) > self.policy.failure_ratio_max * self.desired
+        declared_policy = self.service.value.spec.rollout
+        is_overdue = any(
+            is_readiness_overdue(self.view, failure.record, declared_policy, self.rollout.failures_count_from)
+            for failure in failures
         )
-        if failed and (too_many or overdue):
-            shown = "; ".join(
-                f"{self.view.node_name(record.task.node)}: task {record.id} {why}"
-                for record, why in failed[:FAILURES_SHOWN_MAX]
-            )
-            shown += _diagnosis_suffix(record for record, _ in failed)
-            what = "task" if len(failed) == 1 else "tasks"
-            self._fail(f"{len(failed)} new {what} of {self.desired} failed: {shown}")
-        elif (verdict := self._canary_verdict()).has_failed:
+        if failures and (exceeds_ratio or is_overdue):
+            self._fail(self._describe_failures(failures))
+            return
+
+        verdict = self._canary_verdict()
+        if verdict.has_failed:
             self._fail(verdict.blocking_reason)
+
+    def _list_failures(self, slots: Collection[ReplicaSlot]) -> list[_TaskFailure]:
+        failures = []
+        for slot in slots:
+            new_task = slot.new_task
+            if new_task is None:
+                continue
+            if reason := self._new_task_failure(slot, new_task):
+                failures.append(_TaskFailure(new_task, reason))
+        return failures
+
+    def _describe_failures(self, failures: list[_TaskFailure]) -> str:
+        examples = []
+        for failure in failures[:FAILURES_SHOWN_MAX]:
+            node_name = self.view.node_name(failure.record.task.node)
+            examples.append(f"{node_name}: task {failure.record.id} {failure.reason}")
+        diagnosis = _diagnosis_suffix(failure.record for failure in failures)
+        noun = "task" if len(failures) == 1 else "tasks"
+        return f"{len(failures)} new {noun} of {self.desired} failed: {'; '.join(examples)}{diagnosis}"
 
     def _describe_crash_loop(self, slots: Collection[ReplicaSlot]) -> str:
         """Describe a crash loop for which the revision is to blame; empty if there is none."""
-        looping = [
-            record for slot in slots if (record := slot.new_task) and record.status and record.status.crash_looping
-        ]
-        is_young = self.view.now < self.rollout.started_at + CRASH_LOOP_PROBATION_S
-        if not is_young or len(looping) <= self.policy.failure_ratio_max * self.desired:
-            return ""
-        first = (
-            f"{self.view.node_name(looping[0].task.node)}: "
-            f"task {looping[0].id} {rollout.describe_task_failure(looping[0])}"
-        )
-        first += _diagnosis_suffix(looping)
-        return f"{len(looping)} of {self.desired} tasks are in a crash loop: {first}"
+        looping_tasks = []
+        for slot in slots:
+            record = slot.new_task
+            if record and record.status and record.status.crash_looping:
+                looping_tasks.append(record)
 
-    def _failure(self, slot: ReplicaSlot) -> str:
-        new_task, declared = slot.new_task, self.service.value.spec.rollout
-        assert new_task is not None
+        is_on_probation = self.view.now < self.rollout.started_at + CRASH_LOOP_PROBATION_S
+        if not is_on_probation or len(looping_tasks) <= self.policy.failure_ratio_max * self.desired:
+            return ""
+
+        first = looping_tasks[0]
+        example = f"{self.view.node_name(first.task.node)}: task {first.id} {rollout.describe_task_failure(first)}"
+        diagnosis = _diagnosis_suffix(looping_tasks)
+        return f"{len(looping_tasks)} of {self.desired} tasks are in a crash loop: {example}{diagnosis}"
+
+    def _new_task_failure(self, slot: ReplicaSlot, new_task: TaskRecord) -> str:
+        """Return why the slot's new task counts as failed; empty if it does not."""
+        declared_policy = self.service.value.spec.rollout
+
+        # Even an exit with status 0 is a failure if the task was meant to take over from a server.
         if new_task.succeeded and any(old.readiness is TaskReadiness.READY for old in slot.outdated):
-            grace_ends_at = (
-                max(new_task.task.created_at, self.rollout.failures_count_from) + declared.failure_grace_period_s
-            )
+            counted_from = max(new_task.task.created_at, self.rollout.failures_count_from)
+            grace_ends_at = counted_from + declared_policy.failure_grace_period_s
             self.view.schedule_reconcile(grace_ends_at)
             if self.view.now >= grace_ends_at:
                 return "has exited, while the task that it should replace is still serving"
-        if new_task.status is not None and new_task.status.early_crashes and self._is_crash_conclusive(new_task):
-            code = new_task.status.exit_code
-            return f"exited{'' if code is None else f' with status {code}'} within its observation window"
-        return rollout_failure_reason(self.view, new_task, declared, self.rollout.failures_count_from)
+
+        status = new_task.status
+        if status is not None and status.early_crashes and self._is_crash_conclusive(new_task):
+            with_status = "" if status.exit_code is None else f" with status {status.exit_code}"
+            return f"exited{with_status} within its observation window"
+        return rollout_failure_reason(self.view, new_task, declared_policy, self.rollout.failures_count_from)
 
     def _is_crash_conclusive(self, record: TaskRecord) -> bool:
         """Return whether a single crash in the task's observation window fails it.
@@ -253,30 +308,43 @@ class RolloutProgress(Struct):
         Programs often crash because they start before their dependencies. That is likely in a first deploy, and while
         a dependency is replaced. Such a task gets further attempts, and must still pass a whole window.
         """
-        since = max(self.rollout.started_at, self.rollout.failures_count_from)
-        if self.rollout.rollback or record.task.created_at < since or self._target() is None:
+        counted_from = max(self.rollout.started_at, self.rollout.failures_count_from)
+        if self.rollout.rollback or record.task.created_at < counted_from or self._rollback_target() is None:
             return False
-        service = self.service.value
-        servers = service.spec.depends_on.keys() - init_dependencies(service.spec)
-        tasks = (other.task for name in servers for other in self.view.tasks_of(service_id(service.stack, name)))
-        return all(max(task.created_at, task.stopped_at) < self.rollout.started_at for task in tasks)
+        for server_id in _server_dependencies(self.service.value):
+            for server_task in self.view.tasks_of(server_id):
+                last_change_at = max(server_task.task.created_at, server_task.task.stopped_at)
+                if last_change_at >= self.rollout.started_at:
+                    return False
+        return True
 
     def fail_if_stalled(self, why: str) -> None:
         """Fail a blocked rollout that has made no progress for a task's whole deadline."""
-        nodes = self.view.up_nodes()
-        if not self._can_fail or any(node.observed is None or node.observed.facts is None for node in nodes):
-            return  # a node that has not reported yet may have capacity
-        image = self.service.value.spec.template.image
-        own_nodes = {record.task.node for record in self.view.tasks_of(self.service.value.id)}
-        if any(node.observed and node.observed.id in own_nodes and node.observed.find_pull(image) for node in nodes):
-            return  # the node fails a pull that stalls
-        timestamps = [self.rollout.started_at, self.rollout.failures_count_from, self.rollout.step_reached_at]
-        for other in self.view.tasks_of(self.service.value.id):
-            timestamps += [other.task.stopped_at, task_changed_at(self.view, other)]
-        deadline_s = self.service.value.spec.rollout.deadline_s
-        stalled_at = max(timestamps) + self.policy.batch_monitor_s + self.policy.delay_s + deadline_s
+        if not self._can_fail:
+            return
+        service = self.service.value
+        tasks = self.view.tasks_of(service.id)
+
+        nodes_with_tasks = {record.task.node for record in tasks}
+        for node in self.view.up_nodes():
+            observed = node.observed
+            if observed is None or observed.facts is None:
+                return  # a node that has not reported yet may have capacity
+            if observed.id in nodes_with_tasks and observed.find_pull(service.spec.template.image):
+                return  # the node fails a pull that stalls
+
+        # Any step of the rollout and any change of a task counts as progress.
+        last_progress_at = max(self.rollout.started_at, self.rollout.failures_count_from, self.rollout.step_reached_at)
+        for record in tasks:
+            last_progress_at = max(last_progress_at, record.task.stopped_at, task_changed_at(self.view, record))
+
+        # The pause between two batches is no stall.
+        deadline_s = service.spec.rollout.deadline_s
+        stalled_at = last_progress_at + self.policy.batch_monitor_s + self.policy.delay_s + deadline_s
         self.view.schedule_reconcile(stalled_at)
-        if self.view.now >= stalled_at and (self._target() or self.policy.failure_action is FailureAction.PAUSE):
+        if self.view.now < stalled_at:
+            return
+        if self._rollback_target() or self.policy.failure_action is FailureAction.PAUSE:
             self._fail(f"no progress for {deadline_s:g} s: {why}")
 
     def fail_permanently(self, why: str) -> None:
@@ -285,34 +353,40 @@ class RolloutProgress(Struct):
             self._fail(why)
 
     def _fail(self, why: str) -> None:
-        target = self._target()
-        if self.policy.failure_action is FailureAction.PAUSE or (target is None and self._fails_its_stack()):
+        """Pause the failed rollout or roll it back. If neither applies, it continues and only reports the failure."""
+        target = self._rollback_target()
+        if self.policy.failure_action is FailureAction.PAUSE:
             self._pause(why)
-        elif target is None:
-            self.message = f"{why}; there is no healthy revision to roll back to"
-        else:
+        elif target is not None:
             self._roll_back(target, why)
+        elif self._fails_its_stack():
+            # `stacks.revisions` takes the pause for a failure of the whole deploy.
+            self._pause(why)
+        else:
+            self.message = f"{why}; there is no healthy revision to roll back to"
 
     def _pause(self, why: str) -> None:
         self._change(state=RolloutState.PAUSED, is_paused_manually=False, reason=why[:REASON_CHARS_MAX])
 
     def _fails_its_stack(self) -> bool:
         """Return whether a new service's failure is that of a deploy which can be rolled back as a whole."""
-        state, service = self.view.state, self.service.value
+        state = self.view.state
+        service = self.service.value
         stored = state.current_stack_revision(service.stack)
-        if (
-            stored is None
-            or stored.value.rollback_to
-            or stored.value.changed.get(service.spec.name) != service.revision
-        ):
+        if stored is None or stored.value.rollback_to:
             return False
-        # It may crash until its servers are up.
-        servers = service.spec.depends_on.keys() - init_dependencies(service.spec)
-        rollouts = filter(None, (state.rollouts.get(service_id(service.stack, name)) for name in servers))
-        is_early = any(rollout.value.state is RolloutState.RUNNING for rollout in rollouts)
-        return not is_early and state.last_healthy_stack_revision(service.stack, stored.value.number) is not None
+        deploy = stored.value
+        if deploy.changed.get(service.spec.name) != service.revision:
+            return False
 
-    def _target(self) -> Revision | None:
+        # It may crash until its servers are up.
+        for server_id in _server_dependencies(service):
+            server_rollout = state.rollouts.get(server_id)
+            if server_rollout is not None and server_rollout.value.state is RolloutState.RUNNING:
+                return False
+        return state.last_healthy_stack_revision(service.stack, deploy.number) is not None
+
+    def _rollback_target(self) -> Revision | None:
         """Return the revision to roll back to."""
         service = self.service.value
         return self.view.state.last_healthy_revision(service.id, service.revision)
@@ -334,10 +408,13 @@ class RolloutProgress(Struct):
 
     def mark_done_if_complete(self, slots: Collection[ReplicaSlot], context: RolloutContext) -> None:
         """Mark the rollout as done if every slot holds only an available new task."""
-        settled = rollout.available_new_tasks(self.view, slots, context.policy)
-        self.has_available_task = bool(settled)
-        self.has_recovered = sum(not (task.status and task.status.crash_looping) for task in settled) >= self.desired
-        is_complete = len(settled) == len(slots) >= self.desired and not any(slot.outdated for slot in slots)
+        available = rollout.available_new_tasks(self.view, slots, context.policy)
+        stable_count = sum(not (task.status and task.status.crash_looping) for task in available)
+        self.has_available_task = bool(available)
+        self.has_recovered = stable_count >= self.desired
+
+        are_all_available = len(available) == len(slots) >= self.desired
+        is_complete = are_all_available and not any(slot.outdated for slot in slots)
         # A canary analysis can still fail the rollout when every slot has been updated.
         if self.rollout.state is not RolloutState.DONE and is_complete and self._analysis is None:
             self._change(state=RolloutState.DONE, serving=NO_REVISION)
@@ -355,75 +432,106 @@ class RolloutProgress(Struct):
         service = self.service.value
         digests = revision_history.image_digests(self.view.state, service.id, service.revision)
         tasks = self.view.tasks_of(service.id)
-        witnesses: dict[tuple[str, str], set[NodeId]] = {}
-        needed = min(2, len({other.task.node for other in tasks}))
+        nodes_with_tasks = {record.task.node for record in tasks}
+        witnesses_needed = min(2, len(nodes_with_tasks))
+
+        witnesses_by_report: dict[tuple[str, str], set[NodeId]] = {}
         for record in tasks:
-            if record.status and record.status.image_digest and record.task.revision == service.revision:
-                if record.node is None or record.node.observed is None or (facts := record.node.observed.facts) is None:
-                    continue
-                agreeing = witnesses.setdefault((facts.architecture, record.status.image_digest), set())
-                agreeing.add(record.task.node)
-                if not record.node.node.is_worker or len(agreeing) >= needed:
-                    digests.setdefault(facts.architecture, record.status.image_digest)
+            if not record.status or not record.status.image_digest or record.task.revision != service.revision:
+                continue
+            node = record.node
+            if node is None or node.observed is None or node.observed.facts is None:
+                continue
+            architecture = node.observed.facts.architecture
+            digest = record.status.image_digest
+            witnesses = witnesses_by_report.setdefault((architecture, digest), set())
+            witnesses.add(record.task.node)
+            if not node.node.is_worker or len(witnesses) >= witnesses_needed:
+                digests.setdefault(architecture, digest)
         return digests
 
     def describe(self) -> str:
         """Describe the rollout's state for the event stream."""
-        what = f"the rollout of revision {self.rollout.number}"
+        subject = f"{self.service.value.id}: the rollout of revision {self.rollout.number}"
         if self.rollback_transaction is not None:
-            return f"{self.service.value.id}: {what} has failed and is rolled back"
-        return f"{self.service.value.id}: {what} is {self.rollout.state}"
+            return f"{subject} has failed and is rolled back"
+        return f"{subject} is {self.rollout.state}"
 
     def to_transaction(self) -> Transaction | None:
         """Return the transaction that stores the rollout's changes, or None if there are none."""
         if self.rollback_transaction is not None:
             return self.rollback_transaction
-        state, service = self.view.state, self.service.value
-        stored = state.rollouts.get(service.id)
+        state = self.view.state
+        service = self.service.value
         # The verdict is about this version of the service, so a deploy in the meantime must void it.
         step = Transaction((self.service.unchanged_precondition,), ())
-        is_healthy = self.rollout.state is RolloutState.DONE and self.has_available_task
+
+        # A new rollout also adds its revision to the history.
+        stored = state.rollouts.get(service.id)
         if stored is None or stored.value.number != self.rollout.number:
-            outcome = RevisionOutcome.HEALTHY if is_healthy else RevisionOutcome.ROLLING
+            outcome = RevisionOutcome.HEALTHY if self._is_healthy else RevisionOutcome.ROLLING
             return step.merge(revision_history.record_rollout_start(state, service, self.rollout, outcome))
+
         if self.rollout != stored.value:
             step = step.merge(build_write(self.rollout, stored))
-        changes: dict[str, object] = {"spec": service.spec, "image_digests": self._image_digests()}
+
+        # Keep the revision's entry in the history up to date.
         history = revision_history.revisions_of(state, service.id)
-        recorded = history.get(self.rollout.number)
-        before = recorded.value.outcome if recorded else None
-        if self.rollout.state is RolloutState.DONE and self.crash_loop:
-            if before is not RevisionOutcome.FAILED:  # the description changes with every restart
-                changes |= {"outcome": RevisionOutcome.FAILED, "reason": self.crash_loop[:REASON_CHARS_MAX]}
-        elif before is RevisionOutcome.FAILED:
-            if is_healthy and self.has_recovered:
-                changes |= {"outcome": RevisionOutcome.HEALTHY, "reason": self.rollout.reason}
-        elif is_healthy and before is not RevisionOutcome.HEALTHY:
-            changes["baseline"] = revision_history.capture_healthy_baseline(state, service, self.view.now)
-            changes["outcome"] = RevisionOutcome.HEALTHY
+        entry = history.get(self.rollout.number)
+        changes: dict[str, object] = {"spec": service.spec, "image_digests": self._image_digests()}
+        changes |= self._outcome_changes(entry.value.outcome if entry else None)
         step = step.merge(revision_history.update_revision(history, self.rollout.number, changes))
         return step if step.operations else None
+
+    @property
+    def _is_healthy(self) -> bool:
+        return self.rollout.state is RolloutState.DONE and self.has_available_task
+
+    def _outcome_changes(self, recorded_outcome: RevisionOutcome | None) -> dict[str, object]:
+        """Return the fields of the revision's history entry that change with its outcome."""
+        if self.rollout.state is RolloutState.DONE and self.crash_loop:
+            if recorded_outcome is RevisionOutcome.FAILED:
+                return {}  # the description changes with every restart
+            return {"outcome": RevisionOutcome.FAILED, "reason": self.crash_loop[:REASON_CHARS_MAX]}
+
+        # A crash loop counts only while it lasts. Otherwise an outage of a database would make the next failed
+        # deploy return to a much older release.
+        if recorded_outcome is RevisionOutcome.FAILED:
+            if self._is_healthy and self.has_recovered:
+                return {"outcome": RevisionOutcome.HEALTHY, "reason": self.rollout.reason}
+            return {}
+
+        if self._is_healthy and recorded_outcome is not RevisionOutcome.HEALTHY:
+            baseline = revision_history.capture_healthy_baseline(self.view.state, self.service.value, self.view.now)
+            return {"baseline": baseline, "outcome": RevisionOutcome.HEALTHY}
+        return {}
+
+
+def _server_dependencies(service: Service) -> list[ServiceId]:
+    """Return the service's dependencies that keep running, as opposed to its init services."""
+    names = service.spec.depends_on.keys() - init_dependencies(service.spec)
+    return [service_id(service.stack, name) for name in names]
 
 
 def _diagnosis_suffix(failed: Iterable[TaskRecord]) -> str:
     """Return a message suffix with the failure cause that a node diagnosed, if any."""
-    return next(
-        (f"; {record.status.failure_summary}" for record in failed if record.status and record.status.failure_summary),
-        "",
-    )
+    for record in failed:
+        if record.status and record.status.failure_summary:
+            return f"; {record.status.failure_summary}"
+    return ""
 
 
-def _as_declared(rollout: Rollout, service: Service) -> Rollout:
+def _end_undeclared_blue_green(rollout: Rollout, service: Service) -> Rollout:
     """Continue an unswitched blue-green rollout as a normal one if the service is no longer blue-green."""
     if service.spec.rollout.blue_green or rollout.serving in (NO_REVISION, rollout.revision):
         return rollout
     return rollout.model_copy(update={"serving": NO_REVISION})
 
 
-def _after_clock_jump(rollout: Rollout, leapt_at: float) -> Rollout:
+def _restart_timers_after_clock_jump(rollout: Rollout, jumped_at: float) -> Rollout:
     """Restart deadlines and the canary hold after a clock jump. This is stored for the next leader."""
-    if rollout.state is not RolloutState.RUNNING or leapt_at <= max(rollout.started_at, rollout.failures_count_from):
+    counted_from = max(rollout.started_at, rollout.failures_count_from)
+    if rollout.state is not RolloutState.RUNNING or jumped_at <= counted_from:
         return rollout
-    return rollout.model_copy(
-        update={"failures_count_from": leapt_at, "step_reached_at": rollout.step_reached_at and leapt_at}
-    )
+    step_reached_at = jumped_at if rollout.step_reached_at else 0.0
+    return rollout.model_copy(update={"failures_count_from": jumped_at, "step_reached_at": step_reached_at})

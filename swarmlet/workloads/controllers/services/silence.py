@@ -41,43 +41,62 @@ class LostTasks(Struct, frozen=True):
 
 def classify_lost_tasks(view: ClusterView, service: Service, running: Sequence[TaskRecord]) -> LostTasks:
     """Decide what happens to each lost task among the tasks of a service that should run."""
-    found, lost = LostTasks(), [record for record in running if _is_lost(record, service)]
-    if not lost:
-        return found
-    mode, slots = service.spec.mode, defaultdict[SlotKey, list[TaskRecord]](list)
+    classified = LostTasks()
+    lost_tasks = [record for record in running if _is_lost(record, service)]
+    if not lost_tasks:
+        return classified
+
+    mode = service.spec.mode
+    tasks_by_slot: dict[SlotKey, list[TaskRecord]] = defaultdict(list)
+    serving_slots: set[SlotKey] = set()
     for record in running:
-        slots[slot_key(record.task, mode)].append(record)
-    serving = {key for key, tasks in slots.items() if any(_is_serving(view, record) for record in tasks)}
-    is_complete = mode is ServiceMode.REPLICATED and len(serving) >= view.state.desired_replicas_of(service)
-    is_stateless = not (view.volumes.concerns(service.id) or _is_in_leased_pod(view, service))
-    is_urgent = is_stateless and not serving and not any(record.task.template.needs_lease for record in lost)
-    urgent = min(lost, key=lambda record: record.task.slot) if is_urgent else None
-    for record in lost:
         key = slot_key(record.task, mode)
-        is_replaced = (key in serving or is_complete) and _is_pod_serving(view, record)
+        tasks_by_slot[key].append(record)
+        if _is_serving(view, record):
+            serving_slots.add(key)
+    has_all_replicas = mode is ServiceMode.REPLICATED and len(serving_slots) >= view.state.desired_replicas_of(service)
+
+    # A stateless service that is completely down does not wait for the node: one task is replaced at once.
+    urgent_task = None
+    is_stateless = not (view.volumes.concerns(service.id) or _is_in_leased_pod(view, service))
+    if is_stateless and not serving_slots and not _needs_any_lease(lost_tasks):
+        urgent_task = min(lost_tasks, key=lambda record: record.task.slot)
+
+    for record in lost_tasks:
+        key = slot_key(record.task, mode)
         if _must_stop_anyway(view, service, record):
-            found.given_up.append(record)
-        elif record is urgent or _must_vacate(view, service, record, slots[key]):
-            (found.given_up if is_replaced else found.vacating).append(record)
+            classified.given_up.append(record)
+        elif record is not urgent_task and not _must_vacate(view, service, record, tasks_by_slot[key]):
+            classified.awaited.append(record)
+        elif (key in serving_slots or has_all_replicas) and _is_pod_serving(view, record):
+            classified.given_up.append(record)  # it has been replaced
         else:
-            found.awaited.append(record)
-    return found
+            classified.vacating.append(record)
+    return classified
 
 
 def describe_awaited_tasks(view: ClusterView, service: Service, awaited: Sequence[TaskRecord]) -> str:
     """Describe the wait for the nodes of lost tasks that keep their slots."""
-    nodes = ", ".join(sorted({view.node_name(record.task.node) for record in awaited}))
-    if _is_in_leased_pod(view, service) or any(record.task.template.needs_lease for record in awaited):
+    node_names = {view.node_name(record.task.node) for record in awaited}
+    nodes = ", ".join(sorted(node_names))
+    if _is_in_leased_pod(view, service) or _needs_any_lease(awaited):
         return f"waits for {nodes} to respond, until its lease has expired"
     return f"waits for {nodes} to respond, for up to {view.replace_after_s(service):g} s"
 
 
+def _needs_any_lease(tasks: Sequence[TaskRecord]) -> bool:
+    return any(record.task.template.needs_lease for record in tasks)
+
+
 def _is_lost(record: TaskRecord, service: Service) -> bool:
-    if service.spec.mode is not ServiceMode.GLOBAL:
-        return record.readiness is TaskReadiness.LOST
+    if record.readiness is TaskReadiness.LOST:
+        return True
+    # An exited task stays ended when its node is lost. But a global service has no slot on such a node.
+    if service.spec.mode is not ServiceMode.GLOBAL or not record.on_lost_node:
+        return False
     # A success is kept for as long as its node may return, so that the work is not repeated there.
-    is_result = record.succeeded and record.task.revision == service.revision and record.node is not None
-    return record.readiness is TaskReadiness.LOST or (record.on_lost_node and not is_result)
+    is_valid_result = record.succeeded and record.task.revision == service.revision and record.node is not None
+    return not is_valid_result
 
 
 def _must_stop_anyway(view: ClusterView, service: Service, record: TaskRecord) -> bool:
@@ -86,6 +105,7 @@ def _must_stop_anyway(view: ClusterView, service: Service, record: TaskRecord) -
         return True
     if record.eviction_reason and not record.task.relocate:
         return True
+    # A task whose lease has expired has stopped itself.
     view.schedule_reconcile(record.lease_end)
     return record.task.template.needs_lease and record.lease_end <= view.now
 
@@ -97,9 +117,11 @@ def _must_vacate(view: ClusterView, service: Service, record: TaskRecord, slot: 
     if service.spec.mode is ServiceMode.GLOBAL:
         return True  # a node that is not up has no slot
     if record.task.template.needs_lease:
-        return False
+        return False  # it must not overlap with a replacement
     if view.data_of(service, record.task.slot):
         return True  # the replacement waits for the data, and placement reports that
+
+    # Waiting saves nothing once a replacement exists, or another member already ties the task's pod to a node.
     has_replacement = any(other.task.created_at >= node.status_since for other in slot if other is not record)
     if has_replacement or pod_key_of(record.task) in view.pods.anchors:
         return True
@@ -121,11 +143,19 @@ def _is_serving(view: ClusterView, record: TaskRecord) -> bool:
 
 def _is_pod_serving(view: ClusterView, lost: TaskRecord) -> bool:
     """Return whether no new member of a lost task's pod is still starting. A pod is given up as a whole."""
-    key = pod_key_of(lost.task)
-    members = view.pods.members.get((key.stack, key.pod), ()) if key else ()
-    for member in members:
-        tasks = [record for record in view.tasks_of(member.id) if record.should_run and pod_key_of(record.task) == key]
-        is_starting = any(record.readiness in (TaskReadiness.UNREADY, TaskReadiness.UNKNOWN) for record in tasks)
-        if is_starting and not any(_is_serving(view, record) for record in tasks):
+    pod = pod_key_of(lost.task)
+    if pod is None:
+        return True
+    for member in view.pods.members.get((pod.stack, pod.pod), ()):
+        is_starting = False
+        is_serving = False
+        for record in view.tasks_of(member.id):
+            if not record.should_run or pod_key_of(record.task) != pod:
+                continue
+            if record.readiness in (TaskReadiness.UNREADY, TaskReadiness.UNKNOWN):
+                is_starting = True
+            if _is_serving(view, record):
+                is_serving = True
+        if is_starting and not is_serving:
             return False
     return True

@@ -16,17 +16,26 @@ from swarmlet.model.volume_claims import list_written_volumes
 def may_have_upgraded_files(state: ClusterState, observed: ObservedState, service: Service, old: TaskTemplate) -> bool:
     """Return whether a service is a database on whose volumes an image other than that of `old` may have run."""
     image = service.spec.template.image
-    if image == old.image or not (owns_file_format(service.spec) and list_written_volumes(state, service)):
+    if image == old.image:
         return False
-    stored = state.rollouts.get(service.id)
-    if stored and stored.value.revision == service.revision and stored.value.state is RolloutState.DONE:
+    if not owns_file_format(service.spec) or not list_written_volumes(state, service):
+        return False
+
+    rollout = state.rollouts.get(service.id)
+    if rollout and rollout.value.revision == service.revision and rollout.value.state is RolloutState.DONE:
         return True
     if identify_image(image) is identify_image(old.image) is DatabaseKind.POSTGRES:
         return False  # it refuses the files of another major version untouched, and minor versions share a format
-    tasks = [task.value for task in state.tasks_of(service.id)]
-    since = max((task.created_at for task in tasks if task.template.image == old.image), default=0.0)
-    later = (task for task in tasks if task.template.image != old.image and task.created_at >= since)
-    return any(may_have_started(observed, task) for task in later)
+
+    # The rollout is unfinished, so look for a task with another image that came after the last one with the old image.
+    tasks = [stored.value for stored in state.tasks_of(service.id)]
+    old_image_times = [task.created_at for task in tasks if task.template.image == old.image]
+    last_old_image_at = max(old_image_times, default=0.0)
+    for task in tasks:
+        is_successor = task.template.image != old.image and task.created_at >= last_old_image_at
+        if is_successor and may_have_started(observed, task):
+            return True
+    return False
 
 
 def may_have_started(observed: ObservedState, task: Task) -> bool:

@@ -43,27 +43,38 @@ def check_fencing(inputs: ReconcileInput, volumes: Collection[Volume]) -> Fencin
         inputs: Its `leases` must come from the current leader's lease table.
         volumes: The volumes as they are now. Tasks on an earlier primary are ignored, since their copy is stale.
     """
-    tasks = [task for task in tasks_using(inputs.state, (v.name for v in volumes)) if _mounts_any(task, volumes)]
-    pending, unreachable, timers = _unassigned_tasks(inputs, volumes), list[TaskId](), list[float]()
-    for task in tasks:
-        stopped_at = _stopped_at(inputs, task)
-        if stopped_at is not None and stopped_at <= inputs.now:
+    pending = _unassigned_tasks(inputs, volumes)
+    unreachable: list[TaskId] = []
+    recheck_times: list[float] = []
+    volume_names = [volume.name for volume in volumes]
+    for task in tasks_using(inputs.state, volume_names):
+        if not _mounts_any(task, volumes):
             continue
-        timers += [] if stopped_at is None else [stopped_at]
+        stopped_at = _stopped_at(inputs, task)
+        if stopped_at is not None:
+            if stopped_at <= inputs.now:
+                continue
+            recheck_times.append(stopped_at)
+
+        # The task may still be running. Only a report from its node or the end of its lease can prove otherwise.
         node = inputs.observed.nodes.get(task.node)
-        is_alive = node is not None and node.liveness is Liveness.ALIVE
-        (pending if is_alive or task.template.needs_lease else unreachable).append(task.id)
-    return FencingStatus(tuple(pending), tuple(unreachable), min(timers, default=None))
+        is_node_alive = node is not None and node.liveness is Liveness.ALIVE
+        if is_node_alive or task.template.needs_lease:
+            pending.append(task.id)
+        else:
+            unreachable.append(task.id)
+    return FencingStatus(tuple(pending), tuple(unreachable), recheck_at=min(recheck_times, default=None))
 
 
 def _mounts_any(task: Task, volumes: Collection[Volume]) -> bool:
-    ids = {ref.id for ref in task.volumes.values()}
-    return any(volume.id in ids and volume.is_mountable_on(task.node) for volume in volumes)
+    """Return whether the task mounts one of these very volumes, and not a stale copy or a former one of that name."""
+    mounted_ids = {ref.id for ref in task.volumes.values()}
+    return any(volume.id in mounted_ids and volume.is_mountable_on(task.node) for volume in volumes)
 
 
 def _stopped_at(inputs: ReconcileInput, task: Task) -> float | None:
     """Return the time from which a task is known not to run, which may be in the future; None if there is none yet."""
-    status, node = inputs.observed.status(task.node, task.id), inputs.observed.nodes.get(task.node)
+    status = inputs.observed.status(task.node, task.id)
     has_exited = task.final_exit_code is not None or task.outcome in (TaskOutcome.SUCCEEDED, TaskOutcome.FAILED)
     if has_exited or (status is not None and status.phase is Phase.EXITED):
         return 0.0
@@ -74,14 +85,25 @@ def _stopped_at(inputs: ReconcileInput, task: Task) -> float | None:
         return 0.0
     if task.template.needs_lease:
         return inputs.leases.expiry_of(task.id)
+
     # A missing status is evidence only if the node is alive and has had time to report its tasks.
+    node = inputs.observed.nodes.get(task.node)
     is_reporting = node is not None and node.liveness is Liveness.ALIVE and node.facts and not node.facts.is_new
-    return task.stopped_at + inputs.settings.unknown_after_s if is_reporting and status is None else None
+    if is_reporting and status is None:
+        return task.stopped_at + inputs.settings.unknown_after_s
+    return None
 
 
 def _unassigned_tasks(inputs: ReconcileInput, volumes: Collection[Volume]) -> list[TaskId]:
     """Return the tasks that a returning primary still runs although they were deleted. Their mounts are unknown."""
-    nodes = (inputs.observed.nodes.get(node) for node in sorted({volume.node for volume in volumes}))
-    statuses = (status for node in nodes if node and node.liveness is Liveness.ALIVE for status in node.tasks.values())
-    running = (status for status in statuses if status.phase not in (Phase.STOPPED, Phase.EXITED))
-    return [status.task for status in running if status.task not in inputs.state.tasks]
+    task_ids = []
+    primaries = {volume.node for volume in volumes}
+    for node_id in sorted(primaries):
+        node = inputs.observed.nodes.get(node_id)
+        if node is None or node.liveness is not Liveness.ALIVE:
+            continue
+        for status in node.tasks.values():
+            is_running = status.phase not in (Phase.STOPPED, Phase.EXITED)
+            if is_running and status.task not in inputs.state.tasks:
+                task_ids.append(status.task)
+    return task_ids

@@ -33,15 +33,18 @@ TARGET_CHARACTERS_MAX = 1024
 
 def build_volume(service: Service, claim: VolumeClaim, node: NodeId, now: float) -> Volume:
     """Return the record of a new volume for a claim, assigned to a node but not provisioned yet."""
-    mount, volume_class = claim.mount, claim.mount.volume_class or VolumeClass.HOST  # None: a read-only host path
+    mount = claim.mount
     options = _declared_options(service, claim) or VolumeOptions()
+    volume_class = mount.volume_class or VolumeClass.HOST  # None: a read-only host path
     if volume_class is VolumeClass.LOCAL:
-        volume_class = options.volume_class
+        volume_class = options.volume_class  # the settings choose between a plain volume and btrfs
     is_network = volume_class is VolumeClass.NETWORK
+
+    # A name can be used again, so the id must differ, or an old copy would pass for the new volume.
+    digest = hashlib.sha256(f"{claim.name} {node} {now!r}".encode()).hexdigest()
     return Volume(
         name=claim.name,
-        # A name can be used again, so the id must differ, or an old copy would pass for the new volume.
-        id=VolumeId(hashlib.sha256(f"{claim.name} {node} {now!r}".encode()).hexdigest()[:16]),
+        id=VolumeId(digest[:16]),
         stack=service.stack,
         volume_class=volume_class,
         node=NO_NODE if is_network else node,
@@ -64,48 +67,73 @@ def _declared_options(service: Service, claim: VolumeClaim) -> VolumeOptions | N
     spec = service.spec
     if not claim.is_anonymous:
         return spec.volume_options.get(claim.mount.source)
-    written = (mount for mount in spec.template.mounts if not mount.read_only)
-    declared = filter(None, (spec.volume_options.get(mount.source) for mount in written))
-    on_btrfs = (options for options in declared if options.volume_class is VolumeClass.BTRFS)
-    strongest = max(on_btrfs, key=lambda options: options.replicas, default=None)
-    own = {"backup": None, "is_left_out_of_backups": False, "size_bytes": 0, "btrfs": True}
-    return strongest and strongest.model_copy(update=own)
+
+    # Follow the most replicated of the btrfs volumes that the service writes to.
+    btrfs_options = []
+    for mount in spec.template.mounts:
+        options = spec.volume_options.get(mount.source)
+        if not mount.read_only and options is not None and options.volume_class is VolumeClass.BTRFS:
+            btrfs_options.append(options)
+    if not btrfs_options:
+        return None
+    most_replicated = max(btrfs_options, key=lambda options: options.replicas)
+
+    # The named volume's size and backup settings are not inherited.
+    overrides = {"backup": None, "is_left_out_of_backups": False, "size_bytes": 0, "btrfs": True}
+    return most_replicated.model_copy(update=overrides)
 
 
 def list_pending_conversions(state: ClusterState, services: Iterable[Service]) -> set[str]:
     """Return the names of the plain volumes that their services, which need not be stored yet, declare as btrfs."""
     names = set()
-    for service in (service for service in services if service.spec.volume_options):
-        replicas = list_replicas(state, service)
-        for claim in (claim for replica in replicas for claim in claims_of(state, service, replica.slot, replica.node)):
-            stored, options = state.volumes.get(claim.name), _declared_options(service, claim)
-            is_own = stored is not None and stored.value.stack == service.stack and not claim.mount.is_external
-            is_plain = stored is not None and stored.value.volume_class is VolumeClass.LOCAL
-            if is_own and is_plain and options and options.volume_class is VolumeClass.BTRFS:
-                names.add(claim.name)
+    for service in services:
+        if not service.spec.volume_options:
+            continue
+        for replica in list_replicas(state, service):
+            for claim in claims_of(state, service, replica.slot, replica.node):
+                stored = state.volumes.get(claim.name)
+                if stored is None or not _may_declare_options(service, claim, stored.value):
+                    continue
+                options = _declared_options(service, claim)
+                is_declared_btrfs = options is not None and options.volume_class is VolumeClass.BTRFS
+                if is_declared_btrfs and stored.value.volume_class is VolumeClass.LOCAL:
+                    names.add(claim.name)
     return names
+
+
+def _may_declare_options(service: Service, claim: VolumeClaim, volume: Volume) -> bool:
+    """Return whether the service's stack owns the claimed volume, and so decides on its settings."""
+    return volume.stack == service.stack and not claim.mount.is_external
 
 
 def sync_volume_options(state: ClusterState, usage: VolumeUsage, written: Container[str]) -> Iterator[Transaction]:
     """Yield the steps that give volumes the settings that their users declare, skipping the keys in `written`."""
-    declared: dict[str, VolumeOptions | None] = {}
-    claimed: dict[str, list[VolumeClaim]] = defaultdict(list)
+    # Collect the claims on each stored volume. The first claim of its own stack that declares options wins.
+    claims_by_volume: dict[str, list[VolumeClaim]] = defaultdict(list)
+    declared_options: dict[str, VolumeOptions | None] = {}
     for replica, claims in usage.claims.items():
         service = state.services[replica.service].value
         for claim in claims:
-            if stored := state.volumes.get(claim.name):
-                claimed[claim.name].append(claim)
-            if stored and stored.value.stack == service.stack and not claim.mount.is_external:
-                declared[claim.name] = declared.get(claim.name) or _declared_options(service, claim)
-    for name, claims in claimed.items():
-        stored, volume = state.volumes[name], state.volumes[name].value
-        desired = {
-            "options": (declared[name] or VolumeOptions()) if name in declared else volume.options,
-            "is_external": any(claim.mount.is_external for claim in claims),
-            "slot": volume.slot or max(claim.slot for claim in claims),  # a volume created by hand has none yet
-        }
-        if any(getattr(volume, field) != value for field, value in desired.items()) and stored.key not in written:
-            yield stored.build_update(**desired)
+            stored = state.volumes.get(claim.name)
+            if stored is None:
+                continue
+            claims_by_volume[claim.name].append(claim)
+            if _may_declare_options(service, claim, stored.value) and declared_options.get(claim.name) is None:
+                declared_options[claim.name] = _declared_options(service, claim)
+
+    for name, volume_claims in claims_by_volume.items():
+        stored = state.volumes[name]
+        volume = stored.value
+        # A volume that its own stack does not claim keeps its options.
+        options = volume.options
+        if name in declared_options:
+            options = declared_options[name] or VolumeOptions()
+        is_external = any(claim.mount.is_external for claim in volume_claims)
+        slot = volume.slot or max(claim.slot for claim in volume_claims)  # a volume created by hand has none yet
+
+        is_changed = (options, is_external, slot) != (volume.options, volume.is_external, volume.slot)
+        if is_changed and stored.key not in written:
+            yield stored.build_update(options=options, is_external=is_external, slot=slot)
 
 
 def unregistered_targets(state: ClusterState, task: Task, image_volumes: Collection[str]) -> list[str]:
@@ -116,8 +144,12 @@ def unregistered_targets(state: ClusterState, task: Task, image_volumes: Collect
     stored = state.services.get(task.service)
     if task.run or (stored is not None and not keeps_anonymous_volumes(stored.value)):
         return []
-    mounted = {normpath(target) for target in (*task.volumes, *(mount.target for mount in task.template.mounts))}
-    return sorted({normpath(target) for target in image_volumes} - mounted)
+    targets = {normpath(target) for target in image_volumes}
+    for target in task.volumes:
+        targets.discard(normpath(target))
+    for mount in task.template.mounts:
+        targets.discard(normpath(mount.target))
+    return sorted(targets)
 
 
 def build_provisioning(
@@ -132,19 +164,27 @@ def build_provisioning(
     Raises:
         AdmissionError: If the task is not the caller's or should not run, or if one of its volumes has changed.
     """
+    # The request comes from a node, whose view may be stale.
     stored = state.tasks.get(task_id)
     if stored is None or stored.value.node != caller:
         raise _refusal(task_id, "it is not assigned to this node")
-    task, service = stored.value, state.services.get(stored.value.service)
+    task = stored.value
+    service = state.services.get(task.service)
     if service is None or not task.may_start:
         raise _refusal(task_id, "it is being stopped")
-    names = sorted({ref.name for ref in task.volumes.values()})
-    if problem := volume_problem(state, task) or blocking_operation(state, names):
+    volume_names = sorted({ref.name for ref in task.volumes.values()})
+    problem = volume_problem(state, task) or blocking_operation(state, volume_names)
+    if problem:
         raise _refusal(task_id, problem)
-    if targets := unregistered_targets(state, task, image_volumes):
-        return _register(state, service.value, task, targets, now).with_preconditions(service.unchanged_precondition)
+
+    new_targets = unregistered_targets(state, task, image_volumes)
+    if new_targets:
+        registration = _register_image_volumes(state, service.value, task, new_targets, now)
+        return registration.with_preconditions(service.unchanged_precondition)
+
     step = Transaction((stored.unchanged_precondition,), (), reason=f"{task.service}: volumes provisioned")
-    for volume in (state.volumes[name] for name in names):
+    for name in volume_names:
+        volume = state.volumes[name]
         if not volume.value.is_provisioned:
             step = step.merge(volume.build_update(is_provisioned=True))
     return step
@@ -161,11 +201,17 @@ def build_delivery(state: ClusterState, caller: NodeId, task_id: TaskId, target:
     return state.volumes[name].build_update(f"volume {name}: files delivered", delivery=result)
 
 
-def _register(state: ClusterState, service: Service, task: Task, targets: list[str], now: float) -> Transaction:
-    registered = len(task.volumes.keys() - {mount.target for mount in task.template.mounts})
-    if registered + len(targets) > IMAGE_VOLUMES_MAX:
+def _register_image_volumes(
+    state: ClusterState, service: Service, task: Task, targets: list[str], now: float
+) -> Transaction:
+    """Return the step that creates an anonymous volume for each target, and adds them to the task."""
+    declared_targets = {mount.target for mount in task.template.mounts}
+    registered_count = len(task.volumes.keys() - declared_targets)
+    if registered_count + len(targets) > IMAGE_VOLUMES_MAX:
         raise _refusal(task.id, f"its image declares more than {IMAGE_VOLUMES_MAX} volumes")
-    step, refs = Transaction((), (), reason=f"{task.service}: volumes of the image registered"), dict(task.volumes)
+
+    step = Transaction((), (), reason=f"{task.service}: volumes of the image registered")
+    refs_by_target = dict(task.volumes)
     for target in targets:
         if not target.startswith("/") or len(target) > TARGET_CHARACTERS_MAX:
             raise _refusal(task.id, "its image declares a VOLUME that is not an absolute path")
@@ -178,8 +224,9 @@ def _register(state: ClusterState, service: Service, task: Task, targets: list[s
             # The leader replaces this task with one that is created with the volume, once no other writer runs.
             raise _refusal(task.id, f"another task has registered volume {claim.name}")
         volume = build_volume(service, claim.as_first_copy(), task.node, now)
-        step, refs[target] = step.merge(build_write(volume, None)), volume.ref
-    return step.merge(state.tasks[task.id].build_update(volumes=refs))
+        step = step.merge(build_write(volume, None))
+        refs_by_target[target] = volume.ref
+    return step.merge(state.tasks[task.id].build_update(volumes=refs_by_target))
 
 
 def _refusal(task: TaskId, why: str) -> AdmissionError:
