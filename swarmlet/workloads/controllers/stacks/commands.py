@@ -33,7 +33,7 @@ from swarmlet.model.transaction import (
     merge_all,
     put,
 )
-from swarmlet.model.volumes import DEPLOY_SNAPSHOT_PREFIX
+from swarmlet.model.volumes import DEPLOY_SNAPSHOT_PREFIX, Volume
 from swarmlet.workloads.admission import (
     EMPTY_ADMISSION_CONTEXT,
     AdmissionContext,
@@ -87,39 +87,61 @@ def build_deploy(
 
     `salt` is a random value for new revisions. Without `starts`, new services are stopped and stopped ones stay so.
     """
-    name = StackName(spec.name)
+    stack = StackName(spec.name)
     specs, guards = admit_stack(state, spec, now, context, salt)
-    before = services_of_stack(state, name)
-    after = {id_: _desired(id_, service, before.get(id_), starts, release) for id_, service in specs.items()}
-    current = state.current_stack_revision(name)
-    # Its snapshot has failed, and it could not be rolled back.
+    before = services_of_stack(state, stack)
+    after = {}
+    for id_, service_spec in specs.items():
+        after[id_] = _build_service(id_, service_spec, before.get(id_), starts, release)
+
+    # Unchanged specs need no new stack revision, unless the current one was abandoned: its snapshot has failed,
+    # and it could not be rolled back.
+    current = state.current_stack_revision(stack)
     is_abandoned = current is not None and not (current.value.applied_at or current.value.pending)
-    if current is None or is_abandoned or specs != {id_: stored.value.spec for id_, stored in before.items()}:
-        revisions.check_no_pending_revision(state, name)
-        revision = _describe_revision(state, name, after, now, release)
-        hold = f"waits for the snapshot before revision {revision.number}" if revision.pending else ""
-        for id_, service in after.items():
-            is_new = service.spec.name in revision.changed and (
-                service.hold or service.spec.name not in revision.inherited
-            )
-            own = release.holds.get(service.spec.name, hold if is_new else "")
-            after[id_] = service.model_copy(update={"hold": own})
-        record = revisions.build_succession(state, revision, now)
+    stored_specs = {id_: stored.value.spec for id_, stored in before.items()}
+    if current is None or is_abandoned or specs != stored_specs:
+        revisions.check_no_pending_revision(state, stack)
+        revision = _describe_revision(state, stack, after, now, release)
+        after = {id_: _with_hold(service, revision, release) for id_, service in after.items()}
+        revision_write = revisions.build_succession(state, revision, now)
     elif release.source and (release.source, release.is_edit) != (current.value.source, current.value.is_edit):
-        record = current.build_update(source=release.source, is_edit=release.is_edit)  # the services are the same
+        # The files differ, although they yield the same services.
+        revision_write = current.build_update(source=release.source, is_edit=release.is_edit)
     else:
-        record = Transaction((), ())
-    changed = sum(id_ not in before or before[id_].value != service for id_, service in after.items())
-    started = [id_ for id_ in after if starts and id_ in before and before[id_].value.is_stopped]
-    steps = (
-        guards,
-        build_service_writes(state, name, after),
-        record,
-        *(step for id_ in started for step in restart_rollout_deadlines(state, id_, now)),
-        *dependencies.rerun_failed_init_services(state, after.values(), now),
-        *jobs.rerun_failed_jobs(state, after.values()),
-    )
-    return merge_all(steps, f"deploy {name}: {changed} services changed, {len(before.keys() - after.keys())} removed")
+        revision_write = Transaction((), ())
+    steps = [guards, build_service_writes(state, stack, after), revision_write]
+
+    # Even an unchanged deploy starts stopped services, and gives failed init services and jobs another attempt.
+    for id_ in after:
+        if starts and id_ in before and before[id_].value.is_stopped:
+            steps += restart_rollout_deadlines(state, id_, now)
+    steps += dependencies.rerun_failed_init_services(state, after.values(), now)
+    steps += jobs.rerun_failed_jobs(state, after.values())
+
+    changed_count = len(_list_changed_services(before, after))
+    removed_count = len(before.keys() - after.keys())
+    return merge_all(steps, f"deploy {stack}: {changed_count} services changed, {removed_count} removed")
+
+
+def _with_hold(service: Service, revision: StackRevision, release: Release) -> Service:
+    """Return the service with the reason why its tasks may not start yet, which is empty if they may."""
+    name = service.spec.name
+    hold = ""
+    if name in release.holds:
+        hold = release.holds[name]
+    elif revision.pending and name in revision.changed:
+        # A service whose rollout an earlier deploy began goes on, unless that deploy was still holding it.
+        has_begun = name in revision.inherited and not service.hold
+        if not has_begun:
+            hold = f"waits for the snapshot before revision {revision.number}"
+    return service.model_copy(update={"hold": hold})
+
+
+def _list_changed_services(
+    before: Mapping[ServiceId, Versioned[Service]], after: Mapping[ServiceId, Service]
+) -> list[Service]:
+    """Return the services in `after` that are new or differ from the stored ones."""
+    return [service for id_, service in after.items() if id_ not in before or before[id_].value != service]
 
 
 def admit_stack(
@@ -131,15 +153,22 @@ def admit_stack(
     who: Initiator = Initiator.PERSON,
 ) -> tuple[dict[ServiceId, ServiceSpec], Transaction]:
     """Return the specs to store for a stack, and the guards under which they are valid. Raises `AdmissionError`."""
-    level, specs = state.active_feature_level, {}
     admission = admit_change(state, DesiredChange.for_stack_deploy(spec), who, context, now)
-    salted = {
-        service.name: _salted(state, id_, downgrade_to_level(service, level), salt or service.template.salt)
-        for id_, service in admission.change.services.items()
-    }
-    linked = link_service_revisions(downgrade_to_level(spec.model_copy(update={"services": salted}), level))
-    for name, service in sorted(linked.services.items()):
-        stored = state.services.get(id_ := service_id(StackName(spec.name), name))
+    level = state.active_feature_level
+
+    # The salt is part of a revision, so it must be set before the services are linked to each other's revisions.
+    salted_specs = {}
+    for id_, admitted in admission.change.services.items():
+        downgraded = downgrade_to_level(admitted, level)
+        salted_specs[admitted.name] = _with_salt(state, id_, downgraded, salt or admitted.template.salt)
+    salted_stack = spec.model_copy(update={"services": salted_specs})
+    linked_stack = link_service_revisions(downgrade_to_level(salted_stack, level))
+
+    # An autoscaled service keeps its replica count.
+    specs = {}
+    for name, service in sorted(linked_stack.services.items()):
+        id_ = service_id(StackName(spec.name), name)
+        stored = state.services.get(id_)
         replicas = replicas_after_deploy(service, stored.value.spec if stored else None)
         specs[id_] = service.model_copy(update={"replicas": replicas})
     return specs, Transaction(admission.compares, admission.operations)
@@ -148,47 +177,69 @@ def admit_stack(
 def build_service_writes(state: ClusterState, stack: StackName, after: Mapping[ServiceId, Service]) -> Transaction:
     """Return the writes that give a stack exactly these services, and wake them. `admit_stack` has their guards."""
     before = services_of_stack(state, stack)
-    changed = [service for id_, service in after.items() if id_ not in before or before[id_].value != service]
-    removed = [id_ for id_ in before if id_ not in after]
-    operations: list[Operation] = [put(service.key, service) for service in changed]
-    operations += [Delete(SERVICES + id_) for id_ in removed]
-    operations += [Delete(JOBS + id_) for id_ in removed if id_ in state.jobs]
+    removed_ids = [id_ for id_ in before if id_ not in after]
+    operations: list[Operation] = [put(service.key, service) for service in _list_changed_services(before, after)]
+    operations += _delete_services(state, removed_ids)
     operations += [Delete(ASLEEP + id_) for id_ in after if id_ in state.asleep]
     return Transaction((), tuple(operations))
 
 
+def _delete_services(state: ClusterState, ids: Collection[ServiceId]) -> list[Operation]:
+    operations: list[Operation] = [Delete(SERVICES + id_) for id_ in ids]
+    # A redeployed job starts fresh, as if it had never run.
+    operations += [Delete(JOBS + id_) for id_ in ids if id_ in state.jobs]
+    return operations
+
+
 def build_hold_release(state: ClusterState, stack: StackName, now: float) -> Transaction:
     """Return the step that lets a stack's held services start."""
-    held = [stored for stored in services_of_stack(state, stack).values() if stored.value.hold]
-    deadlines = (step for stored in held for step in restart_rollout_deadlines(state, stored.value.id, now))
-    return merge_all([*(stored.build_update(hold="") for stored in held), *deadlines])
+    releases: list[Transaction] = []
+    deadline_restarts: list[Transaction] = []
+    for stored in services_of_stack(state, stack).values():
+        if stored.value.hold:
+            releases.append(stored.build_update(hold=""))
+            # The time on hold must not count against the rollout.
+            deadline_restarts += restart_rollout_deadlines(state, stored.value.id, now)
+    return merge_all(releases + deadline_restarts)
 
 
 def _describe_revision(
     state: ClusterState, stack: StackName, after: Mapping[ServiceId, Service], now: float, release: Release
 ) -> StackRevision:
-    number, before = revisions.next_revision_number(state, stack), state.services
-    current, changed, inherited = state.current_stack_revision(stack), {}, []
-    unfinished = current.value.changed if current and current.value.outcome is not RevisionOutcome.HEALTHY else {}
+    """Return the stack revision that records a deploy: its changed services and the snapshots to take first."""
+    current = state.current_stack_revision(stack)
+    unfinished_names: Collection[str] = ()
+    if current and current.value.outcome is not RevisionOutcome.HEALTHY:
+        unfinished_names = current.value.changed
+
+    # The revision is judged by the services that it changes, and by those whose rollout it inherits unfinished.
+    changed = {}
+    inherited = []
     for id_, service in after.items():
         name = service.spec.name
-        if id_ not in before or before[id_].value.revision != service.revision:
+        stored = state.services.get(id_)
+        if stored is None or stored.value.revision != service.revision:
             changed[name] = service.revision
-        elif name in unfinished and not service.is_stopped and not revisions.is_rolled_out(state, service):
+        elif name in unfinished_names and not service.is_stopped and not revisions.is_rolled_out(state, service):
             changed[name] = service.revision
             inherited.append(name)
+
     writers = tuple(revisions.find_data_writers(state, after))
-    volumes = []
+    volumes: list[Volume] = []
     if stack in state.stacks and release.snapshots is SnapshotChoice.ALL:
-        volumes = [volume for group in revisions.list_volume_groups(state, stack) for volume in group]
+        for group in revisions.list_volume_groups(state, stack):
+            volumes += group
     elif stack in state.stacks and release.snapshots is SnapshotChoice.AUTO:
         volumes = revisions.select_default_snapshots(state, stack, after.values(), writers, release.small_volumes)
-    # The numbers start again if a stack is removed, while its volumes keep their snapshots.
-    snapshot = f"{DEPLOY_SNAPSHOT_PREFIX}{number}-{state.revision}"
+
+    # The numbers start again if a stack is removed, while its volumes keep their snapshots. So the store's revision
+    # makes the name unique.
+    number = revisions.next_revision_number(state, stack)
+    snapshot_name = f"{DEPLOY_SNAPSHOT_PREFIX}{number}-{state.revision}"
     return StackRevision(
         stack=stack,
         number=number,
-        services={service.spec.name: service.spec for service in after.values()},
+        services=revisions.index_specs_by_name(after.values()),
         source=release.source,
         author=release.author,
         commit=release.commit,
@@ -198,30 +249,41 @@ def _describe_revision(
         changed=changed,
         inherited=tuple(inherited),
         data_writers=writers,
-        snapshots={volume.name: SnapshotRef(volume=volume.id, name=snapshot) for volume in volumes},
+        snapshots={volume.name: SnapshotRef(volume=volume.id, name=snapshot_name) for volume in volumes},
         pending=PendingStep.SNAPSHOT if volumes else PendingStep.NONE,
     )
 
 
-def _salted(state: ClusterState, service: ServiceId, requested: ServiceSpec, salt: str) -> ServiceSpec:
-    """Reuse the salt of an identical earlier template, so that it yields the same revision."""
+def _with_salt(state: ClusterState, service: ServiceId, requested: ServiceSpec, salt: str) -> ServiceSpec:
+    """Reuse the salt of an identical earlier template, so that it yields the same revision. Otherwise use `salt`."""
     stored = state.services.get(service)
-    before = [stored.value.spec.template] if stored else []
-    before += [stored.value.spec.template for _, stored in sorted(state.history.get(service, {}).items(), reverse=True)]
-    same = next((service for service in before if _declared(service) == _declared(requested.template)), None)
-    template = requested.template.model_copy(update={"salt": same.salt if same else salt})
+    earlier_templates = [stored.value.spec.template] if stored else []
+    history = revision_history.revisions_of(state, service)
+    earlier_templates += [history[number].value.spec.template for number in sorted(history, reverse=True)]
+
+    declared_template = _as_declared(requested.template)
+    for earlier in earlier_templates:
+        if _as_declared(earlier) == declared_template:
+            salt = earlier.salt
+            break
+    template = requested.template.model_copy(update={"salt": salt})
     return requested.model_copy(update={"template": template})
 
 
-def _declared(template: TaskTemplate) -> TaskTemplate:
+def _as_declared(template: TaskTemplate) -> TaskTemplate:
+    """Return a template without the fields that a deploy adds."""
     return template.model_copy(update={"salt": "", "linked_revisions": {}})
 
 
-def _desired(
+def _build_service(
     id_: ServiceId, spec: ServiceSpec, stored: Versioned[Service] | None, starts: bool, release: Release
 ) -> Service:
-    before, revision = stored.value if stored else None, spec.template.revision()
-    is_unchanged = before is not None and before.revision == revision
+    """Return the service that a deploy stores: the new spec, with the state that outlasts a deploy."""
+    before = stored.value if stored else None
+    revision = spec.template.revision()
+    is_skipped = spec.name in release.skipped
+    if before is not None and before.revision == revision:
+        is_skipped = before.is_skipped
     return Service(
         id=id_,
         stack=stack_of(id_),
@@ -230,7 +292,7 @@ def _desired(
         is_stopped=not starts and (before is None or before.is_stopped),
         incarnation=before.incarnation if before else 0,
         hold=before.hold if before else "",
-        is_skipped=before.is_skipped if before and is_unchanged else spec.name in release.skipped,
+        is_skipped=is_skipped,
     )
 
 
@@ -240,11 +302,13 @@ def revisions_after_deploy(
     """Return each service's revision after the deploy transaction, which must be based on `state`."""
     hashes = {id_: stored.value.revision for id_, stored in services_of_stack(state, stack).items()}
     for operation in deployed.operations:
-        if operation.key.startswith(SERVICES):
-            id_ = ServiceId(operation.key.removeprefix(SERVICES))
+        if not operation.key.startswith(SERVICES):
+            continue
+        id_ = ServiceId(operation.key.removeprefix(SERVICES))
+        if isinstance(operation, Put):
+            hashes[id_] = decode(Service, operation.value).revision
+        else:
             hashes.pop(id_, None)
-            if isinstance(operation, Put):
-                hashes[id_] = decode(Service, operation.value).revision
     return dict(sorted(hashes.items()))
 
 
@@ -253,18 +317,19 @@ def build_stack_removal(state: ClusterState, stack: StackName) -> Transaction:
 
     Its variables and keys last as long as its volumes, whose data may be useless without a generated password.
     """
-    services, keeps_data = services_of_stack(state, stack), state.volumes_of_stack(stack) and stack not in state.clones
-    kinds = (GIT_SOURCES,) if keeps_data else (GIT_SOURCES, GIT_KEYS, STACK_VARIABLES)
-    own = [kind for kind in kinds if stack in state.tables[kind].objects]
-    if not services and not own:
+    services = services_of_stack(state, stack)
+    keeps_data = bool(state.volumes_of_stack(stack)) and stack not in state.clones
+    prefixes = (GIT_SOURCES,) if keeps_data else (GIT_SOURCES, GIT_KEYS, STACK_VARIABLES)
+    settings_keys = [prefix + stack for prefix in prefixes if stack in state.tables[prefix].objects]
+    # A stack that consists only of such settings can be removed too.
+    if not services and not settings_keys:
         require_stack(state, stack)
-    compares = admit_change(state, DesiredChange(deployed_stack=stack)).compares
-    operations: list[Operation] = [Delete(SERVICES + id_) for id_ in services]
-    # A redeployed job starts fresh, as if it had never run.
-    operations += [Delete(JOBS + id_) for id_ in services if id_ in state.jobs]
-    operations += [Delete(stored.key) for stored in state.stack_revisions.get(stack, {}).values()]
-    operations += [Delete(STACKS + stack), *(Delete(kind + stack) for kind in own)]
-    return Transaction(compares, tuple(operations), reason=f"remove {stack}")
+    admission = admit_change(state, DesiredChange(deployed_stack=stack))
+
+    operations = _delete_services(state, services)
+    revision_keys = [stored.key for stored in state.stack_revisions.get(stack, {}).values()]
+    operations += map(Delete, [*revision_keys, STACKS + stack, *settings_keys])
+    return Transaction(admission.compares, tuple(operations), reason=f"remove {stack}")
 
 
 def build_scale(state: ClusterState, service: ServiceId, replicas: int, now: float = math.inf) -> Transaction:
@@ -272,66 +337,85 @@ def build_scale(state: ClusterState, service: ServiceId, replicas: int, now: flo
 
     Raises `AdmissionError`.
     """
-    stored = require_service(state, service).value
-    before = stored.spec.replicas
-    pod_members = pods.services_by_pod(state).get((stored.stack, stored.spec.template.pod), [stored])
-    requested = {member.id: member.spec.model_copy(update={"replicas": replicas}) for member in pod_members}
-    admission = admit_change(state, DesiredChange(requested, scales=service), now=now)
-    woken = tuple(Delete(ASLEEP + member.id) for member in pod_members if member.id in state.asleep)
-    if replicas == before:
-        return Transaction(admission.compares, woken, reason=f"scale {service}: it has {replicas} replicas already")
-    scaled = [member.model_copy(update={"spec": admission.change.services[member.id]}) for member in pod_members]
-    operations: tuple[Operation, ...] = (*(put(service.key, service) for service in scaled), *woken)
-    return Transaction(admission.compares, operations, reason=f"scale {service} from {before} to {replicas}")
+    current = require_service(state, service).value
+    pod_members = pods.services_by_pod(state).get((current.stack, current.spec.template.pod), [current])
+    requested_specs = {member.id: member.spec.model_copy(update={"replicas": replicas}) for member in pod_members}
+    admission = admit_change(state, DesiredChange(requested_specs, scales=service), now=now)
+
+    # Scaling wakes a sleeping service, even if its count stays the same.
+    wake_ups = tuple(Delete(ASLEEP + member.id) for member in pod_members if member.id in state.asleep)
+    if replicas == current.spec.replicas:
+        return Transaction(admission.compares, wake_ups, reason=f"scale {service}: it has {replicas} replicas already")
+
+    writes = []
+    for member in pod_members:
+        scaled = member.model_copy(update={"spec": admission.change.services[member.id]})
+        writes.append(put(scaled.key, scaled))
+    reason = f"scale {service} from {current.spec.replicas} to {replicas}"
+    return Transaction(admission.compares, (*writes, *wake_ups), reason=reason)
 
 
 def build_restart(state: ClusterState, service: ServiceId, salt: str) -> Transaction:
     """Return the transaction that replaces all tasks of a service by changing its `salt`. Raises `AdmissionError`."""
     current = require_service(state, service).value
-    before = services_of_stack(state, current.stack)
-    specs = {stored.value.spec.name: stored.value.spec for stored in before.values()}
+    stack_services = services_of_stack(state, current.stack)
+    specs = revisions.index_specs_by_name(stored.value for stored in stack_services.values())
     template = current.spec.template.model_copy(update={"salt": salt})
     specs[current.spec.name] = current.spec.model_copy(update={"template": template})
-    revised = _revised(state, StackSpec(name=current.stack, services=specs), DesiredChange(restarts=service))
-    return replace(revised, reason=f"restart {service}")
+    stack_spec = StackSpec(name=current.stack, services=specs)
+    transaction = _build_new_revisions(state, stack_spec, DesiredChange(restarts=service))
+    return replace(transaction, reason=f"restart {service}")
 
 
 def build_rolling_restart(state: ClusterState, service: ServiceId, salt: str, now: float) -> Transaction:
     """Return the transaction that restarts a service's tasks one at a time. Raises `AdmissionError`."""
-    change = build_restart(state, service, salt)
-    written = change.final_values()[SERVICES + service]
-    assert written is not None
-    after = decode(Service, written)
-    if after.spec.rollout.blue_green:
+    restart = build_restart(state, service, salt)
+    encoded_service = restart.final_values()[SERVICES + service]
+    assert encoded_service is not None
+    restarted = decode(Service, encoded_service)
+    if restarted.spec.rollout.blue_green:
         message = f"'{service}' is blue-green, which switches all tasks at once: restart it without --rolling"
         raise AdmissionError(AdmissionRefusal("not-rolling", SERVICES + service, message))
-    rollout = revision_history.new_rollout(state, after, now, one_at_a_time=True)
-    return change.merge(revision_history.record_rollout_start(state, after, rollout))
+
+    # The pace is a field of the rollout, so that starts here instead of in the next reconcile pass.
+    rollout = revision_history.new_rollout(state, restarted, now, one_at_a_time=True)
+    return restart.merge(revision_history.record_rollout_start(state, restarted, rollout))
 
 
 def build_secret_rollout(state: ClusterState, stack: StackName, secret: str, value: str) -> Transaction:
     """Return the transaction that points the stack's mounts of a secret at a new value id. Raises `AdmissionError`."""
-    specs = {
-        spec.name: spec.with_files(
-            file.with_secret_reference(file.source, value) if file.secret_id == secret else file
-            for file in spec.template.files
-        )
-        for spec in (stored.value.spec for stored in services_of_stack(state, stack).values())
-    }
-    return _revised(state, StackSpec(name=stack, services=specs), DesiredChange(rotates_to=value))
+    specs = {}
+    for stored in services_of_stack(state, stack).values():
+        spec = stored.value.spec
+        files = []
+        for file in spec.template.files:
+            if file.secret_id == secret:
+                files.append(file.with_secret_reference(file.source, value))
+            else:
+                files.append(file)
+        specs[spec.name] = spec.with_files(files)
+    return _build_new_revisions(state, StackSpec(name=stack, services=specs), DesiredChange(rotates_to=value))
 
 
-def _revised(state: ClusterState, spec: StackSpec, why: DesiredChange) -> Transaction:
+def _build_new_revisions(state: ClusterState, spec: StackSpec, cause: DesiredChange) -> Transaction:
     """Write new revisions of the changed services and of those bound to them."""
-    before, stack = services_of_stack(state, StackName(spec.name)), link_service_revisions(spec)
-    requested = {id_: stack.services[stored.value.spec.name] for id_, stored in before.items()}
-    requested = {id_: service for id_, service in requested.items() if service != before[id_].value.spec}
-    changed = [
-        before[id_].value.model_copy(update={"spec": spec, "revision": spec.template.revision(), "is_skipped": False})
-        for id_, spec in admit_change(state, replace(why, services=requested)).change.services.items()
-    ]
+    before = services_of_stack(state, StackName(spec.name))
+    linked_stack = link_service_revisions(spec)
+    changed_specs = {}
+    for id_, stored in before.items():
+        linked_spec = linked_stack.services[stored.value.spec.name]
+        if linked_spec != stored.value.spec:
+            changed_specs[id_] = linked_spec
+    admission = admit_change(state, replace(cause, services=changed_specs))
+
+    writes = []
+    for id_, admitted in admission.change.services.items():
+        fields = {"spec": admitted, "revision": admitted.template.revision(), "is_skipped": False}
+        service = before[id_].value.model_copy(update=fields)
+        writes.append(put(service.key, service))
+    # The links were computed from all of the stack's services, so none of them may have changed.
     compares = tuple(RevisionPrecondition(SERVICES + id_, stored.revision) for id_, stored in before.items())
-    return Transaction(compares, tuple(put(service.key, service) for service in changed))
+    return Transaction(compares, tuple(writes))
 
 
 def services_of_stack(state: ClusterState, stack: StackName) -> dict[ServiceId, Versioned[Service]]:

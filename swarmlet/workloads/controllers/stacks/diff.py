@@ -55,11 +55,16 @@ _NAMES = (
     ("volume_mode", "x-swarmlet.volume_mode"),
     ("rollout.update", "deploy.update_config"),
     ("rollout.rollback", "deploy.rollback_config"),
-    *((key, f"deploy.{key}") for key in ("mode", "placement", "replicas")),
-    *(
-        (key, f"x-swarmlet.{key}")
-        for key in ("autoscale", "ingress", "job", "max_unavailable", "pin_to_data", "priority", "rollout")
-    ),
+    ("mode", "deploy.mode"),
+    ("placement", "deploy.placement"),
+    ("replicas", "deploy.replicas"),
+    ("autoscale", "x-swarmlet.autoscale"),
+    ("ingress", "x-swarmlet.ingress"),
+    ("job", "x-swarmlet.job"),
+    ("max_unavailable", "x-swarmlet.max_unavailable"),
+    ("pin_to_data", "x-swarmlet.pin_to_data"),
+    ("priority", "x-swarmlet.priority"),
+    ("rollout", "x-swarmlet.rollout"),
 )
 """Internal field paths and their Compose names. The first matching prefix is replaced."""
 _IDENTITIES = ("published", "target", "name", "key")
@@ -104,59 +109,82 @@ def diff_services(
     before: Mapping[ServiceId, Versioned[Service]], after: Mapping[ServiceId, Versioned[Service]]
 ) -> list[ServiceChange]:
     """Diff the services of one stack, ordered by name."""
-    return [_change(id_, before.get(id_), after.get(id_)) for id_ in sorted({*before, *after})]
+    return [_diff_service(id_, before.get(id_), after.get(id_)) for id_ in sorted({*before, *after})]
 
 
 def declared_fields(spec: ServiceSpec) -> dict[str, str]:
     """Return the service's non-default fields by their Compose names, with secrets redacted."""
     defaults = ServiceSpec(name=spec.name, template=TaskTemplate(image=NO_IMAGE))
-    return {
-        value.key: value.after
-        for value in _diff_values("", _to_dict(defaults), _to_dict(spec))
-        if value.after is not None
-    }
+    changes = _diff_values("", _to_dict(defaults), _to_dict(spec))
+    return {change.key: change.after for change in changes if change.after is not None}
 
 
 def diff_service_specs(old: ServiceSpec, new: ServiceSpec) -> tuple[FieldChange, ...]:
     """Diff two service specs field by field, with secrets redacted and long values truncated."""
-    before, after = get_field_ciphertexts(old.template), get_field_ciphertexts(new.template)
-    unread = (
-        FieldChange(name.value, ENCRYPTED_PLACEHOLDER, ENCRYPTED_PLACEHOLDER)
-        for name, text in after.items()
-        if before.get(name, text) != text
-    )
-    is_respelled = old.template.image == new.template.image and old.written_image != new.written_image
-    respelled = [FieldChange("image", old.image_as_written, new.image_as_written)] if is_respelled else []
-    return tuple(map(_truncate, (*respelled, *_diff_values("", _to_dict(old), _to_dict(new)), *unread)))
+    changes = []
+    # The same image may be written in another way, which the stored templates do not show.
+    if old.template.image == new.template.image and old.written_image != new.written_image:
+        changes.append(FieldChange("image", old.image_as_written, new.image_as_written))
+
+    changes += _diff_values("", _to_dict(old), _to_dict(new))
+
+    # Of an encrypted field, only the fact that it has changed is known.
+    old_ciphertexts = get_field_ciphertexts(old.template)
+    for field, ciphertext in get_field_ciphertexts(new.template).items():
+        if field in old_ciphertexts and old_ciphertexts[field] != ciphertext:
+            changes.append(FieldChange(field.value, ENCRYPTED_PLACEHOLDER, ENCRYPTED_PLACEHOLDER))
+    return tuple(_truncate_change(change) for change in changes)
 
 
-def _truncate(change: FieldChange) -> FieldChange:
-    old, new = (
-        text if text is None or len(text) <= TEXT_CHARS_MAX else text[: TEXT_CHARS_MAX - 1] + "…"
-        for text in (change.before, change.after)
-    )
-    return FieldChange(change.key, old, f"{new}, another" if old == new else new)
+def _truncate_change(change: FieldChange) -> FieldChange:
+    before = _truncate_text(change.before)
+    after = _truncate_text(change.after)
+    # Two values that differ look the same if they are hidden, or differ only in the part that was cut off.
+    if before == after:
+        after = f"{after}, another"
+    return FieldChange(change.key, before, after)
 
 
-def _change(id_: ServiceId, before: Versioned[Service] | None, after: Versioned[Service] | None) -> ServiceChange:
-    old, new = before.value if before else None, after.value if after else None
-    if old is None or new is None:
-        return ServiceChange(id_, ChangeAction.ADD if old is None else ChangeAction.REMOVE, old, new, ())
+def _truncate_text(text: str | None) -> str | None:
+    if text is None or len(text) <= TEXT_CHARS_MAX:
+        return text
+    return text[: TEXT_CHARS_MAX - 1] + "…"
+
+
+def _diff_service(id_: ServiceId, before: Versioned[Service] | None, after: Versioned[Service] | None) -> ServiceChange:
+    old = before.value if before else None
+    new = after.value if after else None
+    if old is None:
+        return ServiceChange(id_, ChangeAction.ADD, old, new, ())
+    if new is None:
+        return ServiceChange(id_, ChangeAction.REMOVE, old, new, ())
+
     fields = diff_service_specs(old.spec, new.spec)
     if old.is_stopped != new.is_stopped:
-        fields += (FieldChange("state", *("stopped" if service.is_stopped else "started" for service in (old, new))),)
-    return ServiceChange(id_, ChangeAction.UNCHANGED if old == new else ChangeAction.CHANGE, old, new, fields)
+        old_state = "stopped" if old.is_stopped else "started"
+        new_state = "stopped" if new.is_stopped else "started"
+        fields += (FieldChange("state", old_state, new_state),)
+    action = ChangeAction.UNCHANGED if old == new else ChangeAction.CHANGE
+    return ServiceChange(id_, action, old, new, fields)
 
 
 def _to_dict(spec: ServiceSpec) -> dict[str, Any]:
-    internal = {"salt", *(field.ciphertext_field for field in SensitiveField)}
+    """Return a spec as JSON values to compare, without ciphertexts and internal fields."""
     spec = convert_sensitive_texts(spec, _hide_ciphertext)
     spec = spec.with_mounts(map(_hide_mount_ciphertexts, spec.template.mounts))
-    plain = spec.model_dump(
+    ciphertext_fields = {field.ciphertext_field for field in SensitiveField}
+    values = spec.model_dump(
         mode="json",
-        exclude={"template": internal, "placement": {"architectures"}, "ingress": True, "written_image": True},
+        exclude={
+            "template": {"salt", *ciphertext_fields},
+            "placement": {"architectures"},
+            "ingress": True,
+            "written_image": True,
+        },
     )
-    return {**plain, "ingress": dict(map(_route, spec.ingress))}
+    # Routes are compared by host and path, not by their position in the list.
+    values["ingress"] = dict(map(_describe_route, spec.ingress))
+    return values
 
 
 def _hide_ciphertext(text: str) -> str:
@@ -167,50 +195,65 @@ def _hide_mount_ciphertexts(mount: Mount) -> Mount:
     return mount.model_copy(update={"driver_options": convert_option_values(mount.driver_options, _hide_ciphertext)})
 
 
-def _route(route: HttpRoute) -> tuple[str, dict[str, Any]]:
+def _describe_route(route: HttpRoute) -> tuple[str, dict[str, Any]]:
     """Return a route's host and path, and its settings."""
-    location, settings = (route.host or "*") + route.path, {"port": route.port}
-    if route.policy is None:
-        return location, settings
-    conditions = route.policy.model_dump(mode="json", exclude_defaults=True)
-    return f"{location} (exact)" if route.policy.is_exact else location, {
-        **settings,
-        "plain": route.policy.plain,
-        **conditions,
-    }
+    location = (route.host or "*") + route.path
+    settings: dict[str, Any] = {"port": route.port}
+    if route.policy is not None:
+        if route.policy.is_exact:
+            location += " (exact)"
+        settings["plain"] = route.policy.plain
+        settings |= route.policy.model_dump(mode="json", exclude_defaults=True)
+    return location, settings
 
 
 def _diff_values(path: str, before: Any, after: Any) -> Iterator[FieldChange]:
+    """Yield the differences between two JSON values at a dotted path, descending into lists and mappings."""
     if before == after:
         return
+
+    # Files that are sent with the deploy have changed. Their contents are never shown.
     is_relative_path = _is_file(path) and before and after and before["path"] and before["path"] == after["path"]
     if is_relative_path or path.endswith(".seed_value"):
-        yield FieldChange(_name(path.removesuffix(".seed_value")), "the files sent earlier", "the changed files")
+        key = _compose_name(path.removesuffix(".seed_value"))
+        yield FieldChange(key, "the files sent earlier", "the changed files")
         return
+
+    # Lists whose items have an identity, such as a port's number, are compared item by item, like mappings.
     if isinstance(before, list) and isinstance(after, list):
-        identity = _identity(before, after)
+        identity = _find_identity_key(before, after)
         if identity:
-            before, after = ({str(item[identity]): item for item in items} for items in (before, after))
+            before = {str(item[identity]): item for item in before}
+            after = {str(item[identity]): item for item in after}
+
+    # A file is shown as a whole, since its fields include its contents.
     if isinstance(before, dict) and isinstance(after, dict) and not _is_file(path):
-        for key in (*before, *(key for key in after if key not in before)):
+        for key in before | after:
             yield from _diff_values(f"{path}.{key}".lstrip("."), before.get(key), after.get(key))
         return
-    yield FieldChange(_name(path), _display_value(path, before), _display_value(path, after))
+    yield FieldChange(_compose_name(path), _display_value(path, before), _display_value(path, after))
 
 
-def _identity(before: list[Any], after: list[Any]) -> str:
+def _find_identity_key(before: list[Any], after: list[Any]) -> str:
+    """Return the first key that identifies the items of both lists; empty if there is none."""
+    if not before and not after:
+        return ""
     for key in _IDENTITIES:
-        found = [[item.get(key) if isinstance(item, dict) else None for item in items] for items in (before, after)]
-        if all(None not in keys and len(set(keys)) == len(keys) for keys in found) and (before or after):
+        if _identifies_items(key, before) and _identifies_items(key, after):
             return key
     return ""
+
+
+def _identifies_items(key: str, items: list[Any]) -> bool:
+    values = [item.get(key) if isinstance(item, dict) else None for item in items]
+    return None not in values and len(set(values)) == len(values)
 
 
 def _is_file(path: str) -> bool:
     return path.startswith("template.files.")
 
 
-def _name(path: str) -> str:
+def _compose_name(path: str) -> str:
     for prefix, name in _NAMES:
         if path == prefix or path.startswith(f"{prefix}."):
             return f"{name}{path.removeprefix(prefix)}".lstrip(".")
@@ -218,14 +261,18 @@ def _name(path: str) -> str:
 
 
 def _display_value(path: str, value: Any) -> str | None:
+    """Return a value as text without secrets, or None if it is unset."""
+    # An empty value means unset, except in these two places.
     if value == [] and path.startswith("networks."):
         return "[]"  # attached to the network without aliases
     if value == "" and path.startswith(_MAPPINGS):
         return '""'
     if value is None or value == [] or value == {} or value == "":
         return None
+
+    # Hide file contents, password hashes, and variables and labels whose names suggest a secret.
     if _is_file(path):
-        return _file(value)
+        return _describe_file(value)
     if _USERS.fullmatch(path):
         return HIDDEN
     if path.startswith("ingress.") and isinstance(value, dict) and "users" in value:
@@ -237,7 +284,7 @@ def _display_value(path: str, value: Any) -> str | None:
     return redact(text)
 
 
-def _file(value: Mapping[str, Any]) -> str:
+def _describe_file(value: Mapping[str, Any]) -> str:
     """Describe a config or secret file without its contents."""
     if value["path"]:
         return f"{value['path']}, contents {HIDDEN}"

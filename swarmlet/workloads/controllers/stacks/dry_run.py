@@ -57,24 +57,29 @@ class DryRun(Struct):
         """Apply a transaction to the simulated state. Guards are not checked, as there is no other writer."""
         revision = self.after.revision + 1
         for operation in transaction.operations:
-            name = TaskId(operation.key.removeprefix(TASKS))
-            before = self.after.tasks.get(name)
+            task_id = TaskId(operation.key.removeprefix(TASKS))
+            previous = self.after.tasks.get(task_id)
             if isinstance(operation, Put):
                 self.after.put(operation.key, operation.value, revision)
             else:
                 self.after.delete(operation.key, revision)
-            if operation.key == TASKS + name:
-                self._record(name, before.value if before else None)
+            if operation.key.startswith(TASKS):
+                self._record_task_change(task_id, previous.value if previous else None)
 
-    def _record(self, task: TaskId, before: Task | None) -> None:
-        found = self.after.tasks.get(task)
-        if before is None and found is not None:
-            self.created[task] = found.value
-        elif before is not None and before.desired is DesiredTaskState.RUN and task in self.before.tasks:
-            if found is None:
-                self.stopped[task] = before
-            elif found.value.desired is DesiredTaskState.STOP:
-                self.stopped[task] = found.value
+    def _record_task_change(self, task_id: TaskId, previous: Task | None) -> None:
+        """Note whether the operation that was just applied has created the task or stopped it."""
+        current = self.after.tasks.get(task_id)
+        if previous is None:
+            if current is not None:
+                self.created[task_id] = current.value
+            return
+        # A stop counts only for a task that was running before the dry run.
+        if previous.desired is not DesiredTaskState.RUN or task_id not in self.before.tasks:
+            return
+        if current is None:
+            self.stopped[task_id] = previous
+        elif current.value.desired is DesiredTaskState.STOP:
+            self.stopped[task_id] = current.value
 
     @property
     def changed_tasks(self) -> dict[TaskId, Task]:
@@ -84,9 +89,14 @@ class DryRun(Struct):
     @property
     def surviving_tasks(self) -> dict[TaskId, Task]:
         """The created tasks that still run at the end or completed a job; a rollout may stop others again."""
-        found = [self.after.tasks[task].value for task in self.created if task in self.after.tasks]
-        done = TaskOutcome.SUCCEEDED
-        return {task.id: task for task in found if task.desired is DesiredTaskState.RUN or task.outcome is done}
+        survivors = {}
+        for task_id in self.created:
+            if task_id not in self.after.tasks:
+                continue
+            task = self.after.tasks[task_id].value
+            if task.desired is DesiredTaskState.RUN or task.outcome is TaskOutcome.SUCCEEDED:
+                survivors[task.id] = task
+        return survivors
 
 
 def simulate_deploy(
@@ -103,99 +113,120 @@ def simulate_deploy(
 
     `operate_volumes` stands in for the volume controller, and runs after each pass.
     """
-    played = DryRun(before=state, after=state.copy())
+    dry_run = DryRun(before=state, after=state.copy())
     if transaction is not None:
-        played.apply(transaction)
-        for stack in {stack_of(service) for service in watched}:  # as if its snapshot or restore had succeeded
-            played.apply(build_hold_release(played.after, stack, now))
-    end = now + HORIZON_S
-    for played.passes in range(1, (passes_max or PASSES_MAX) + 1):
-        outcome = _reconcile(played.after, observed, now, voters)
-        failed = _rollback_problems(played, outcome.transactions, watched)
-        if failed:
-            played.problems = {**played.problems, **failed}
-            break
-        for step in outcome.transactions:
-            played.apply(step)
-        volume_steps = operate_volumes(ReconcileInput(played.after, observed, now, voters=frozenset(voters)))
+        dry_run.apply(transaction)
+        # Go on as if each stack's snapshot or restore had succeeded.
+        stacks = {stack_of(service) for service in watched}
+        for stack in stacks:
+            dry_run.apply(build_hold_release(dry_run.after, stack, now))
+
+    horizon = now + HORIZON_S
+    for pass_number in range(1, (passes_max or PASSES_MAX) + 1):
+        dry_run.passes = pass_number
+
+        # The leader's turn. A rollback ends the dry run, and is reported instead of applied.
+        result = _reconcile(dry_run.after, observed, now, voters)
+        rollback_problems = _rollback_problems(dry_run, result.transactions, watched)
+        if rollback_problems:
+            dry_run.problems = {**dry_run.problems, **rollback_problems}
+            return dry_run
+        for step in result.transactions:
+            dry_run.apply(step)
+        volume_steps = operate_volumes(ReconcileInput(dry_run.after, observed, now, voters=frozenset(voters)))
         for step in volume_steps:
-            played.apply(step)
-        played.problems = outcome.problems
-        jobs = {id_ for id_, stored in played.after.services.items() if stored.value.spec.job is not None}
-        imagined = simulate_node_convergence(played.after, observed, jobs | init_services(played.after), now)
-        is_quiet = not outcome.transactions and not volume_steps and imagined == observed
-        observed = imagined
-        played.settled = is_quiet and all(_has_converged(played, service) for service in watched)
-        if played.settled:
-            break
+            dry_run.apply(step)
+        dry_run.problems = result.problems
+
+        # The nodes' turn.
+        jobs = {id_ for id_, stored in dry_run.after.services.items() if stored.value.spec.job is not None}
+        next_observed = simulate_node_convergence(dry_run.after, observed, jobs | init_services(dry_run.after), now)
+        is_quiet = not result.transactions and not volume_steps and next_observed == observed
+        observed = next_observed
         if not is_quiet:
             now += PASS_S
-        elif outcome.wake_at is None or outcome.wake_at > end:
-            break
-        else:
-            now = outcome.wake_at
-    else:
-        played.truncated = played.problems.keys().isdisjoint(watched)
-    return played
+            continue
+
+        # Nothing has changed, so the deploy is either complete or waits. Only a timer could end that wait.
+        dry_run.settled = all(_has_converged(dry_run, service) for service in watched)
+        if dry_run.settled or result.wake_at is None or result.wake_at > horizon:
+            return dry_run
+        now = result.wake_at
+
+    dry_run.truncated = dry_run.problems.keys().isdisjoint(watched)
+    return dry_run
 
 
 def _reconcile(state: ClusterState, observed: ObservedState, now: float, voters: Collection[NodeId]) -> ReconcileResult:
-    down = frozenset(id_ for id_, node in state.nodes.items() if node.value.status is NodeStatus.DOWN)
-    inputs = ReconcileInput(state, observed, now, gone=down, voters=frozenset(voters))
+    down_nodes = frozenset(id_ for id_, node in state.nodes.items() if node.value.status is NodeStatus.DOWN)
+    inputs = ReconcileInput(state, observed, now, gone=down_nodes, voters=frozenset(voters))
     return run_with_fault_isolation(lambda aside: reconcile(replace(inputs, aside=aside)))
 
 
 def _rollback_problems(
-    played: DryRun, transactions: Iterable[Transaction], watched: Collection[ServiceId]
+    dry_run: DryRun, transactions: Iterable[Transaction], watched: Collection[ServiceId]
 ) -> dict[ServiceId, ServiceProblem]:
     """Return a problem for each watched service that the transactions would roll back."""
-    puts = {
-        operation.key: operation.value
-        for done in transactions
-        for operation in done.operations
-        if isinstance(operation, Put)
-    }
-    failed = {}
+    written_values = {}
+    for transaction in transactions:
+        for operation in transaction.operations:
+            if isinstance(operation, Put):
+                written_values[operation.key] = operation.value
+
+    problems = {}
     for service in watched:
-        known = played.after.services.get(service)
-        key, rollout = SERVICES + service, ROLLOUTS + service
-        if known and key in puts and decode(Service, puts[key]).revision != known.value.revision:
-            why = decode(Rollout, puts[rollout]).reason if rollout in puts else ""
-            problem = played.problems.get(service) or ServiceProblem(service=service, message="")
-            message = f"{problem.message}; then it would be rolled back: {why}".removeprefix("; ").removesuffix(": ")
-            failed[service] = problem.model_copy(update={"message": message})
-    return failed
+        # A reconcile pass changes a service's revision only to roll it back.
+        stored = dry_run.after.services.get(service)
+        written_service = written_values.get(SERVICES + service)
+        if stored is None or written_service is None:
+            continue
+        if decode(Service, written_service).revision == stored.value.revision:
+            continue
+
+        written_rollout = written_values.get(ROLLOUTS + service)
+        reason = "" if written_rollout is None else decode(Rollout, written_rollout).reason
+        problem = dry_run.problems.get(service) or ServiceProblem(service=service, message="")
+        message = f"{problem.message}; then it would be rolled back: {reason}"
+        message = message.removeprefix("; ").removesuffix(": ")  # either part may be empty
+        problems[service] = problem.model_copy(update={"message": message})
+    return problems
 
 
-def _has_converged(played: DryRun, service: ServiceId) -> bool:
+def _has_converged(dry_run: DryRun, service: ServiceId) -> bool:
     """Return whether the service has exactly its desired tasks; for a global one, whether it has no problem."""
-    found = played.after.services.get(service)
-    running = [
-        stored.value for stored in played.after.tasks_of(service) if stored.value.desired is DesiredTaskState.RUN
-    ]
-    if found is None:
-        return not running
-    if found.value.is_stopped:
+    state = dry_run.after
+    running_tasks = [task.value for task in state.tasks_of(service) if task.value.desired is DesiredTaskState.RUN]
+    if service not in state.services:
+        return not running_tasks
+    declared = state.services[service].value
+    if declared.is_stopped:
         return True
-    spec = found.value.spec
-    if spec.job is not None:
-        run = job_run_awaited_by_deploy(played.after, found.value)
-        return bool(spec.job.schedule) or (run is not None and run.state is RunState.SUCCEEDED)
-    is_complete = (
-        service not in played.problems
-        if spec.mode is ServiceMode.GLOBAL
-        else len(running) == played.after.desired_replicas_of(found.value)
-    )
-    return is_complete and all(task.revision == found.value.revision for task in running)
+
+    if declared.spec.job is not None:
+        if declared.spec.job.schedule:
+            return True  # a deploy does not run a scheduled job
+        run = job_run_awaited_by_deploy(state, declared)
+        return run is not None and run.state is RunState.SUCCEEDED
+
+    if declared.spec.mode is ServiceMode.GLOBAL:
+        has_all_tasks = service not in dry_run.problems
+    else:
+        has_all_tasks = len(running_tasks) == state.desired_replicas_of(declared)
+    return has_all_tasks and all(task.revision == declared.revision for task in running_tasks)
 
 
 def simulate_node_convergence(
     state: ClusterState, observed: ObservedState, completing: Collection[ServiceId], now: float
 ) -> ObservedState:
     """Simulate the observed state after all live nodes have converged. Tasks of `completing` services exit with 0."""
-    nodes = {id_: _converged_node(node, state.tasks_on(id_), completing, now) for id_, node in observed.nodes.items()}
-    if paths := dict.fromkeys(unassigned_host_paths(state), False):  # nodes check a path only once it is deployed
-        nodes = {id_: replace(node, host_paths={**paths, **node.host_paths}) for id_, node in nodes.items()}
+    # Nodes check a host path only once it is deployed. Assume that a path without a report has no content.
+    assumed_paths = dict.fromkeys(unassigned_host_paths(state), False)
+    nodes = {}
+    for node_id, node in observed.nodes.items():
+        converged = _converged_node(node, state.tasks_on(node_id), completing, now)
+        if assumed_paths:
+            converged = replace(converged, host_paths={**assumed_paths, **converged.host_paths})
+        nodes[node_id] = converged
     return replace(observed, nodes=nodes)
 
 
@@ -204,30 +235,35 @@ def _converged_node(
 ) -> ObservedNode:
     if node.liveness is not Liveness.ALIVE:
         return node
-    statuses: Mapping[TaskId, TaskStatus] = {
-        task.id: _status(task, node.tasks.get(task.id), task.service in completing, now) for task in tasks
-    }
+    statuses = {}
+    for task in tasks:
+        statuses[task.id] = _converged_status(task, node.tasks.get(task.id), task.service in completing, now)
     if node.facts is not None and node.facts.prepulls is not None:  # pulls take no time here
         node = replace(node, facts=node.facts.model_copy(update={"prepulls": None}))
     return node if statuses == node.tasks else replace(node, tasks=statuses)
 
 
-def _status(task: Task, known: TaskStatus | None, completes: bool, now: float) -> TaskStatus:
-    phase, health, code = Phase.RUNNING, Health.HEALTHY, None
+def _converged_status(task: Task, reported: TaskStatus | None, completes: bool, now: float) -> TaskStatus:
+    """Return the status that a task reaches if all goes well."""
     if task.desired is DesiredTaskState.STOP:
-        phase, health = Phase.STOPPED, Health.UNKNOWN
-    elif known is not None and known.phase is Phase.EXITED:
-        return known
+        phase = Phase.STOPPED
+    elif reported is not None and reported.phase is Phase.EXITED:
+        return reported
     elif completes:
-        phase, health, code = Phase.EXITED, Health.UNKNOWN, 0
-    if known is not None and (known.phase, known.health) == (phase, health):
-        return known
+        phase = Phase.EXITED
+    else:
+        phase = Phase.RUNNING
+    health = Health.HEALTHY if phase is Phase.RUNNING else Health.UNKNOWN
+
+    # An unchanged status keeps its `changed_at`, from which the controllers' timers count.
+    if reported is not None and (reported.phase, reported.health) == (phase, health):
+        return reported
     return TaskStatus(
         task=task.id,
         service=task.service,
         revision=task.revision,
         phase=phase,
         health=health,
-        exit_code=code,
+        exit_code=0 if phase is Phase.EXITED else None,
         changed_at=now,
     )

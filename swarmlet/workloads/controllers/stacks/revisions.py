@@ -4,7 +4,7 @@ A revision is healthy once every service that it has changed has completed its r
 `REVISIONS_MAX` revisions are kept, and always the last healthy one.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 
 from msgspec import Struct
@@ -14,7 +14,7 @@ from swarmlet.model.ids import ServiceId, StackName, service_id
 from swarmlet.model.objects import DesiredTaskState, Service, Stack
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.revision_links import init_dependencies
-from swarmlet.model.revisions import REASON_CHARS_MAX, RevisionOutcome, RolloutState
+from swarmlet.model.revisions import REASON_CHARS_MAX, RevisionOutcome, Rollout, RolloutState
 from swarmlet.model.service.job import RunState
 from swarmlet.model.service.rollout import FailureAction
 from swarmlet.model.spec import ServiceSpec
@@ -60,24 +60,33 @@ class EndangeredDatabase(Struct, frozen=True):
 def judge_revision(state: ClusterState, revision: StackRevision) -> Verdict:
     """Return the outcome of a stack's current revision. One that has failed can still become healthy."""
     if not revision.applied_at:
-        return Verdict(revision.outcome, revision.reason)
-    stored = (state.services.get(service_id(revision.stack, name)) for name in revision.changed)
-    services = [service.value for service in stored if service]
-    failures = [failure for service in services if (failure := _find_failure(state, revision, service))]
-    worst = max(failures, key=lambda failure: failure.needs_rollback, default=None)
+        return Verdict(revision.outcome, revision.reason)  # its services have not been allowed to start
+
+    changed_services = _list_named_services(state, revision.stack, revision.changed)
+    failures = []
+    for service in changed_services:
+        failure = _find_failure(state, revision, service)
+        if failure is not None:
+            failures.append(failure)
+    worst_failure = max(failures, key=lambda failure: failure.needs_rollback, default=None)
+
     if revision.outcome is RevisionOutcome.HEALTHY:
         # Only `on_crash_loop: rollback` revokes that.
-        return worst if worst and worst.needs_rollback else Verdict(RevisionOutcome.HEALTHY)
-    is_done = all(is_rolled_out(state, service) for service in services)
-    return worst or Verdict(RevisionOutcome.HEALTHY if is_done else RevisionOutcome.ROLLING)
+        if worst_failure is not None and worst_failure.needs_rollback:
+            return worst_failure
+        return Verdict(RevisionOutcome.HEALTHY)
+    if worst_failure is not None:
+        return worst_failure
+    is_done = all(is_rolled_out(state, service) for service in changed_services)
+    return Verdict(RevisionOutcome.HEALTHY if is_done else RevisionOutcome.ROLLING)
 
 
 def is_rolled_out(state: ClusterState, service: Service) -> bool:
     """Return whether all tasks of a service's revision have been healthy, or its job has succeeded."""
     if service.spec.job is not None:
         return bool(service.spec.job.schedule) or has_completed(state, service)
-    stored = state.rollouts.get(service.id)
-    return stored is not None and (stored.value.revision, stored.value.state) == (service.revision, RolloutState.DONE)
+    rollout = _current_rollout(state, service)
+    return rollout is not None and rollout.state is RolloutState.DONE
 
 
 def has_completed(state: ClusterState, service: Service) -> bool:
@@ -87,7 +96,7 @@ def has_completed(state: ClusterState, service: Service) -> bool:
     if service.spec.job is not None:
         run = job_run_awaited_by_deploy(state, service)
         return run is not None and run.state is RunState.SUCCEEDED
-    return set(_list_exit_codes(state, service)) == {0}
+    return set(_list_exit_codes(state, service)) == {0}  # it has tasks, and all have succeeded
 
 
 def refresh_revision(state: ClusterState, revision: StackRevision) -> StackRevision:
@@ -95,19 +104,25 @@ def refresh_revision(state: ClusterState, revision: StackRevision) -> StackRevis
 
     Otherwise a rollback would, for example, undo the rotation of a password. A failed revision keeps what has failed.
     """
-    verdict, services = judge_revision(state, revision), list_services(state, revision.stack)
-    fields: dict[str, object] = {"outcome": verdict.outcome, "reason": verdict.reason}
+    verdict = judge_revision(state, revision)
+    services = list_services(state, revision.stack)
+    completed_names = tuple(service.spec.name for service in services if has_completed(state, service))
+    fields: dict[str, object] = {"outcome": verdict.outcome, "reason": verdict.reason, "completed": completed_names}
     if verdict.outcome not in (RevisionOutcome.FAILED, RevisionOutcome.ABORTED):
-        fields["services"] = {service.spec.name: service.spec for service in services}
-    completed = (service.spec.name for service in services if has_completed(state, service))
-    return revision.model_copy(update={**fields, "completed": tuple(completed)})
+        fields["services"] = index_specs_by_name(services)
+    return revision.model_copy(update=fields)
 
 
 def list_services(state: ClusterState, stack: StackName) -> list[Service]:
     """Return a stack's services, sorted by name."""
-    names = state.stacks[stack].value.services if stack in state.stacks else ()
-    stored = (state.services.get(service_id(stack, name)) for name in names)
-    return [service.value for service in stored if service]
+    if stack not in state.stacks:
+        return []
+    return _list_named_services(state, stack, state.stacks[stack].value.services)
+
+
+def index_specs_by_name(services: Iterable[Service]) -> dict[str, ServiceSpec]:
+    """Return the services' specs by name, as a stack revision stores them."""
+    return {service.spec.name: service.spec for service in services}
 
 
 def next_revision_number(state: ClusterState, stack: StackName) -> int:
@@ -128,28 +143,37 @@ def check_no_pending_revision(state: ClusterState, stack: StackName) -> None:
 
 def find_data_writers(state: ClusterState, after: Mapping[ServiceId, Service]) -> Iterator[str]:
     """Yield the names of the services that may convert a stack's data when they change to `after`."""
-    init_services = {name for service in after.values() for name in init_dependencies(service.spec)}
+    init_names = _list_init_services(index_specs_by_name(after.values()))
     for id_, service in after.items():
-        spec, before = service.spec, state.services[id_].value if id_ in state.services else None
-        if service.is_skipped or (before and before.revision == service.revision and not before.hold):
+        spec = service.spec
+        stored = state.services.get(id_)
+        before = stored.value if stored else None
+        # A service that was held has not started its revision yet, so it counts as changed.
+        is_unchanged = before is not None and before.revision == service.revision and not before.hold
+        if service.is_skipped or is_unchanged:
             continue
-        is_run_by_deploy = spec.name in init_services or (spec.job is not None and not spec.job.schedule)
+
+        # Any service that runs to completion may be a migration.
+        is_run_by_deploy = spec.name in init_names or (spec.job is not None and not spec.job.schedule)
+        if is_run_by_deploy or (before is not None and has_completed(state, before)):
+            yield spec.name
+            continue
+
+        # A new image may convert the files that it finds.
         has_new_image = before is None or bool(before.hold) or before.spec.template.image != spec.template.image
-        if (
-            is_run_by_deploy
-            or (before and has_completed(state, before))
-            or (has_new_image and list_written_volumes(state, service))
-        ):
+        if has_new_image and list_written_volumes(state, service):
             yield spec.name
 
 
 def list_volume_groups(state: ClusterState, stack: StackName) -> list[list[Volume]]:
     """Return the managed volumes with data that a stack owns and mounts, by placement group."""
-    usage, groups = VolumeUsage(state), dict[str, list[Volume]]()
-    own = sorted(state.volumes_of_stack(stack), key=lambda volume: volume.name)
-    for volume in own:
+    usage = VolumeUsage(state)
+    groups: dict[str, list[Volume]] = {}
+    for volume in sorted(state.volumes_of_stack(stack), key=lambda volume: volume.name):
         if volume.is_provisioned and volume.volume_class in MANAGED_CLASSES and usage.services_of(volume):
-            groups.setdefault(usage.group_of(volumes=(volume.name,)).volumes[0], []).append(volume)
+            group = usage.group_of(volumes=(volume.name,))
+            group_name = group.volumes[0]
+            groups.setdefault(group_name, []).append(volume)
     return list(groups.values())
 
 
@@ -157,96 +181,169 @@ def find_endangered_databases(
     state: ClusterState, stack: StackName, specs: Mapping[str, ServiceSpec], writers: Sequence[str]
 ) -> Iterator[EndangeredDatabase]:
     """Yield the running databases whose data one of a deploy's data writers may convert."""
-    migrations = {name for spec in specs.values() for name in init_dependencies(spec)}
-    for name, spec in specs.items() if writers else ():
+    if not writers:
+        return
+    migrations = _list_init_services(specs)
+    for name, spec in specs.items():
         stored = state.services.get(service_id(stack, name))
         # Migrations often use the database's image.
         is_database = owns_file_format(spec) and name not in migrations
-        writer = next((writer for writer in writers if writer == name or writer in migrations), "")
-        if stored and is_database and writer:
-            yield EndangeredDatabase(name, writer, {claim.name for claim in claims_of(state, stored.value, 1)})
+        if stored is None or not is_database:
+            continue
+        # The data may be converted by the database's own new image, or by any migration.
+        converters = [writer for writer in writers if writer == name or writer in migrations]
+        if converters:
+            volume_names = {claim.name for claim in claims_of(state, stored.value, 1)}
+            yield EndangeredDatabase(name, converters[0], volume_names)
 
 
 def list_small_volumes(state: ClusterState, observed: ObservedState, stack: StackName) -> frozenset[str]:
     """Return the names of a stack's volumes that are known to be small."""
-    reports = {volume.name: observed.copy_report(volume.node, volume.id) for volume in state.volumes_of_stack(stack)}
-    sizes = {name: report.used_bytes for name, report in reports.items() if report}
-    return frozenset(name for name, size in sizes.items() if size is not None and size <= SMALL_VOLUME_BYTES)
+    names = set()
+    for volume in state.volumes_of_stack(stack):
+        report = observed.copy_report(volume.node, volume.id)
+        if report and report.used_bytes is not None and report.used_bytes <= SMALL_VOLUME_BYTES:
+            names.add(volume.name)
+    return frozenset(names)
 
 
 def select_default_snapshots(
     state: ClusterState, stack: StackName, after: Collection[Service], writers: Sequence[str], small: frozenset[str]
 ) -> list[Volume]:
     """Return the volumes for `SnapshotChoice.AUTO`. A part of a placement group would be of no use."""
-    converted, specs = list_pending_conversions(state, after), {service.spec.name: service.spec for service in after}
-    databases = find_endangered_databases(state, stack, specs, writers)
-    endangered = {name for database in databases for name in database.volumes}
+    if not writers:
+        return []
+    endangered_names: set[str] = set()
+    for database in find_endangered_databases(state, stack, index_specs_by_name(after), writers):
+        endangered_names |= database.volumes
+    # The snapshot waits for a conversion to btrfs, so such a volume counts as converted already.
+    converting_names = list_pending_conversions(state, after)
+
     selected: list[Volume] = []
-    for group in list_volume_groups(state, stack) if writers else ():
-        plain = {volume.name for volume in group if volume.volume_class is not VolumeClass.BTRFS} - converted
-        if not plain or (plain <= small and any(volume.name in endangered for volume in group)):
+    for group in list_volume_groups(state, stack):
+        plain_names = {volume.name for volume in group if volume.volume_class is not VolumeClass.BTRFS}
+        plain_names -= converting_names
+        # On btrfs a snapshot is instant. Plain volumes must be copied, which is done only for a small database.
+        is_instant = not plain_names
+        is_endangered = any(volume.name in endangered_names for volume in group)
+        if is_instant or (is_endangered and plain_names <= small):
             selected += group
     return selected
 
 
 def build_succession(state: ClusterState, revision: StackRevision, now: float) -> Transaction:
     """Return the step that makes a revision the current one, closes its predecessor and prunes the history."""
-    history, current = state.stack_revisions.get(revision.stack, {}), state.current_stack_revision(revision.stack)
-    names = tuple(sorted(revision.services))
-    stack = Stack(name=revision.stack, services=names, deployed_at=now, revision_number=revision.number)
+    history = state.stack_revisions.get(revision.stack, {})
+    service_names = tuple(sorted(revision.services))
+    stack = Stack(name=revision.stack, services=service_names, deployed_at=now, revision_number=revision.number)
     steps = [build_write(stack, state.stacks.get(stack.name)), build_write(revision, history.get(revision.number))]
-    if current:
-        closed = refresh_revision(state, current.value)
+
+    # The predecessor keeps its specs as they ran last, which is what a rollback should return to.
+    predecessor = state.current_stack_revision(revision.stack)
+    if predecessor:
+        closed = refresh_revision(state, predecessor.value)
         outcome = RevisionOutcome.SUPERSEDED if closed.outcome is RevisionOutcome.ROLLING else closed.outcome
         fields = {"outcome": outcome, "ended_at": closed.ended_at or now, "pending": PendingStep.NONE, "operations": ()}
-        steps.append(build_write(closed.model_copy(update=fields), current))
-    return merge_all([*steps, *prune_revisions(state, revision.stack)])
+        steps.append(build_write(closed.model_copy(update=fields), predecessor))
+
+    steps += prune_revisions(state, revision.stack)
+    return merge_all(steps)
 
 
 def prune_revisions(state: ClusterState, stack: StackName) -> Iterator[Transaction]:
     """Yield the deletions that make room for one more revision."""
     history: Mapping[int, Versioned[StackRevision]] = state.stack_revisions.get(stack, {})
-    healthy = state.last_healthy_stack_revision(stack, next_revision_number(state, stack))
-    kept = {healthy.number if healthy else 0, state.stacks[stack].value.revision_number if history else 0}
-    yield from (history[number].build_delete() for number in sorted(history)[: 1 - REVISIONS_MAX] if number not in kept)
+    if not history:
+        return
+    protected_numbers = {state.stacks[stack].value.revision_number}
+    last_healthy = state.last_healthy_stack_revision(stack, next_revision_number(state, stack))
+    if last_healthy is not None:
+        protected_numbers.add(last_healthy.number)  # the target of the next rollback
+
+    excess = max(0, len(history) + 1 - REVISIONS_MAX)
+    for number in sorted(history)[:excess]:
+        if number not in protected_numbers:
+            yield history[number].build_delete()
+
+
+def _list_named_services(state: ClusterState, stack: StackName, names: Iterable[str]) -> list[Service]:
+    """Return the named services, leaving out any that do not exist."""
+    services = []
+    for name in names:
+        stored = state.services.get(service_id(stack, name))
+        if stored is not None:
+            services.append(stored.value)
+    return services
+
+
+def _list_init_services(specs: Mapping[str, ServiceSpec]) -> set[str]:
+    names: set[str] = set()
+    for spec in specs.values():
+        names.update(init_dependencies(spec))
+    return names
+
+
+def _current_rollout(state: ClusterState, service: Service) -> Rollout | None:
+    """Return the rollout of the service's current revision, or None if the leader has not started it yet."""
+    stored = state.rollouts.get(service.id)
+    return stored.value if stored and stored.value.revision == service.revision else None
 
 
 def _list_exit_codes(state: ClusterState, service: Service) -> list[int | None]:
-    tasks = (stored.value for stored in state.tasks_of(service.id))
-    current = (task for task in tasks if task.desired is DesiredTaskState.RUN and task.revision == service.revision)
-    return [task.final_exit_code for task in current]
+    """Return the stored exit code of each task of the service's revision; None for a task that has none."""
+    exit_codes = []
+    for stored in state.tasks_of(service.id):
+        task = stored.value
+        if task.desired is DesiredTaskState.RUN and task.revision == service.revision:
+            exit_codes.append(task.final_exit_code)
+    return exit_codes
 
 
 def _find_failure(state: ClusterState, revision: StackRevision, service: Service) -> Verdict | None:
-    name, deployed = service.spec.name, revision.changed[service.spec.name]
+    """Return the verdict on a stack revision if a service that it has changed has failed or was rolled back."""
+    name = service.spec.name
+    deployed_hash = revision.changed[name]
+    rollout = _current_rollout(state, service)
 
     def fail(reason: str, *, rolls_back: bool) -> Verdict:
-        needs_rollback = rolls_back and not revision.rollback_to
+        needs_rollback = rolls_back and not revision.rollback_to  # a rollback is never rolled back
         return Verdict(RevisionOutcome.FAILED, f"{name}: {reason}"[:REASON_CHARS_MAX], needs_rollback)
 
-    stored = state.rollouts.get(service.id)
-    rollout = stored.value if stored and stored.value.revision == service.revision else None
-    if rollout and rollout.rollback and rollout.reverts == deployed != service.revision:
+    # The service has left the deployed revision. If it has rolled itself back, the rest of the stack must follow.
+    if service.revision != deployed_hash:
+        if rollout is None or not rollout.rollback or rollout.reverts != deployed_hash:
+            return None
         undone = state.history.get(service.id, {}).get(rollout.number - 1)
         if undone and undone.value.outcome is RevisionOutcome.FAILED:
             return fail(undone.value.reason, rolls_back=True)
         return Verdict(RevisionOutcome.ABORTED, f"{name} was rolled back by hand")
-    if service.revision != deployed:
-        return None
+
+    # Its rollout has failed and paused. A rollout that an earlier deploy began does not undo this deploy.
     if rollout and rollout.state is RolloutState.PAUSED and not rollout.is_paused_manually:
-        rolls_back = service.spec.rollout.update.failure_action is FailureAction.ROLLBACK
-        return fail(rollout.reason, rolls_back=rolls_back and name not in revision.inherited)
-    if revision.outcome is RevisionOutcome.HEALTHY or not (failure := _describe_failed_run(state, service)):
+        wants_rollback = service.spec.rollout.update.failure_action is FailureAction.ROLLBACK
+        return fail(rollout.reason, rolls_back=wants_rollback and name not in revision.inherited)
+
+    # It is an init service or a job, and its run has failed.
+    if revision.outcome is RevisionOutcome.HEALTHY:
         return None
-    # The services that wait for it fail in turn, and their own policies apply.
-    waiting = [spec for spec in revision.services.values() if name in spec.depends_on]
-    if any(spec.name in revision.changed and name not in spec.optional_dependencies for spec in waiting):
+    run_failure = _describe_failed_run(state, service)
+    if not run_failure:
         return None
-    return fail(failure, rolls_back=any(name not in spec.optional_dependencies for spec in waiting))
+    is_required = False
+    for spec in revision.services.values():
+        if name not in spec.depends_on or name in spec.optional_dependencies:
+            continue
+        if spec.name in revision.changed:
+            return None  # this dependent fails in turn, and its own policy applies
+        is_required = True
+    return fail(run_failure, rolls_back=is_required)
 
 
 def _describe_failed_run(state: ClusterState, service: Service) -> str:
-    if service.spec.job is None:
-        return next((f"it exited with status {code}" for code in _list_exit_codes(state, service) if code), "")
-    run = job_run_awaited_by_deploy(state, service)
-    return f"run {run.number} has failed: {run.reason}" if run and run.state is RunState.FAILED else ""
+    if service.spec.job is not None:
+        run = job_run_awaited_by_deploy(state, service)
+        return f"run {run.number} has failed: {run.reason}" if run and run.state is RunState.FAILED else ""
+    for exit_code in _list_exit_codes(state, service):
+        if exit_code:
+            return f"it exited with status {exit_code}"
+    return ""

@@ -9,11 +9,12 @@
 from collections.abc import Collection, Iterator, Sequence
 from math import inf
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmlet.model.databases import owns_file_format
 from swarmlet.model.git import GIT_SOURCES
-from swarmlet.model.ids import StackName, service_id
+from swarmlet.model.ids import ServiceId, StackName, service_id
 from swarmlet.model.objects import Service
 from swarmlet.model.observed import ObservedState
 from swarmlet.model.revisions import NO_REVISION, REASON_CHARS_MAX, RevisionOutcome
@@ -40,13 +41,27 @@ from swarmlet.workloads.stack_isolation import restrict_earlier_stack
 RESTORE_HOLD = "waits until the tasks from before the restore have stopped"
 
 
+class _PresentData(Struct, frozen=True):
+    """How a stack's data differs from the data that the target of a rollback ran on."""
+
+    writers: set[str]
+    """The services that may have converted it since."""
+    predates_target: bool = False
+    """It was restored from a time before the target had ended."""
+
+
 def require_revision(state: ClusterState, stack: StackName, number: int | None) -> StackRevision:
     """Return a revision of a stack, by default the current one. Raises `AdmissionError`."""
-    current, history = require_stack(state, stack).value.revision_number, state.stack_revisions.get(stack, {})
-    if (stored := history.get(number or current)) is None:
-        kept = ", ".join(map(str, sorted(history))) or "none"
-        raise refuse(stack, f"has no revision {number} in its history; available: {kept}", RefusalKind.UNKNOWN)
-    return revisions.refresh_revision(state, stored.value) if stored.value.number == current else stored.value
+    current_number = require_stack(state, stack).value.revision_number
+    history = state.stack_revisions.get(stack, {})
+    stored = history.get(number or current_number)
+    if stored is None:
+        available = ", ".join(map(str, sorted(history))) or "none"
+        raise refuse(stack, f"has no revision {number} in its history; available: {available}", RefusalKind.UNKNOWN)
+    # The record of the current revision may lag behind its services.
+    if stored.value.number == current_number:
+        return revisions.refresh_revision(state, stored.value)
+    return stored.value
 
 
 def choose_target(state: ClusterState, stack: StackName, number: int | None, *, with_data: bool) -> StackRevision:
@@ -56,9 +71,11 @@ def choose_target(state: ClusterState, stack: StackName, number: int | None, *, 
         number = current.rollback_to or None  # the code is back already, and the data is to follow
     if number is not None:
         return require_revision(state, stack, number)
-    running = {service.spec.name: service.spec for service in revisions.list_services(state, stack)}
+
+    # Without the data, a rollback to the specs that are running would change nothing.
+    running_specs = revisions.index_specs_by_name(revisions.list_services(state, stack))
     target = state.last_healthy_stack_revision(stack, current.number)
-    while target and not with_data and target.services == running:
+    while target and not with_data and target.services == running_specs:
         target = state.last_healthy_stack_revision(stack, target.number)
     if target is None:
         raise refuse(stack, f"has no other healthy revision to roll back to: see 'swarmlet stack history {stack}'")
@@ -80,30 +97,39 @@ def plan_rollback(
     restored: Collection[str] = (),
 ) -> StackRevision:
     """Return the new revision of a rollback. `restored` names the volumes that get the target's data back."""
-    current, later = require_revision(state, target.stack, None), list_later_revisions(state, target)
-    recorded = state.stack_revisions[target.stack][current.number].value.services
-    running = {service.spec.name: service.spec for service in revisions.list_services(state, target.stack)}
-    services, notes = {}, list[str]()
-    for name, spec in target.services.items():
-        services[name] = _with_current_secrets(state, spec)
-        if services[name] != spec:
+    current = require_revision(state, target.stack, None)
+    later = list_later_revisions(state, target)
+    deployed_specs = state.stack_revisions[target.stack][current.number].value.services
+    running_specs = revisions.index_specs_by_name(revisions.list_services(state, target.stack))
+
+    # Take the target's specs, except for what must not go back: secrets, a database's image, and later scaling.
+    services = {}
+    notes: list[str] = []
+    for name, old_spec in target.services.items():
+        spec = _with_current_secrets(state, old_spec)
+        if spec != old_spec:
             notes.append(f"{name} keeps the present values of its external secrets and configs")
-        if writer := _find_upgrading_writer(state, observed, target, spec, later, restored):
-            services[name] = _keep_image(services[name], writer, target.services)
-            image = writer.template.image.partition("@")[0]
+        writer = _find_upgrading_writer(state, observed, target, old_spec, later, restored)
+        running = running_specs.get(name)
+        deployed = deployed_specs.get(name)
+        if writer is not None:
+            spec = _keep_image(spec, writer, target.services)
+            image, _, _digest = writer.template.image.partition("@")
             notes.append(f"{name} keeps its new image {image}, since the old one may not read the files that it wrote")
-        elif name in running.keys() & recorded.keys() and recorded[name].replicas != running[name].replicas:
-            replicas = min(running[name].replicas, 1) if spec.template.exclusive else running[name].replicas
-            services[name] = services[name].model_copy(update={"replicas": replicas})  # it was scaled since
-    origin, restore = _find_origin(state, target), next((other for other in reversed(later) if other.data_at), None)
-    writers, is_data_older = set(_list_past_writers(state, observed, later)), False
-    if restore and not restored:
-        # Data that was restored from before the target lacks what its init services did.
-        owner = _find_origin(state, restore)
-        is_data_older = (owner.number, restore.data_at) < (origin.number, origin.ended_at)
-        writers.update(owner.data_writers if owner.number > origin.number else ())
-    if writers and not restored:
-        notes.append(_describe_changed_data(target, later[0], writers))
+        elif running is not None and deployed is not None and running.replicas != deployed.replicas:
+            replicas = min(running.replicas, 1) if old_spec.template.exclusive else running.replicas
+            spec = spec.model_copy(update={"replicas": replicas})
+        services[name] = spec
+
+    # Without a restore, the old code meets the data as the later revisions have left it.
+    completed = target.completed
+    if not restored:
+        data = _assess_present_data(state, observed, target, later)
+        if data.writers:
+            notes.append(_describe_changed_data(target, later[0], data.writers))
+        if data.predates_target:
+            completed = ()  # the data lacks what the target's init services did, so they run again
+
     if author and target.stack in state.tables[GIT_SOURCES].objects:
         notes.append(f"this pauses deploys from Git until 'swarmlet stack resume {target.stack}'")
     return StackRevision(
@@ -115,7 +141,7 @@ def plan_rollback(
         commit=target.commit,
         is_edit=target.is_edit,
         created_at=now,
-        completed=() if is_data_older else target.completed,
+        completed=completed,
         rollback_to=target.number,
         notes=tuple(notes),
     )
@@ -126,48 +152,94 @@ def build_rollback(state: ClusterState, revision: StackRevision, now: float, why
 
     After a restore, all tasks are replaced, and none starts while an earlier one could write to the restored data.
     """
-    stack, restarts = revision.stack, bool(revision.data_at)
-    who = Initiator.PERSON if revision.author and not revision.operations else Initiator.CLUSTER
-    spec = StackSpec(name=stack, services=restrict_earlier_stack(state, stack, revision.services))
-    specs, guards = admit_stack(state, spec, now, EMPTY_ADMISSION_CONTEXT, who=who)
-    after, changed, rollouts = {}, {}, list[Transaction]()
-    for id_, admitted in specs.items():
+    stack = revision.stack
+    is_restore = bool(revision.data_at)
+    initiator = Initiator.PERSON if revision.author and not revision.operations else Initiator.CLUSTER
+    stack_spec = StackSpec(name=stack, services=restrict_earlier_stack(state, stack, revision.services))
+    specs, guards = admit_stack(state, stack_spec, now, EMPTY_ADMISSION_CONTEXT, who=initiator)
+
+    after = {}
+    changed = {}
+    rollout_starts: list[Transaction] = []
+    for id_, spec in specs.items():
         before = state.services[id_].value if id_ in state.services else None
-        is_new = before is None or before.revision != admitted.template.revision()
-        service = after[id_] = Service(
-            id=id_,
-            stack=stack,
-            spec=admitted,
-            revision=admitted.template.revision(),
-            is_stopped=bool(before and before.is_stopped),
-            incarnation=(before.incarnation if before else 0) + restarts,
-            is_skipped=admitted.name in revision.completed if is_new else bool(before and before.is_skipped),
-            hold=RESTORE_HOLD if restarts else "",
-        )
-        if is_new or restarts or _is_rolling_back(state, service):
-            changed[admitted.name] = service.revision
-        if before and (is_new or restarts) and admitted.job is None:
+        service = _build_service(id_, spec, before, revision)
+        after[id_] = service
+
+        replaces_tasks = is_restore or before is None or before.revision != service.revision
+        if replaces_tasks or _is_rolling_back(state, service):
+            changed[spec.name] = service.revision
+        # The next reconcile pass would start an ordinary rollout, so the one that is marked as a rollback starts here.
+        if replaces_tasks and before is not None and spec.job is None:
             reason = f"back with its stack: {why}"[:REASON_CHARS_MAX]
             rollout = revision_history.new_rollout(
                 state, service, now, rollback=True, reverts=before.revision, reason=reason
             )
-            closing = RevisionOutcome.ABORTED
-            rollouts.append(revision_history.record_rollout_start(state, service, rollout, closing=closing, why=why))
+            step = revision_history.record_rollout_start(
+                state, service, rollout, closing=RevisionOutcome.ABORTED, why=why
+            )
+            rollout_starts.append(step)
+
+    # After a restore, the revision counts as applied only when the earlier tasks have stopped.
     fields = {
-        "services": {service.spec.name: service.spec for service in after.values()},
+        "services": revisions.index_specs_by_name(after.values()),
         "changed": changed,
-        "applied_at": 0.0 if restarts else now,
-        "pending": PendingStep.STOP if restarts else PendingStep.NONE,
+        "applied_at": 0.0 if is_restore else now,
+        "pending": PendingStep.STOP if is_restore else PendingStep.NONE,
         "operations": (),
     }
     succession = revisions.build_succession(state, revision.model_copy(update=fields), now)
-    transaction = merge_all([guards, build_service_writes(state, stack, after), *rollouts, succession])
+    transaction = merge_all([guards, build_service_writes(state, stack, after), *rollout_starts, succession])
     return replace(transaction, reason=f"{stack} back to revision {revision.rollback_to}: {why}"[:REASON_CHARS_MAX])
 
 
 def refuse(stack: str, why: str, kind: RefusalKind = RefusalKind.CONFLICT) -> AdmissionError:
     """Return the error for a rollback that is not possible. `why` follows the stack's name."""
     return AdmissionError(AdmissionRefusal("stack-rollback", STACK_REVISIONS + stack, f"stack {stack} {why}", kind))
+
+
+def _build_service(id_: ServiceId, spec: ServiceSpec, before: Service | None, revision: StackRevision) -> Service:
+    """Return the service that the rollback `revision` stores."""
+    revision_hash = spec.template.revision()
+    # A service that has completed at the old revision does not run again: an old migration cannot undo a new one.
+    is_skipped = spec.name in revision.completed
+    if before is not None and before.revision == revision_hash:
+        is_skipped = before.is_skipped
+
+    # After a restore, a new incarnation stops all tasks, and the hold keeps new ones back until they are gone.
+    incarnation = before.incarnation if before else 0
+    hold = ""
+    if revision.data_at:
+        incarnation += 1
+        hold = RESTORE_HOLD
+    return Service(
+        id=id_,
+        stack=revision.stack,
+        spec=spec,
+        revision=revision_hash,
+        is_stopped=before is not None and before.is_stopped,
+        incarnation=incarnation,
+        is_skipped=is_skipped,
+        hold=hold,
+    )
+
+
+def _assess_present_data(
+    state: ClusterState, observed: ObservedState, target: StackRevision, later: Sequence[StackRevision]
+) -> _PresentData:
+    writers = set(_list_past_writers(state, observed, later))
+    restores = [revision for revision in later if revision.data_at]
+    if not restores:
+        return _PresentData(writers)
+
+    # The last restore has brought back the data of another deploy, which may be older or newer than the target's.
+    last_restore = restores[-1]
+    data_origin = _find_origin(state, last_restore)
+    target_origin = _find_origin(state, target)
+    if data_origin.number > target_origin.number:
+        writers.update(data_origin.data_writers)
+    predates_target = (data_origin.number, last_restore.data_at) < (target_origin.number, target_origin.ended_at)
+    return _PresentData(writers, predates_target)
 
 
 def _find_origin(state: ClusterState, revision: StackRevision) -> StackRevision:
@@ -180,12 +252,14 @@ def _find_origin(state: ClusterState, revision: StackRevision) -> StackRevision:
 def _with_current_secrets(state: ClusterState, spec: ServiceSpec) -> ServiceSpec:
     """Return a spec with the present values of its external secrets. The former ones may have been revoked."""
     secrets = state.tables[SECRETS].objects
-    return spec.with_files(
-        file.with_secret_reference(file.source, secrets[file.secret_id].value.current)
-        if file.is_external and file.secret_id in secrets
-        else file
-        for file in spec.template.files
-    )
+    files = []
+    for file in spec.template.files:
+        if file.is_external and file.secret_id in secrets:
+            current_value = secrets[file.secret_id].value.current
+            files.append(file.with_secret_reference(file.source, current_value))
+        else:
+            files.append(file)
+    return spec.with_files(files)
 
 
 def _find_upgrading_writer(
@@ -200,41 +274,58 @@ def _find_upgrading_writer(
 
     The writer is found by the volumes, because it may have been renamed or removed.
     """
-
-    def list_written(spec: ServiceSpec) -> set[str]:
-        id_ = service_id(target.stack, spec.name)
-        return list_written_volumes(state, Service(id=id_, stack=target.stack, spec=spec, revision=NO_REVISION))
-
-    # A volume that a later image has added holds nothing of the old one.
-    added_at = later[0].created_at if later else inf
-    stored = (state.volumes.get(name) for name in list_written(old).difference(restored))
-    volumes = {volume.value.name for volume in stored if volume and volume.value.created_at < added_at}
+    stack = target.stack
+    # A volume that a later image has added holds nothing of the old one, and a restored one nothing of the new one.
+    succeeded_at = later[0].created_at if later else inf
+    volume_names = set()
+    for name in _list_written_volumes(state, stack, old).difference(restored):
+        stored = state.volumes.get(name)
+        if stored and stored.value.created_at < succeeded_at:
+            volume_names.add(stored.value.name)
+    if not volume_names:
+        return None
 
     def is_successor(spec: ServiceSpec) -> bool:
-        has_other_role = spec.name != old.name and (spec.name in target.services or not owns_file_format(old))
-        return not has_other_role and owns_file_format(spec) and not volumes.isdisjoint(list_written(spec))
+        # A service of another name can be the old one renamed only if that is a database and the name is new.
+        if spec.name != old.name and (spec.name in target.services or not owns_file_format(old)):
+            return False
+        return owns_file_format(spec) and not volume_names.isdisjoint(_list_written_volumes(state, stack, spec))
 
-    if not volumes:
+    # If the successor still exists, its tasks show whether the new image has run.
+    successors = [service for service in revisions.list_services(state, stack) if is_successor(service.spec)]
+    for service in successors:
+        if may_have_upgraded_files(state, observed, service, old.template):
+            return service.spec
+    if successors:
         return None
-    if running := [service for service in revisions.list_services(state, target.stack) if is_successor(service.spec)]:
-        upgraders = (service for service in running if may_have_upgraded_files(state, observed, service, old.template))
-        return next((service.spec for service in upgraders), None)
-    last = next(
-        (spec for revision in reversed(later) for spec in revision.services.values() if is_successor(spec)), old
-    )
-    return last if last.template.image != old.template.image else None
+
+    # Otherwise assume that the last one in the history has run.
+    for revision in reversed(later):
+        for spec in revision.services.values():
+            if is_successor(spec):
+                return spec if spec.template.image != old.template.image else None
+    return None
 
 
-def _keep_image(old: ServiceSpec, writer: ServiceSpec, others: Collection[str]) -> ServiceSpec:
+def _list_written_volumes(state: ClusterState, stack: StackName, spec: ServiceSpec) -> set[str]:
+    """Return the names of the volumes that a spec writes to. Its service need not exist."""
+    service = Service(id=service_id(stack, spec.name), stack=stack, spec=spec, revision=NO_REVISION)
+    return list_written_volumes(state, service)
+
+
+def _keep_image(old: ServiceSpec, writer: ServiceSpec, remaining_names: Collection[str]) -> ServiceSpec:
+    """Return the spec to roll back to, with the image of the database that last wrote to its volumes."""
     if writer.name != old.name:
-        image = {"image": writer.template.image, "signed_by": writer.template.signed_by}
-        fields = {"template": old.template.model_copy(update=image), "written_image": writer.written_image}
-        return old.model_copy(update=fields)
-    # Its other settings may suit only the new image. It cannot wait for services that the rollback removes.
+        image_fields = {"image": writer.template.image, "signed_by": writer.template.signed_by}
+        template = old.template.model_copy(update=image_fields)
+        return old.model_copy(update={"template": template, "written_image": writer.written_image})
+
+    # Its other settings may suit only the new image, so the whole spec stays. But it cannot wait for services that
+    # the rollback removes.
     relations = {
-        "depends_on": {name: condition for name, condition in writer.depends_on.items() if name in others},
-        "optional_dependencies": tuple(name for name in writer.optional_dependencies if name in others),
-        "restarts_with": tuple(name for name in writer.restarts_with if name in others),
+        "depends_on": {name: condition for name, condition in writer.depends_on.items() if name in remaining_names},
+        "optional_dependencies": tuple(name for name in writer.optional_dependencies if name in remaining_names),
+        "restarts_with": tuple(name for name in writer.restarts_with if name in remaining_names),
     }
     return writer.model_copy(update=relations)
 
@@ -245,15 +336,18 @@ def _is_rolling_back(state: ClusterState, service: Service) -> bool:
 
 
 def _list_past_writers(state: ClusterState, observed: ObservedState, later: Collection[StackRevision]) -> Iterator[str]:
+    """Yield the names of the services that may have converted data in the given revisions."""
     for revision in later:
+        # Only the tasks of the latest deploy are certain to be stored, so only they can prove that a writer never ran.
+        is_latest = revision.number == state.stacks[revision.stack].value.revision_number
+        if not is_latest or revision.outcome is RevisionOutcome.HEALTHY:
+            yield from revision.data_writers
+            continue
         for name in revision.data_writers:
-            tasks = (stored.value for stored in state.tasks_of(service_id(revision.stack, name)))
-            own = (task for task in tasks if task.revision == revision.changed[name])
-            # Only the tasks of the latest deploy are certain to be stored.
-            is_latest = revision.number == state.stacks[revision.stack].value.revision_number
-            is_recent = is_latest and revision.outcome is not RevisionOutcome.HEALTHY
-            if not is_recent or any(may_have_started(observed, task) for task in own):
-                yield name
+            for stored in state.tasks_of(service_id(revision.stack, name)):
+                if stored.value.revision == revision.changed[name] and may_have_started(observed, stored.value):
+                    yield name
+                    break
 
 
 def _describe_changed_data(target: StackRevision, successor: StackRevision, writers: Collection[str]) -> str:

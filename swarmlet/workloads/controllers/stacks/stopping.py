@@ -39,22 +39,22 @@ def build_action(
 ) -> Transaction:
     """Return the transaction that applies an action to the named services, or to all. Raises `AdmissionError`."""
     affected = select_affected(state, stack, action, names)
+    steps: list[Transaction] = []
     if action is StackAction.STOP:
-        steps = [
-            state.services[service.id].build_update(is_stopped=True, incarnation=service.incarnation + 1)
-            for service in affected
-            if not service.is_stopped
-        ]
+        for service in affected:
+            if service.is_stopped:
+                continue
+            stored = state.services[service.id]
+            steps.append(stored.build_update(is_stopped=True, incarnation=service.incarnation + 1))
     else:
-        restarted = _select(state, stack, action, names) if action is StackAction.RESTART else ()
-        steps = [
-            *_start_services(state, affected, now, restarted),
-            *_rerun_exited(state, observed, affected, names, now),
-        ]
-    reason = f"{action} {', '.join(service.id for service in affected) if names else stack}"
-    return reduce(
-        Transaction.merge, steps, Transaction((state.stacks[stack].unchanged_precondition,), (), reason=reason)
-    )
+        # Dependencies are started if they are stopped, but are not restarted.
+        restarted = _select_services(state, stack, action, names) if action is StackAction.RESTART else ()
+        steps += _start_services(state, affected, now, restarted)
+        steps += _rerun_exited(state, observed, affected, names, now)
+
+    subject = ", ".join(service.id for service in affected) if names else stack
+    stack_guard = Transaction((state.stacks[stack].unchanged_precondition,), (), reason=f"{action} {subject}")
+    return reduce(Transaction.merge, steps, stack_guard)
 
 
 def build_dependency_start(state: ClusterState, service: ServiceId, now: float) -> Transaction:
@@ -62,9 +62,10 @@ def build_dependency_start(state: ClusterState, service: ServiceId, now: float) 
 
     Raises `AdmissionError`.
     """
-    needed = find_dependencies(state, [require_service(state, service).value])
-    stopped = [dependency for dependency in needed if dependency.is_stopped]
-    return reduce(Transaction.merge, _start_services(state, stopped, now), Transaction((), ()))
+    dependencies = find_dependencies(state, [require_service(state, service).value])
+    stopped_dependencies = [dependency for dependency in dependencies if dependency.is_stopped]
+    steps = _start_services(state, stopped_dependencies, now)
+    return reduce(Transaction.merge, steps, Transaction((), ()))
 
 
 def select_affected(
@@ -74,35 +75,53 @@ def select_affected(
 
     Raises `AdmissionError`.
     """
-    selected = _select(state, stack, action, names)
-    needed = [] if action is StackAction.STOP else find_dependencies(state, selected)
-    return sorted({service.id: service for service in (*selected, *needed)}.values(), key=lambda service: service.id)
+    services = _select_services(state, stack, action, names)
+    if action is not StackAction.STOP:
+        services += find_dependencies(state, services)
+    services_by_id = {service.id: service for service in services}
+    return sorted(services_by_id.values(), key=lambda service: service.id)
 
 
-def _select(state: ClusterState, stack: StackName, action: StackAction, names: Collection[str]) -> list[Service]:
+def _select_services(
+    state: ClusterState, stack: StackName, action: StackAction, names: Collection[str]
+) -> list[Service]:
     """Return the named services with the other members of their pods, and the dependents that restart with them."""
-    services = [state.services[service_id(stack, name)].value for name in require_stack(state, stack).value.services]
-    named = [require_service(state, service_id(stack, name)).value for name in names] or services
+    all_names = require_stack(state, stack).value.services
+    all_services = [state.services[service_id(stack, name)].value for name in all_names]
+    if not names:
+        return all_services
+    selected = [require_service(state, service_id(stack, name)).value for name in names]
+
+    # A dependent with `restart: true` restarts with its dependency.
     if action is StackAction.RESTART:
-        running = (service for service in services if not service.is_stopped)
-        named = named + [service for service in running if set(service.spec.restarts_with) & set(names)]
-    ids, pods = {service.id for service in named}, {service.spec.template.pod for service in named} - {""}
-    return [service for service in services if service.id in ids or service.spec.template.pod in pods]
+        for service in all_services:
+            restarts_with_named = not set(service.spec.restarts_with).isdisjoint(names)
+            if restarts_with_named and not service.is_stopped:
+                selected.append(service)
+
+    selected_ids = {service.id for service in selected}
+    selected_pods = {service.spec.template.pod for service in selected if service.spec.template.pod}
+    return [
+        service for service in all_services if service.id in selected_ids or service.spec.template.pod in selected_pods
+    ]
 
 
 def _start_services(
     state: ClusterState, services: Collection[Service], now: float, restarted: Iterable[Service] = ()
 ) -> Iterator[Transaction]:
     """Yield the steps that start the stopped ones among the services, and replace the tasks of `restarted`."""
-    replaced = {service.id for service in restarted if service.spec.job is None}
+    restarted_ids = {service.id for service in restarted if service.spec.job is None}
     yield from rerun_failed_jobs(state, services)
     for service in services:
-        if service.is_stopped or service.id in replaced:
-            incarnation = service.incarnation + 1 if service.id in replaced else service.incarnation
-            yield state.services[service.id].build_update(is_stopped=False, incarnation=incarnation)
-            yield from restart_rollout_deadlines(state, service.id, now)
-            if service.id in state.asleep:
-                yield state.asleep[service.id].build_delete()
+        is_restarted = service.id in restarted_ids
+        if not service.is_stopped and not is_restarted:
+            continue
+        # A plain start keeps the incarnation, which the stop has raised already.
+        incarnation = service.incarnation + 1 if is_restarted else service.incarnation
+        yield state.services[service.id].build_update(is_stopped=False, incarnation=incarnation)
+        yield from restart_rollout_deadlines(state, service.id, now)
+        if service.id in state.asleep:
+            yield state.asleep[service.id].build_delete()
 
 
 def restart_rollout_deadlines(state: ClusterState, service: ServiceId, now: float) -> Iterator[Transaction]:
@@ -110,10 +129,12 @@ def restart_rollout_deadlines(state: ClusterState, service: ServiceId, now: floa
 
     A rollback that has paused gets another attempt. Any other paused rollout might spread a bad revision.
     """
-    stored = state.rollouts.get(service)
-    if stored is not None and stored.value.state is RolloutState.RUNNING:
-        yield stored.build_update(failures_count_from=now)
-    elif stored is not None and stored.value.state is RolloutState.PAUSED and stored.value.rollback:
+    rollout = state.rollouts.get(service)
+    if rollout is None:
+        return
+    if rollout.value.state is RolloutState.RUNNING:
+        yield rollout.build_update(failures_count_from=now)
+    elif rollout.value.state is RolloutState.PAUSED and rollout.value.rollback:
         yield resume_rollout(state, service, now)
 
 
@@ -121,12 +142,19 @@ def _rerun_exited(
     state: ClusterState, observed: ObservedState, services: Iterable[Service], names: Collection[str], now: float
 ) -> Iterator[Transaction]:
     """Yield the steps that replace tasks which have failed for good, and those of named services that have exited."""
-    for service in (service for service in services if service.spec.job is None):
-        if service.is_skipped and service.spec.name in names:
+    for service in services:
+        if service.spec.job is not None:
+            continue
+        is_named = service.spec.name in names
+        if service.is_skipped and is_named:
             yield state.services[service.id].build_update(is_skipped=False, is_stopped=False)
+
         for stored in state.tasks_of(service.id):
-            task, status = stored.value, observed.status(stored.value.node, stored.value.id)
+            task = stored.value
+            status = observed.status(task.node, task.id)
             exit_code = status.exit_code if status and status.phase is Phase.EXITED else task.final_exit_code
-            is_rerun = exit_code is not None and (exit_code != 0 or service.spec.name in names)
-            if is_rerun and task.desired is DesiredTaskState.RUN:
+            if exit_code is None or task.desired is not DesiredTaskState.RUN:
+                continue
+            # A success, such as that of a migration, is repeated only on request. The next pass refills the slot.
+            if exit_code != 0 or is_named:
                 yield stored.build_update(desired=DesiredTaskState.STOP, stop_reason="started again", stopped_at=now)
