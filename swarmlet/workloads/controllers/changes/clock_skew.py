@@ -35,7 +35,9 @@ def is_in_future(timestamp: float, now: float) -> bool:
 def task_changed_at(view: ClusterView, record: TaskRecord) -> float:
     """Return when the task's status last changed; its creation time if its node's clock is ahead."""
     reported_at = record.status.changed_at if record.status else 0.0
-    return record.task.created_at if is_in_future(reported_at, view.now) else max(reported_at, record.task.created_at)
+    if is_in_future(reported_at, view.now):
+        return record.task.created_at
+    return max(reported_at, record.task.created_at)
 
 
 def schedule_stall_message(job: Job, now: float) -> str | None:
@@ -48,44 +50,56 @@ def schedule_stall_message(job: Job, now: float) -> str | None:
 
 def has_future_timestamps(state: ClusterState, services: Iterable[ServiceId], now: float) -> bool:
     """Return whether any of the services has a future timestamp that `reset_future_timestamps` would reset."""
-    only = ClusterState()
+    # Try the reset on a state that holds only these services' objects.
+    partial_state = ClusterState()
     for prefix, table in state.tables.items():
-        for id_ in services if "service" in table.by else ():
-            for stored in table.by["service"].get(id_, {}).values():
-                only.tables[prefix].put(stored.value.key.removeprefix(prefix), stored)
-    return bool(reset_future_timestamps(only, now))
+        if "service" not in table.by:
+            continue
+        for service in services:
+            for stored in table.by["service"].get(service, {}).values():
+                name = stored.value.key.removeprefix(prefix)
+                partial_state.tables[prefix].put(name, stored)
+    return bool(reset_future_timestamps(partial_state, now))
 
 
 def reset_future_timestamps(state: ClusterState, now: float) -> list[Transaction]:
     """Return transactions that reset future timestamps to now; empty if there are none."""
-    latest, steps = now, list[Transaction]()
+    steps: list[Transaction] = []
+    furthest_timestamp = now
     for objects, fields in _timestamp_fields(state, now):
-        moments = attrgetter(fields[0], *fields)  # with a single field, attrgetter would not return a tuple
-        for other in [stored for stored in objects if is_in_future(max(moments(stored.value)), now)]:
-            if other.value.key not in state.unreadable:
-                latest = max(latest, *moments(other.value))
-                changes: dict[str, object] = {name: min(getattr(other.value, name), now) for name in fields}
-                if isinstance(other.value, Node):
-                    changes["recent_failures"] = tuple(min(at, now) for at in other.value.recent_failures)
-                steps.append(other.build_update(**changes))
-    for scaling in state.autoscaling.values():
-        if is_in_future(scaling.value.seen_at, now):  # it holds many timestamps, so restart its windows instead
-            latest = max(latest, scaling.value.seen_at)
-            steps.append(scaling.build_delete())
-    lead = format_duration(latest - now)
-    return batch_transactions(
-        steps, f"timestamps up to {lead} in the future were reset to now: a leader's clock was wrong"
-    )
+        read_timestamps = attrgetter(fields[0], *fields)  # with a single field, attrgetter would not return a tuple
+        for stored in objects:
+            latest = max(read_timestamps(stored.value))
+            if is_in_future(latest, now) and stored.value.key not in state.unreadable:
+                furthest_timestamp = max(furthest_timestamp, latest)
+                steps.append(_build_reset(stored, fields, now))
+
+    # An autoscaler's history holds many timestamps, so it is deleted instead, which restarts its windows.
+    for history in state.autoscaling.values():
+        if is_in_future(history.value.seen_at, now):
+            furthest_timestamp = max(furthest_timestamp, history.value.seen_at)
+            steps.append(history.build_delete())
+
+    lead = format_duration(furthest_timestamp - now)
+    reason = f"timestamps up to {lead} in the future were reset to now: a leader's clock was wrong"
+    return batch_transactions(steps, reason)
+
+
+def _build_reset(stored: Versioned[Any], fields: Iterable[str], now: float) -> Transaction:
+    """Return the step that limits an object's timestamp fields to now."""
+    changes: dict[str, object] = {name: min(getattr(stored.value, name), now) for name in fields}
+    if isinstance(stored.value, Node):
+        changes["recent_failures"] = tuple(min(failed_at, now) for failed_at in stored.value.recent_failures)
+    return stored.build_update(**changes)
 
 
 def _timestamp_fields(state: ClusterState, now: float) -> Iterator[tuple[Iterable[Versioned[Any]], tuple[str, ...]]]:
     """Yield, per kind, the stored objects and their timestamp fields that controllers count from."""
     yield state.tasks.values(), ("created_at", "stopped_at")
     yield state.nodes.values(), ("status_since",)
-    yield (
-        (stored for stored in state.jobs.values() if _saw_clock_jump(stored.value, now)),
-        ("scheduled_until", "missed_last"),
-    )
+    # If it is this leader's clock that is behind, rewinding a schedule would repeat its runs.
+    rewindable_jobs = [stored for stored in state.jobs.values() if _saw_clock_jump(stored.value, now)]
+    yield rewindable_jobs, ("scheduled_until", "missed_last")
     yield state.job_runs.values(), ("created_at",)
     yield state.one_off_runs.values(), ("created_at",)
     yield state.rollouts.values(), ("started_at", "failures_count_from", "step_reached_at")

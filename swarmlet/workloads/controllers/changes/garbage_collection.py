@@ -17,38 +17,51 @@ GARBAGE_COLLECTION_REASON = "garbage-collect orphaned records"
 
 def collect_garbage(state: ClusterState, written: Collection[str]) -> list[Transaction]:
     """Return transactions that delete orphaned objects, skipping the keys in `written`, which this pass writes."""
-    steps = [
-        step
-        for table in state.tables.values()
-        if not table.kind.outlives_owners
-        for owner in table.kind.owners
-        for step in _delete_orphans(state, table, owner, written)
-    ]
+    steps: list[Transaction] = []
+    for table in state.tables.values():
+        if table.kind.outlives_owners:
+            continue
+        for owner in table.kind.owners:
+            steps += _delete_orphans(state, table, owner, written)
     steps += _delete_unreferenced(state)
     return batch_transactions(steps, GARBAGE_COLLECTION_REASON)
 
 
 def _delete_unreferenced(state: ClusterState) -> Iterator[Transaction]:
+    """Yield the steps that delete the shared objects to which no other object refers."""
     for prefix in SHARED_PREFIXES:
         for name, stored in state.tables[prefix].objects.items():
-            if not state.references.referrers_of(prefix + name):
-                yield Transaction((RevisionPrecondition(prefix + name, stored.revision),), (Delete(prefix + name),))
+            key = prefix + name
+            if not state.references.referrers_of(key):
+                yield Transaction((RevisionPrecondition(key, stored.revision),), (Delete(key),))
 
 
 def _delete_orphans(
     state: ClusterState, table: ObjectTable, owner: OwnerReference, written: Collection[str]
 ) -> Iterator[Transaction]:
-    for name, owned in table.by[owner.field].items():
-        key = owner.prefix + name
-        found = state.tables[owner.prefix].objects.get(name)
-        if key in written or (found is None and key in state.unreadable) or (found and owner.needs(found.value)):
+    """Yield the steps that delete the table's objects whose owner is gone or no longer needs them."""
+    for owner_name, owned_objects in table.by[owner.field].items():
+        owner_key = owner.prefix + owner_name
+        if owner_key in written:
             continue
-        because = RevisionPrecondition(key, found.revision if found else 0)
-        for stored in owned.values():
+        stored_owner = state.tables[owner.prefix].objects.get(owner_name)
+        if stored_owner is None and owner_key in state.unreadable:
+            continue  # it exists, although this leader cannot decode it
+        if stored_owner is not None and owner.needs(stored_owner.value):
+            continue
+
+        # The deletion fails if the owner is created or changed meanwhile. Revision 0 stands for an absent key.
+        owner_guard = RevisionPrecondition(owner_key, stored_owner.revision if stored_owner else 0)
+        for stored in owned_objects.values():
             if stored.value.key not in written and not _owns_any(state, table.kind.prefix, stored.value.key):
-                yield stored.build_delete().with_preconditions(because)
+                yield stored.build_delete().with_preconditions(owner_guard)
 
 
 def _owns_any(state: ClusterState, prefix: str, key: str) -> bool:
-    owners = ((kind, owner) for kind in KINDS.values() for owner in kind.owners if owner.prefix == prefix)
-    return any(key.removeprefix(prefix) in state.tables[kind.prefix].by[owner.field] for kind, owner in owners)
+    """Return whether an object of any kind names the object at `key` as its owner."""
+    name = key.removeprefix(prefix)
+    for kind in KINDS.values():
+        for owner in kind.owners:
+            if owner.prefix == prefix and name in state.tables[kind.prefix].by[owner.field]:
+                return True
+    return False

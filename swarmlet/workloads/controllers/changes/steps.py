@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from swarmlet.model.objects import DesiredTaskState, StopCode
 from swarmlet.model.service.job import TaskOutcome
-from swarmlet.model.transaction import Put, RevisionPrecondition, Transaction
+from swarmlet.model.transaction import Operation, Put, RevisionPrecondition, Transaction
 from swarmlet.workloads.controllers.view.task import TaskRecord
 
 OPERATIONS_MAX = 200
@@ -24,30 +24,46 @@ def batch_transactions(
     steps: Iterable[Transaction], reason: str, shared: tuple[RevisionPrecondition, ...] = ()
 ) -> list[Transaction]:
     """Merge small transactions, in order, into as few as the limits allow, each with the preconditions `shared`."""
-    packed = []
-    for chunk in _chunks(steps):
-        compares = dict.fromkeys((*shared, *(compare for step in chunk for compare in step.compares)))
-        operations = tuple(operation for step in chunk for operation in step.operations)
-        packed.append(Transaction(tuple(compares), operations, reason=reason))
-    return packed
+    transactions = []
+    for chunk in _split_into_chunks(steps):
+        compares = list(shared)
+        operations: list[Operation] = []
+        for step in chunk:
+            compares += step.compares
+            operations += step.operations
+        distinct_compares = tuple(dict.fromkeys(compares))
+        transactions.append(Transaction(distinct_compares, tuple(operations), reason=reason))
+    return transactions
 
 
-def _chunks(steps: Iterable[Transaction]) -> Iterator[list[Transaction]]:
+def _split_into_chunks(steps: Iterable[Transaction]) -> Iterator[list[Transaction]]:
+    """Yield runs of consecutive steps within the limits. A step that exceeds them alone is a chunk of its own."""
     chunk: list[Transaction] = []
-    operations = size_bytes = 0
+    chunk_operations = 0
+    chunk_bytes = 0
     for step in steps:
-        step_bytes = sum(
-            len(operation.key) + (len(operation.value) if isinstance(operation, Put) else 0)
-            for operation in step.operations
-        )
-        operations += len(step.operations)
-        size_bytes += step_bytes
-        if chunk and (operations > OPERATIONS_MAX or size_bytes > BYTES_MAX):
+        step_operations = len(step.operations)
+        step_bytes = _size_bytes(step)
+        fits = chunk_operations + step_operations <= OPERATIONS_MAX and chunk_bytes + step_bytes <= BYTES_MAX
+        if chunk and not fits:
             yield chunk
-            chunk, operations, size_bytes = [], len(step.operations), step_bytes
+            chunk = []
+            chunk_operations = 0
+            chunk_bytes = 0
         chunk.append(step)
+        chunk_operations += step_operations
+        chunk_bytes += step_bytes
     if chunk:
         yield chunk
+
+
+def _size_bytes(step: Transaction) -> int:
+    size_bytes = 0
+    for operation in step.operations:
+        size_bytes += len(operation.key)
+        if isinstance(operation, Put):
+            size_bytes += len(operation.value)
+    return size_bytes
 
 
 class StopDecision(Struct):
@@ -66,11 +82,15 @@ class StopDecision(Struct):
 
     def to_transaction(self, now: float) -> Transaction:
         """Return the guarded transaction that stops or deletes the task."""
-        stored, outcome = self.record.stored, self.outcome or self.record.task.outcome
+        stored = self.record.stored
         if self.drop:
             return stored.build_delete().with_preconditions(*self.guards)
         update = stored.build_update(
-            desired=DesiredTaskState.STOP, stop_reason=self.reason, stop_code=self.code, stopped_at=now, outcome=outcome
+            desired=DesiredTaskState.STOP,
+            stop_reason=self.reason,
+            stop_code=self.code,
+            stopped_at=now,
+            outcome=self.outcome or self.record.task.outcome,
         )
         return update.with_preconditions(*self.guards)
 

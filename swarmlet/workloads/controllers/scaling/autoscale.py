@@ -78,17 +78,27 @@ class AutoscaleAssessment(Struct, frozen=True):
 
 def autoscale_scrape_targets(node: NodeId, state: ClusterState) -> dict[TaskId, tuple[PrometheusMetric, ...]]:
     """Return the node's tasks of autoscaled services, with the Prometheus metrics to scrape from each."""
-    scalings = {id_: get_autoscale_settings(stored.value.spec) for id_, stored in state.services.items()}
-    chosen = {id_: scaling.metrics for id_, scaling in scalings.items() if scaling is not None}
-    tasks = (task for task in state.tasks_on(node) if task.service in chosen and not task.is_one_off)
-    return {task.id: chosen[task.service] for task in tasks}
+    metrics_by_service = {}
+    for id_, stored in state.services.items():
+        scaling = get_autoscale_settings(stored.value.spec)
+        if scaling is not None:
+            metrics_by_service[id_] = scaling.metrics
+
+    targets = {}
+    for task in state.tasks_on(node):
+        if task.service in metrics_by_service and not task.is_one_off:
+            targets[task.id] = metrics_by_service[task.service]
+    return targets
 
 
 def replicas_after_deploy(desired: ServiceSpec, before: ServiceSpec | None) -> int:
     """Return the replica count for a deploy: an autoscaled service keeps its count, clamped to the new bounds."""
     scaling = get_autoscale_settings(desired)
-    present = before if before is not None and before.mode is ServiceMode.REPLICATED else desired
-    return scaling.clamp_replicas(present.replicas) if scaling else desired.replicas
+    if scaling is None:
+        return desired.replicas
+    if before is None or before.mode is not ServiceMode.REPLICATED:
+        return scaling.clamp_replicas(desired.replicas)  # there is no count to keep
+    return scaling.clamp_replicas(before.replicas)
 
 
 def assess_autoscaling(
@@ -98,37 +108,64 @@ def assess_autoscaling(
     scaling = get_autoscale_settings(service.spec)
     assert scaling is not None, f"{service.id} is not autoscaled"
     current = service.spec.replicas
+
+    # Derive a recommendation from the metrics alone.
+    scaled_tasks = list(_scaled_tasks(tasks, observed))
+    proposals = propose_replicas(scaling, current, service.spec.template, scaled_tasks)
+    recommended, reasons = _recommend_replicas(scaling, proposals, current)
+
+    # Add it to the history. A missed heartbeat means that no leader was watching. The recommendations since then
+    # are unknown, so the scale-down window starts again.
     before = record or AutoscalerState(service=service.id, levels=(_level(now, current),), seen_at=now)
-    metric_proposals = propose_replicas(scaling, current, service.spec.template, list(_scaled(tasks, observed)))
-    recommended, reasons = _recommended(scaling, metric_proposals, current)
-    history = before.levels
-    if history[-1].high < current and now > before.seen_at + 2 * HEARTBEAT_INTERVAL_S:
-        history = (*history, _level(before.seen_at, current))  # the recommendations since then are unknown
+    levels = before.levels
+    if levels[-1].high < current and now > before.seen_at + 2 * HEARTBEAT_INTERVAL_S:
+        levels = (*levels, _level(before.seen_at, current))
     window_s = max(scaling.scale_up.stabilization_s, scaling.scale_down.stabilization_s)
-    levels = append_recommendation(history, recommended, now, window_s)
-    waits: list[float] = []
+    levels = append_recommendation(levels, recommended, now, window_s)
+    after = before.model_copy(update={"levels": levels, "seen_at": now})
+
+    # A count outside the bounds is corrected at once. Any other change passes the window, and then the policies.
+    timers: list[float] = []
     if scaling.clamp_replicas(current) != current:
         desired = recommended = scaling.clamp_replicas(current)
         reasons = [f"its bounds are {scaling.replicas_min} and {scaling.replicas_max}"]
     else:
-        stable, held, at = apply_stabilization_window(scaling, levels, current, recommended, now)
-        rules = scaling.scale_up if stable > current else scaling.scale_down
-        desired, slowed, later = apply_rate_policies(rules, before.moves, current, stable, now)
-        reasons += [reason for reason in (held, slowed) if reason]
-        waits += [moment for moment in (at, later) if moment is not None]
-    after = before.model_copy(update={"levels": levels, "seen_at": now})
-    due_at = now if record is None or desired != current else _due_at(scaling, before, after, recommended < current)
-    wake_at = min((moment for moment in (*waits, due_at) if now < moment < math.inf), default=None)
+        stabilized = apply_stabilization_window(scaling, levels, current, recommended, now)
+        rules = scaling.scale_up if stabilized.replicas > current else scaling.scale_down
+        paced = apply_rate_policies(rules, before.moves, current, stabilized.replicas, now)
+        desired = paced.replicas
+        for limit in (stabilized, paced):
+            if limit.reason:
+                reasons.append(limit.reason)
+            if limit.lifts_at is not None:
+                timers.append(limit.lifts_at)
+
+    if record is None or desired != current:
+        write_due_at = now
+    else:
+        write_due_at = _history_due_at(scaling, before, after, wants_fewer=recommended < current)
+    timers.append(write_due_at)
+    future_timers = [moment for moment in timers if now < moment < math.inf]
+
     return AutoscaleAssessment(
-        current, tuple(metric_proposals), recommended, desired, tuple(reasons), after, now >= due_at, wake_at
+        current=current,
+        proposals=tuple(proposals),
+        recommended=recommended,
+        desired=desired,
+        reasons=tuple(reasons),
+        record=after,
+        needs_write=now >= write_due_at,
+        wake_at=min(future_timers, default=None),
     )
 
 
-def _due_at(scaling: Autoscale, before: AutoscalerState, after: AutoscalerState, wants_fewer: bool) -> float:
+def _history_due_at(scaling: Autoscale, before: AutoscalerState, after: AutoscalerState, wants_fewer: bool) -> float:
     """Return when the history must be written even though the replica count is unchanged."""
-    last, present = before.levels[-1], after.levels[-1]
-    if (last.low, last.high) != (present.low, present.high):
-        return last.since + SETTLE_S
+    stored_level = before.levels[-1]
+    current_level = after.levels[-1]
+    if (stored_level.low, stored_level.high) != (current_level.low, current_level.high):
+        return stored_level.since + SETTLE_S
+    # The heartbeat shows a later leader that the scale-down window was watched without a gap.
     if wants_fewer and scaling.scale_down.select is not SelectPolicy.DISABLED:
         return before.seen_at + HEARTBEAT_INTERVAL_S
     return math.inf
@@ -138,32 +175,43 @@ def _level(since: float, replicas: int) -> ReplicaRecommendation:
     return ReplicaRecommendation(since=since, low=replicas, high=replicas)
 
 
-def _recommended(
-    scaling: Autoscale, metric_proposals: Sequence[ReplicaProposal], current: int
+def _recommend_replicas(
+    scaling: Autoscale, proposals: Sequence[ReplicaProposal], current: int
 ) -> tuple[int, list[str]]:
     """Return the largest proposal within the bounds, and the reasons for any deviation."""
-    numbers = [proposal.replicas for proposal in metric_proposals if proposal.replicas is not None]
-    unknown = [proposal.why for proposal in metric_proposals if proposal.replicas is None]
-    if not numbers:
-        return current, [*unknown, "no metrics are available, so the replica count is unchanged"]
-    largest = max(numbers)
-    if unknown and largest < current:
-        return current, [*unknown, "scale-down is suspended while a metric is unavailable"]
+    counts = []
+    reasons = []
+    for proposal in proposals:
+        if proposal.replicas is None:
+            reasons.append(proposal.why)
+        else:
+            counts.append(proposal.replicas)
+    if not counts:
+        return current, [*reasons, "no metrics are available, so the replica count is unchanged"]
+
+    # The missing metric might call for the present count.
+    largest = max(counts)
+    is_metric_missing = len(counts) < len(proposals)
+    if is_metric_missing and largest < current:
+        return current, [*reasons, "scale-down is suspended while a metric is unavailable"]
+
     bounded = scaling.clamp_replicas(largest)
     if bounded != largest:
         bound = "min" if bounded > largest else "max"
-        unknown.append(f"{bound} is {bounded}")
-    return bounded, unknown
+        reasons.append(f"{bound} is {bounded}")
+    return bounded, reasons
 
 
-def _scaled(tasks: Iterable[Task], observed: ObservedState) -> Iterator[ScaledTask]:
+def _scaled_tasks(tasks: Iterable[Task], observed: ObservedState) -> Iterator[ScaledTask]:
+    """Yield the tasks that count for autoscaling, with their latest samples."""
     for task in tasks:
-        status = observed.status(task.node, task.id)
         if observed.liveness(task.node) is Liveness.DEAD:
             continue  # its last reports are stale, and its load has moved to the other tasks
-        if task.desired is DesiredTaskState.RUN and not (status is not None and status.phase is Phase.EXITED):
-            ready = status is not None and status.ready
-            yield ScaledTask(task.template, ready, observed.usage_of(task.node, task.id))
+        status = observed.status(task.node, task.id)
+        has_exited = status is not None and status.phase is Phase.EXITED
+        if task.desired is DesiredTaskState.RUN and not has_exited:
+            is_ready = status is not None and status.ready
+            yield ScaledTask(task.template, is_ready, observed.usage_of(task.node, task.id))
 
 
 def autoscale_services(
@@ -173,58 +221,69 @@ def autoscale_services(
 
     Services whose keys are in `written` are left to the next pass.
     """
-    state, now = inputs.state, inputs.now
-    transactions, wake_times = list[Transaction](), list[float]()
+    state = inputs.state
+    transactions: list[Transaction] = []
+    wake_times: list[float] = []
     for id_, versioned in sorted(state.services.items()):
-        if not get_autoscale_settings(versioned.value.spec) or versioned.value.key in written or id_ in inputs.aside:
+        service = versioned.value
+        if not get_autoscale_settings(service.spec) or service.is_stopped:
             continue
-        if versioned.value.is_stopped:
+        if service.key in written or id_ in inputs.aside:
             continue
-        stored = state.autoscaling.get(id_)
+        stored_record = state.autoscaling.get(id_)
+        record = stored_record.value if stored_record else None
         with wrap_errors_as_service_fault(id_):
-            assessment = assess_autoscaling(
-                versioned.value, tasks_of(id_), stored.value if stored else None, inputs.observed, now
-            )
-            transactions += _transaction(state, versioned, stored, assessment, now)
-        wake_times += [] if assessment.wake_at is None else [assessment.wake_at]
+            assessment = assess_autoscaling(service, tasks_of(id_), record, inputs.observed, inputs.now)
+            transaction = _build_transaction(state, versioned, stored_record, assessment, inputs.now)
+        if transaction is not None:
+            transactions.append(transaction)
+        if assessment.wake_at is not None:
+            wake_times.append(assessment.wake_at)
     return transactions, wake_times
 
 
-def _transaction(
+def _build_transaction(
     state: ClusterState,
     service: Versioned[Service],
-    stored: Versioned[AutoscalerState] | None,
-    found: AutoscaleAssessment,
+    stored_record: Versioned[AutoscalerState] | None,
+    assessment: AutoscaleAssessment,
     now: float,
-) -> Iterator[Transaction]:
-    """Yield the write for a new replica count, or for a new recommendation once the last has settled."""
+) -> Transaction | None:
+    """Return the write for a new replica count, or for a new recommendation once the last has settled."""
+    id_ = service.value.id
     spec = service.value.spec
-    if found.desired == found.current:
-        if found.needs_write:
-            reason = f"autoscaling of {service.value.id}: {found.recommended} recommended"
-            yield build_write(found.record, stored, reason).with_preconditions(service.unchanged_precondition)
-        return
-    scaling, id_ = get_autoscale_settings(spec), service.value.id
-    assert scaling is not None
-    change = DesiredChange({id_: spec.model_copy(update={"replicas": found.desired})}, scales=id_)
-    summary = f"autoscaling of {id_} from {found.current} to {found.desired}"
+    record = assessment.record
+    current = assessment.current
+    desired = assessment.desired
+    if desired == current:
+        if not assessment.needs_write:
+            return None
+        reason = f"autoscaling of {id_}: {assessment.recommended} recommended"
+        return build_write(record, stored_record, reason).with_preconditions(service.unchanged_precondition)
+
+    # Admission applies to the autoscaler too. A refusal is recorded once, not in every pass.
+    summary = f"autoscaling of {id_} from {current} to {desired}"
+    scaled_spec = spec.model_copy(update={"replicas": desired})
     try:
-        services = admit_change(state, change, Initiator.CLUSTER, now=now).change.services
+        admission = admit_change(state, DesiredChange({id_: scaled_spec}, scales=id_), Initiator.CLUSTER, now=now)
     except AdmissionError as refused:
-        rejected = ScaleChange(
-            at=now, before=found.current, after=found.current, why=f"{REFUSED}{refused}"[:WHY_CHARS_MAX]
-        )
-        if not found.record.changes or found.record.changes[-1].why != rejected.why:
-            record = _with_change(found.record, rejected)
-            yield build_write(record, stored, f"{summary} is refused: {refused}").with_preconditions(
-                service.unchanged_precondition
-            )
-        return
-    moves = recent_scale_changes(scaling, (*found.record.moves, (now, found.desired - found.current)), now)
-    record = found.record.model_copy(update={"moves": moves})
-    record = _with_change(record, ScaleChange(at=now, before=found.current, after=found.desired, why=found.explanation))
-    yield service.build_update(f"{summary}: {found.explanation}", spec=services[id_]).merge(build_write(record, stored))
+        why = f"{REFUSED}{refused}"[:WHY_CHARS_MAX]
+        rejection = ScaleChange(at=now, before=current, after=current, why=why)
+        if record.changes and record.changes[-1].why == rejection.why:
+            return None
+        record_write = build_write(_with_change(record, rejection), stored_record, f"{summary} is refused: {refused}")
+        return record_write.with_preconditions(service.unchanged_precondition)
+
+    # `moves` feeds the rate policies, while `changes` is the history that users see.
+    scaling = get_autoscale_settings(spec)
+    assert scaling is not None
+    move = (now, desired - current)
+    record = record.model_copy(update={"moves": recent_scale_changes(scaling, (*record.moves, move), now)})
+    record = _with_change(record, ScaleChange(at=now, before=current, after=desired, why=assessment.explanation))
+    service_write = service.build_update(f"{summary}: {assessment.explanation}", spec=admission.change.services[id_])
+    return service_write.merge(build_write(record, stored_record))
 
 
 def _with_change(record: AutoscalerState, change: ScaleChange) -> AutoscalerState:
-    return record.model_copy(update={"changes": (*record.changes, change)[-CHANGES_KEPT_MAX:]})
+    changes = (*record.changes, change)
+    return record.model_copy(update={"changes": changes[-CHANGES_KEPT_MAX:]})

@@ -11,10 +11,10 @@ Source: kubernetes/kubernetes pkg/controller/podautoscaler/replica_calculator.go
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from operator import attrgetter
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from swarmlet.model.observed import TaskUsage
 from swarmlet.model.service.autoscale import Autoscale
@@ -52,32 +52,69 @@ class _TaskSample(Struct, frozen=True):
     """The usage assumed for a missing sample when scaling down."""
 
 
+class _SampleGroups(Struct, frozen=True):
+    """A metric's samples, by what is known about their tasks."""
+
+    measured: list[_TaskSample] = field(default_factory=list)
+    """Ready tasks with a value."""
+    missing: list[_TaskSample] = field(default_factory=list)
+    """Ready tasks without a value."""
+    unready: list[_TaskSample] = field(default_factory=list)
+
+
 def propose_replicas(
     scaling: Autoscale, current: int, template: TaskTemplate, tasks: Sequence[ScaledTask]
 ) -> list[ReplicaProposal]:
     """Return one replica proposal per metric, in declared order. An empty slot counts as an unready task."""
-    unplaced = max(0, current - len(tasks))
-    everyone = [*tasks, *(ScaledTask(template, ready=False, usage=None) for _ in range(unplaced))]
-    results: list[ReplicaProposal] = []
-    for name, percent, base, used in (
-        ("cpu", scaling.cpu_percent, _cpu_base_milli, attrgetter("cpu_milli")),
-        ("memory", scaling.memory_percent, _memory_base_bytes, attrgetter("memory_bytes")),
-    ):
-        share = percent / 100
-        parts = [
-            _TaskSample(task.ready, used(task.usage) if task.usage else None, whole * share, whole * max(1.0, share))
-            for task in everyone
-            if (whole := base(task.template))  # otherwise an older revision without a reservation or limit
-        ]
-        if percent:
-            results.append(_propose(name, percent, " %", parts, current, scaling.tolerance))
-    problem = next((task.usage.problem for task in tasks if task.usage is not None and task.usage.problem), "")
+    unplaced_count = max(0, current - len(tasks))
+    placeholder = ScaledTask(template, ready=False, usage=None)
+    all_tasks = list(tasks) + [placeholder] * unplaced_count
+
+    # The targets of CPU and memory are percentages of what each task reserves.
+    proposals: list[ReplicaProposal] = []
+    if scaling.cpu_percent:
+        samples = _sample_resource(all_tasks, scaling.cpu_percent, _cpu_base_milli, attrgetter("cpu_milli"))
+        proposals.append(_propose("cpu", scaling.cpu_percent, " %", samples, current, scaling.tolerance))
+    if scaling.memory_percent:
+        samples = _sample_resource(all_tasks, scaling.memory_percent, _memory_base_bytes, attrgetter("memory_bytes"))
+        proposals.append(_propose("memory", scaling.memory_percent, " %", samples, current, scaling.tolerance))
+
+    # A custom metric has the same absolute target for every task.
+    scrape_problem = _find_scrape_problem(tasks)
     for metric in scaling.metrics:
-        key, target = metric.key, metric.target_average
-        values = [task.usage.metrics.get(key) if task.usage else None for task in everyone]
-        parts = [_TaskSample(task.ready, value, target, target) for task, value in zip(everyone, values, strict=True)]
-        results.append(_propose(metric.name, target, "", parts, current, scaling.tolerance, problem))
-    return results
+        key = metric.key
+        target = metric.target_average
+        samples = []
+        for task in all_tasks:
+            value = task.usage.metrics.get(key) if task.usage else None
+            samples.append(_TaskSample(task.ready, value, target, assumed=target))
+        proposals.append(_propose(metric.name, target, "", samples, current, scaling.tolerance, scrape_problem))
+    return proposals
+
+
+def _sample_resource(
+    tasks: Sequence[ScaledTask],
+    percent: float,
+    read_base: Callable[[TaskTemplate], float],
+    read_usage: Callable[[TaskUsage], float | None],
+) -> list[_TaskSample]:
+    """Return the tasks' samples of a resource whose target is `percent` of each task's base amount."""
+    share = percent / 100
+    samples = []
+    for task in tasks:
+        base = read_base(task.template)
+        if not base:
+            continue  # an older revision without a reservation or limit
+        value = read_usage(task.usage) if task.usage else None
+        samples.append(_TaskSample(task.ready, value, target=base * share, assumed=base * max(1.0, share)))
+    return samples
+
+
+def _find_scrape_problem(tasks: Sequence[ScaledTask]) -> str:
+    for task in tasks:
+        if task.usage is not None and task.usage.problem:
+            return task.usage.problem
+    return ""
 
 
 def _cpu_base_milli(template: TaskTemplate) -> float:
@@ -90,59 +127,72 @@ def _memory_base_bytes(template: TaskTemplate) -> float:
 
 
 def _propose(
-    metric: str, target: float, unit: str, parts: list[_TaskSample], current: int, tolerance: float, problem: str = ""
+    metric: str, target: float, unit: str, samples: list[_TaskSample], current: int, tolerance: float, problem: str = ""
 ) -> ReplicaProposal:
     """Compute one metric's proposal. `problem` is the reported reason for missing samples."""
-    ready = [part for part in parts if part.ready]
-    measured = [part for part in ready if part.value is not None]
-    missing = [part for part in ready if part.value is None]
-    unready = [part for part in parts if not part.ready]
-    if not ready:
+    groups = _SampleGroups()
+    for sample in samples:
+        if not sample.ready:
+            groups.unready.append(sample)
+        elif sample.value is None:
+            groups.missing.append(sample)
+        else:
+            groups.measured.append(sample)
+
+    if not groups.measured and not groups.missing:
         return ReplicaProposal(metric, None, f"{metric}: no task is ready")
-    if not measured:
-        why = f": {problem}" if problem else " yet"
-        return ReplicaProposal(
-            metric, None, f"{metric}: no samples from any of {_count(len(ready), 'ready task')}{why}"
-        )
-    ratio = _ratio([part.value or 0.0 for part in measured], measured)
-    replicas = _dampened(ratio, measured, missing, unready, current, tolerance)
-    average = f"{ratio * target:.4g}{unit}"
-    text = f"{metric} {average} on average over {_count(len(measured), 'task')}, target {target:g}{unit}"
-    others = [f"{len(missing)} without a sample"] * bool(missing) + [f"{len(unready)} not ready"] * bool(unready)
-    if others:
-        text += f" ({', '.join(others)})"
-    return ReplicaProposal(metric, replicas, f"{text} -> {_count(replicas, 'replica')}")
+    if not groups.measured:
+        ready_tasks = _format_count(len(groups.missing), "ready task")
+        cause = f": {problem}" if problem else " yet"
+        return ReplicaProposal(metric, None, f"{metric}: no samples from any of {ready_tasks}{cause}")
+
+    measured_values = [sample.value or 0.0 for sample in groups.measured]
+    ratio = _usage_ratio(measured_values, groups.measured)
+    replicas = _replicas_for_ratio(ratio, groups, current, tolerance)
+
+    measured_tasks = _format_count(len(groups.measured), "task")
+    explanation = f"{metric} {ratio * target:.4g}{unit} on average over {measured_tasks}, target {target:g}{unit}"
+    caveats = []
+    if groups.missing:
+        caveats.append(f"{len(groups.missing)} without a sample")
+    if groups.unready:
+        caveats.append(f"{len(groups.unready)} not ready")
+    if caveats:
+        explanation += f" ({', '.join(caveats)})"
+    return ReplicaProposal(metric, replicas, f"{explanation} -> {_format_count(replicas, 'replica')}")
 
 
-def _dampened(
-    ratio: float,
-    measured: list[_TaskSample],
-    missing: list[_TaskSample],
-    unready: list[_TaskSample],
-    current: int,
-    tolerance: float,
-) -> int:
-    idle = unready if ratio > 1 else []
-    if not missing and not idle:
-        return current if abs(1 - ratio) <= tolerance else _ceil(ratio * len(measured))
-    values = [part.value or 0.0 for part in measured]
-    values += [part.assumed if ratio < 1 else 0.0 for part in missing]
-    counted = [*measured, *missing, *idle]
-    dampened = _ratio(values, counted)
-    if abs(1 - dampened) <= tolerance or (ratio < 1) != (dampened < 1):
+def _replicas_for_ratio(ratio: float, groups: _SampleGroups, current: int, tolerance: float) -> int:
+    """Return the replica count for the measured tasks' usage ratio, dampened by assumptions about the others."""
+    assumed_idle = groups.unready if ratio > 1 else []
+    if not groups.missing and not assumed_idle:
+        if abs(1 - ratio) <= tolerance:
+            return current
+        return _ceil(ratio * len(groups.measured))
+
+    # Assume whatever speaks against the change: unmeasured tasks are busy when scaling down, and else idle.
+    is_down = ratio < 1
+    values = [sample.value or 0.0 for sample in groups.measured]
+    if is_down:
+        values += [sample.assumed for sample in groups.missing]
+    counted_samples = groups.measured + groups.missing + assumed_idle
+    dampened_ratio = _usage_ratio(values, counted_samples)
+
+    # The assumptions may cancel the change, but must not reverse it.
+    if abs(1 - dampened_ratio) <= tolerance or is_down != (dampened_ratio < 1):
         return current
-    replicas = _ceil(dampened * len(counted))
-    turned = replicas > current if dampened < 1 else replicas < current
-    return current if turned else replicas
+    replicas = _ceil(dampened_ratio * len(counted_samples))
+    return min(replicas, current) if is_down else max(replicas, current)
 
 
-def _ratio(values: Sequence[float], parts: Sequence[_TaskSample]) -> float:
-    return math.fsum(values) / math.fsum(part.target for part in parts)
+def _usage_ratio(values: Sequence[float], samples: Sequence[_TaskSample]) -> float:
+    """Return the total of the values over the total of the samples' targets."""
+    return math.fsum(values) / math.fsum(sample.target for sample in samples)
 
 
 def _ceil(number: float) -> int:
     return math.ceil(round(number, DIGITS))
 
 
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}" + ("" if number == 1 else "s")
+def _format_count(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

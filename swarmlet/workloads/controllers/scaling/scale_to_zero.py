@@ -25,30 +25,39 @@ class IdleTracker:
 
     def __init__(self, now: float) -> None:
         """`now` is monotonic time, as in `observe`."""
-        self._began = now
-        self._counts: dict[tuple[NodeId, ServiceId], int] = {}
-        self._ready: frozenset[TaskId] = frozenset()
-        self._last: dict[ServiceId, float] = {}
+        self._term_began_at = now
+        self._use_counts: dict[tuple[NodeId, ServiceId], int] = {}
+        self._ready_tasks: frozenset[TaskId] = frozenset()
+        self._last_used_at: dict[ServiceId, float] = {}
 
     def observe(self, state: ClusterState, observed: ObservedState, now: float) -> dict[ServiceId, float]:
         """Update the last-use times and return the idle seconds of each scale-to-zero service."""
-        sleepers = [id_ for id_, stored in state.services.items() if stored.value.spec.idle_s]
-        if not sleepers:
+        tracked_services = [id_ for id_, stored in state.services.items() if stored.value.spec.idle_s]
+        if not tracked_services:
             return {}
+
+        # A changed counter is a use. Timing it here keeps the nodes' clocks out of the decision.
         for node, uses in observed.uses.items():
             for service, count in uses.counts.items():
-                if self._counts.get((node, service)) != count:
-                    self._counts[node, service] = count
-                    self._last[service] = now
-        ready = {
-            task.id: task.service for id_ in sleepers for task in _running(state, id_) if _is_ready(observed, task)
-        }
-        self._last |= {service: now for task, service in ready.items() if task not in self._ready}
-        self._ready = frozenset(ready)
-        return {id_: now - self._last.get(id_, self._began) for id_ in sleepers}
+                if self._use_counts.get((node, service)) != count:
+                    self._use_counts[node, service] = count
+                    self._last_used_at[service] = now
+
+        # So is a task becoming ready, which gives a service that has just started its whole idle time.
+        ready_tasks = set()
+        for service in tracked_services:
+            for task in _running_tasks(state, service):
+                if not _is_ready(observed, task):
+                    continue
+                ready_tasks.add(task.id)
+                if task.id not in self._ready_tasks:
+                    self._last_used_at[service] = now
+        self._ready_tasks = frozenset(ready_tasks)
+
+        return {service: now - self._last_used_at.get(service, self._term_began_at) for service in tracked_services}
 
 
-def _running(state: ClusterState, service: ServiceId) -> list[Task]:
+def _running_tasks(state: ClusterState, service: ServiceId) -> list[Task]:
     return [stored.value for stored in state.tasks_of(service) if stored.value.desired is DesiredTaskState.RUN]
 
 
@@ -62,39 +71,45 @@ def scale_idle_to_zero(inputs: ReconcileInput, written: Collection[str]) -> tupl
 
     Services whose keys are in `written` are left to the next pass.
     """
-    state, transactions, wake_times = inputs.state, list[Transaction](), list[float]()
-    awake = [
-        sleeper for id_, sleeper in state.asleep.items() if id_ in state.services and not state.is_scaled_to_zero(id_)
-    ]
-    transactions += batch_transactions(
-        [stored.build_delete() for stored in awake], "the tasks differ from those that were put to sleep"
-    )
+    state = inputs.state
+
+    # A new replica count or revision has woken these services, so their records of sleep are obsolete.
+    deletions = []
+    for id_, sleep_record in state.asleep.items():
+        if id_ in state.services and not state.is_scaled_to_zero(id_):
+            deletions.append(sleep_record.build_delete())
+    transactions = batch_transactions(deletions, "the tasks differ from those that were put to sleep")
+
+    wake_times: list[float] = []
     for id_, unused_s in sorted(inputs.idle_s.items()):
         stored = state.services.get(id_)
         if stored is None or id_ in state.asleep or id_ in inputs.aside or stored.key in written:
             continue
+        service = stored.value
         with wrap_errors_as_service_fault(id_):
-            if not _may_sleep(state, inputs.observed, stored.value):
+            if not _may_sleep(state, inputs.observed, service):
                 continue
-            idle_s = stored.value.spec.idle_s
+            idle_s = service.spec.idle_s
             if unused_s < idle_s:
                 wake_times.append(inputs.now + idle_s - unused_s)
                 continue
-            asleep = ScaledToZero(service=id_, revision=stored.value.revision, replicas=stored.value.spec.replicas)
-            reason = f"{id_} sleeps: idle for {idle_s:g} s"
-            transactions.append(build_write(asleep, None, reason).with_preconditions(stored.unchanged_precondition))
+            asleep = ScaledToZero(service=id_, revision=service.revision, replicas=service.spec.replicas)
+            write = build_write(asleep, None, f"{id_} sleeps: idle for {idle_s:g} s")
+            transactions.append(write.with_preconditions(stored.unchanged_precondition))
     return transactions, wake_times
 
 
 def _may_sleep(state: ClusterState, observed: ObservedState, service: Service) -> bool:
-    running = _running(state, service.id)
-    is_rolled_out = _is_rolled_out(state, service.id, service.revision)
-    return is_rolled_out and bool(running) and all(_is_ready(observed, task) for task in running)
+    """Return whether the service's rollout is done, and it has tasks, all of which are ready."""
+    if not _is_rolled_out(state, service.id, service.revision):
+        return False
+    tasks = _running_tasks(state, service.id)
+    return bool(tasks) and all(_is_ready(observed, task) for task in tasks)
 
 
 def _is_rolled_out(state: ClusterState, service: ServiceId, revision: RevisionHash) -> bool:
     rollout = state.rollouts.get(service)
-    return rollout is not None and (rollout.value.state, rollout.value.revision) == (RolloutState.DONE, revision)
+    return rollout is not None and rollout.value.revision == revision and rollout.value.state is RolloutState.DONE
 
 
 def is_scale_from_zero_task(state: ClusterState, task: Task) -> bool:
@@ -109,4 +124,6 @@ def is_scale_from_zero_task(state: ClusterState, task: Task) -> bool:
 
 def build_scale_from_zero(state: ClusterState, service: ServiceId) -> Transaction | None:
     """Return the transaction that wakes a sleeping service, or None if it is awake."""
-    return state.asleep[service].build_delete(f"{service} is used again") if service in state.asleep else None
+    if service not in state.asleep:
+        return None
+    return state.asleep[service].build_delete(f"{service} is used again")

@@ -13,7 +13,8 @@ convertDesiredReplicasWithBehaviorRate).
 
 import math
 from collections.abc import Sequence
-from itertools import groupby, pairwise
+from itertools import pairwise
+from typing import NamedTuple
 
 from swarmlet.model.service.autoscale import Autoscale, ReplicaRecommendation, ScalePolicy, ScalingRules, SelectPolicy
 
@@ -22,53 +23,78 @@ SLICES = 60
 """Slices per window. With the partial first slice and the current level, they fit in `LEVELS_MAX`."""
 MOVES_MAX = 128
 
-LimitedReplicas = tuple[int, str, float | None]
-"""The replica count, why it was limited (or empty), and when the limit may lift."""
+
+class LimitedReplicas(NamedTuple):
+    """A replica count after a window or a policy has been applied to it."""
+
+    replicas: int
+    reason: str = ""
+    """Why it differs from the wanted count; empty if it does not."""
+    lifts_at: float | None = None
+    """When the limit may lift."""
 
 
 def append_recommendation(
     levels: Sequence[ReplicaRecommendation], replicas: int, now: float, window_s: float
 ) -> tuple[ReplicaRecommendation, ...]:
     """Append the current recommendation to the history and drop levels older than the window."""
-    kept = list(levels)
-    if not kept or (kept[-1].low, kept[-1].high) != (replicas, replicas):
-        kept.append(ReplicaRecommendation(since=now, low=replicas, high=replicas))
-    while len(kept) > 1 and kept[1].since <= now - window_s:
-        del kept[0]
-    if len(kept) > LEVELS_MAX:
-        kept = _merge_levels(kept, window_s / SLICES)
-    return tuple(kept[-LEVELS_MAX:])  # exceeded only if the clock was set back
+    history = list(levels)
+    if not history or (history[-1].low, history[-1].high) != (replicas, replicas):
+        history.append(ReplicaRecommendation(since=now, low=replicas, high=replicas))
+    # A level lasts until the next begins, so it has left the window only when its successor began before that.
+    while len(history) > 1 and history[1].since <= now - window_s:
+        del history[0]
+    if len(history) > LEVELS_MAX:
+        history = _merge_levels(history, window_s / SLICES)
+    return tuple(history[-LEVELS_MAX:])  # exceeded only if the clock was set back
 
 
 def _merge_levels(levels: Sequence[ReplicaRecommendation], slice_s: float) -> list[ReplicaRecommendation]:
     """Merge the levels that ended in the same time slice. The current level is kept as it is."""
-    ended = groupby(pairwise(levels), key=lambda pair: pair[1].since // slice_s)
-    slices = [[level for level, _ in pairs] for _, pairs in ended]
-    covering = [
-        ReplicaRecommendation(
-            since=span[0].since, low=min(level.low for level in span), high=max(level.high for level in span)
-        )
-        for span in slices
-    ]
-    return [*covering, levels[-1]]
+    merged: list[ReplicaRecommendation] = []
+    previous_slice = None
+    for level, successor in pairwise(levels):
+        end_slice = successor.since // slice_s
+        if end_slice == previous_slice:
+            span = merged[-1]
+            low = min(span.low, level.low)
+            high = max(span.high, level.high)
+            merged[-1] = ReplicaRecommendation(since=span.since, low=low, high=high)
+        else:
+            merged.append(level)
+        previous_slice = end_slice
+    return [*merged, levels[-1]]
 
 
 def apply_stabilization_window(
     scaling: Autoscale, levels: Sequence[ReplicaRecommendation], current: int, desired: int, now: float
 ) -> LimitedReplicas:
     """Apply the stabilization window to the wanted count. `levels` ends with the current recommendation."""
-    up = desired > current
-    window_s = (scaling.scale_up if up else scaling.scale_down).stabilization_s
-    ended = [(level, following.since) for level, following in pairwise(levels) if following.since > now - window_s]
-    if up:
-        number = max(current, min([desired, *(level.low for level, _ in ended)]))
+    is_up = desired > current
+    rules = scaling.scale_up if is_up else scaling.scale_down
+    window_s = rules.stabilization_s
+
+    # Find the most cautious recommendation in the window: the lowest for scaling up, the highest for scaling down.
+    # A level lasts until its successor begins.
+    last_ends: dict[int, float] = {}  # for each recommended count, when it last applied
+    for level, successor in pairwise(levels):
+        if successor.since > now - window_s:
+            count = level.low if is_up else level.high
+            last_ends[count] = max(successor.since, last_ends.get(count, -math.inf))
+
+    # The window only slows a change down. It never reverses it.
+    if is_up:
+        replicas = max(current, min([desired, *last_ends]))
+        limiting_ends = [ended_at for count, ended_at in last_ends.items() if count <= replicas]
     else:
-        number = min(current, max([desired, *(level.high for level, _ in ended)]))
-    if number == desired:
-        return number, "", None
-    frees_at = max(until for level, until in ended if (level.low <= number if up else level.high >= number)) + window_s
-    extreme = "lowest" if up else "highest"
-    return number, f"the {extreme} recommendation of the last {window_s:g} s applies", frees_at
+        replicas = min(current, max([desired, *last_ends]))
+        limiting_ends = [ended_at for count, ended_at in last_ends.items() if count >= replicas]
+    if replicas == desired:
+        return LimitedReplicas(replicas)
+
+    extreme = "lowest" if is_up else "highest"
+    reason = f"the {extreme} recommendation of the last {window_s:g} s applies"
+    return LimitedReplicas(replicas, reason, lifts_at=max(limiting_ends) + window_s)
 
 
 def apply_rate_policies(
@@ -76,29 +102,56 @@ def apply_rate_policies(
 ) -> LimitedReplicas:
     """Apply the scaling rate policies to the wanted replica count."""
     if desired == current:
-        return current, "", None
-    direction = "up" if desired > current else "down"
+        return LimitedReplicas(current)
+    is_up = desired > current
+    direction = "up" if is_up else "down"
     if rules.select is SelectPolicy.DISABLED:
-        return current, f"scaling {direction} is disabled", None
-    reaches = [_policy_limit(policy, moves, current, desired > current, now) for policy in rules.policies]
-    if not reaches:
-        return desired, "", None
-    farthest = (rules.select is SelectPolicy.MAX) == (desired > current)
-    reach = max(reaches) if farthest else min(reaches)
-    number = min(desired, max(reach, current)) if desired > current else max(desired, min(reach, current))
-    if number == desired:
-        return number, "", None
-    waits = [at + policy.period_s for policy in rules.policies for at, _ in moves if at + policy.period_s > now]
-    # If this change exhausts the policy, its period starts now.
-    frees_at = min(waits, default=now + min(policy.period_s for policy in rules.policies))
-    return number, f"the scale-{direction} policies allow no more than {number} now", frees_at
+        return LimitedReplicas(current, f"scaling {direction} is disabled")
+    if not rules.policies:
+        return LimitedReplicas(desired)
+
+    # `select: max` takes the policy that allows the largest change. A policy never reverses the direction.
+    limits = [_policy_limit(policy, moves, current, is_up, now) for policy in rules.policies]
+    selects_largest_change = rules.select is SelectPolicy.MAX
+    if is_up:
+        ceiling = max(limits) if selects_largest_change else min(limits)
+        replicas = min(desired, max(ceiling, current))
+    else:
+        floor = min(limits) if selects_largest_change else max(limits)
+        replicas = max(desired, min(floor, current))
+    if replicas == desired:
+        return LimitedReplicas(replicas)
+
+    reason = f"the scale-{direction} policies allow no more than {replicas} now"
+    return LimitedReplicas(replicas, reason, lifts_at=_next_period_end(rules.policies, moves, now))
 
 
-def _policy_limit(policy: ScalePolicy, moves: Sequence[tuple[float, int]], current: int, up: bool, now: float) -> int:
-    start = current - sum(change for at, change in moves if at > now - policy.period_s)
-    if up:
-        return start + policy.tasks if policy.tasks else math.ceil(start * (1 + policy.percent / 100))
-    return start - policy.tasks if policy.tasks else int(start * (1 - policy.percent / 100))
+def _next_period_end(policies: Sequence[ScalePolicy], moves: Sequence[tuple[float, int]], now: float) -> float:
+    """Return when a change next leaves a policy's period, which may allow a further change."""
+    period_ends = []
+    for policy in policies:
+        for moved_at, _ in moves:
+            ends_at = moved_at + policy.period_s
+            if ends_at > now:
+                period_ends.append(ends_at)
+    if period_ends:
+        return min(period_ends)
+    # The present change exhausts the policy, so its period starts now.
+    return now + min(policy.period_s for policy in policies)
+
+
+def _policy_limit(
+    policy: ScalePolicy, moves: Sequence[tuple[float, int]], current: int, is_up: bool, now: float
+) -> int:
+    """Return the furthest replica count that a policy allows, counted from the start of its period."""
+    change_in_period = sum(change for moved_at, change in moves if moved_at > now - policy.period_s)
+    start_count = current - change_in_period
+    if policy.tasks:
+        return start_count + policy.tasks if is_up else start_count - policy.tasks
+    # Percentages round away from the start, so that a small service can change at all.
+    if is_up:
+        return math.ceil(start_count * (1 + policy.percent / 100))
+    return int(start_count * (1 - policy.percent / 100))
 
 
 def recent_scale_changes(
@@ -107,4 +160,5 @@ def recent_scale_changes(
     """Return the (timestamp, replica delta) changes that lie within the longest policy period."""
     policies = (*scaling.scale_up.policies, *scaling.scale_down.policies)
     longest_s = max((policy.period_s for policy in policies), default=0.0)
-    return tuple(move for move in moves if move[0] > now - longest_s)[-MOVES_MAX:]
+    recent_moves = [(moved_at, change) for moved_at, change in moves if moved_at > now - longest_s]
+    return tuple(recent_moves[-MOVES_MAX:])
