@@ -68,7 +68,7 @@ CLUSTER_FACTS = {
     "secrets": "name stacks versions",
     "configs": "name stacks versions",
     "recipients": "recipients",
-    "policies": "scope level tasks_max signers rules exceptions",
+    "policies": "scope level tasks_max signers exceptions",
     "settings": "key value is_set",
     "receivers": "name kind server",
     "silences": "id reason expires_at",

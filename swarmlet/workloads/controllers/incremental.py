@@ -323,7 +323,7 @@ def _previous_report(view: ClusterView, node: ObservedNode) -> ObservedNode | No
 
 def _images_changed(view: ClusterView, node: ObservedNode) -> bool:
     """Return whether the node's cached images have changed."""
-    # A change to any other fact causes a full pass, so new facts mean new images.
+    # A change to any other fact causes a full pass, so new facts can differ only in their images.
     previous = _previous_report(view, node)
     return previous is not None and previous.facts is not node.facts
 

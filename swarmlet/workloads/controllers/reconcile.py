@@ -191,7 +191,7 @@ def place_planned_tasks(
             with view.service_scope(service_id):
                 placer.place_missing_tasks(planned.services[service_id], beside=True)
 
-    # One-off commands get the capacity that is left.
+    # One-off commands are placed last.
     services_with_commands = {run.value.service for run in view.state.one_off_runs.values()}
     for service_id in sorted(service_ids & services_with_commands):
         with view.service_scope(service_id):
@@ -268,7 +268,7 @@ def build_reconcile_result(
         problems[service_id] = _quarantine_problem(service_id, inputs.aside.get(service_id, ""))
     problems |= decided.problems
 
-    # Each controller below skips the objects that an earlier one writes, since its own guard would then fail.
+    # The controllers that get `written_keys` skip those objects, since their own guards would fail.
     node_transactions = build_node_transactions(view, decided)
     written_keys = _written_keys(node_transactions)
     service_transactions = {}

@@ -197,7 +197,7 @@ async def test_a_stream_yields_items_and_ends() -> None:
             seen: list[bytes] = []
             with pytest.raises(RemoteError, match="no more"):
                 async for item in alice.stream(target, raw_stream("fail"), b""):
-                    seen.append(item)  # noqa: PERF401 - what came before the failure must be seen
+                    seen.append(item)
             assert seen == [b"one"]
 
 

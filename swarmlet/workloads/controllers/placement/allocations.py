@@ -41,7 +41,7 @@ class Allocation(Struct, frozen=True):
     task: TaskRecord
     request: PlacementRequest
     leaving: bool
-    """It holds resources but does not count for spreading, because it is about to stop or be replaced."""
+    """It holds resources but does not count for spreading: it is about to stop or be replaced, or is a one-off."""
     is_planned: bool
     """Its service or run exists and is not quarantined, so this pass may change it."""
 

@@ -70,7 +70,7 @@ def propose_replicas(
     placeholder = ScaledTask(template, ready=False, usage=None)
     all_tasks = list(tasks) + [placeholder] * unplaced_count
 
-    # The targets of CPU and memory are percentages of what each task reserves.
+    # The targets of CPU and memory are percentages of each task's reservation, or else of its limit.
     proposals: list[ReplicaProposal] = []
     if scaling.cpu_percent:
         samples = _sample_resource(all_tasks, scaling.cpu_percent, _cpu_base_milli, attrgetter("cpu_milli"))
