@@ -14,7 +14,8 @@ from swarmlet.features.stacks.commands.targets import REPLICA_NAME, TASK_ID
 from swarmlet.model.evidence import TaskSnapshot, TerminationCause
 from swarmlet.model.quantities import format_duration, format_size
 
-DEFAULT_RECORD_LIMIT, RECORDS_MAX = 50, 500
+DEFAULT_RECORD_LIMIT = 50
+RECORDS_MAX = 500
 EXIT_CAUSE_TEXTS = {
     TerminationCause.EXIT: "the program itself",
     TerminationCause.OUT_OF_MEMORY: "the kernel's OOM killer",

@@ -20,25 +20,36 @@ _PORT = re.compile(r"(?:[a-z)]:|\.\d{1,3}:|port[ =])(\d{2,5})\b")
 
 def find_called_services(case: TaskUnderDiagnosis) -> tuple[str, ...]:
     """Return the ids of the services that a task calls, observed calls before declared dependencies."""
-    run = case.run
-    seen = (
-        *(refused.to for refused in run.refused),
-        *(lookup.service for lookup in run.lookups),
-        *(service.id for clue in find_call_errors(case) for service in find_mentioned_services(case, clue.text)),
-        *case.service.depends_on,
-    )
-    return tuple(id_ for id_ in dict.fromkeys(seen) if id_ in case.facts.services and id_ != case.service.id)
+    candidates = [refused.to for refused in case.run.refused]
+    candidates += [lookup.service for lookup in case.run.lookups]
+    for clue in find_call_errors(case):
+        for service in find_mentioned_services(case, clue.text):
+            candidates.append(service.id)
+    candidates += case.service.depends_on
+
+    unique_ids = dict.fromkeys(candidates)
+    return tuple(id_ for id_ in unique_ids if id_ in case.facts.services and id_ != case.service.id)
 
 
 def find_call_errors(case: TaskUnderDiagnosis) -> list[DiagnosticClue]:
     """Return the messages that claim a failed outgoing call. The task's own probes do not count."""
-    clues = (case.clues[cause] for cause in CALL_ERRORS if cause in case.clues)
-    return [clue for clue in clues if clue.source != PROBE_SOURCE or find_mentioned_services(case, clue.text)]
+    errors = []
+    for cause in CALL_ERRORS:
+        clue = case.clues.get(cause)
+        if clue is None:
+            continue
+        if clue.source != PROBE_SOURCE or find_mentioned_services(case, clue.text):
+            errors.append(clue)
+    return errors
 
 
 def list_claims(service: ServiceFacts) -> list[RootCause | None]:
     """Return the causes that the output of a service's running tasks claims."""
-    return classify_log_lines([line.text for task in service.tasks if task.now for line in task.now.lines])
+    texts = []
+    for task in service.tasks:
+        if task.now:
+            texts += [line.text for line in task.now.lines]
+    return classify_log_lines(texts)
 
 
 def extract_hosts(text: str) -> list[str]:
@@ -55,12 +66,14 @@ def extract_port(text: str) -> int | None:
 def find_mentioned_services(case: TaskUnderDiagnosis, text: str) -> list[ServiceFacts]:
     """Return the other services that the text mentions by name or address."""
     caller = case.service
-    services = {
-        service.id: service
-        for host in extract_hosts(text)
-        for service in case.facts.services_by_name.get(host, ())
-        if service.id != caller.id and ("." in host or service.stack == caller.stack or share_network(caller, service))
-    }
+    services = {}
+    for host in extract_hosts(text):
+        for service in case.facts.services_by_name.get(host, ()):
+            if service.id == caller.id:
+                continue
+            # A name without a dot is ambiguous: many unrelated stacks have a `db`.
+            if "." in host or service.stack == caller.stack or share_network(caller, service):
+                services[service.id] = service
     return list(services.values())
 
 
@@ -85,16 +98,15 @@ def find_refused_connection(case: TaskUnderDiagnosis, *reasons: RefusalReason) -
     A ready task must have been refused several times. Once is enough while the callee has no ready task, since such
     calls wait and so repeat slowly. Refusals stay relevant for longer while the callee's port is still closed.
     """
-    candidates = (
-        refused
-        for refused in case.run.refused
-        if refused.reason in reasons
-        and refused.to != case.service.id
-        and (
-            _is_current(case, refused)
-            or (not case.is_failing and (_is_down(case, refused.to) or _is_still_closed(case, refused)))
-        )
-    )
+    candidates = []
+    for refused in case.run.refused:
+        if refused.reason not in reasons or refused.to == case.service.id:
+            continue
+        if _is_current(case, refused):
+            candidates.append(refused)
+            continue
+        if not case.is_failing and (_is_down(case, refused.to) or _is_still_closed(case, refused)):
+            candidates.append(refused)
     return max(candidates, key=lambda refused: refused.at, default=None)
 
 
@@ -110,7 +122,11 @@ def _is_still_closed(case: TaskUnderDiagnosis, refused: RefusedConnection) -> bo
 def find_listeners(case: TaskUnderDiagnosis, service: str) -> list[str]:
     """Return the addresses on which a service's tasks listen."""
     tasks = case.facts.services[service].tasks if service in case.facts.services else ()
-    return sorted({port for task in tasks if task.now for port in task.now.listening_ports})
+    addresses: set[str] = set()
+    for task in tasks:
+        if task.now:
+            addresses.update(task.now.listening_ports)
+    return sorted(addresses)
 
 
 def serves_at(case: TaskUnderDiagnosis, service: str, port: int) -> bool:
@@ -133,6 +149,9 @@ def _is_down(case: TaskUnderDiagnosis, callee: str) -> bool:
 def find_failed_lookups(case: TaskUnderDiagnosis) -> list[DnsLookup]:
     """Return the task's failed DNS lookups, shortest name first, without the search domain variants."""
     lookups = [lookup for lookup in case.run.lookups if lookup.type == "A"]
-    longer = tuple(f"{lookup.name}." for lookup in lookups)
-    failed = (lookup for lookup in lookups if lookup.outcome != "NOERROR" and not lookup.name.startswith(longer))
+    variant_prefixes = tuple(f"{lookup.name}." for lookup in lookups)
+    failed = []
+    for lookup in lookups:
+        if lookup.outcome != "NOERROR" and not lookup.name.startswith(variant_prefixes):
+            failed.append(lookup)
     return sorted(failed, key=lambda lookup: len(lookup.name))

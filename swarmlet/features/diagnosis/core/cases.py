@@ -14,6 +14,7 @@ import re
 from collections.abc import Iterator, Sequence
 from enum import IntEnum
 from functools import cached_property
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -52,7 +53,8 @@ RECENT_S = 60.0
 AFTERWORDS_MAX = 6
 """The number of other messages that may follow the error with which a program exits."""
 SHORTAGES = (RootCause.DISK_FULL, RootCause.OUT_OF_MEMORY, RootCause.OPEN_FILES_LIMIT, RootCause.READ_ONLY_PATH)
-PROBE_SOURCE, NODE_SOURCE = "its probe returned", "its node reports"
+PROBE_SOURCE = "its probe returned"
+NODE_SOURCE = "its node reports"
 
 _HARMLESS = re.compile(r"(?i)\b(ignor(ed|ing)|continuing|skipping|falling back|using (the )?defaults?|optional)\b")
 DISCONNECT = re.compile(r"ConnectionResetError|BrokenPipeError|Exception occurred during processing of request")
@@ -84,6 +86,17 @@ class DiagnosticClue(Struct, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.source}: {quote(self.text)}"
+
+
+class _ClassifiedLine(NamedTuple):
+    line: OutputLine
+    cause: RootCause | None
+    """The cause that the line claims, if any."""
+
+    @property
+    def reports_success(self) -> bool:
+        """Whether the program says that it has connected or is listening."""
+        return self.cause is None and _SUCCESS.search(self.line.text) is not None
 
 
 class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
@@ -126,11 +139,17 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
     @cached_property
     def healthy_output(self) -> frozenset[str] | None:
         """The normalized output of the last healthy revision's tasks, or None if there is no record of it."""
-        number = self.revision.healthy_before if self.revision else None
-        healthy = {known.revision for known in self.service.revisions if known.number == number} - {self.task.revision}
-        tasks = (task for task in self.service.tasks if task.revision in healthy)
-        runs = [run for task in tasks for run in (task.now, *task.crashes[:1]) if run and run.was_ready]
-        texts = (*self.service.healthy_lines, *(line.text for run in runs for line in run.lines))
+        healthy_number = self.revision.healthy_before if self.revision else None
+        healthy_revisions = {known.revision for known in self.service.revisions if known.number == healthy_number}
+        healthy_revisions.discard(self.task.revision)
+
+        texts = list(self.service.healthy_lines)
+        for task in self.service.tasks:
+            if task.revision not in healthy_revisions:
+                continue
+            for run in (task.now, *task.crashes[:1]):
+                if run and run.was_ready:
+                    texts += [line.text for line in run.lines]
         return frozenset(map(normalize_line, texts)) or None
 
     @cached_property
@@ -153,23 +172,29 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
         """A stack trace that a ready task repeats, or an error that no rule knows and that fills its output."""
         if self.symptom is not TaskSymptom.NONE or not self.errors:
             return None
-        lines, current = self.recent_lines, {line.text: cause for line, cause in self._since_last_success}
-        messages = sum(not line.text[:1].isspace() for line in lines)
-        is_flooded = len(lines) == LINES_MAX and 2 * messages < LINES_MAX  # only one or two long traces fit
+        lines = self.recent_lines
+        claim_by_text = {line.text: cause for line, cause in self._since_last_success}
+        message_count = sum(not line.text[:1].isspace() for line in lines)
+        is_flooded = len(lines) == LINES_MAX and 2 * message_count < LINES_MAX  # only one or two long traces fit
+
         for error in self.errors:
-            if error.text not in current or _HARMLESS.search(error.text):
+            if error.text not in claim_by_text or _HARMLESS.search(error.text):
                 continue
             if error.has_trace and (len(error.times) >= REPEATS_MIN or is_flooded):
                 return error
-            if len(error.times) >= max(REPEATS_MIN, messages / 3) and current[error.text] is None:
+            fills_output = len(error.times) >= max(REPEATS_MIN, message_count / 3)
+            if fills_output and claim_by_text[error.text] is None:
                 return error
         return None
 
     @cached_property
-    def _since_last_success(self) -> list[tuple[OutputLine, RootCause | None]]:
-        read = _classify_output(self.recent_lines)
-        successes = (at for at, (line, cause) in enumerate(read) if cause is None and _SUCCESS.search(line.text))
-        return read[max(successes, default=-1) + 1 :]
+    def _since_last_success(self) -> list[_ClassifiedLine]:
+        classified = _classify_output(self.recent_lines)
+        start = 0
+        for index, entry in enumerate(classified):
+            if entry.reports_success:
+                start = index + 1
+        return classified[start:]
 
     @property
     def run_duration_s(self) -> float:
@@ -205,27 +230,37 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
     @cached_property
     def clues(self) -> dict[RootCause, DiagnosticClue]:
         """For each possible root cause, the log line or status message that points to it most strongly."""
-        candidates = (
-            [*self._final_output_clues(), *self._probe_and_node_clues()] if self.is_failing else self._ready_clues()
-        )
-        return {clue.cause: clue for clue in sorted(candidates, key=lambda clue: clue.weight)}
+        if self.is_failing:
+            candidates = [*self._final_output_clues(), *self._probe_and_node_clues()]
+        else:
+            candidates = list(self._ready_clues())
+        # The strongest clue for a cause comes last, and so replaces the others.
+        candidates.sort(key=lambda clue: clue.weight)
+        return {clue.cause: clue for clue in candidates}
 
     def _final_output_clues(self) -> Iterator[DiagnosticClue]:
-        lines, classified, seen = self.run.lines, _classify_output(self.run.lines), set[RootCause]()
-        for distance, (line, cause) in enumerate(reversed(classified)):
-            if cause is None and _SUCCESS.search(line.text) and self.run.end is not None and not self.failed_probe:
+        """Yield the last claim of each cause, reading the output backwards."""
+        lines = self.run.lines
+        classified = _classify_output(lines)
+        reported_causes: set[RootCause] = set()
+        for distance, entry in enumerate(reversed(classified)):
+            line, cause = entry
+            # The program kept working after the lines above this one, so they do not explain its exit.
+            if entry.reports_success and self.run.end is not None and not self.failed_probe:
                 return
+            if not cause or cause in reported_causes:
+                continue
+
             is_stale = distance >= REPEATS_MIN and lines[-1].at - line.at > FINAL_OUTPUT_WINDOW_S
             is_minor = _MINOR.search(line.text[:60]) is not None
-            if cause and cause not in seen and not is_stale and not (is_minor and distance and not self.failed_probe):
-                seen.add(cause)
-                later = group_lines(
-                    [other for other, meant in classified[len(lines) - distance :] if meant is not cause]
-                )
-                later = [group for group in later if not group.text[0].isspace() and not GIVING_UP.search(group.text)]
-                is_last = not is_minor and len(later) <= AFTERWORDS_MAX and all(group.severity < 2 for group in later)
-                weight = EvidenceStrength.LOGGED - min(distance, 10) - 10 * is_minor
-                yield DiagnosticClue(cause, line.text, "it printed", weight, is_last, line.at)
+            is_passing_warning = is_minor and distance > 0 and not self.failed_probe
+            if is_stale or is_passing_warning:
+                continue
+
+            reported_causes.add(cause)
+            is_last_error = not is_minor and _is_last_error(cause, classified[len(lines) - distance :])
+            weight = EvidenceStrength.LOGGED - min(distance, 10) - 10 * is_minor
+            yield DiagnosticClue(cause, line.text, "it printed", weight, is_last_error, line.at)
 
     def _probe_and_node_clues(self) -> Iterator[DiagnosticClue]:
         if (probe := self.failed_probe) is not None:
@@ -233,26 +268,54 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
             for text, cause in zip(lines, classify_log_lines(lines), strict=True):
                 if cause is not None:
                     yield DiagnosticClue(cause, text, PROBE_SOURCE, EvidenceStrength.LOGGED - 15)
-        elif self.termination_cause not in (None, TerminationCause.HEALTH_CHECK) and (
-            cause := classify_log_lines([self.reason])[0]
-        ):
-            yield DiagnosticClue(cause, self.reason, NODE_SOURCE, EvidenceStrength.CONFIRMED)
+        elif self.termination_cause not in (None, TerminationCause.HEALTH_CHECK):
+            cause = classify_log_lines([self.reason])[0]
+            if cause:
+                yield DiagnosticClue(cause, self.reason, NODE_SOURCE, EvidenceStrength.CONFIRMED)
 
     def _ready_clues(self) -> Iterator[DiagnosticClue]:
-        read, main = self._since_last_success, self.repeated_error
-        for cause in sorted({cause for _, cause in read if cause is not None}):
-            lines = [line for line, meant in read if meant is cause]
-            first, last = lines[0], lines[-1]
-            age_s, pause_s = self.run.at - last.at, (last.at - first.at) / max(len(lines) - 1, 1)
-            recent = sum(self.run.at - line.at <= RECENT_S for line in lines)
-            repeats = recent >= REPEATS_MIN and age_s <= 2 * pause_s + 2
-            is_minor = _MINOR.search(last.text[:60]) is not None
+        classified = self._since_last_success
+        main_error = self.repeated_error
+        lines_by_cause: dict[RootCause, list[OutputLine]] = {}
+        for line, cause in classified:
+            if cause is not None:
+                lines_by_cause.setdefault(cause, []).append(line)
+
+        for cause in sorted(lines_by_cause):
+            lines = lines_by_cause[cause]
+            first = lines[0]
+            last = lines[-1]
+
+            # Healthy programs print errors too, so an error must be frequent and must not have stopped.
+            age_s = self.run.at - last.at
+            mean_pause_s = (last.at - first.at) / max(len(lines) - 1, 1)
+            recent_count = sum(self.run.at - line.at <= RECENT_S for line in lines)
+            still_repeats = recent_count >= REPEATS_MIN and age_s <= 2 * mean_pause_s + 2
+
             # An occasional known error does not explain a frequent unknown one.
-            explains = self.malfunctions and not is_minor and (main is None or 2 * len(lines) >= len(main.times))
-            if repeats or explains or (cause in SHORTAGES and age_s <= RECENT_S):
-                fills_output = 2 * len(lines) + 1 >= sum(line.at >= first.at for line, _ in read)
-                is_dominant = explains or (repeats and fills_output and not is_minor)
+            is_frequent_enough = main_error is None or 2 * len(lines) >= len(main_error.times)
+            is_minor = _MINOR.search(last.text[:60]) is not None
+            explains_malfunction = self.malfunctions and not is_minor and is_frequent_enough
+
+            # A server may log a shortage once and then refuse all clients.
+            is_recent_shortage = cause in SHORTAGES and age_s <= RECENT_S
+
+            if still_repeats or explains_malfunction or is_recent_shortage:
+                count_since_first = sum(entry.line.at >= first.at for entry in classified)
+                fills_output = 2 * len(lines) + 1 >= count_since_first
+                is_dominant = explains_malfunction or (still_repeats and fills_output and not is_minor)
                 yield DiagnosticClue(cause, last.text, "it printed", EvidenceStrength.LOGGED - 10, is_dominant, last.at)
+
+
+def _is_last_error(cause: RootCause, following: Sequence[_ClassifiedLine]) -> bool:
+    """Return whether only a few other messages follow a claim, and none of them is an error."""
+    other_lines = [entry.line for entry in following if entry.cause is not cause]
+    afterwords = []
+    for group in group_lines(other_lines):
+        is_detail = group.text[0].isspace()
+        if not is_detail and not GIVING_UP.search(group.text):
+            afterwords.append(group)
+    return len(afterwords) <= AFTERWORDS_MAX and all(group.severity < 2 for group in afterwords)
 
 
 def build_task_case(facts: DiagnosisFacts, service: ServiceFacts, task: TaskFacts) -> TaskUnderDiagnosis | None:
@@ -271,18 +334,20 @@ def _symptom_of(end: TaskTermination) -> TaskSymptom:
 
 def failed_runs(task: TaskFacts) -> list[TaskSnapshot]:
     """Return a task's failed runs, newest first."""
-    loops = task.status is not None and task.status.restarts >= LOOP_RESTARTS
-    return [
-        run
-        for run in task.crashes
-        if run.end is not None
-        and run.end.by not in (TerminationCause.STOP, TerminationCause.LEASE)
-        and (run.end.is_failure or (loops and _ran_s(run) < LOOP_RUN_S_MAX))
-    ]
+    is_looping = task.status is not None and task.status.restarts >= LOOP_RESTARTS
+    runs = []
+    for run in task.crashes:
+        if run.end is None or run.end.by in (TerminationCause.STOP, TerminationCause.LEASE):
+            continue
+        # In a restart loop, a quick exit counts even with status 0.
+        if run.end.is_failure or (is_looping and _ran_s(run) < LOOP_RUN_S_MAX):
+            runs.append(run)
+    return runs
 
 
 def _examine_running(task: TaskFacts, at: float) -> tuple[TaskSymptom, TaskSnapshot] | None:
-    status, now = task.status, task.now or TaskSnapshot(at=at)
+    status = task.status
+    now = task.now or TaskSnapshot(at=at)
     if status is None:
         return None
     if status.phase is Phase.EXITED and status.exit_code == 0:
@@ -294,12 +359,14 @@ def _examine_running(task: TaskFacts, at: float) -> tuple[TaskSymptom, TaskSnaps
             by=TerminationCause.NOT_STARTED, reason=status.message, is_image_unavailable=status.is_image_unavailable
         )
         return TaskSymptom.NOT_STARTED, now.model_copy(update={"end": end})
+
     failed = failed_runs(task)
     if failed and failed[0].end and not _has_outlived(task, now, failed):
         return _symptom_of(failed[0].end), _best_documented_run(failed)
     if status.phase in (Phase.BACKOFF, Phase.EXITED) and status.exit_code != 0:
         end = TaskTermination(by=TerminationCause.UNKNOWN, exit_code=status.exit_code, reason=status.message)
         return TaskSymptom.CRASHES, now.model_copy(update={"end": end})
+
     if status.ready:
         return (TaskSymptom.NONE, now) if task.now else None
     waited_s = _ran_s(now) if task.now else at - status.changed_at
@@ -310,11 +377,17 @@ def _examine_running(task: TaskFacts, at: float) -> tuple[TaskSymptom, TaskSnaps
 def _best_documented_run(failed: Sequence[TaskSnapshot]) -> TaskSnapshot:
     """Return the latest run, or a similar one with a fuller record: a busy node may miss the OOM kill or the log."""
     latest = failed[0]
-    alike = [run for run in failed if run.end and latest.end and run.end.exit_code == latest.end.exit_code]
+    similar_runs = [run for run in failed if run.end and latest.end and run.end.exit_code == latest.end.exit_code]
     if "oom_kill" not in latest.gauges.memory_events:
-        latest = next((run for run in alike if run.end and run.end.by is TerminationCause.OUT_OF_MEMORY), latest)
+        for run in similar_runs:
+            if run.end and run.end.by is TerminationCause.OUT_OF_MEMORY:
+                latest = run
+                break
+
     if latest.missing and not latest.lines:
-        return next((run for run in alike if run.lines and run.end == latest.end), latest)
+        for run in similar_runs:
+            if run.lines and run.end == latest.end:
+                return run
     return latest
 
 
@@ -341,6 +414,10 @@ def _ran_s(run: TaskSnapshot) -> float:
     return 0.0 if run.started_at is None else run.at - run.started_at
 
 
-def _classify_output(lines: Sequence[OutputLine]) -> list[tuple[OutputLine, RootCause | None]]:
-    read = zip(lines, classify_log_lines([line.text for line in lines]), strict=True)
-    return [(line, cause if cause and not _HARMLESS.search(line.text) else None) for line, cause in read]
+def _classify_output(lines: Sequence[OutputLine]) -> list[_ClassifiedLine]:
+    claims = classify_log_lines([line.text for line in lines])
+    classified = []
+    for line, claim in zip(lines, claims, strict=True):
+        cause = claim if claim and not _HARMLESS.search(line.text) else None
+        classified.append(_ClassifiedLine(line, cause))
+    return classified

@@ -84,19 +84,23 @@ def _is_healthy(task: TaskFacts) -> bool:
 
 
 def _describe_spread(cases: Sequence[TaskUnderDiagnosis]) -> Iterator[str]:
-    first, affected = cases[0], {case.task.id for case in cases}
-    healthy = [task for task in first.service.tasks if task.id not in affected and _is_healthy(task)]
-    revisions, nodes = {case.task.revision for case in cases}, {case.task.node for case in cases}
-    peers = [task for task in healthy if task.revision in revisions]
+    first = cases[0]
+    failing_ids = {case.task.id for case in cases}
+    healthy_tasks = [task for task in first.service.tasks if task.id not in failing_ids and _is_healthy(task)]
+
+    # Compare revisions.
+    revisions = {case.task.revision for case in cases}
+    peers = [task for task in healthy_tasks if task.revision in revisions]
     if len(revisions) > 1:
         yield f"tasks of {len(revisions)} revisions fail in the same way, so the last deploy is not the cause"
-    elif healthy and not peers:
+    elif healthy_tasks and not peers:
         yield "only this revision fails: tasks of another one are healthy"
-    if peers and nodes.isdisjoint(task.node for task in peers):
-        yield (
-            f"it fails only on {_format_names(nodes)}: the same revision is healthy "
-            f"on {_format_names(task.node for task in peers)}"
-        )
+
+    # Compare nodes.
+    nodes = {case.task.node for case in cases}
+    peer_nodes = {task.node for task in peers}
+    if peers and nodes.isdisjoint(peer_nodes):
+        yield f"it fails only on {_format_names(nodes)}: the same revision is healthy on {_format_names(peer_nodes)}"
         images = {task.status.image_id for task in peers if task.status} - {""}
         if images and first.run.image_id and first.run.image_id not in images:
             yield (
@@ -133,6 +137,7 @@ def _coincidences(case: TaskUnderDiagnosis, began_at: float) -> Iterator[str]:
 
 def _format_names(names: Iterable[str]) -> str:
     ordered = sorted(set(names))
-    return ", ".join(ordered[:NAMED_MAX]) + (
-        f" and {len(ordered) - NAMED_MAX} more" if len(ordered) > NAMED_MAX else ""
-    )
+    text = ", ".join(ordered[:NAMED_MAX])
+    if len(ordered) > NAMED_MAX:
+        text += f" and {len(ordered) - NAMED_MAX} more"
+    return text

@@ -227,8 +227,10 @@ class DiagnosisFacts(FrozenModel):
         """The services that each name, alias or address may refer to, for any caller."""
         index: dict[str, list[ServiceFacts]] = {}
         for service in self.services.values():
-            aliases = (alias.lower() for names in service.networks.values() for alias in names)
-            addresses = (task.status.address for task in service.tasks if task.status)
-            for name in {service.name, f"{service.name}.{service.stack}", service.address, *aliases, *addresses} - {""}:
+            names = {service.name, f"{service.name}.{service.stack}", service.address}
+            for aliases in service.networks.values():
+                names.update(map(str.lower, aliases))
+            names.update(task.status.address for task in service.tasks if task.status)
+            for name in names - {""}:
                 index.setdefault(name, []).append(service)
         return index

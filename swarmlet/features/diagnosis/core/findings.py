@@ -79,54 +79,83 @@ class _Problem(Struct, frozen=True, eq=False):
 
 def find_root_causes(facts: DiagnosisFacts) -> list[RootCauseFinding]:
     """Diagnose the services and nodes in scope and return their root causes, most severe first."""
-    hosts = {name: hypothesis for name, host in facts.hosts.items() if (hypothesis := diagnose_host(host))}
-    problems = {id_: _service_problems(facts, service, hosts) for id_, service in facts.services.items()}
-    in_scope = [
-        problem for id_ in facts.scope.services for problem in problems[id_] if _is_in_scope(problem, facts.scope)
-    ]
-    in_scope += [
-        _unexplained_requests(facts.services[id_], problems[id_])
-        for id_ in facts.scope.services
-        if describe_traffic_failures(facts, facts.services[id_])
-        and not any(problem.owner == id_ and not problem.is_over for problem in in_scope)
-    ]
-    if facts.scope.tasks is None:  # only the caller's node records a refused call
-        quiet = set(facts.scope.services) - {problem.owner for problem in in_scope}
-        in_scope += [
-            problem
-            for id_ in sorted(problems.keys() - set(facts.scope.services))
-            for problem in problems[id_]
-            if _is_refused_by(problem, quiet)
-        ]
-    in_scope.sort(key=lambda problem: problem.rank, reverse=True)
+    host_faults = {}
+    for name, host in facts.hosts.items():
+        if hypothesis := diagnose_host(host):
+            host_faults[name] = hypothesis
+    problems = {id_: _service_problems(facts, service, host_faults) for id_, service in facts.services.items()}
+
     # A node's fault leads only through a service that it makes fail.
-    of_nodes = [_Problem(name, hosts[name]) for name in facts.scope.hosts if name in hosts]
-    in_scope += sorted(of_nodes, key=lambda problem: problem.rank, reverse=True)
-    by_root: dict[tuple[str, RootCause], list[list[_Problem]]] = {}
+    node_problems = [_Problem(name, host_faults[name]) for name in facts.scope.hosts if name in host_faults]
+    in_scope = _sort_by_rank(_select_problems_in_scope(facts, problems)) + _sort_by_rank(node_problems)
+
+    # Problems with the same root make one finding. Those that are over come last.
+    chains_by_root: dict[tuple[str, RootCause], list[list[_Problem]]] = {}
     for problem in sorted(in_scope, key=lambda problem: problem.is_over):
         chain = _causal_chain(problem, problems)
-        by_root.setdefault((chain[0].subject, chain[0].hypothesis.cause), []).append(chain)
-    return [_build_finding(facts, chains, at < DETAILED_MAX) for at, chains in enumerate(by_root.values())]
+        root = chain[0]
+        chains_by_root.setdefault((root.subject, root.hypothesis.cause), []).append(chain)
+
+    findings = []
+    for position, chains in enumerate(chains_by_root.values()):
+        findings.append(_build_finding(facts, chains, with_peers=position < DETAILED_MAX))
+    return findings
+
+
+def _sort_by_rank(problems: list[_Problem]) -> list[_Problem]:
+    return sorted(problems, key=lambda problem: problem.rank, reverse=True)
+
+
+def _select_problems_in_scope(facts: DiagnosisFacts, problems: dict[str, list[_Problem]]) -> list[_Problem]:
+    scope = facts.scope
+    selected = []
+    for service_id in scope.services:
+        selected += [problem for problem in problems[service_id] if _is_in_scope(problem, scope)]
+
+    # A service whose requests fail always has a problem.
+    explained_services = {problem.owner for problem in selected if not problem.is_over}
+    for service_id in scope.services:
+        service = facts.services[service_id]
+        if describe_traffic_failures(facts, service) and service_id not in explained_services:
+            selected.append(_unexplained_requests(service, problems[service_id]))
+
+    # Only the caller's node records a refused call, so callers outside the scope count too.
+    if scope.tasks is None:
+        quiet_services = set(scope.services) - {problem.owner for problem in selected}
+        for service_id in sorted(problems.keys() - set(scope.services)):
+            selected += [problem for problem in problems[service_id] if _is_refused_by(problem, quiet_services)]
+    return selected
 
 
 def _is_in_scope(problem: _Problem, scope: DiagnosisScope) -> bool:
-    return not problem.hypothesis.is_latent and (scope.tasks is None or not set(scope.tasks).isdisjoint(problem.tasks))
+    if problem.hypothesis.is_latent:
+        return False
+    return scope.tasks is None or not set(scope.tasks).isdisjoint(problem.tasks)
 
 
 def _is_refused_by(problem: _Problem, services: set[str]) -> bool:
-    refusing = services.intersection(refused.to for case in problem.cases for refused in case.run.refused)
-    return not (problem.is_over or problem.hypothesis.is_latent or refusing.isdisjoint(problem.hypothesis.callees))
+    if problem.is_over or problem.hypothesis.is_latent:
+        return False
+    for case in problem.cases:
+        for refused in case.run.refused:
+            if refused.to in services and refused.to in problem.hypothesis.callees:
+                return True
+    return False
 
 
 def _unexplained_requests(service: ServiceFacts, problems: list[_Problem]) -> _Problem:
     """Return the problem of a service whose requests fail although no task in scope shows a fault."""
-    rule, command = FailingRequestsRule, f"swarmlet ps {service.id}"
-    fallback = Hypothesis(rule.cause, EvidenceStrength.NONE, rule.summary, (), rule.advice, command)
-    known = next((problem for problem in problems if not problem.is_over), _Problem(service.id, fallback))
-    return replace(known, hypothesis=replace(known.hypothesis, is_latent=False))
+    for problem in problems:
+        if not problem.is_over:
+            return replace(problem, hypothesis=replace(problem.hypothesis, is_latent=False))
+
+    rule = FailingRequestsRule
+    fallback = Hypothesis(rule.cause, EvidenceStrength.NONE, rule.summary, (), rule.advice, f"swarmlet ps {service.id}")
+    return _Problem(service.id, fallback)
 
 
 def _service_problems(facts: DiagnosisFacts, service: ServiceFacts, hosts: dict[str, Hypothesis]) -> list[_Problem]:
+    # Diagnose each task, unless its node's fault already explains it.
     problems: list[_Problem] = []
     by_cause: dict[RootCause, list[_Problem]] = {}
     for task in service.tasks:
@@ -134,29 +163,48 @@ def _service_problems(facts: DiagnosisFacts, service: ServiceFacts, hosts: dict[
         if host and (host.cause is RootCause.NODE_DOWN or (host.cause is RootCause.ENGINE_DOWN and not task.is_ready)):
             if task.is_desired:
                 problems.append(_Problem(service.id, replace(host, origin=task.node), tasks=(task.id,)))
-        elif (case := build_task_case(facts, service, task)) and (best := diagnose_task(case)):
-            by_cause.setdefault(best.cause, []).append(_Problem(service.id, best, (case,)))
-    others = (found for cause, alike in by_cause.items() if cause is not RootCause.FAILING_REQUESTS for found in alike)
-    if any(not problem.is_over and not problem.hypothesis.is_latent for problem in others):
-        by_cause.pop(RootCause.FAILING_REQUESTS, None)  # the ingress counts by service, so healthy replicas show it too
-    for alike in by_cause.values():
-        alike.sort(key=lambda problem: problem.rank, reverse=True)
-        cases = tuple(problem.cases[0] for problem in alike)
-        problems.append(replace(alike[0], cases=cases, tasks=tuple(case.task.id for case in cases)))
-    if whole := diagnose_service(service):
-        if whole.cause in BLOCKING_CAUSES:  # it explains why tasks do not start
-            problems = [
-                problem
-                for problem in problems
-                if not problem.cases or problem.cases[0].symptom < TaskSymptom.NOT_STARTED
-            ]
-        problems.append(_Problem(service.id, whole))
-    if any(
-        problem.cases and problem.cases[0].is_failing and problem.hypothesis.score > EvidenceStrength.NONE
-        for problem in problems
-    ):
+            continue
+        case = build_task_case(facts, service, task)
+        hypothesis = diagnose_task(case) if case else None
+        if case and hypothesis:
+            by_cause.setdefault(hypothesis.cause, []).append(_Problem(service.id, hypothesis, (case,)))
+    problems += _merge_task_problems(by_cause)
+
+    if service_fault := diagnose_service(service):
+        if service_fault.cause in BLOCKING_CAUSES:  # it explains why tasks do not start
+            problems = [problem for problem in problems if not _is_failed_start(problem)]
+        problems.append(_Problem(service.id, service_fault))
+
+    if any(map(_is_diagnosed_failure, problems)):
         problems = [problem for problem in problems if not _is_unexamined(problem)]
-    return sorted(problems, key=lambda problem: problem.rank, reverse=True)
+    return _sort_by_rank(problems)
+
+
+def _merge_task_problems(by_cause: dict[RootCause, list[_Problem]]) -> list[_Problem]:
+    """Return one problem for each cause, with the hypothesis of the task that shows it best."""
+    specific_problems = []
+    for cause, task_problems in by_cause.items():
+        if cause is not RootCause.FAILING_REQUESTS:
+            specific_problems += task_problems
+    has_specific_cause = any(not problem.is_over and not problem.hypothesis.is_latent for problem in specific_problems)
+
+    merged = []
+    for cause, task_problems in by_cause.items():
+        if cause is RootCause.FAILING_REQUESTS and has_specific_cause:
+            continue  # the ingress counts by service, so healthy replicas show it too
+        ranked = _sort_by_rank(task_problems)
+        cases = tuple(problem.cases[0] for problem in ranked)
+        task_ids = tuple(case.task.id for case in cases)
+        merged.append(replace(ranked[0], cases=cases, tasks=task_ids))
+    return merged
+
+
+def _is_failed_start(problem: _Problem) -> bool:
+    return bool(problem.cases) and problem.cases[0].symptom >= TaskSymptom.NOT_STARTED
+
+
+def _is_diagnosed_failure(problem: _Problem) -> bool:
+    return bool(problem.cases) and problem.cases[0].is_failing and problem.hypothesis.score > EvidenceStrength.NONE
 
 
 def _is_unexamined(problem: _Problem) -> bool:
@@ -180,8 +228,12 @@ def _causal_chain(last: _Problem, problems: dict[str, list[_Problem]]) -> list[_
 
 def _explanations(problem: _Problem, problems: dict[str, list[_Problem]]) -> Iterator[_Problem]:
     own = problem.hypothesis
-    is_bare = own.score < EvidenceStrength.CIRCUMSTANTIAL
-    for callee in own.callees or (calls.find_called_services(problem.cases[0]) if problem.cases else ()):
+    is_bare_symptom = own.score < EvidenceStrength.CIRCUMSTANTIAL
+    callees = own.callees
+    if not callees and problem.cases:
+        callees = calls.find_called_services(problem.cases[0])
+
+    for callee in callees:
         for other in problems.get(callee, ()):
             theirs = other.hypothesis
             if other.is_over or (theirs.cause in (RootCause.UNKNOWN, RootCause.PORT_CONFLICT) and not other.cases):
@@ -190,11 +242,9 @@ def _explanations(problem: _Problem, problems: dict[str, list[_Problem]]) -> Ite
                 continue  # an init service has no tasks either
             if theirs.cause in UNEXPLAINED and not _is_relayed(problem, other):
                 continue
-            if (
-                own.callees
-                or is_bare
-                or (theirs.cause is own.cause and own.quote and own.score <= EvidenceStrength.LOGGED)
-            ):
+            # Clients print their servers' errors.
+            repeats_message = theirs.cause is own.cause and own.quote and own.score <= EvidenceStrength.LOGGED
+            if own.callees or is_bare_symptom or repeats_message:
                 yield other
 
 
@@ -205,35 +255,40 @@ def _is_relayed(caller: _Problem, callee: _Problem) -> bool:
 
 
 def _was_called(problem: _Problem, callee: str) -> bool:
-    return any(lookup.service == callee for case in problem.cases for lookup in case.run.lookups)
+    for case in problem.cases:
+        for lookup in case.run.lookups:
+            if lookup.service == callee:
+                return True
+    return False
 
 
 def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]], with_peers: bool) -> RootCauseFinding:
-    longest = max(chains, key=len)
-    root, hypothesis = longest[0], longest[0].hypothesis
-    members = {problem.owner: problem for chain in (*chains, longest) for problem in chain}
-    is_undone = root.is_over and root.cases[0].is_failing and root.cases[0].service.failure
-    summary = f"{root.subject}{' was rolled back: its new revision' if is_undone and not hypothesis.origin else ''}"
-    summary += f" {hypothesis.summary}"
-    evidence = list(filter(None, (*hypothesis.evidence, _describe_failed_requests(facts, root))))
-    if root.cases:
-        evidence += _describe_case(root.cases[0], hypothesis)
-        evidence += circumstances.describe_failure_context(root.cases)
-    if not root.cases and root.subject in facts.services:
-        evidence += circumstances.describe_service_changes(facts.services[root.subject], hypothesis.cause, facts.at)
-    if root.cases and root.owner != root.subject:
-        evidence = [f"{root.owner}: {line}" for line in evidence]
-    victims = [
-        problem for problem in members.values() if problem.owner != root.owner and problem.hypothesis != hypothesis
-    ]
+    longest_chain = max(chains, key=len)
+    root = longest_chain[0]
+    hypothesis = root.hypothesis
+
+    # Each affected service or node is shown with one problem, preferably that in the longest chain.
+    members = {}
+    for chain in (*chains, longest_chain):
+        for problem in chain:
+            members[problem.owner] = problem
+
+    is_rolled_back = root.is_over and root.cases[0].is_failing and root.cases[0].service.failure
+    if is_rolled_back and not hypothesis.origin:
+        summary = f"{root.subject} was rolled back: its new revision {hypothesis.summary}"
+    else:
+        summary = f"{root.subject} {hypothesis.summary}"
+
+    evidence = _describe_root(facts, root)
+    victims = [member for member in members.values() if member.owner != root.owner and member.hypothesis != hypothesis]
     for victim in victims[:CHAIN_STEPS_MAX]:
-        lead = [line.text for case in victim.cases[:1] for line in timeline.rank_own_lines(case)[:1]]
-        lines = (*(victim.hypothesis.evidence[:2] or lead), _describe_failed_requests(facts, victim))
-        evidence += [f"{victim.owner}: {line}" for line in lines if line]
-    evidence += timeline.describe_peers(root.cases[0]) if root.cases and with_peers else ()
+        evidence += _describe_victim(facts, victim)
+    if root.cases and with_peers:
+        evidence += timeline.describe_peers(root.cases[0])
+
     rollback = circumstances.suggest_rollback_command(root.cases[0]) if _is_own_fault(root) else ""
     headline = hypothesis.quote or _quote_lead_line(root)
-    steps = [_describe_effect(problem) for problem in longest if problem.owner != root.subject]
+    steps = [_describe_effect(problem) for problem in longest_chain if problem.owner != root.subject]
     return RootCauseFinding(
         subject=_sanitize_line(root.subject),
         cause=hypothesis.cause,
@@ -247,6 +302,32 @@ def _build_finding(facts: DiagnosisFacts, chains: list[list[_Problem]], with_pee
         advice=hypothesis.advice,
         command=rollback or hypothesis.command,
     )
+
+
+def _describe_root(facts: DiagnosisFacts, root: _Problem) -> list[str]:
+    """Return the evidence for the root cause itself."""
+    hypothesis = root.hypothesis
+    lines = (*hypothesis.evidence, _describe_failed_requests(facts, root))
+    evidence = [line for line in lines if line]
+    if root.cases:
+        evidence += _describe_case(root.cases[0], hypothesis)
+        evidence += circumstances.describe_failure_context(root.cases)
+        if root.owner != root.subject:
+            return [f"{root.owner}: {line}" for line in evidence]
+    elif root.subject in facts.services:
+        evidence += circumstances.describe_service_changes(facts.services[root.subject], hypothesis.cause, facts.at)
+    return evidence
+
+
+def _describe_victim(facts: DiagnosisFacts, victim: _Problem) -> list[str]:
+    """Return a few lines that show how the root cause affects another service."""
+    lines = list(victim.hypothesis.evidence[:2])
+    if not lines and victim.cases:
+        ranked_lines = timeline.rank_own_lines(victim.cases[0])
+        if ranked_lines:
+            lines.append(ranked_lines[0].text)
+    lines.append(_describe_failed_requests(facts, victim))
+    return [f"{victim.owner}: {line}" for line in lines if line]
 
 
 def _describe_case(case: TaskUnderDiagnosis, hypothesis: Hypothesis) -> Iterator[str]:
@@ -294,7 +375,8 @@ def _is_own_fault(root: _Problem) -> bool:
 
 
 def _describe_effect(problem: _Problem) -> str:
-    own, case = problem.hypothesis, problem.cases[0] if problem.cases else None
+    own = problem.hypothesis
+    case = problem.cases[0] if problem.cases else None
     if case is None:
         return f"{problem.owner} {'has a task there' if own.origin else own.summary}"
     effects = [own.summary] if own.callees and not own.origin else []

@@ -57,9 +57,12 @@ def quote(text: str) -> str:
 
     The task's node has redacted the values that it knows. This also hides credentials from elsewhere, by their form.
     """
-    text, half = _REDACTOR.redact(" ".join(text.split())), QUOTE_CHARS_MAX // 2
+    text = _REDACTOR.redact(" ".join(text.split()))
     text = text.replace("«", "<").replace("»", ">")
-    return f"«{text}»" if len(text) <= QUOTE_CHARS_MAX else f"«{text[:half]} … {text[-half:]}»"
+    if len(text) <= QUOTE_CHARS_MAX:
+        return f"«{text}»"
+    half = QUOTE_CHARS_MAX // 2
+    return f"«{text[:half]} … {text[-half:]}»"
 
 
 def normalize_line(text: str) -> str:
@@ -72,25 +75,35 @@ def group_lines(lines: Sequence[OutputLine], healthy_output: Collection[str] | N
     lines = [line for line in lines if line.text.strip()]
     texts = [line.text for line in lines]
     groups: dict[str, LineGroup] = {}
-    for at, (text, claim) in enumerate(zip(texts, classify_log_lines(texts), strict=True)):
-        above, request = texts[max(at - 4, 0) : at], _ACCESS_LINE.search(text)
-        is_detail = text[0].isspace() and not _NESTED_CAUSE.match(text)
+    for index, (text, claim) in enumerate(zip(texts, classify_log_lines(texts), strict=True)):
         # Python prints the exception after its frames, most other runtimes before them.
-        follows_frame = any('File "' in old for old in above) and above[-1][0].isspace()
+        preceding = texts[max(index - 4, 0) : index]
+        follows_frame = any('File "' in earlier for earlier in preceding) and preceding[-1][0].isspace()
+        ends_trace = follows_frame and text[0].isidentifier()
+        starts_trace = index + 1 < len(texts) and STACK_FRAME.match(texts[index + 1]) is not None
+
+        is_detail = text[0].isspace() and not _NESTED_CAUSE.match(text)
         is_frame = STACK_FRAME.match(text) or _CONNECTIVE.match(text) or (is_detail and follows_frame)
-        if is_frame or not any(map(str.isalpha, text)) or (request and request[1] < "400"):
+        request = _ACCESS_LINE.search(text)
+        is_successful_request = request is not None and request[1] < "400"
+        if is_frame or is_successful_request or not any(map(str.isalpha, text)):
             continue
-        level, ends_trace = _LEVEL.search(text[:80]), follows_frame and text[0].isidentifier()
+
+        # Rate the message. The pattern captures a level only if it is a warning (group 1) or lower (group 2).
+        level = _LEVEL.search(text[:80])
         is_minor = bool(is_detail or request or (level and level.lastindex))
+        is_warning = bool(request or (level and level[1]))
         is_error = ends_trace or (not is_minor and _ERROR.search(text) is not None)
         complains = bool(is_error or claim or _COMPLAINT.search(text) or _ERROR.search(text))
         is_major = complains and (is_error or not is_minor) and not GIVING_UP.search(text)
-        severity = 2 if is_major else int(complains or bool(request or (level and level[1])))
-        has_trace = (
-            ends_trace or any(map(STACK_FRAME.match, texts[at + 1 : at + 2])) or bool(_INLINE_TRACE.search(text))
-        )
-        before = groups.pop(key := normalize_line(text), None)
-        times = (*(before.times if before else ()), lines[at].at)
+        severity = 2 if is_major else int(complains or is_warning)
+        has_trace = ends_trace or starts_trace or bool(_INLINE_TRACE.search(text))
+
+        # Reinserting the group keeps the dictionary ordered by the latest occurrence.
+        key = normalize_line(text)
+        previous = groups.pop(key, None)
+        earlier_times = previous.times if previous else ()
+        times = (*earlier_times, lines[index].at)
         is_new = healthy_output is not None and key not in healthy_output
         groups[key] = LineGroup(text, times, is_error, severity, has_trace and is_error, is_new)
     return list(reversed(groups.values()))
@@ -98,8 +111,12 @@ def group_lines(lines: Sequence[OutputLine], healthy_output: Collection[str] | N
 
 def list_logged_requests(lines: Sequence[OutputLine]) -> list[tuple[float, bool]]:
     """Return the time of each request in an access log, and whether it got a 5xx status."""
-    matches = ((line.at, _STATUS.search(line.text)) for line in lines)
-    return [(at, match[match.lastindex or 0].startswith("5")) for at, match in matches if match]
+    requests = []
+    for line in lines:
+        if match := _STATUS.search(line.text):
+            status = match[match.lastindex or 0]  # each log format has its own group
+            requests.append((line.at, status.startswith("5")))
+    return requests
 
 
 def count_logged_requests(lines: Sequence[OutputLine], now: float) -> RequestOutcomes:

@@ -10,7 +10,7 @@
 
 import re
 from collections.abc import Sequence
-from itertools import product
+from itertools import chain, product
 
 from swarmlet.features.diagnosis.core.hypotheses import RootCause
 
@@ -95,10 +95,20 @@ _TABLE = (
         |can't be run: no such file|unknown long flag|unknown short…flag|no such option|no such command
         |exec format error|cannot execute binary file"""),
 )  # fmt: skip
-_PHRASES = [
-    (cause, phrase.split("…")) for cause, phrases in _TABLE for phrase in re.sub(r"\n *", "", phrases).split("|")
-]
-_PARTS = {part for _, parts in _PHRASES for part in parts}
+
+
+def _parse_table() -> list[tuple[RootCause, list[str]]]:
+    """Return each phrase's cause and literal parts, in the order of the table."""
+    parsed = []
+    for cause, phrases in _TABLE:
+        single_line = re.sub(r"\n *", "", phrases)
+        for phrase in single_line.split("|"):
+            parsed.append((cause, phrase.split("…")))
+    return parsed
+
+
+_PHRASES = _parse_table()
+_PARTS = set(chain.from_iterable(parts for _, parts in _PHRASES))
 
 VARIABLE = re.compile(r"\b[A-Z][A-Z0-9]{0,30}_[A-Z0-9_]{1,60}\b")
 _UNSET_VARIABLE = re.compile(
@@ -113,10 +123,18 @@ _REQUEST = re.compile(r'"(GET|HEAD|POST|PUT|PATCH|DELETE) [^"]{1,400}"')
 
 def classify_log_lines(lines: Sequence[str]) -> list[RootCause | None]:
     """Return the root cause that each log line indicates, or None for lines that match nothing."""
-    whole = "\n".join(lines).lower()
-    present = {part for part in _PARTS if part in whole}
-    candidates = [(cause, parts) for cause, parts in _PHRASES if present.issuperset(parts)]
-    return [None if STACK_FRAME.match(line) else _classify_line(_REQUEST.sub("", line), candidates) for line in lines]
+    # Discard the phrases that cannot match any line, before the lines are searched one by one.
+    whole_text = "\n".join(lines).lower()
+    present_parts = {part for part in _PARTS if part in whole_text}
+    candidates = [(cause, parts) for cause, parts in _PHRASES if present_parts.issuperset(parts)]
+
+    causes: list[RootCause | None] = []
+    for line in lines:
+        if STACK_FRAME.match(line):
+            causes.append(None)
+        else:
+            causes.append(_classify_line(_REQUEST.sub("", line), candidates))
+    return causes
 
 
 def _classify_line(line: str, candidates: list[tuple[RootCause, list[str]]]) -> RootCause | None:

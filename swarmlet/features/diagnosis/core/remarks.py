@@ -11,24 +11,29 @@ from swarmlet.model.quantities import format_duration, format_size
 
 PRESSURE_PERCENT = 50.0
 REMARKS_MAX = 20
-QUOTED_SERVICES_MAX, QUOTES_MAX, QUOTES_OF_A_SERVICE_MAX = 20, 10, 4
+QUOTED_SERVICES_MAX = 20
+QUOTES_MAX = 10
+QUOTES_OF_A_SERVICE_MAX = 4
 
 
 def find_performance_remarks(facts: DiagnosisFacts) -> list[str]:
     """Return remarks on resource limits and busy nodes. They cover whole stacks, since a callee slows its callers."""
     stacks = {facts.services[id_].stack for id_ in facts.scope.services}
-    remarks = [
-        line for service in facts.services.values() if service.stack in stacks for line in _limit_remarks(service)
-    ]
-    remarks += [line for id_ in facts.scope.services for line in _error_remarks(facts, facts.services[id_])]
+    remarks: list[str] = []
+    for service in facts.services.values():
+        if service.stack in stacks:
+            remarks += _limit_remarks(service)
+
+    for service_id in facts.scope.services:
+        remarks += _error_remarks(facts, facts.services[service_id])
     remarks += [f"{id_} is stopped" for id_ in facts.scope.services if facts.services[id_].is_stopped]
+
     for host in facts.hosts.values():
-        remarks += [f"{host.name}: {problem}" for problem in host.firewall_problems]
-        remarks += [
-            f"{host.name} is busy: processes wait for {resource} {percent:.0f}% of the time"
-            for resource, percent in host.pressure
-            if percent is not None and percent >= PRESSURE_PERCENT
-        ]
+        for problem in host.firewall_problems:
+            remarks.append(f"{host.name}: {problem}")
+        for resource, percent in host.pressure:
+            if percent is not None and percent >= PRESSURE_PERCENT:
+                remarks.append(f"{host.name} is busy: processes wait for {resource} {percent:.0f}% of the time")
     return remarks[:REMARKS_MAX]
 
 
@@ -40,20 +45,30 @@ def describe_observations(facts: DiagnosisFacts) -> list[str]:
 
 def describe_notable_output(facts: DiagnosisFacts) -> list[str]:
     """Quote the errors and new lines of the services in scope and their peers, for a diagnosis without a finding."""
-    picked = (timeline.pick_case(facts, facts.services[id_]) for id_ in facts.scope.services[:QUOTED_SERVICES_MAX])
-    cases = [case for case in picked if case]
-    cases += timeline.find_peers(cases[0]) if len(facts.scope.services) == len(cases) == 1 else ()
-    ranked = [(line, case) for case in cases for line in timeline.rank_own_lines(case)[:QUOTES_OF_A_SERVICE_MAX]]
-    ranked.sort(key=lambda item: -item[0].relevance)
-    history = [f"{case.service.id}: {line}" for case in cases for line in timeline.describe_history(case)]
-    return [*(f"{case.service.id}: {line.text}" for line, case in ranked[:QUOTES_MAX]), *history[:QUOTES_MAX]]
+    cases = []
+    for service_id in facts.scope.services[:QUOTED_SERVICES_MAX]:
+        if case := timeline.pick_case(facts, facts.services[service_id]):
+            cases.append(case)
+    if len(facts.scope.services) == len(cases) == 1:
+        cases += timeline.find_peers(cases[0])
+
+    ranked_lines = []
+    history = []
+    for case in cases:
+        for line in timeline.rank_own_lines(case)[:QUOTES_OF_A_SERVICE_MAX]:
+            ranked_lines.append(line._replace(text=f"{case.service.id}: {line.text}"))
+        for event in timeline.describe_history(case):
+            history.append(f"{case.service.id}: {event}")
+
+    ranked_lines.sort(key=lambda line: -line.relevance)
+    quotes = [line.text for line in ranked_lines[:QUOTES_MAX]]
+    return quotes + history[:QUOTES_MAX]
 
 
 def _describe_observed(service: ServiceFacts) -> str:
-    seen, ingress = (
-        [f"ready tasks: {sum(task.is_desired and task.is_ready for task in service.tasks)}"],
-        service.requests,
-    )
+    ready_count = sum(task.is_desired and task.is_ready for task in service.tasks)
+    seen = [f"ready tasks: {ready_count}"]
+    ingress = service.requests
     if service.has_routes:
         seen.append(
             f"recent ingress requests: {ingress.requests} (5xx: {ingress.server_errors}, 4xx: {ingress.client_errors})"
@@ -70,16 +85,18 @@ def _describe_observed(service: ServiceFacts) -> str:
 def _error_remarks(facts: DiagnosisFacts, service: ServiceFacts) -> Iterator[str]:
     if service.requests.server_errors and not requests.describe_traffic_failures(facts, service):
         yield f"{service.id}: {requests.describe_outcomes(service.requests, 'through the ingress')}"
-    yield from (
-        f"{service.id}: {requests.describe_port_failures(port)}"
-        for port in service.ports
-        if port.unserved + port.reset and not requests.describe_traffic_failures(facts, service)
-    )
+    for port in service.ports:
+        if port.unserved + port.reset and not requests.describe_traffic_failures(facts, service):
+            yield f"{service.id}: {requests.describe_port_failures(port)}"
     yield from _stop_remarks(service)
-    runs = [task.now for task in service.tasks if task.now and task.is_desired]
-    refusals = (refused for run in runs for refused in run.refused if run.at - refused.at <= RECENT_WORK_S)
-    if refused := max(refusals, key=lambda refused: refused.count, default=None):
-        yield f"{service.id}: {describe_refusal(refused)}"
+
+    recent_refusals = []
+    for task in service.tasks:
+        if task.now and task.is_desired:
+            recent_refusals += [refused for refused in task.now.refused if task.now.at - refused.at <= RECENT_WORK_S]
+    if most_frequent := max(recent_refusals, key=lambda refused: refused.count, default=None):
+        yield f"{service.id}: {describe_refusal(most_frequent)}"
+
     ages_s = [task.now.at - task.now.oom_killed_at for task in service.tasks if task.now and task.now.oom_killed_at]
     if (age_s := min(ages_s, default=0)) > RECENT_WORK_S:
         yield f"{service.id}: the kernel's OOM killer killed one of its processes {format_duration(age_s)} ago"
@@ -87,7 +104,8 @@ def _error_remarks(facts: DiagnosisFacts, service: ServiceFacts) -> Iterator[str
 
 def _stop_remarks(service: ServiceFacts) -> Iterator[str]:
     for task in service.tasks:
-        last, grace_s = next(iter(task.crashes), None), task.template.stop_grace_s
+        last = next(iter(task.crashes), None)
+        grace_s = task.template.stop_grace_s
         if not task.is_desired and grace_s and last and last.was_ready and last.end and last.end.ignored_stop_signal:
             advice = "handle SIGTERM (`exec` the program in a script), or set `init: true` or `stop_signal`"
             yield f"{service.id}: a replaced task ignored its stop signal, and was killed after {grace_s:g} s; {advice}"
@@ -105,10 +123,8 @@ def _limit_remarks(service: ServiceFacts) -> Iterator[str]:
 
 def _describe_limit_source(service: ServiceFacts, resource: str) -> str:
     key = f"deploy.resources.limits.{resource}"
-    changed = (
-        f"revision {revision.number} changed {change}"
-        for revision in service.revisions
-        for change in revision.changes
-        if change.startswith(key)
-    )
-    return next(changed, f"`{key}` sets that")
+    for revision in service.revisions:
+        for change in revision.changes:
+            if change.startswith(key):
+                return f"revision {revision.number} changed {change}"
+    return f"`{key}` sets that"

@@ -6,12 +6,16 @@ from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, ServiceFacts
 from swarmlet.model.evidence import PortOutcomes, RequestOutcomes
 from swarmlet.model.quantities import format_duration
 
-SERVER_ERRORS_MIN, SERVER_ERROR_SHARE_MIN = 3, 0.01
+SERVER_ERRORS_MIN = 3
+SERVER_ERROR_SHARE_MIN = 0.01
 CLIENT_ERRORS_MIN = 5
 MISSED_ERRORS_MIN = 10
 """A failure is over once this many errors would have occurred at the earlier rate, and none did."""
-FAILED_CONNECTIONS_MIN, FAILED_CONNECTION_SHARE_MIN, MISSED_FAILURES_MIN = 3, 0.1, 3
-"""Healthy servers also reset a few connections, and one connection may carry many requests."""
+FAILED_CONNECTIONS_MIN = 3
+FAILED_CONNECTION_SHARE_MIN = 0.1
+"""Healthy servers also reset a few connections."""
+MISSED_FAILURES_MIN = 3
+"""Lower than `MISSED_ERRORS_MIN`, since one connection may carry many requests."""
 _PORT_COUNTS = ("proxied", "direct", "unserved", "reset", "connections", "connections_since")
 
 
@@ -41,7 +45,8 @@ def sum_ports(nodes: Sequence[PortOutcomes]) -> tuple[PortOutcomes, ...]:
 
 def is_failing(outcomes: RequestOutcomes) -> bool:
     """Return whether no request succeeds, or server errors are frequent and have not stopped."""
-    errors, since = outcomes.server_errors, outcomes.requests_since
+    errors = outcomes.server_errors
+    since = outcomes.requests_since
     if errors + outcomes.client_errors >= outcomes.requests:
         return errors > 0 or outcomes.client_errors >= CLIENT_ERRORS_MIN
     is_over = since * errors >= MISSED_ERRORS_MIN * (outcomes.requests - since)
@@ -66,19 +71,26 @@ def describe_port_failures(port: PortOutcomes) -> str:
 
 def describe_traffic_failures(facts: DiagnosisFacts, service: ServiceFacts) -> str:
     """Describe a service's failing requests or connections. Return "" if tasks have become ready since."""
-    ready_at = [
-        task.status.changed_at - (facts.hosts[task.node].clock_ahead_s if task.node in facts.hosts else 0)
-        for task in service.tasks
-        if task.is_desired and task.status and task.status.ready
-    ]
-    if is_failing(service.requests) and min(ready_at, default=0) <= facts.at - service.requests.last_error_age_s:
+    ready_times = []
+    for task in service.tasks:
+        if task.is_desired and task.status and task.status.ready:
+            clock_ahead_s = facts.hosts[task.node].clock_ahead_s if task.node in facts.hosts else 0
+            ready_times.append(task.status.changed_at - clock_ahead_s)
+
+    last_error_at = facts.at - service.requests.last_error_age_s
+    if is_failing(service.requests) and min(ready_times, default=0) <= last_error_at:
         return describe_outcomes(service.requests, "through the ingress")
+
     # Any task's restart resets its connections, so only failures after the latest one count.
-    ports = (port for port in service.ports if max(ready_at, default=0) <= facts.at - port.last_failure_age_s)
-    return next((describe_port_failures(port) for port in ports if _is_port_failing(port)), "")
+    last_ready_at = max(ready_times, default=0)
+    for port in service.ports:
+        if last_ready_at <= facts.at - port.last_failure_age_s and _is_port_failing(port):
+            return describe_port_failures(port)
+    return ""
 
 
 def _is_port_failing(port: PortOutcomes) -> bool:
-    failures, since = port.unserved + port.reset, port.connections_since
+    failures = port.unserved + port.reset
+    since = port.connections_since
     is_over = since * failures >= MISSED_FAILURES_MIN * (port.connections - since)
     return failures >= max(FAILED_CONNECTIONS_MIN, FAILED_CONNECTION_SHARE_MIN * port.connections) and not is_over

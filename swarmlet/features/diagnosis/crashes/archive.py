@@ -26,7 +26,9 @@ from swarmlet.model.ids import TaskId
 from swarmlet.model.objects import Task
 
 CRASHES_DIR = "crashes"
-TASKS_MAX, BYTES_MAX, RETENTION_S = 500, 16 << 20, 7 * 86_400
+TASKS_MAX = 500
+BYTES_MAX = 16 << 20
+RETENTION_S = 7 * 86_400
 UNWRITTEN_MAX = 16
 
 log = structlog.get_logger()
@@ -50,7 +52,8 @@ class CrashArchive:
     def __init__(self, folder: Path) -> None:
         self.index: Mapping[TaskId, CrashIndexEntry] = {}
         """Replaced on each change rather than mutated, so the event loop may read it."""
-        self._folder, self._lock = folder, threading.Lock()
+        self._folder = folder
+        self._lock = threading.Lock()
         self._unwritten: dict[TaskId, TaskEvidence] = {}
 
     def load(self) -> None:
@@ -83,19 +86,21 @@ class CrashArchive:
         A run that already has a record keeps it, since a restarted agent finds exited containers again.
         """
         with self._lock:
-            evidence, is_complete = self._load_records(before := self._entry_of(task))
+            old_entry = self._entry_of(task)
+            evidence, is_complete = self._load_records(old_entry)
             evidence = evidence or _empty_evidence(task)
-            if crash.started_at is not None and any(
-                record.started_at == crash.started_at for record in evidence.crashes
-            ):
+            recorded_starts = [record.started_at for record in evidence.crashes]
+            if crash.started_at is not None and crash.started_at in recorded_starts:
                 return evidence
-            self._unwritten[task.id] = evidence = _merge_records(evidence, [crash])
+
+            evidence = _merge_records(evidence, [crash])
+            self._unwritten[task.id] = evidence
             body = evidence.model_dump_json(exclude_defaults=True).encode()
-            has_failed_unread = not is_complete and before is not None and before.has_failed
+            has_failed_unread = not is_complete and old_entry is not None and old_entry.has_failed
             has_failed = has_failed_unread or any(record.is_failure for record in evidence.crashes)
             entry = CrashIndexEntry(task.id, task.service, task.created_at, crash.at, has_failed, len(body))
             self.index = {**self.index, task.id: entry}
-            if is_complete:
+            if is_complete:  # otherwise, writing would lose the records in the unreadable file
                 self._write(entry, body)
             self._evict(task.id)
             return evidence
@@ -143,10 +148,11 @@ class CrashArchive:
             self._drop(next(iter(self._unwritten)))
         while len(self.index) > TASKS_MAX or sum(entry.size_bytes for entry in self.index.values()) > BYTES_MAX:
             others = [entry for entry in self.index.values() if entry.task != newest]
-            tasks = Counter(entry.service for entry in others)
-            self._drop(
-                min((-tasks[entry.service], entry.has_failed, entry.died_at, entry.task) for entry in others)[-1]
-            )
+            # Neither a rollout nor a frequently failing job may displace a rare crash of another service.
+            task_counts = Counter(entry.service for entry in others)
+            ranks = [(-task_counts[entry.service], entry.has_failed, entry.died_at, entry.task) for entry in others]
+            *_, victim = min(ranks)
+            self._drop(victim)
 
     def _drop(self, task: TaskId) -> None:
         self.index = {id_: entry for id_, entry in self.index.items() if id_ != task}

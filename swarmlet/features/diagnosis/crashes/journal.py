@@ -7,6 +7,7 @@
 
 import signal
 from collections import deque
+from typing import NamedTuple
 
 from swarmlet.model.evidence import DiskSpace, MemorySample, ProbeResult, TaskGauges, TaskTermination, TerminationCause
 from swarmlet.model.signals import SIGNAL_MAX, signal_name
@@ -16,8 +17,10 @@ from swarmlet.node.tasks.private_values import TaskOutputFilter
 from swarmlet.node.tasks.restarts import SIGNAL_EXIT_BASE
 from swarmlet.node.tasks.state import RunOutcome
 
-PROBES_MAX, SAMPLES_MAX = 8, 24
-SAMPLE_EVERY_S_MIN, SAMPLE_EVERY_S_MAX = 1.0, 60.0
+PROBES_MAX = 8
+SAMPLES_MAX = 24
+SAMPLE_EVERY_S_MIN = 1.0
+SAMPLE_EVERY_S_MAX = 60.0
 CRASH_SIGNALS = (
     signal.SIGSEGV,
     signal.SIGABRT,
@@ -28,6 +31,14 @@ CRASH_SIGNALS = (
     signal.SIGPIPE,
 )
 """Signals that a program causes itself."""
+
+
+class _ProbeStreak(NamedTuple):
+    """Consecutive identical results of one probe."""
+
+    result: ProbeFinished
+    last_at: float
+    length: int
 
 
 class TaskRunHistory:
@@ -48,7 +59,7 @@ class TaskRunHistory:
         self.tmpfs: tuple[DiskSpace, ...] = ()
         self._running_since = 0.0
         self._memory: list[tuple[float, int]] = []
-        self._probes: deque[tuple[ProbeFinished, float, int]] = deque(maxlen=PROBES_MAX)
+        self._probes: deque[_ProbeStreak] = deque(maxlen=PROBES_MAX)
 
     def schedule_sample(self, now: float) -> None:
         """Schedule the next resource sample, at an interval that grows with the run's age."""
@@ -70,12 +81,12 @@ class TaskRunHistory:
 
     def record_probe(self, result: ProbeFinished, at: float) -> None:
         """Record a probe result, counting consecutive identical results as one entry."""
-        last = next((entry for entry in reversed(self._probes) if entry[0].readiness == result.readiness), None)
-        if last is not None and last[0] == result:
+        last = next((streak for streak in reversed(self._probes) if streak.result.readiness == result.readiness), None)
+        length = 1
+        if last is not None and last.result == result:
             self._probes.remove(last)
-            self._probes.append((result, at, last[2] + 1))
-        else:
-            self._probes.append((result, at, 1))
+            length += last.length
+        self._probes.append(_ProbeStreak(result, at, length))
 
     def memory_history(self) -> tuple[MemorySample, ...]:
         """Return the memory samples, oldest first."""
@@ -116,8 +127,6 @@ class TaskRunHistory:
             return TerminationCause.OUT_OF_MEMORY
         if ended.exit_code is None:
             return TerminationCause.UNKNOWN
-        return (
-            TerminationCause.SIGNAL
-            if 0 < number <= SIGNAL_MAX and number not in CRASH_SIGNALS
-            else TerminationCause.EXIT
-        )
+        if 0 < number <= SIGNAL_MAX and number not in CRASH_SIGNALS:
+            return TerminationCause.SIGNAL
+        return TerminationCause.EXIT

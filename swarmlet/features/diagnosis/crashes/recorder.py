@@ -51,10 +51,13 @@ class CrashRecorder:
         self, sources: EvidenceSources, archive: CrashArchive, recorded: Callable[[TaskEvidence], None]
     ) -> None:
         """Call `recorded` for each task that has a new record, or records from before the agent started."""
-        self._sources, self._archive, self._recorded = sources, archive, recorded
+        self._sources = sources
+        self._archive = archive
+        self._recorded = recorded
         self._watched: dict[TaskId, _WatchedTask] = {}
         self._scope = TaskScope("crash records")
-        self._loaded, self._run_began = asyncio.Event(), asyncio.Event()
+        self._loaded = asyncio.Event()
+        self._run_began = asyncio.Event()
 
     async def run(self) -> None:
         """Load the archive, then sample tasks and expire old records until cancelled."""
@@ -90,7 +93,9 @@ class CrashRecorder:
                 watched.recording = self._scope.spawn(self._load_earlier_records(watched, knowledge.task))
         watched.known = knowledge
         if knowledge.last_end is not None and knowledge.last_end is not watched.end:
-            journal, watched.journal, watched.end = watched.journal, TaskRunHistory(), knowledge.last_end
+            journal = watched.journal
+            watched.journal = TaskRunHistory()
+            watched.end = knowledge.last_end
             with log_and_suppress_errors("death_not_recorded"):
                 taker = TaskSnapshotCollector(self._sources, knowledge, journal, knowledge.last_end)
                 watched.recording = self._scope.spawn(self._record(watched, knowledge.task, taker, watched.recording))
@@ -151,7 +156,8 @@ class CrashRecorder:
                         await self._run_began.wait()
                 continue
             watched = self._watched[task]
-            knowledge, journal = watched.known, watched.journal
+            knowledge = watched.known
+            journal = watched.journal
             journal.schedule_sample(time.monotonic())
             if knowledge.task is not None and knowledge.container is not None:
                 if with_ports := not watched.is_ready and time.monotonic() >= ports_at:
@@ -195,7 +201,8 @@ class CrashRecorder:
         return list(dict.fromkeys((*(id_ for id_ in query.tasks if id_ in services), *others)))
 
     async def _evidence(self, task_id: TaskId, query: EvidenceQuery) -> TaskEvidence | None:
-        watched, now = self._watched.get(task_id), None
+        watched = self._watched.get(task_id)
+        now = None
         if watched is None or (task := watched.known.task) is None:
             evidence = await run_in_diagnostic_thread(self._archive.read, task_id)
         else:

@@ -40,7 +40,9 @@ class CrashReportService:
         secrets: SecretDelivery,
         recorded: Callable[[TaskEvidence], None],
     ) -> None:
-        self._network, self._membership, self._consensus = network, membership, consensus
+        self._network = network
+        self._membership = membership
+        self._consensus = consensus
         self.call_notes: TaskNetworkLogClient | None = None
         self.recent_requests = RecentRequests()
         self.fetch_ports: Callable[[NodeId], Awaitable[list[PortStats]]] | None = None
@@ -65,8 +67,11 @@ class CrashReportService:
         return is_its_own and (evidence.task in query.tasks or query.matches_service(evidence.service))
 
     async def _collect(self, _sender: NodeId, query: EvidenceQuery) -> NodeEvidence:
-        outcomes = ((id_, self.recent_requests.summarize(id_, time.monotonic())) for id_ in query.requests_of)
-        requests = {id_: outcome for id_, outcome in outcomes if outcome.requests}
+        requests = {}
+        for id_ in query.requests_of:
+            outcome = self.recent_requests.summarize(id_, time.monotonic())
+            if outcome.requests:
+                requests[id_] = outcome
         evidence, ports = await asyncio.gather(
             self.recorder.query_evidence(query), self._ports(query.requests_of, query.timeout_s)
         )
@@ -95,10 +100,17 @@ class CrashReportService:
         return tuple(self._state_of(ServiceId(f"{stored.value.stack}.{name}")) for name in stored.value.spec.depends_on)
 
     def _state_of(self, service: ServiceId) -> DependencyState:
-        state, observed = self._consensus.replica.state, self._membership.observed()
-        tasks, stored = [stored_task.value for stored_task in state.tasks_of(service)], state.services.get(service)
-        alive = (task for task in tasks if observed.liveness(task.node) is Liveness.ALIVE)
-        statuses = list(filter(None, (observed.status(task.node, task.id) for task in alive)))
+        state = self._consensus.replica.state
+        observed = self._membership.observed()
+        tasks = [stored_task.value for stored_task in state.tasks_of(service)]
+        statuses = []
+        for task in tasks:
+            if observed.liveness(task.node) is not Liveness.ALIVE:
+                continue
+            if status := observed.status(task.node, task.id):
+                statuses.append(status)
+
+        stored = state.services.get(service)
         desired = sum(task.desired is DesiredTaskState.RUN for task in tasks)
         if stored is not None and stored.value.spec.mode is ServiceMode.REPLICATED and stored.value.spec.job is None:
             desired = stored.value.spec.replicas

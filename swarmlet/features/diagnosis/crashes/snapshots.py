@@ -80,8 +80,12 @@ class TaskSnapshotCollector:
         self, sources: EvidenceSources, knowledge: LocalTaskState, journal: TaskRunHistory, end: RunOutcome | None
     ) -> None:
         assert knowledge.task is not None
-        self._sources, self._task, self._journal, self._end = sources, knowledge.task, journal, end
-        self._at, self._secrets = time.time(), sources.secrets(knowledge.task)
+        self._sources = sources
+        self._task = knowledge.task
+        self._journal = journal
+        self._end = end
+        self._at = time.time()
+        self._secrets = sources.secrets(knowledge.task)
         has_run = end.has_run if end is not None else journal.sample_at is not None
         self._container = knowledge.container if has_run else None
         self._is_unseen = has_run and journal.asked_at is None and journal.sample_at is None
@@ -177,8 +181,11 @@ class TaskSnapshotCollector:
         )
 
     def _snapshot(self) -> TaskSnapshot:
-        mask, (lookups, refused) = self._mask(), self._notes
-        template, journal, vitals = self._task.template, self._journal, self._vitals
+        mask = self._mask()
+        lookups, refused = self._notes
+        template = self._task.template
+        journal = self._journal
+        vitals = self._vitals
         limits = {
             "memory_limit_bytes": journal.gauges.memory_limit_bytes or template.limits.memory_bytes or None,
             "pids_limit": journal.gauges.pids_limit or template.limits.pids or None,

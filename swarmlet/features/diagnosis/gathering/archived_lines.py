@@ -10,14 +10,16 @@ from swarmlet.model.evidence import ITEMS_MAX, RECENT_WORK_S, TEXT_CHARS_MAX, Ou
 from swarmlet.model.ids import StackName
 from swarmlet.model.state import ClusterState
 
-SEARCHED_SERVICES_MAX, SEARCHED_LINES_MAX = 6, 300
+SEARCHED_SERVICES_MAX = 6
+SEARCHED_LINES_MAX = 300
 
 
 async def add_archived_lines(
     logs: LogsComponent, state: ClusterState, facts: DiagnosisFacts, subjects: Iterable[str], timeout_s: float
 ) -> DiagnosisFacts:
     """Search the logs of a few services: the subjects and their dependencies first. Gaps are added to `missing`."""
-    services, gaps = dict(facts.services), set[str]()
+    services = dict(facts.services)
+    gaps = set[str]()
 
     async def search(service: ServiceFacts) -> None:
         stack = StackName(service.stack)
@@ -25,24 +27,36 @@ async def add_archived_lines(
         healthy = state.last_healthy_stack_revision(stack, current.value.number) if current else None
         query = LogSearchQuery(service=service.id, tail=SEARCHED_LINES_MAX)
         filters: list[dict[str, float]] = [{"since": facts.at - RECENT_WORK_S}]
-        filters += [{"revision": healthy.number, "from_start": first} for first in (True, False) if healthy]
+        if healthy:
+            filters.append({"revision": healthy.number, "from_start": True})
+            filters.append({"revision": healthy.number, "from_start": False})
         try:
             async with asyncio.timeout(timeout_s):
                 replies = await asyncio.gather(*(logs.search(stack, query.model_copy(update=by)) for by in filters))
         except TimeoutError:
             gaps.add(f"the search did not end within {timeout_s:g} s")
             return
-        gaps.update(gap for reply in replies for gap in reply.gaps)
-        latest = (OutputLine(at=line.at, stream="stdout", text=line.text) for line in replies[0].lines)
-        before = [line.text[:TEXT_CHARS_MAX] for reply in replies[1:] for line in reply.lines]
-        if before and healthy:  # a task that is older than that revision printed its first lines earlier
-            runs = (task.now for task in service.tasks if task.now)
-            before += [line.text for run in runs for line in run.lines if line.at < healthy.created_at]
-        update = {"archived_lines": tuple(latest), "healthy_lines": tuple(dict.fromkeys(before))}
+        for reply in replies:
+            gaps.update(reply.gaps)
+
+        latest_reply, *healthy_replies = replies
+        latest_lines = tuple(OutputLine(at=line.at, stream="stdout", text=line.text) for line in latest_reply.lines)
+        healthy_texts = []
+        for reply in healthy_replies:
+            healthy_texts += [line.text[:TEXT_CHARS_MAX] for line in reply.lines]
+        if healthy_texts and healthy:  # a task that is older than that revision printed its first lines earlier
+            for task in service.tasks:
+                if task.now:
+                    healthy_texts += [line.text for line in task.now.lines if line.at < healthy.created_at]
+        update = {"archived_lines": latest_lines, "healthy_lines": tuple(dict.fromkeys(healthy_texts))}
         services[service.id] = service.model_copy(update=update)
 
-    preferred = (id_ for subject in subjects if subject in services for id_ in (subject, *services[subject].depends_on))
-    chosen = [services[id_] for id_ in dict.fromkeys((*preferred, *services)) if id_ in services]
+    preferred_ids: list[str] = []
+    for subject in subjects:
+        if subject in services:
+            preferred_ids += (subject, *services[subject].depends_on)
+    ordered_ids = dict.fromkeys((*preferred_ids, *services))
+    chosen = [services[id_] for id_ in ordered_ids if id_ in services]
     await asyncio.gather(*map(search, chosen[:SEARCHED_SERVICES_MAX]))
     missing = (*facts.missing, *(f"log archive: {' '.join(gap.split())}" for gap in sorted(gaps)[:ITEMS_MAX]))
     return facts.model_copy(update={"services": services, "missing": missing})

@@ -57,10 +57,16 @@ def collect_local_facts(
     visible = [stored.value for id_, stored in sorted(snapshot.state.services.items()) if principal.can_read(id_)]
     in_scope = frozenset(scope.services)
     stacks = {service.stack for service in visible if service.id in in_scope}
-    networks = {name for service in visible if service.stack in stacks for name in service.networks}
+    networks: set[str] = set()
+    published: list[int] = []
+    for service in visible:
+        if service.stack in stacks:
+            networks.update(service.networks)
+        published += [port.published for port in service.spec.template.ports if port.published]
+
+    # The number of services is limited, so those in scope come first, and then those that seem to fail.
     chosen = [service for service in visible if not networks.isdisjoint(service.networks)]
     chosen.sort(key=lambda service: (service.id not in in_scope, _seems_healthy(snapshot, service)))
-    published = tuple(port.published for service in visible for port in service.spec.template.ports if port.published)
     services = {service.id: service_facts(snapshot, vault, service, scope) for service in chosen[:SERVICES_MAX]}
     hosts = sorted((_host(snapshot, node, principal) for node in snapshot.state.nodes), key=lambda host: host.is_alive)
     left_out = len(chosen) - len(services)
@@ -76,21 +82,15 @@ def collect_local_facts(
 
 def service_facts(snapshot: ClusterSnapshot, vault: Vault, service: Service, scope: DiagnosisScope) -> ServiceFacts:
     """Return the diagnosis facts about one service, its revisions and its tasks."""
-    state, spec, problem = snapshot.state, service.spec, snapshot.service_problem(service.id)
+    state = snapshot.state
+    spec = service.spec
+    problem = snapshot.service_problem(service.id)
     failure, attempt = _failed_attempt(snapshot, service)
-    tasks = [
-        TaskFacts.from_task(
-            task, snapshot.node_name(task.node), snapshot.task_status(task), is_of_failed_attempt=has_failed
-        )
-        for task in sorted((stored.value for stored in state.tasks_of(service.id)), key=lambda task: -task.created_at)
-        if (has_failed := attempt == (task.run or task.revision) or scope.tasks == (task.id,))
-        or _is_relevant(snapshot, task)
-    ]
-    named = frozenset(scope.tasks or ())
-    tasks = sorted(_interleave_by_priority(tasks), key=lambda task: task.id not in named)
+    tasks = _collect_tasks(snapshot, service, scope, attempt)
     history = [stored.value for _, stored in sorted(state.history.get(service.id, {}).items(), reverse=True)]
     opened = partial(decrypt_spec, state, vault, service.id)
-    policy, deploy = summarize_policy(state, service, snapshot.now), state.current_stack_revision(service.stack)
+    policy = summarize_policy(state, service, snapshot.now)
+    deploy = state.current_stack_revision(service.stack)
     is_counted = spec.mode is ServiceMode.REPLICATED and spec.job is None and not state.is_scaled_to_zero(service.id)
     return ServiceFacts(
         id=service.id,
@@ -123,6 +123,25 @@ def service_facts(snapshot: ClusterSnapshot, vault: Vault, service: Service, sco
     )
 
 
+def _collect_tasks(
+    snapshot: ClusterSnapshot, service: Service, scope: DiagnosisScope, failed_attempt: str
+) -> list[TaskFacts]:
+    """Return a service's relevant tasks: those that the scope names, and then a representative order of the rest."""
+    tasks = [stored.value for stored in snapshot.state.tasks_of(service.id)]
+    tasks.sort(key=lambda task: -task.created_at)
+
+    relevant = []
+    for task in tasks:
+        has_failed = failed_attempt == (task.run or task.revision) or scope.tasks == (task.id,)
+        if has_failed or _is_relevant(snapshot, task):
+            node_name = snapshot.node_name(task.node)
+            status = snapshot.task_status(task)
+            relevant.append(TaskFacts.from_task(task, node_name, status, is_of_failed_attempt=has_failed))
+
+    named_ids = frozenset(scope.tasks or ())
+    return sorted(_interleave_by_priority(relevant), key=lambda task: task.id not in named_ids)
+
+
 def examination_priority(task: TaskFacts) -> int:
     """Return a task's priority for failure diagnosis. Tasks with lower values are examined first."""
     if not task.is_desired:
@@ -134,21 +153,29 @@ def examination_priority(task: TaskFacts) -> int:
 
 def _interleave_by_priority(tasks: list[TaskFacts]) -> list[TaskFacts]:
     """Interleave tasks by priority, so that the first few are a representative sample."""
-    seen, places = Counter[int](), {}
+    counts = Counter[int]()
+    places = {}
     for task in tasks:
-        seen[examination_priority(task)] += 1
-        places[task.id] = seen[examination_priority(task)], examination_priority(task)
+        priority = examination_priority(task)
+        counts[priority] += 1
+        places[task.id] = counts[priority], priority
     return sorted(tasks, key=lambda task: places[task.id])
 
 
 def _volume_faults(snapshot: ClusterSnapshot, service: Service) -> Iterator[VolumeFaultFacts]:
-    state, inputs = snapshot.state, snapshot.reconcile_input
+    state = snapshot.state
+    inputs = snapshot.reconcile_input
     claims = snapshot.volume_relations.usage.claims if state.volumes else {}
     # A global service is not expected to run on a node that is down, so only its tasks' nodes count.
     nodes = {NO_NODE, *(task.value.node for task in state.tasks_of(service.id) if task.value.may_start)}
     nodes = {node for node in nodes if not state.is_down(node)}
-    own = (found for replica, found in claims.items() if replica.service == service.id and replica.node in nodes)
-    for name in sorted({claim.name for found in own for claim in found} & state.volumes.keys()):
+    claimed_names = set()
+    for replica, replica_claims in claims.items():
+        if replica.service == service.id and replica.node in nodes:
+            for claim in replica_claims:
+                claimed_names.add(claim.name)
+
+    for name in sorted(claimed_names & state.volumes.keys()):
         volume = state.volumes[name].value
         if volume.lock:
             yield VolumeFaultFacts(
@@ -225,8 +252,12 @@ def _changes(old: Revision, new: Revision, opened: SpecDecryptor) -> Iterator[st
     for field in sorted(fields, key=lambda field: field.key.startswith(("environment.", "labels."))):
         if field.key.startswith(VIEWER_VISIBLE_KEYS):
             yield f"{field.key} {field.before or 'unset'} -> {field.after or 'unset'}"
+        elif field.before is None:
+            yield f"{field.key} added"
+        elif field.after is None:
+            yield f"{field.key} removed"
         else:
-            yield f"{field.key} {'added' if field.before is None else 'removed' if field.after is None else 'changed'}"
+            yield f"{field.key} changed"
 
 
 def _host(snapshot: ClusterSnapshot, node: NodeId, principal: Principal) -> HostFacts:

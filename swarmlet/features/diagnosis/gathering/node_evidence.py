@@ -17,7 +17,7 @@ from swarmlet._util.diagnostic_threads import run_in_diagnostic_thread
 from swarmlet.api.agent_context import AgentContext, ClusterSnapshot
 from swarmlet.cluster.pki.vault import Vault
 from swarmlet.errors import SwarmletError
-from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, DiagnosisScope, HostFacts, TaskFacts
+from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, DiagnosisScope, HostFacts, ServiceFacts, TaskFacts
 from swarmlet.features.diagnosis.core.requests import sum_outcomes, sum_ports
 from swarmlet.features.diagnosis.crashes.service import CrashReportService
 from swarmlet.features.diagnosis.endpoints import TIMEOUT_S
@@ -27,6 +27,7 @@ from swarmlet.model.evidence import (
     ITEMS_MAX,
     EvidenceQuery,
     NodeEvidence,
+    PortOutcomes,
     TaskEvidence,
     TaskSnapshot,
     strip_terminal_escapes,
@@ -59,11 +60,14 @@ async def gather_diagnosis_facts(
     snapshot = replace(snapshot, state=snapshot.state.copy())  # the live state keeps changing
     facts = await run_in_diagnostic_thread(collect_local_facts, snapshot, agent.vault, scope, principal)
     questions, missing = _plan_queries(snapshot, facts)
+
+    # Any node may have received a service's requests.
     routed = any(service.has_routes or service.published_ports for service in facts.services.values())
     alive = [node for node in snapshot.state.nodes if routed and snapshot.observed.liveness(node) is Liveness.ALIVE]
     questions = {node: [] for node in alive[:INGRESS_NODES_MAX]} | questions
     if skipped := len(set(alive) - questions.keys()):
         missing.append(f"the requests through {skipped} nodes were not examined")
+
     query = EvidenceQuery(requests_of=tuple(facts.services), timeout_s=COLLECTION_SHARE * timeout_s)
     queries = (
         _query_node(agent, snapshot, node, query.model_copy(update={"tasks": tuple(tasks)}), timeout_s)
@@ -84,20 +88,29 @@ async def gather_diagnosis_facts(
 
 def _plan_queries(snapshot: ClusterSnapshot, facts: DiagnosisFacts) -> tuple[dict[NodeId, list[TaskId]], list[str]]:
     """Return the tasks to query on each node, and notes about omitted tasks."""
-    named = (node for node in snapshot.state.nodes if snapshot.node_name(node) in facts.scope.hosts)
-    alive = (node for node in (*snapshot.voters, *named) if snapshot.observed.liveness(node) is Liveness.ALIVE)
-    questions: dict[NodeId, list[TaskId]] = {node: [] for node in alive}
-    candidates = sorted(
-        (place, examination_priority(task), TaskId(task.id))
-        for service in facts.services.values()
-        for place, task in enumerate(service.tasks[:EXAMINED_OF_A_SERVICE_MAX])
-    )
-    for *_, id_ in candidates[:EXAMINED_MAX]:
-        questions.setdefault(snapshot.state.tasks[id_].value.node, []).append(id_)
-    examined = {id_ for *_, id_ in candidates[:EXAMINED_MAX]}
-    tasks = (task for id_ in facts.scope.services for task in facts.services[id_].tasks)
-    if facts.scope.tasks is None and any(task.is_desired and task.id not in examined for task in tasks):
-        return questions, [f"{len(examined)} tasks were examined, the others judged by their status: specify a task"]
+    # Voters are queried even without tasks, for their clocks.
+    named_nodes = [node for node in snapshot.state.nodes if snapshot.node_name(node) in facts.scope.hosts]
+    questions: dict[NodeId, list[TaskId]] = {}
+    for node in (*snapshot.voters, *named_nodes):
+        if snapshot.observed.liveness(node) is Liveness.ALIVE:
+            questions[node] = []
+
+    # Every service gets its first task examined before any gets its second.
+    candidates = []
+    for service in facts.services.values():
+        for place, task in enumerate(service.tasks[:EXAMINED_OF_A_SERVICE_MAX]):
+            candidates.append((place, examination_priority(task), TaskId(task.id)))
+    examined = set()
+    for _, _, task_id in sorted(candidates)[:EXAMINED_MAX]:
+        node = snapshot.state.tasks[task_id].value.node
+        questions.setdefault(node, []).append(task_id)
+        examined.add(task_id)
+
+    if facts.scope.tasks is None:
+        for service_id in facts.scope.services:
+            if any(task.is_desired and task.id not in examined for task in facts.services[service_id].tasks):
+                note = f"{len(examined)} tasks were examined, the others judged by their status: specify a task"
+                return questions, [note]
     return questions, []
 
 
@@ -128,9 +141,11 @@ def _merge_evidence(
 ) -> DiagnosisFacts:
     clocks = [answer.ahead_s for node, answer in answers.items() if node in snapshot.voters]
     reference_s = median_low(clocks) if len(clocks) > 2 else 0.0
-    hosts, by_task = dict(facts.hosts), dict[tuple[str, str], TaskEvidence]()
+    hosts = dict(facts.hosts)
+    by_task = dict[tuple[str, str], TaskEvidence]()
     for node, answer in answers.items():
-        name, evidence = snapshot.node_name(node), answer.evidence
+        name = snapshot.node_name(node)
+        evidence = answer.evidence
         by_task |= {(name, task_evidence.task): task_evidence for task_evidence in evidence.tasks}
         if name in hosts:
             measured = {
@@ -139,50 +154,65 @@ def _merge_evidence(
                 "disk": evidence.disk,
             }
             hosts[name] = hosts[name].model_copy(update=measured)
-    counted = [answer.evidence.requests for answer in answers.values()]
-    ports = [answer.evidence.ports or {} for answer in answers.values()]
-    services = {
-        id_: service.model_copy(
-            update={
-                "requests": sum_outcomes([requests[id_] for requests in counted if id_ in requests]),
-                "ports": sum_ports([port for of_node in ports for port in of_node.get(id_, ())]),
-                "tasks": tuple(
-                    _attach_evidence(task, by_task.get((task.node, task.id)), principal) for task in service.tasks
-                ),
-            }
-        )
-        for id_, service in facts.services.items()
-    }
-    runs = [
-        (node, run)
-        for (node, _), task_evidence in by_task.items()
-        for run in (task_evidence.now, *task_evidence.crashes[:1])
-        if run
-    ]
-    names = (lookup.name.split(".") for _, run in runs for lookup in run.lookups)
-    for id_ in {ServiceId(f"{labels[1]}.{labels[0]}") for labels in names if len(labels) > 1}:
-        if (
-            id_ not in services and id_ in snapshot.state.services and principal.can_read(id_)
-        ):  # called, but shares no network
-            services[id_] = service_facts(snapshot, vault, snapshot.state.services[id_].value, facts.scope)
-    gaps = sorted(
-        {
-            f"{node}: {' '.join(gap.split())}"
-            for node, run in runs
-            if run.started_at and not run.end
-            for gap in run.missing
-        }
-    )
-    shown = {*facts.scope.hosts, *(task.node for service in services.values() for task in service.tasks)}
-    for name in hosts.keys() - shown:  # a viewer of one stack may not see other nodes' health
+
+    services = {}
+    for service_id, service in facts.services.items():
+        tasks = tuple(_attach_evidence(task, by_task.get((task.node, task.id)), principal) for task in service.tasks)
+        services[service_id] = _attach_traffic(service, answers).model_copy(update={"tasks": tasks})
+
+    # Each task's current run and last crash show what it called, and what its node could not read.
+    called_ids = set()
+    gaps = set()
+    for (node_name, _), task_evidence in by_task.items():
+        for run in (task_evidence.now, *task_evidence.crashes[:1]):
+            if run:
+                called_ids.update(_list_looked_up_services(run))
+            if run and run.started_at and not run.end:
+                gaps.update([f"{node_name}: {' '.join(gap.split())}" for gap in run.missing])
+
+    # A called service is not among the local facts if it shares no network.
+    for called_id in called_ids:
+        if called_id not in services and called_id in snapshot.state.services and principal.can_read(called_id):
+            called_service = snapshot.state.services[called_id].value
+            services[called_id] = service_facts(snapshot, vault, called_service, facts.scope)
+
+    # A viewer of one stack may not see other nodes' health.
+    shown_hosts = set(facts.scope.hosts)
+    for service in services.values():
+        shown_hosts.update(task.node for task in service.tasks)
+    for name in hosts.keys() - shown_hosts:
         hosts[name] = HostFacts(**hosts[name].model_dump(include={"name", "address", "is_alive", "changed_at"}))
+
     update = {
         "at": facts.at + reference_s,
         "services": services,
         "hosts": hosts,
-        "missing": (*facts.missing, *sorted(missing), *gaps[:ITEMS_MAX]),
+        "missing": (*facts.missing, *sorted(missing), *sorted(gaps)[:ITEMS_MAX]),
     }
     return facts.model_copy(update=update)
+
+
+def _attach_traffic(service: ServiceFacts, answers: Mapping[NodeId, _NodeResponse]) -> ServiceFacts:
+    """Return the service with the sum of the requests and connections that the nodes counted."""
+    requests = []
+    ports: list[PortOutcomes] = []
+    for answer in answers.values():
+        evidence = answer.evidence
+        if service.id in evidence.requests:
+            requests.append(evidence.requests[service.id])
+        if evidence.ports:
+            ports += evidence.ports.get(service.id, ())
+    return service.model_copy(update={"requests": sum_outcomes(requests), "ports": sum_ports(ports)})
+
+
+def _list_looked_up_services(run: TaskSnapshot) -> list[ServiceId]:
+    """Return the id STACK.SERVICE for each name that the run looked up, read as SERVICE.STACK."""
+    service_ids = []
+    for lookup in run.lookups:
+        labels = lookup.name.split(".")
+        if len(labels) > 1:
+            service_ids.append(ServiceId(f"{labels[1]}.{labels[0]}"))
+    return service_ids
 
 
 def _attach_evidence(task: TaskFacts, evidence: TaskEvidence | None, principal: Principal) -> TaskFacts:

@@ -34,13 +34,13 @@ routes = Routes()
 @routes.view(endpoints.LIST_CRASHES, by_voter=True)
 async def list_crashes(snapshot: ClusterSnapshot, call: Call[None, CrashesQuery]) -> CrashReportsView:
     """List the crash reports of a `stack`, `service` or `task`, even a removed one. `all=1` includes normal exits."""
-    principal, options = call.principal, call.query
-    evidence_query, limit = _build_evidence_query(options, principal), min(options.limit, LIMIT_MAX)
-    view, concurrency, older = (
-        CrashReportsView(items=[], missing=[]),
-        asyncio.Semaphore(CONCURRENT_NODES_MAX),
-        list[int](),
-    )
+    principal = call.principal
+    options = call.query
+    evidence_query = _build_evidence_query(options, principal)
+    limit = min(options.limit, LIMIT_MAX)
+    view = CrashReportsView(items=[], missing=[])
+    concurrency = asyncio.Semaphore(CONCURRENT_NODES_MAX)
+    dropped_counts: list[int] = []
 
     async def ask(node: NodeId) -> None:
         name = snapshot.node_name(node)
@@ -55,15 +55,17 @@ async def list_crashes(snapshot: ClusterSnapshot, call: Call[None, CrashesQuery]
             return
         if evidence.omitted:
             view.missing.append(f"the records of {evidence.omitted} more tasks on {name}: specify a service or a task")
-        for task in (entry for entry in evidence.tasks if principal.can_read(entry.service)):
-            view.items += [_view(task, crash, name, principal) for crash in task.crashes]
+        for task in evidence.tasks:
+            if principal.can_read(task.service):
+                view.items += [_view(task, crash, name, principal) for crash in task.crashes]
+
         view.items.sort(key=lambda entry: -entry.record.at)
-        older.append(len(view.items[limit:]))
+        dropped_counts.append(len(view.items[limit:]))
         del view.items[limit:]
 
     await asyncio.gather(*map(ask, _nodes(snapshot, evidence_query)))
-    if sum(older):
-        view.missing.append(f"{sum(older)} older records, beyond the limit of {limit}")
+    if dropped_count := sum(dropped_counts):
+        view.missing.append(f"{dropped_count} older records, beyond the limit of {limit}")
     return CrashReportsView(items=view.items, missing=sorted(view.missing))
 
 
@@ -81,12 +83,17 @@ async def get_snapshot(snapshot: ClusterSnapshot, call: Call) -> TaskSnapshotVie
 
 
 def _build_evidence_query(options: CrashesQuery, principal: Principal) -> EvidenceQuery:
-    task, service, stack = options.task, options.service, options.stack
+    task = options.task
+    service = options.service
+    stack = options.stack
     if named := service or stack:
         check_permission(principal, Permission.READ, named.partition(".")[0])
         services = [glob.escape(named) + ("" if service else ".*")]
     else:
-        services = [f"{pattern}.*" for grant in principal.grants for pattern in grant.stacks or ("*",)]
+        services = []
+        for grant in principal.grants:
+            for pattern in grant.stacks or ("*",):
+                services.append(f"{pattern}.*")
     return EvidenceQuery(
         tasks=(TaskId(task),) if task else (),
         services=() if task else tuple(services),

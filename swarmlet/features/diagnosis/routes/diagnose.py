@@ -1,6 +1,7 @@
 """Routes that diagnose why an application fails. The diagnosis rules are imported on first use."""
 
 import asyncio
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from aiohttp import web
@@ -19,6 +20,7 @@ from swarmlet.features.diagnosis.schema.diagnose import DiagnosisBundle, Diagnos
 from swarmlet.features.logs.component import LogsComponent
 from swarmlet.model.access import AccessGrant, AccessRole, Permission, Principal
 from swarmlet.model.ids import ServiceId, TaskId
+from swarmlet.model.objects import Task
 
 if TYPE_CHECKING:
     from swarmlet.features.diagnosis.core.facts import DiagnosisFacts, DiagnosisScope
@@ -70,7 +72,9 @@ async def _run_diagnosis(call: Call[None, TargetQuery]) -> "tuple[DiagnosisFacts
     from swarmlet.features.diagnosis.gathering.node_evidence import gather_diagnosis_facts
 
     async with call.request.app[DIAGNOSES]:
-        snapshot, principal, timeout_s = await call.read_snapshot(), call.principal, call.query.timeout
+        snapshot = await call.read_snapshot()
+        principal = call.principal
+        timeout_s = call.query.timeout
         scope = _scope(snapshot, principal, call.query.target)
         facts = await gather_diagnosis_facts(call.agent, snapshot, scope, principal, timeout_s)
         subjects = [finding.subject for finding in await run_in_diagnostic_thread(find_root_causes, facts)]
@@ -83,9 +87,12 @@ def _build_view(facts: "DiagnosisFacts") -> DiagnosisView:
     from swarmlet.features.diagnosis.core.findings import find_root_causes
 
     findings = [FailureCauseView.from_sources(finding) for finding in find_root_causes(facts)]
-    observed = [*([] if findings else remarks.describe_notable_output(facts)), *remarks.describe_observations(facts)]
-    shown = tuple(line for found in findings for line in found.evidence)
-    notes = [remark for remark in remarks.find_performance_remarks(facts) if not remark.endswith(shown)]
+    observed = [] if findings else remarks.describe_notable_output(facts)
+    observed += remarks.describe_observations(facts)
+
+    # A remark must not repeat a finding's evidence.
+    evidence = tuple(chain.from_iterable(finding.evidence for finding in findings))
+    notes = [remark for remark in remarks.find_performance_remarks(facts) if not remark.endswith(evidence)]
     return DiagnosisView(findings=findings, observations=observed, remarks=notes, missing=list(facts.missing))
 
 
@@ -103,7 +110,9 @@ def _scope(snapshot: ClusterSnapshot, principal: Principal, target: str) -> "Dia
     if target in state.stacks:
         return DiagnosisScope(services=tuple(id_ for id_ in state.services if id_.startswith(f"{target}.")))
     if matching := [node for node, name in nodes.items() if target in (node, name)]:
-        tasks = [placed for node in matching for placed in state.tasks_on(node)]
+        tasks: list[Task] = []
+        for node in matching:
+            tasks += state.tasks_on(node)
         services = tuple(sorted({placed.service for placed in tasks}))
         return DiagnosisScope(
             services=services, tasks=tuple(placed.id for placed in tasks), hosts=(nodes[matching[0]],)
@@ -111,8 +120,8 @@ def _scope(snapshot: ClusterSnapshot, principal: Principal, target: str) -> "Dia
     if target in state.services:
         return DiagnosisScope(services=(target,))
     service, _, slot = target.rpartition(".")
-    if in_slot := tuple(
-        placed.value.id for placed in state.tasks_of(ServiceId(service)) if str(placed.value.slot) == slot
-    ):
+    service_tasks = state.tasks_of(ServiceId(service))
+    in_slot = tuple(stored.value.id for stored in service_tasks if str(stored.value.slot) == slot)
+    if in_slot:
         return DiagnosisScope(services=(service,), tasks=in_slot)
     raise NotFound(f"no stack, service, task or node is named {quote_for_message(target)}: see 'swarmlet service ls'")

@@ -32,8 +32,15 @@ HOST_RULES = (
 
 def diagnose_task(case: TaskUnderDiagnosis) -> Hypothesis | None:
     """Return the most likely root cause for a task's symptom, if any rule applies."""
-    hypotheses = filter(None, (rule.examine(case) for rule in TASK_RULES))
-    return _best(replace(found, is_latent=False) if case.malfunctions else found for found in hypotheses)
+    hypotheses = []
+    for rule in TASK_RULES:
+        hypothesis = rule.examine(case)
+        if hypothesis is None:
+            continue
+        if case.malfunctions:
+            hypothesis = replace(hypothesis, is_latent=False)
+        hypotheses.append(hypothesis)
+    return _best(hypotheses)
 
 
 def diagnose_service(service: ServiceFacts) -> Hypothesis | None:
@@ -50,7 +57,8 @@ def diagnose_crash(task: Task, crash: TaskSnapshot) -> str:
     """Diagnose a crash from the node's own data, for gossip. Return "" if that adds nothing to the task's status."""
     if crash.end is None or not crash.end.is_failure or crash.end.by is TerminationCause.NOT_STARTED:
         return ""
-    facts, service = DiagnosisFacts(at=crash.at), ServiceFacts(id=task.service)
+    facts = DiagnosisFacts(at=crash.at)
+    service = ServiceFacts(id=task.service)
     hypothesis = diagnose_task(
         TaskUnderDiagnosis(facts, service, TaskFacts.from_task(task, "", None), TaskSymptom.CRASHES, crash)
     )

@@ -20,23 +20,28 @@ def examine_unschedulable(service: ServiceFacts) -> Hypothesis | None:
     if service.waits_for_data:
         summary = "waits for the node that has its data"
         advice = "uncordon that node or free capacity there, or move the data with 'swarmlet volume move'"
-    evidence, command = (service.problem, *nodes), f"swarmlet service explain {service.id}"
+    evidence = (service.problem, *nodes)
+    command = f"swarmlet service explain {service.id}"
     return Hypothesis(RootCause.UNSCHEDULABLE, EvidenceStrength.MEASURED, summary, evidence, advice, command)
 
 
 def examine_no_tasks(service: ServiceFacts) -> Hypothesis | None:
     """Return a possible cause of client failures if the service is stopped, scaled to 0 or has completed."""
     if service.is_stopped:
-        reason, command = "it is stopped", f"swarmlet stack start {service.id}"
+        reason = "it is stopped"
+        command = f"swarmlet stack start {service.id}"
     elif service.replicas == 0:
-        reason, command = "it is scaled to 0", f"swarmlet service scale {service.id} 1"
+        reason = "it is scaled to 0"
+        command = f"swarmlet service scale {service.id} 1"
     elif not service.is_job and (statuses := [task.status for task in service.tasks if task.is_desired]):
         if not all(status and status.phase == "exited" and status.exit_code == 0 for status in statuses):
             return None
-        reason, command = "all have exited with status 0", f"swarmlet service restart {service.id}"
+        reason = "all have exited with status 0"
+        command = f"swarmlet service restart {service.id}"
     else:
         return None
-    summary, advice = f"has no tasks: {reason}", "start it, or stop calling it"
+    summary = f"has no tasks: {reason}"
+    advice = "start it, or stop calling it"
     return Hypothesis(RootCause.NO_TASKS, EvidenceStrength.MEASURED, summary, (), advice, command, is_latent=True)
 
 
@@ -75,7 +80,8 @@ def examine_failed_attempt(service: ServiceFacts) -> Hypothesis | None:
         return None
     summary = "failed in its last run" if service.is_job else "was rolled back"
     command = f"swarmlet {'logs' if service.is_job else 'service history'} {service.id}"
-    advice, why = UnexplainedFailureRule.advice, quote(service.failure)
+    advice = UnexplainedFailureRule.advice
+    why = quote(service.failure)
     return Hypothesis(RootCause.UNKNOWN, EvidenceStrength.NONE, summary, (why,), advice, command, why)
 
 
@@ -92,7 +98,8 @@ def examine_engine_down(host: HostFacts) -> Hypothesis | None:
     """Return a root-cause hypothesis if the node reports that its container engine is down."""
     if not host.engine_problem:
         return None
-    summary, advice = "has a container engine that is not responding", "check Podman on that host"
+    summary = "has a container engine that is not responding"
+    advice = "check Podman on that host"
     return Hypothesis(
         RootCause.ENGINE_DOWN, EvidenceStrength.MEASURED, summary, (host.engine_problem,), advice, "swarmlet doctor"
     )
@@ -102,7 +109,8 @@ def examine_node_disk_full(host: HostFacts) -> Hypothesis | None:
     """Return a root-cause hypothesis if the node's data disk is full."""
     if host.disk is None or not (fact := describe_full_disk(host.disk)):
         return None
-    summary, advice = DISK_RULE.summary, "free space on that host (podman image prune)"
+    summary = DISK_RULE.summary
+    advice = "free space on that host (podman image prune)"
     return Hypothesis(RootCause.DISK_FULL, EvidenceStrength.MEASURED, summary, (fact,), advice, "swarmlet doctor")
 
 
@@ -120,5 +128,6 @@ def examine_node_problem(host: HostFacts) -> Hypothesis | None:
     """Return a fallback root-cause hypothesis if the node reports any problem."""
     if not host.problems:
         return None
-    summary, advice = "reports a problem", "examine that host"
+    summary = "reports a problem"
+    advice = "examine that host"
     return Hypothesis(RootCause.UNKNOWN, EvidenceStrength.NONE, summary, host.problems, advice, "swarmlet doctor")

@@ -47,7 +47,8 @@ class SignalRule(TaskDiagnosisRule):
 class ExitZeroLoopRule(TaskDiagnosisRule):
     """Diagnosis rule for a task that keeps exiting successfully and being restarted, or a server that has exited."""
 
-    cause, command = RootCause.EXIT_ZERO_LOOP, "swarmlet service inspect {service}"
+    cause = RootCause.EXIT_ZERO_LOOP
+    command = "swarmlet service inspect {service}"
     advice = "keep a server in the foreground; for work that runs to completion, remove `restart` or make it a job"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
@@ -77,7 +78,8 @@ class FailingProbeRule(TaskDiagnosisRule):
         message = quote(probe.message if probe else case.reason)
         output = f"{PROBE_SOURCE}: {quote(probe.output)}" if probe and probe.output.strip() else ""
         template = case.task.template
-        summary, advice = "fails its probe", self.advice
+        summary = "fails its probe"
+        advice = self.advice
         if not template.has_probe:
             summary = "fails the check of its port"
             advice = f"make the program listen on port {template.probed_port}, or correct `ports` or the route's port"
@@ -87,7 +89,8 @@ class FailingProbeRule(TaskDiagnosisRule):
             if bound and all(address.startswith(LOOPBACK_PREFIXES) for address in bound):
                 advice = "make the program listen on 0.0.0.0: only the container itself can reach its loopback address"
         else:
-            failure, advice = f"its probe failed: {message}", f"read the quoted lines; if they show no fault, {advice}"
+            failure = f"its probe failed: {message}"
+            advice = f"read the quoted lines; if they show no fault, {advice}"
             hypothesis = self.build_hypothesis(case, EvidenceStrength.SYMPTOM, summary, failure, output)
             message = "" if case.errors else message  # the program's error says more
         return replace(hypothesis, quote=message, advice=advice)
@@ -96,42 +99,54 @@ class FailingProbeRule(TaskDiagnosisRule):
 class SlowStartRule(TaskDiagnosisRule):
     """Diagnosis rule for a task that is taking long to start, perhaps longer than its health check allows."""
 
-    cause, advice = RootCause.SLOW_START, "wait, or check its log for what takes so long"
+    cause = RootCause.SLOW_START
+    advice = "wait, or check its log for what takes so long"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if the task has never been ready, does not listen yet and logs no error."""
-        run, period_s = case.run, case.task.template.start_period_s
+        run = case.run
+        template = case.task.template
         is_unhealthy = _is_declared_unhealthy(case)
         is_stuck = any(group.severity == 2 for group in group_lines(run.lines[-5:]))
         if run.was_ready or is_stuck or not (is_unhealthy or case.symptom is TaskSymptom.UNREADY):
             return None
-        probe, period = case.failed_probe, f"its start period is {period_s:g} s"
-        is_closed = _CLOSED.search(f"{probe.message}\n{probe.output}") if probe else case.task.template.probed_port
-        sign = "it is not listening yet" if is_closed and not run.listening_ports else ""
+
+        probe = case.failed_probe
+        is_closed = _CLOSED.search(f"{probe.message}\n{probe.output}") if probe else template.probed_port
+        port_evidence = "it is not listening yet" if is_closed and not run.listening_ports else ""
+        period_evidence = f"its start period is {template.start_period_s:g} s"
         summary = f"is still starting after {format_duration(case.run_duration_s)}"
-        found = self.build_hypothesis(case, EvidenceStrength.SYMPTOM + 5, summary, sign, period)
+        hypothesis = self.build_hypothesis(case, EvidenceStrength.SYMPTOM + 5, summary, port_evidence, period_evidence)
+
         if not is_unhealthy:
-            return found if case.run_duration_s and (sign or case.run_duration_s < period_s) else None
+            is_starting = port_evidence or case.run_duration_s < template.start_period_s
+            return hypothesis if case.run_duration_s and is_starting else None
+        if not port_evidence:
+            return None
         summary = "is declared unhealthy by its health check before it has started"
         advice = "if its output shows progress, raise `healthcheck.start_period`"
-        return replace(found, cause=RootCause.PROBE_TOO_EARLY, summary=summary, advice=advice) if sign else None
+        return replace(hypothesis, cause=RootCause.PROBE_TOO_EARLY, summary=summary, advice=advice)
 
 
 class UnexplainedFailureRule(TaskDiagnosisRule):
     """Fallback diagnosis rule that describes how a task fails, and names no cause."""
 
-    cause, advice = RootCause.UNKNOWN, "read the evidence, and check what changed"
+    cause = RootCause.UNKNOWN
+    advice = "read the evidence, and check what changed"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return the symptom of a failing task."""
         if not _has_crashed(case):
-            found = self.build_hypothesis(case, EvidenceStrength.NONE, "fails for an unknown reason")
-            return replace(found, quote=quote(case.reason) if case.reason else "") if case.is_failing else None
-        found = self.build_hypothesis(case, EvidenceStrength.SYMPTOM, "crashes on startup")
+            if not case.is_failing:
+                return None
+            hypothesis = self.build_hypothesis(case, EvidenceStrength.NONE, "fails for an unknown reason")
+            return replace(hypothesis, quote=quote(case.reason) if case.reason else "")
+
+        hypothesis = self.build_hypothesis(case, EvidenceStrength.SYMPTOM, "crashes on startup")
         if not case.run.was_ready or case.run_duration_s < STARTUP_CRASH_WINDOW_S:
-            return replace(found, cause=RootCause.CRASH_AT_START)
+            return replace(hypothesis, cause=RootCause.CRASH_AT_START)
         summary = f"crashes after it has run for {format_duration(case.run_duration_s)}"
-        return replace(found, cause=RootCause.CRASH_AFTER_RUNNING, summary=summary)
+        return replace(hypothesis, cause=RootCause.CRASH_AFTER_RUNNING, summary=summary)
 
 
 def _has_crashed(case: TaskUnderDiagnosis) -> bool:
@@ -146,7 +161,9 @@ def _is_declared_unhealthy(case: TaskUnderDiagnosis) -> bool:
 
 
 def _probe_misconfiguration(case: TaskUnderDiagnosis) -> str:
-    probe, port, listening = case.failed_probe, case.task.template.probed_port, case.run.listening_ports
+    probe = case.failed_probe
+    port = case.task.template.probed_port
+    listening = case.run.listening_ports
     if probe is None or case.run.was_ready:
         return ""
     clue = case.clues.get(RootCause.WRONG_COMMAND)

@@ -28,27 +28,34 @@ _REFUSED_BECAUSE = {
 class ForbiddenCallRule(TaskDiagnosisRule):
     """Diagnosis rule for a call that network policy blocks."""
 
-    cause, command = RootCause.NETWORK_POLICY, "swarmlet network ls"
+    cause = RootCause.NETWORK_POLICY
+    command = "swarmlet network ls"
     advice = "attach both to a common network, or allow the connection with `x-swarmlet.allow_from` or `allow_to_nodes`"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a hypothesis if networks, `allow_from` or the egress policy block one of the task's calls."""
         clue = calls.find_connection_error_clue(case, *calls.CALL_ERRORS)
         score = score_measurement(clue) + 2  # outrank the other network rules, whose symptoms this explains
+
+        # A refusal by the node is direct evidence.
         if (refused := calls.find_refused_connection(case, RefusalReason.NOT_ALLOWED)) is not None:
             summary = f"is not allowed to connect to {refused.to}"
             score = max(score, EvidenceStrength.LOGGED + 2)
-            found = self.build_hypothesis(case, score, summary, describe_refusal(refused), clue=clue)
-            return replace(found, command=_trace_command(case, refused.to, refused.port) or found.command)
+            hypothesis = self.build_hypothesis(case, score, summary, describe_refusal(refused), clue=clue)
+            return replace(hypothesis, command=_trace_command(case, refused.to, refused.port) or hypothesis.command)
         if (clue is None and not case.is_failing) or (clue and case.is_failing and not clue.is_dominant):
             return None
-        text, port = (clue.text, calls.extract_port(clue.text)) if clue else ("", None)
+
+        # Otherwise, check the policy for the services that the task names in its error or has looked up.
+        text = clue.text if clue else ""
+        port = calls.extract_port(text)
         named = calls.find_mentioned_services(case, text)
-        for callee in named or calls.find_mentioned_services(case, " ".join(seen.name for seen in case.run.lookups)):
+        looked_up_names = " ".join(lookup.name for lookup in case.run.lookups)
+        for callee in named or calls.find_mentioned_services(case, looked_up_names):
             if reason := _why_forbidden(case.service, callee, port):
                 summary = f"is not allowed to connect to {callee.id}"
-                found = self.build_hypothesis(case, score, summary, reason, clue=clue)
-                return replace(found, command=_trace_command(case, callee.id, port))
+                hypothesis = self.build_hypothesis(case, score, summary, reason, clue=clue)
+                return replace(hypothesis, command=_trace_command(case, callee.id, port))
         if clue and not named and (reason := _why_confined(case, clue)):
             summary = "is not allowed to connect outside its networks"
             return self.build_hypothesis(case, clue.weight + 2, summary, reason, clue=clue)
@@ -63,11 +70,12 @@ class UnresolvedNameRule(TaskDiagnosisRule):
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if the node saw a lookup fail, and the task's last error is about that."""
-        clue, failed = case.clues.get(self.cause), calls.find_failed_lookups(case)
+        clue = case.clues.get(self.cause)
+        failed = calls.find_failed_lookups(case)
         last_lines = case.run.lines[-3:] if case.symptom is TaskSymptom.CRASHES else ()
         text = clue.text if clue else " ".join(line.text for line in last_lines)
         words = set(calls.extract_hosts(text))
-        mentioned = (found for found in failed if words.issuperset(calls.extract_hosts(found.name)))
+        mentioned = (lookup for lookup in failed if words.issuperset(calls.extract_hosts(lookup.name)))
         lookup = next(mentioned, failed[0] if clue and failed else None)
         if lookup is None or (clue and case.is_failing and not clue.is_dominant):
             return None
@@ -93,7 +101,13 @@ class DependencyAbsentRule(TaskDiagnosisRule):
         refused = calls.find_refused_connection(
             case, RefusalReason.NO_TASKS, RefusalReason.UNREACHABLE, RefusalReason.NO_SERVICE
         )
-        port = refused.port if refused else calls.extract_port(clue.text) if clue else None
+        port = None
+        if refused:
+            port = refused.port
+        elif clue:
+            port = calls.extract_port(clue.text)
+
+        # Take the callee from the node's refusal, or else from the task's error.
         if refused is not None and (clue is not None or not calls.serves_at(case, refused.to, refused.port)):
             target = refused.to
         elif clue is None or not clue.is_dominant or port is None or case.symptom is TaskSymptom.NOT_STARTED:
@@ -104,14 +118,23 @@ class DependencyAbsentRule(TaskDiagnosisRule):
             return None
         else:
             target = named[0]
+
         listening = ", ".join(calls.find_listeners(case, target))
         evidence = (describe_refusal(refused), f"{target} listens on {listening}" if listening else "")
-        found = self.build_hypothesis(case, score_measurement(clue), f"can't connect to {target}", *evidence, clue=clue)
-        return replace(found, callees=(target,), command=_trace_command(case, target, port) or found.command)
+        hypothesis = self.build_hypothesis(
+            case, score_measurement(clue), f"can't connect to {target}", *evidence, clue=clue
+        )
+        return replace(hypothesis, callees=(target,), command=_trace_command(case, target, port) or hypothesis.command)
 
     def _examine_loopback(self, case: TaskUnderDiagnosis, clue: DiagnosticClue, port: int) -> Hypothesis | None:
-        peers = (other.id for other in case.facts.services.values() if calls.share_network(case.service, other))
-        servers = [id_ for id_ in peers if any(at.endswith(f":{port}") for at in calls.find_listeners(case, id_))]
+        servers = []
+        for service in case.facts.services.values():
+            if not calls.share_network(case.service, service):
+                continue
+            addresses = calls.find_listeners(case, service.id)
+            if any(address.endswith(f":{port}") for address in addresses):
+                servers.append(service.id)
+
         is_local = not LOOPBACK.isdisjoint(calls.extract_hosts(clue.text))
         if not is_local or not servers or case.service.id in servers or port == case.task.template.probed_port:
             return None
@@ -130,33 +153,39 @@ class ConnectionLimitRule(TaskDiagnosisRule):
         if (refused := calls.find_refused_connection(case, RefusalReason.OVER_LIMIT)) is None:
             return None
         summary = "is at capacity and rejects clients"
-        found = self.build_hypothesis(case, EvidenceStrength.CONFIRMED, summary, describe_refusal(refused))
-        return replace(found, callees=(refused.to,), origin=refused.to, is_latent=not case.is_failing)
+        hypothesis = self.build_hypothesis(case, EvidenceStrength.CONFIRMED, summary, describe_refusal(refused))
+        return replace(hypothesis, callees=(refused.to,), origin=refused.to, is_latent=not case.is_failing)
 
 
 class UpstreamTimeoutRule(TaskDiagnosisRule):
     """Diagnosis rule for calls to a service that its CPU limit slows down."""
 
-    cause, command = RootCause.UPSTREAM_TIMEOUT, "swarmlet top"
+    cause = RootCause.UPSTREAM_TIMEOUT
+    command = "swarmlet top"
     advice = "find out why the dependency is busy, or raise its `deploy.resources.limits.cpus`"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if the task reports timeouts, and its only callee is throttled."""
         clue = calls.find_connection_error_clue(case, self.cause)
-        if clue is None or not clue.is_dominant or len(suspects := calls.find_suspected_callees(case, clue)) != 1:
+        if clue is None or not clue.is_dominant:
             return None
+        suspects = calls.find_suspected_callees(case, clue)
+        if len(suspects) != 1:
+            return None
+
         for task in case.facts.services[suspects[0]].tasks:
             if task.now and (fact := describe_cpu_throttling(task.now.gauges)):
                 summary = f"times out waiting for {suspects[0]}"
-                found = self.build_hypothesis(case, clue.weight + 2, summary, f"{suspects[0]}: {fact}", clue=clue)
-                return replace(found, callees=suspects)
+                hypothesis = self.build_hypothesis(case, clue.weight + 2, summary, f"{suspects[0]}: {fact}", clue=clue)
+                return replace(hypothesis, callees=suspects)
         return None
 
 
 class HostFirewallRule(TaskDiagnosisRule):
     """Diagnosis rule for a node whose firewall drops its tasks' packets."""
 
-    cause, command = RootCause.HOST_FIREWALL, "swarmlet doctor host"
+    cause = RootCause.HOST_FIREWALL
+    command = "swarmlet doctor host"
     advice = "allow the tasks' traffic in that node's firewall, as the evidence describes"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
@@ -164,7 +193,7 @@ class HostFirewallRule(TaskDiagnosisRule):
         clue = calls.find_connection_error_clue(case, RootCause.UPSTREAM_TIMEOUT)
         if clue is not None and calls.find_mentioned_services(case, clue.text):
             clue = None  # more likely a slow service
-        outside = [describe_lookup(found) for found in case.run.lookups if found.answers and not found.service]
+        outside = [describe_lookup(lookup) for lookup in case.run.lookups if lookup.answers and not lookup.service]
         if not (problems := case.host.firewall_problems) or not (clue or outside) or case.service.is_isolated:
             return None
         score = clue.weight + 3 if clue else EvidenceStrength.SYMPTOM - 1  # outrank the timeout, but no other error
@@ -197,21 +226,25 @@ def _why_forbidden(caller: ServiceFacts, callee: ServiceFacts, port: int | None)
         return (
             f"they share no network: it is in {', '.join(caller.networks)}, the other in {', '.join(callee.networks)}"
         )
-    is_allowed = callee.allow_from is None or any(
-        (allowed.addresses or allowed.service == caller.id or allowed.network in caller.networks)
-        and (not allowed.ports or port is None or port in allowed.ports)
-        for allowed in callee.allow_from
-    )
-    return "" if is_allowed else f"allow_from of {callee.id} does not allow this connection"
+    if callee.allow_from is None:
+        return ""
+    for allowed in callee.allow_from:
+        may_match_caller = allowed.addresses or allowed.service == caller.id or allowed.network in caller.networks
+        may_match_port = not allowed.ports or port is None or port in allowed.ports
+        if may_match_caller and may_match_port:
+            return ""
+    return f"allow_from of {callee.id} does not allow this connection"
 
 
 def _why_confined(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
-    hosts, port = set(calls.extract_hosts(clue.text)) - LOOPBACK, calls.extract_port(clue.text)
+    hosts = set(calls.extract_hosts(clue.text)) - LOOPBACK
+    port = calls.extract_port(clue.text)
     outside = (
         lookup for lookup in case.run.lookups if "." in lookup.name and not lookup.service and lookup.name in hosts
     )
     if case.service.is_isolated and (any(outside) or any(map(is_ip_address, hosts))):
         return "all of its networks are internal"
+
     nodes = {host.address for host in case.facts.hosts.values()}
     is_node = hosts & {*nodes, *OWN_NODE_NAMES} or any(hostname.endswith(".node") for hostname in hosts)
     allowed = case.service.node_ports

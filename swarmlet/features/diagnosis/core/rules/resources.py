@@ -39,13 +39,16 @@ class Reading(NamedTuple):
 class OutOfMemoryRule(TaskDiagnosisRule):
     """Diagnosis rule for a task that the OOM killer has hit."""
 
-    cause, summary = RootCause.OUT_OF_MEMORY, "runs out of memory"
+    cause = RootCause.OUT_OF_MEMORY
+    summary = "runs out of memory"
     advice = "raise `deploy.resources.limits.memory`, or fit the program's heap and workers to it"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if the OOM killer ended the task, or recently killed one of its processes."""
-        gauges, has_ended = case.run.gauges, case.termination_cause is TerminationCause.OUT_OF_MEMORY
-        kills, limit = gauges.memory_events.get("oom_kill", 0), gauges.memory_limit_bytes
+        gauges = case.run.gauges
+        has_ended = case.termination_cause is TerminationCause.OUT_OF_MEMORY
+        kills = gauges.memory_events.get("oom_kill", 0)
+        limit = gauges.memory_limit_bytes
         if not has_ended and (not kills or case.run.at - (case.run.oom_killed_at or case.run.at) > RECENT_WORK_S):
             return None
         peak = f"its peak was {format_size(gauges.memory_peak_bytes)}" if gauges.memory_peak_bytes else ""
@@ -63,27 +66,34 @@ class MemoryLeakRule(TaskDiagnosisRule):
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if memory grew in each third of the run, and has run out or is about to."""
-        history, limit = case.run.memory_history, case.run.gauges.memory_limit_bytes
+        history = case.run.memory_history
+        limit = case.run.gauges.memory_limit_bytes
         if len(history) < 3:
             return None
-        marks = [history[at].memory_bytes for at in sorted({(len(history) - 1) * third // 3 for third in range(4)})]
-        grown, span_s = marks[-1] - marks[0], history[-1].at - history[0].at
-        if grown <= marks[-1] / 4 or span_s < LEAK_S_MIN or any(b - a < grown / 10 for a, b in pairwise(marks)):
+
+        # Programs also grow while they start, so the growth must be large, long and steady.
+        boundaries = sorted({(len(history) - 1) * third // 3 for third in range(4)})
+        sizes = [history[index].memory_bytes for index in boundaries]
+        growth_bytes = sizes[-1] - sizes[0]
+        span_s = history[-1].at - history[0].at
+        has_paused = any(later - earlier < growth_bytes / 10 for earlier, later in pairwise(sizes))
+        if growth_bytes <= sizes[-1] / 4 or span_s < LEAK_S_MIN or has_paused:
             return None
-        growth = f"its memory grew steadily from {format_size(marks[0])} to {format_size(marks[-1])}"
+
+        growth = f"its memory grew steadily from {format_size(sizes[0])} to {format_size(sizes[-1])}"
         growth += f" in {format_duration(span_s)}"
-        end = f"its limit of {format_size(limit)}" if limit else "all available memory"
+        ceiling = f"its limit of {format_size(limit)}" if limit else "all available memory"
         if case.is_failing and (shortage := OutOfMemoryRule().examine(case)):
-            return self.build_hypothesis(
-                case, shortage.score + 1, f"leaks memory up to {end}", growth, *shortage.evidence
-            )
+            summary = f"leaks memory up to {ceiling}"
+            return self.build_hypothesis(case, shortage.score + 1, summary, growth, *shortage.evidence)
+
+        # Memory has not run out yet: extrapolate, if the limit is near.
         still_grows = history[-1].memory_bytes > history[-3].memory_bytes
-        if case.run.end or not limit or limit - marks[-1] > grown / 2 or not still_grows:
+        if case.run.end or not limit or limit - sizes[-1] > growth_bytes / 2 or not still_grows:
             return None
-        left = format_duration((limit - marks[-1]) / grown * span_s)
-        return self.build_hypothesis(
-            case, EvidenceStrength.CIRCUMSTANTIAL, f"seems to leak memory, and reaches {end} in {left}", growth
-        )
+        time_left = format_duration((limit - sizes[-1]) / growth_bytes * span_s)
+        summary = f"seems to leak memory, and reaches {ceiling} in {time_left}"
+        return self.build_hypothesis(case, EvidenceStrength.CIRCUMSTANTIAL, summary, growth)
 
 
 class LimitRule(TaskDiagnosisRule):
@@ -92,23 +102,29 @@ class LimitRule(TaskDiagnosisRule):
     def __init__(
         self, cause: RootCause, read: Callable[[TaskUnderDiagnosis], Reading], summary: str, advice: str
     ) -> None:
-        self.cause, self.read, self.summary, self.advice = cause, read, summary, advice
+        self.cause = cause
+        self.read = read
+        self.summary = summary
+        self.advice = advice
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if the counter is at its limit, scored higher if the task says so too."""
-        clue, reading, gauges = case.clues.get(self.cause), self.read(case), case.run.gauges
+        clue = case.clues.get(self.cause)
+        reading = self.read(case)
+        gauges = case.run.gauges
         if not reading.is_exhausted:
             return None
-        found = self.build_hypothesis(case, score_measurement(clue), self.summary, reading.text, clue=clue)
+        hypothesis = self.build_hypothesis(case, score_measurement(clue), self.summary, reading.text, clue=clue)
         # .NET reports a refused fork as a lack of memory.
         is_stuck = is_near_limit(gauges.pids, gauges.pids_limit) or RootCause.OUT_OF_MEMORY in case.clues
         if self.cause is RootCause.PIDS_LIMIT and is_stuck:
-            return replace(found, score=EvidenceStrength.CONFIRMED)
-        return replace(found, origin=reading.service, is_latent=not case.is_failing and clue is None)
+            return replace(hypothesis, score=EvidenceStrength.CONFIRMED)
+        return replace(hypothesis, origin=reading.service, is_latent=not case.is_failing and clue is None)
 
 
 def _read_memory(case: TaskUnderDiagnosis) -> Reading:
-    used, limit = case.run.gauges.memory_bytes, case.run.gauges.memory_limit_bytes
+    used = case.run.gauges.memory_bytes
+    limit = case.run.gauges.memory_limit_bytes
     if used is None:
         return Reading("its memory usage could not be read")
     text = f"it last used {format_size(used)} of memory; its limit is {format_size(limit) if limit else 'not set'}"
@@ -116,14 +132,16 @@ def _read_memory(case: TaskUnderDiagnosis) -> Reading:
 
 
 def _read_forks(case: TaskUnderDiagnosis) -> Reading:
-    refused, limit = case.run.gauges.forks_refused, case.run.gauges.pids_limit or "that of its node"
+    refused = case.run.gauges.forks_refused
+    limit = case.run.gauges.pids_limit or "that of its node"
     if refused is None:
         return Reading("its number of refused forks could not be read")
     return Reading(f"the kernel refused {refused} of its forks; its limit is {limit}", refused > 0)
 
 
 def _read_open_files(case: TaskUnderDiagnosis) -> Reading:
-    used, limit = case.run.gauges.open_files, case.run.gauges.open_files_limit
+    used = case.run.gauges.open_files
+    limit = case.run.gauges.open_files_limit
     if used is None:
         return Reading("its number of open files could not be read")
     return Reading(f"it had {used} of {limit} files open when it was last sampled", is_near_limit(used, limit))
@@ -150,11 +168,16 @@ def _read_connections(case: TaskUnderDiagnosis) -> Reading:
     callees = [case.facts.services[id_] for id_ in find_suspected_callees(case, clue)]
     agreeing = [callee for callee in callees if RootCause.DEPENDENCY_FULL in list_claims(callee)]
     server, *others = agreeing or callees or [case.service]
-    counts = [task.now.gauges.connections for task in server.tasks if task.now and task.is_desired]
-    if others or (held := max((count for count in counts if count is not None), default=None)) is None:
+    counts = []
+    for task in server.tasks:
+        if task.now and task.is_desired and task.now.gauges.connections is not None:
+            counts.append(task.now.gauges.connections)
+    if others or not counts:
         return Reading("the server's number of connections could not be read")
-    text = f"{server.id} holds {held} open connections; its own limit cannot be read"
-    return Reading(text, held >= HELD_CONNECTIONS_MIN and clue.is_dominant, server.id)
+
+    held_count = max(counts)
+    text = f"{server.id} holds {held_count} open connections; its own limit cannot be read"
+    return Reading(text, held_count >= HELD_CONNECTIONS_MIN and clue.is_dominant, server.id)
 
 
 DISK_RULE = LimitRule(RootCause.DISK_FULL, read_disks, "has no space left on a disk",
@@ -175,8 +198,13 @@ def describe_unconfirmed_claims(case: TaskUnderDiagnosis, named: RootCause) -> I
     """Yield each line that claims a limit, followed by the counter that does not confirm it."""
     for rule in LIMIT_RULES:
         is_named = rule.cause is named or (named is RootCause.MEMORY_LEAK and rule.cause is RootCause.OUT_OF_MEMORY)
-        if (clue := case.clues.get(rule.cause)) and not is_named and not (reading := rule.read(case)).is_exhausted:
-            yield from (str(clue), f"no counter confirms that: {reading.text}")
+        clue = case.clues.get(rule.cause)
+        if not clue or is_named:
+            continue
+        reading = rule.read(case)
+        if not reading.is_exhausted:
+            yield str(clue)
+            yield f"no counter confirms that: {reading.text}"
 
 
 def _describe_space(disk: DiskSpace) -> str:

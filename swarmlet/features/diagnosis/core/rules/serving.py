@@ -45,14 +45,16 @@ class ApplicationErrorRule(TaskDiagnosisRule):
         has_clients = case.service.requests.requests or any(port.proxied + port.direct for port in case.service.ports)
         if not (has_clients and lines and _ALERT.match(lines[-1])):
             return None
-        summary, evidence = "is ready, but its last output is an alert", f"it printed: {quote(lines[0])}"
+        summary = "is ready, but its last output is an alert"
+        evidence = f"it printed: {quote(lines[0])}"
         return replace(self.build_hypothesis(case, EvidenceStrength.SYMPTOM, summary, evidence), quote=quote(lines[-1]))
 
 
 class FailingRequestsRule(TaskDiagnosisRule):
     """Diagnosis rule for failing requests that no output explains."""
 
-    cause, summary = RootCause.FAILING_REQUESTS, "fails requests"
+    cause = RootCause.FAILING_REQUESTS
+    summary = "fails requests"
     advice = "repeat a request and read the response; check the route's port and protocol; make the program log errors"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
@@ -61,10 +63,11 @@ class FailingRequestsRule(TaskDiagnosisRule):
             return None
         if not (problem := case.service.requests.certificate_problem):
             return self.build_hypothesis(case, EvidenceStrength.NONE + 1, self.summary)
-        summary, fact = "presents a certificate that the ingress rejects", f"the ingress reports: {quote(problem)}"
+        summary = "presents a certificate that the ingress rejects"
+        fact = f"the ingress reports: {quote(problem)}"
         advice = (
             "in the route's backend_tls, set 'ca' to the certificate's issuer and 'server_name' to one of its names, "
             "or renew the certificate; 'insecure_skip_verify: true' accepts any"
         )
-        found = self.build_hypothesis(case, EvidenceStrength.MEASURED, summary, fact)
-        return replace(found, cause=RootCause.CERTIFICATE_REJECTED, advice=advice)
+        hypothesis = self.build_hypothesis(case, EvidenceStrength.MEASURED, summary, fact)
+        return replace(hypothesis, cause=RootCause.CERTIFICATE_REJECTED, advice=advice)

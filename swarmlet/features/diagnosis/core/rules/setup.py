@@ -45,7 +45,8 @@ NEEDS_RAW_SOCKETS = re.compile(
 class BadImageRule(TaskDiagnosisRule):
     """Diagnosis rule for an image that cannot be pulled."""
 
-    cause, command = RootCause.BAD_IMAGE, "swarmlet task retry {task}"
+    cause = RootCause.BAD_IMAGE
+    command = "swarmlet task retry {task}"
     advice = "correct the name and tag in `image`, or push the image and retry"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
@@ -57,9 +58,11 @@ class BadImageRule(TaskDiagnosisRule):
             return None
         summary = f"can't pull its image {case.task.template.image}"
         message = case.reason.partition(": ")[2]  # without the image's name, which may contain any word
-        matches = (advice for pattern, advice in PULL_ADVICE.items() if re.search(pattern, message))
         hypothesis = self.build_hypothesis(case, EvidenceStrength.MEASURED, summary)
-        return replace(hypothesis, advice=next(matches, self.advice))
+        for pattern, advice in PULL_ADVICE.items():
+            if re.search(pattern, message):
+                return replace(hypothesis, advice=advice)
+        return hypothesis
 
 
 class MessageRule(TaskDiagnosisRule):
@@ -71,18 +74,24 @@ class MessageRule(TaskDiagnosisRule):
         self, cause: RootCause, summary: str, advice: str, *checks: Callable[[TaskUnderDiagnosis, DiagnosticClue], str]
     ) -> None:
         """Each check describes the confirming fact, or returns "". Without one, only the engine's message counts."""
-        self.cause, self.summary, self.advice, self._checks = cause, summary, advice, checks
+        self.cause = cause
+        self.summary = summary
+        self.advice = advice
+        self._checks = checks
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
         """Return a root-cause hypothesis if the task's main error claims this cause, and a fact confirms it."""
         if (clue := case.clues.get(self.cause)) is None or not clue.is_dominant:
             return None
-        facts = {check: fact for check in self._checks if (fact := check(case, clue))}
+        facts = {}
+        for check in self._checks:
+            if fact := check(case, clue):
+                facts[check] = fact
         if not facts and clue.source != NODE_SOURCE:
             return None
         score = clue.weight if facts.keys() == {_check_exit} else score_measurement(clue)
-        found = self.build_hypothesis(case, score, self.summary, *facts.values(), clue=clue)
-        return replace(found, is_latent=not case.is_failing and self.cause is not RootCause.READ_ONLY_PATH)
+        hypothesis = self.build_hypothesis(case, score, self.summary, *facts.values(), clue=clue)
+        return replace(hypothesis, is_latent=not case.is_failing and self.cause is not RootCause.READ_ONLY_PATH)
 
 
 def _check_exit(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
@@ -109,7 +118,10 @@ def _check_secret(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
 
 
 def _check_config(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
-    return next((f"{path} is one of its configs" for path in case.task.template.configs if path in clue.text), "")
+    for path in case.task.template.configs:
+        if path in clue.text:
+            return f"{path} is one of its configs"
+    return ""
 
 
 def _check_read_only(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
@@ -121,7 +133,8 @@ def _check_read_only(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
 class RawSocketsRule(TaskDiagnosisRule):
     """Diagnosis rule for the one capability that only Docker grants by default."""
 
-    cause, command = RootCause.PERMISSION_DENIED, "swarmlet policy allow {service} raw-sockets"
+    cause = RootCause.PERMISSION_DENIED
+    command = "swarmlet policy allow {service} raw-sockets"
     advice = "add `cap_add: [NET_RAW]` and have an admin allow it; the service can then pose as other tasks"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
@@ -129,7 +142,8 @@ class RawSocketsRule(TaskDiagnosisRule):
         clue = case.clues.get(self.cause)
         if clue is None or NET_RAW in case.task.template.added_capabilities or not NEEDS_RAW_SOCKETS.search(clue.text):
             return None
-        summary, fact = "may not use raw sockets, which Docker allows by default", "the service does not add NET_RAW"
+        summary = "may not use raw sockets, which Docker allows by default"
+        fact = "the service does not add NET_RAW"
         return self.build_hypothesis(case, score_measurement(clue), summary, fact, clue=clue)
 
 
@@ -171,7 +185,8 @@ MESSAGE_RULES = (
 class ClockSkewRule(TaskDiagnosisRule):
     """Diagnosis rule for clock skew. On a node whose clock is ahead, valid certificates and tokens look expired."""
 
-    cause, command = RootCause.CLOCK_SKEW, "swarmlet doctor"
+    cause = RootCause.CLOCK_SKEW
+    command = "swarmlet doctor"
     advice = "synchronise the clocks (timedatectl set-ntp true, or chrony)"
 
     def examine(self, case: TaskUnderDiagnosis) -> Hypothesis | None:
