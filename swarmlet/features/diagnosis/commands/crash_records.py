@@ -59,12 +59,11 @@ def format_crash_record(view: TaskSnapshotView) -> Iterator[str]:
     yield escape_unprintable(
         f"task {view.task} ({view.service}.{view.slot}, revision {view.revision}) on {view.node}, {when}"
     )
-    for title, text in (
-        *_lifecycle_fields(record),
-        *_usage_fields(record),
-        *_environment_fields(record),
-        *(("unknown", x) for x in record.missing),
-    ):
+
+    fields = [*_lifecycle_fields(record), *_usage_fields(record), *_environment_fields(record)]
+    for gap in record.missing:
+        fields.append(("unknown", gap))
+    for title, text in fields:
         for number, line in enumerate(text.splitlines()):
             yield f"  {'' if number else title:<12}{line}"
     if record.lines:
@@ -89,9 +88,9 @@ def _lifecycle_fields(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
     yield "command", shlex.join(record.command)
     yield "listens on", ", ".join(record.listening_ports)
     for probe in record.probes:
-        summary = f"{probe.verdict} {format_count(probe.count, 'time')}" + (
-            f": {probe.message}" if probe.message else ""
-        )
+        summary = f"{probe.verdict} {format_count(probe.count, 'time')}"
+        if probe.message:
+            summary += f": {probe.message}"
         quoted = "".join(f"\n> {line}" for line in probe.output.splitlines())
         yield "readiness" if probe.is_readiness else "health", summary + quoted
 
@@ -118,11 +117,10 @@ def _environment_fields(record: TaskSnapshot) -> Iterator[tuple[str, str]]:
         free = f"{format_size(disk.free_bytes)} of {format_size(disk.size_bytes)} free"
         yield "disk", f"{disk.path or 'of the agent'}: {free}{notes}"
     for dependency in record.dependencies:
-        state = (
-            f"{dependency.completed} completed"
-            if dependency.completed
-            else f"{dependency.ready} of {dependency.desired} ready"
-        )
+        if dependency.completed:
+            state = f"{dependency.completed} completed"
+        else:
+            state = f"{dependency.ready} of {dependency.desired} ready"
         yield "depends on", f"{dependency.service}: {state}"
     for lookup in record.lookups:
         outcome = "no record" if lookup.outcome == "NOERROR" else lookup.outcome

@@ -4,6 +4,7 @@ A short name refers only to a service in the caller's stack or networks, since m
 """
 
 import re
+from collections.abc import Iterable
 
 from swarmlet.features.diagnosis.core.cases import PROBE_SOURCE, REPEATS_MIN, DiagnosticClue, TaskUnderDiagnosis
 from swarmlet.features.diagnosis.core.facts import ServiceFacts
@@ -79,7 +80,10 @@ def find_mentioned_services(case: TaskUnderDiagnosis, text: str) -> list[Service
 
 def find_suspected_callees(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> tuple[str, ...]:
     """Return the ids of the services that an error message may refer to."""
-    return tuple(service.id for service in find_mentioned_services(case, clue.text)) or find_called_services(case)
+    mentioned = find_mentioned_services(case, clue.text)
+    if not mentioned:
+        return find_called_services(case)
+    return tuple(service.id for service in mentioned)
 
 
 def share_network(one: ServiceFacts, other: ServiceFacts) -> bool:
@@ -89,7 +93,10 @@ def share_network(one: ServiceFacts, other: ServiceFacts) -> bool:
 
 def find_connection_error_clue(case: TaskUnderDiagnosis, *causes: RootCause) -> DiagnosticClue | None:
     """Return the first message that claims a failed outgoing call of these kinds."""
-    return next((clue for clue in find_call_errors(case) if clue.cause in causes), None)
+    for clue in find_call_errors(case):
+        if clue.cause in causes:
+            return clue
+    return None
 
 
 def find_refused_connection(case: TaskUnderDiagnosis, *reasons: RefusalReason) -> RefusedConnection | None:
@@ -133,12 +140,22 @@ def serves_at(case: TaskUnderDiagnosis, service: str, port: int) -> bool:
     """Return whether the service is ready and other tasks can reach its port, as far as is known."""
     if (facts := case.facts.services.get(service)) is None:
         return True
+    if not any(task.is_ready for task in facts.tasks):
+        return False
+
     listening = find_listeners(case, service)
-    is_known = listening or any(
-        task.status and task.status.address and task.now and not task.now.missing for task in facts.tasks
-    )
-    is_open = any(address.endswith(f":{port}") and not address.startswith(LOOPBACK_PREFIXES) for address in listening)
-    return (is_open or not is_known) and any(task.is_ready for task in facts.tasks)
+    if listening:
+        return is_port_reachable(listening, port)
+
+    # An empty list shows a closed port only if a task with an address of its own was read completely.
+    addressed_tasks = [task for task in facts.tasks if task.status and task.status.address]
+    is_known_closed = any(task.now and not task.now.missing for task in addressed_tasks)
+    return not is_known_closed
+
+
+def is_port_reachable(addresses: Iterable[str], port: int) -> bool:
+    """Return whether one of a task's listening addresses accepts connections to the port from outside."""
+    return any(address.endswith(f":{port}") and not address.startswith(LOOPBACK_PREFIXES) for address in addresses)
 
 
 def _is_down(case: TaskUnderDiagnosis, callee: str) -> bool:

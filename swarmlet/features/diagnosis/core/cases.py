@@ -116,7 +116,10 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
     @property
     def revision(self) -> RevisionFacts | None:
         """The diagnostic data on the service revision that the task runs, if known."""
-        return next((revision for revision in self.service.revisions if revision.revision == self.task.revision), None)
+        for revision in self.service.revisions:
+            if revision.revision == self.task.revision:
+                return revision
+        return None
 
     @property
     def is_failing(self) -> bool:
@@ -225,7 +228,10 @@ class TaskUnderDiagnosis(Struct, frozen=True, dict=True):
         """The last failed probe result, if the task is unready or was killed by its health check."""
         if self.symptom is not TaskSymptom.UNREADY and self.termination_cause is not TerminationCause.HEALTH_CHECK:
             return None
-        return next((probe for probe in reversed(self.run.probes) if probe.verdict == "failed"), None)
+        for probe in reversed(self.run.probes):
+            if probe.verdict == "failed":
+                return probe
+        return None
 
     @cached_property
     def clues(self) -> dict[RootCause, DiagnosticClue]:

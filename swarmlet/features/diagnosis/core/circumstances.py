@@ -55,9 +55,12 @@ def describe_changes(revision: RevisionFacts, now: float) -> Iterator[str]:
         subject = f"revision {revision.number} ({format_duration(now - revision.started_at)} old)"
         changes = "; ".join(revision.changes) or "at most the value of a variable"
         yield f"{subject} differs from healthy revision {revision.healthy_before}: {changes}"
-    if baseline := next((candidate for candidate in revision.baselines if candidate.policy_changes), None):
-        changes = "; ".join(baseline.policy_changes)
-        yield f"its security policy changed since revision {baseline.number} became healthy: {changes}"
+
+    for baseline in revision.baselines:
+        if baseline.policy_changes:
+            changes = "; ".join(baseline.policy_changes)
+            yield f"its security policy changed since revision {baseline.number} became healthy: {changes}"
+            break
 
 
 def first_failure_time(cases: Iterable[TaskUnderDiagnosis]) -> float | None:

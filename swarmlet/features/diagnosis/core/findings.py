@@ -347,13 +347,18 @@ def _quote_lead_line(problem: _Problem) -> str:
     if not problem.cases or (hypothesis.confidence in ("high", "medium") and hypothesis.cause is not RootCause.SIGNAL):
         return ""
     case = problem.cases[0]
-    ranked = timeline.rank_own_lines(case)
-    groups = [line.group for line in ranked if line.group.severity and (line.is_near or case.is_failing)]
-    latest = group_lines(case.run.lines) if case.is_failing else []
-    if case.is_failing and case.run.end:  # a warning long before an exit says less than the last line
-        groups = [group for group in groups if group.severity > 1 or group in latest[: timeline.LAST_LINES_MAX]]
-    groups += latest
-    return quote(groups[0].text) if groups else ""
+    notable_groups = []
+    for line in timeline.rank_own_lines(case):
+        if line.group.severity and (line.is_near or case.is_failing):
+            notable_groups.append(line.group)
+    latest_groups = group_lines(case.run.lines) if case.is_failing else []
+
+    has_exited = case.is_failing and case.run.end is not None
+    for group in notable_groups:
+        # A warning long before an exit says less than the last line.
+        if not has_exited or group.severity > 1 or group in latest_groups[: timeline.LAST_LINES_MAX]:
+            return quote(group.text)
+    return quote(latest_groups[0].text) if latest_groups else ""
 
 
 def _drop_repeated_quotes(evidence: list[str]) -> list[str]:

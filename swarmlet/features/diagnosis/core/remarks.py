@@ -39,8 +39,12 @@ def find_performance_remarks(facts: DiagnosisFacts) -> list[str]:
 
 def describe_observations(facts: DiagnosisFacts) -> list[str]:
     """State for each serving service in scope which traffic was observed, since the rest may fail without a finding."""
-    services = (facts.services[id_] for id_ in facts.scope.services)
-    return [_describe_observed(service) for service in services if service.tasks and not service.is_job]
+    observations = []
+    for service_id in facts.scope.services:
+        service = facts.services[service_id]
+        if service.tasks and not service.is_job:
+            observations.append(_describe_observed(service))
+    return observations
 
 
 def describe_notable_output(facts: DiagnosisFacts) -> list[str]:
@@ -97,8 +101,12 @@ def _error_remarks(facts: DiagnosisFacts, service: ServiceFacts) -> Iterator[str
     if most_frequent := max(recent_refusals, key=lambda refused: refused.count, default=None):
         yield f"{service.id}: {describe_refusal(most_frequent)}"
 
-    ages_s = [task.now.at - task.now.oom_killed_at for task in service.tasks if task.now and task.now.oom_killed_at]
-    if (age_s := min(ages_s, default=0)) > RECENT_WORK_S:
+    ages_s = []
+    for task in service.tasks:
+        if task.now and task.now.oom_killed_at:
+            ages_s.append(task.now.at - task.now.oom_killed_at)
+    age_s = min(ages_s, default=0)
+    if age_s > RECENT_WORK_S:
         yield f"{service.id}: the kernel's OOM killer killed one of its processes {format_duration(age_s)} ago"
 
 
@@ -114,11 +122,17 @@ def _stop_remarks(service: ServiceFacts) -> Iterator[str]:
 
 def _limit_remarks(service: ServiceFacts) -> Iterator[str]:
     gauges = [task.now.gauges for task in service.tasks if task.now and task.is_desired]
-    if throttled := next(filter(None, map(describe_cpu_throttling, gauges)), ""):
-        yield f"{service.id}: {throttled}; {_describe_limit_source(service, 'cpus')}"
-    if full := next((usage for usage in gauges if is_near_limit(usage.memory_bytes, usage.memory_limit_bytes)), None):
-        limit = format_size(full.memory_limit_bytes or 0)
-        yield f"{service.id}: it uses nearly all of its {limit} of memory; {_describe_limit_source(service, 'memory')}"
+    for usage in gauges:
+        if throttling := describe_cpu_throttling(usage):
+            yield f"{service.id}: {throttling}; {_describe_limit_source(service, 'cpus')}"
+            break
+
+    for usage in gauges:
+        if is_near_limit(usage.memory_bytes, usage.memory_limit_bytes):
+            limit = format_size(usage.memory_limit_bytes or 0)
+            source = _describe_limit_source(service, "memory")
+            yield f"{service.id}: it uses nearly all of its {limit} of memory; {source}"
+            break
 
 
 def _describe_limit_source(service: ServiceFacts, resource: str) -> str:

@@ -13,9 +13,8 @@ MISSED_ERRORS_MIN = 10
 """A failure is over once this many errors would have occurred at the earlier rate, and none did."""
 FAILED_CONNECTIONS_MIN = 3
 FAILED_CONNECTION_SHARE_MIN = 0.1
-"""Healthy servers also reset a few connections."""
 MISSED_FAILURES_MIN = 3
-"""Lower than `MISSED_ERRORS_MIN`, since one connection may carry many requests."""
+"""Healthy servers also reset a few connections, and one connection may carry many requests."""
 _PORT_COUNTS = ("proxied", "direct", "unserved", "reset", "connections", "connections_since")
 
 

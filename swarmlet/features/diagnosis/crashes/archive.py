@@ -170,6 +170,8 @@ def _empty_evidence(task: Task) -> TaskEvidence:
 
 def _merge_records(evidence: TaskEvidence, later: Sequence[TaskSnapshot]) -> TaskEvidence:
     """Merge newer records into a task's evidence. `later` is ordered newest first and may contain duplicates."""
-    crashes = [*(record for record in later if record not in evidence.crashes), *evidence.crashes]
+    crashes = [record for record in later if record not in evidence.crashes]
+    crashes += evidence.crashes
+    # Keep the latest records and the very first, which often caused the others.
     del crashes[CRASHES_PER_TASK_MAX - 1 : -1]
     return evidence.model_copy(update={"crashes": tuple(crashes)})

@@ -81,11 +81,13 @@ class TaskRunHistory:
 
     def record_probe(self, result: ProbeFinished, at: float) -> None:
         """Record a probe result, counting consecutive identical results as one entry."""
-        last = next((streak for streak in reversed(self._probes) if streak.result.readiness == result.readiness), None)
         length = 1
-        if last is not None and last.result == result:
-            self._probes.remove(last)
-            length += last.length
+        for streak in reversed(self._probes):
+            if streak.result.readiness == result.readiness:
+                if streak.result == result:
+                    self._probes.remove(streak)
+                    length += streak.length
+                break
         self._probes.append(_ProbeStreak(result, at, length))
 
     def memory_history(self) -> tuple[MemorySample, ...]:
@@ -94,8 +96,9 @@ class TaskRunHistory:
 
     def probe_results(self, mask: TaskOutputFilter) -> tuple[ProbeResult, ...]:
         """Return the recent probe results, with secrets redacted."""
-        return tuple(
-            ProbeResult(
+        results = []
+        for result, at, count in self._probes.copy():  # copy, since this runs in a thread while probes are added
+            redacted = ProbeResult(
                 at=at,
                 verdict=result.verdict.value,
                 count=count,
@@ -104,8 +107,8 @@ class TaskRunHistory:
                 output=mask(result.output),
                 exit_code=result.exit_code,
             )
-            for result, at, count in self._probes.copy()  # copy, since this runs in a thread while probes are added
-        )
+            results.append(redacted)
+        return tuple(results)
 
     def describe_termination(self, ended: RunOutcome, mask: TaskOutputFilter) -> TaskTermination:
         """Describe how the run ended: its cause, exit code and signal."""

@@ -178,9 +178,8 @@ class CrashRecorder:
             asyncio.gather(*(self._evidence(task, query) for task in chosen[:ITEMS_MAX])),
             self._sources.disks.measure({"": self._sources.data_dir}),
         )
-        tasks = await run_in_diagnostic_thread(
-            _truncate_to_size_limit, [evidence for evidence in results if evidence is not None]
-        )
+        available = [evidence for evidence in results if evidence is not None]
+        tasks = await run_in_diagnostic_thread(_truncate_to_size_limit, available)
         return NodeEvidence(
             at=time.time(),
             pressure=read_node_pressure(),
@@ -191,14 +190,20 @@ class CrashRecorder:
 
     def _select_tasks(self, query: EvidenceQuery) -> list[TaskId]:
         index = self._archive.index
-        services = {id_: entry.service for id_, entry in index.items() if entry.has_failed or not query.only_failures}
+        services = {}
+        for id_, entry in index.items():
+            if entry.has_failed or not query.only_failures:
+                services[id_] = entry.service
         for id_, watched in self._watched.items():
             is_recorded_now = watched.recording is not None and not watched.recording.done()
             if watched.known.task is not None and (query.include_live or is_recorded_now):
                 services[id_] = watched.known.task.service
+
+        # The response may be truncated: named tasks come first, then current ones, then the latest exits.
+        named = [id_ for id_ in query.tasks if id_ in services]
         others = [id_ for id_, service in services.items() if query.matches_service(service)]
         others.sort(key=lambda id_: (id_ in self._watched, index[id_].died_at if id_ in index else 0.0), reverse=True)
-        return list(dict.fromkeys((*(id_ for id_ in query.tasks if id_ in services), *others)))
+        return list(dict.fromkeys(named + others))
 
     async def _evidence(self, task_id: TaskId, query: EvidenceQuery) -> TaskEvidence | None:
         watched = self._watched.get(task_id)

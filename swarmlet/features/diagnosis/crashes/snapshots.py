@@ -169,16 +169,24 @@ class TaskSnapshotCollector:
             self._notes = notes
 
     def _redacted_lines(self, mask: TaskOutputFilter) -> tuple[OutputLine, ...]:
-        lines = [line for line in self._lines if line.at >= self._since and (not self._end or line.at <= self._at)]
+        # The log may also hold lines of earlier runs, and of the next one.
+        lines = []
+        for line in self._lines:
+            if line.at >= self._since and (not self._end or line.at <= self._at):
+                lines.append(line)
         if lines and not mask.is_complete:
             self._missing.append("log lines: the node could not redact secrets from them")
             return ()
-        self._missing += [line.text for line in lines[-LINES_MAX:] if line.stream == "gap"][:1]
-        return tuple(
-            OutputLine(at=line.at, stream=line.stream, text=mask(line.text))
-            for line in lines[-LINES_MAX:]
-            if line.stream != "gap"
-        )
+
+        redacted = []
+        gaps = []
+        for line in lines[-LINES_MAX:]:
+            if line.stream == "gap":
+                gaps.append(line.text)
+            else:
+                redacted.append(OutputLine(at=line.at, stream=line.stream, text=mask(line.text)))
+        self._missing += gaps[:1]
+        return tuple(redacted)
 
     def _snapshot(self) -> TaskSnapshot:
         mask = self._mask()

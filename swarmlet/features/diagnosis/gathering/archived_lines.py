@@ -58,5 +58,8 @@ async def add_archived_lines(
     ordered_ids = dict.fromkeys((*preferred_ids, *services))
     chosen = [services[id_] for id_ in ordered_ids if id_ in services]
     await asyncio.gather(*map(search, chosen[:SEARCHED_SERVICES_MAX]))
-    missing = (*facts.missing, *(f"log archive: {' '.join(gap.split())}" for gap in sorted(gaps)[:ITEMS_MAX]))
-    return facts.model_copy(update={"services": services, "missing": missing})
+
+    missing = list(facts.missing)
+    for gap in sorted(gaps)[:ITEMS_MAX]:
+        missing.append(f"log archive: {' '.join(gap.split())}")
+    return facts.model_copy(update={"services": services, "missing": tuple(missing)})

@@ -167,8 +167,12 @@ def _volume_faults(snapshot: ClusterSnapshot, service: Service) -> Iterator[Volu
     inputs = snapshot.reconcile_input
     claims = snapshot.volume_relations.usage.claims if state.volumes else {}
     # A global service is not expected to run on a node that is down, so only its tasks' nodes count.
-    nodes = {NO_NODE, *(task.value.node for task in state.tasks_of(service.id) if task.value.may_start)}
-    nodes = {node for node in nodes if not state.is_down(node)}
+    candidate_nodes = {NO_NODE}
+    for task in state.tasks_of(service.id):
+        if task.value.may_start:
+            candidate_nodes.add(task.value.node)
+    nodes = {node for node in candidate_nodes if not state.is_down(node)}
+
     claimed_names = set()
     for replica, replica_claims in claims.items():
         if replica.service == service.id and replica.node in nodes:
@@ -201,8 +205,13 @@ def _is_relevant(snapshot: ClusterSnapshot, task: Task) -> bool:
 
 
 def _seems_healthy(snapshot: ClusterSnapshot, service: Service) -> bool:
-    desired = (task.value for task in snapshot.state.tasks_of(service.id) if task.value.desired is DesiredTaskState.RUN)
-    return not snapshot.service_problem(service.id).message and all(map(snapshot.is_ready, desired))
+    if snapshot.service_problem(service.id).message:
+        return False
+    for stored in snapshot.state.tasks_of(service.id):
+        task = stored.value
+        if task.desired is DesiredTaskState.RUN and not snapshot.is_ready(task):
+            return False
+    return True
 
 
 def _failed_attempt(snapshot: ClusterSnapshot, service: Service) -> tuple[str, str]:
@@ -226,7 +235,16 @@ def _revision(
     changes = tuple(_changes(healthy, revision, opened)) if healthy else ()
     if len(changes) > CHANGES_MAX:
         changes = (*changes[:CHANGES_MAX], f"and {len(changes) - CHANGES_MAX} more")
-    baselines = {entry.number: entry.baseline for entry in (revision, healthy) if entry and entry.baseline}
+
+    baseline_by_number = {}
+    for entry in (revision, healthy):
+        if entry and entry.baseline:
+            baseline_by_number[entry.number] = entry.baseline
+    baselines = []
+    for number, baseline in baseline_by_number.items():
+        policy_changes = tuple(diff_policy_summaries(baseline.policy, policy))
+        baselines.append(BaselineFacts(number=number, nodes=baseline.nodes, policy_changes=policy_changes))
+
     return RevisionFacts(
         number=revision.number,
         revision=revision.revision,
@@ -234,12 +252,7 @@ def _revision(
         was_healthy=revision.outcome is RevisionOutcome.HEALTHY,
         healthy_before=healthy.number if healthy else None,
         changes=changes,
-        baselines=tuple(
-            BaselineFacts(
-                number=number, nodes=then.nodes, policy_changes=tuple(diff_policy_summaries(then.policy, policy))
-            )
-            for number, then in baselines.items()
-        ),
+        baselines=tuple(baselines),
     )
 
 

@@ -62,17 +62,20 @@ async def gather_diagnosis_facts(
     questions, missing = _plan_queries(snapshot, facts)
 
     # Any node may have received a service's requests.
-    routed = any(service.has_routes or service.published_ports for service in facts.services.values())
-    alive = [node for node in snapshot.state.nodes if routed and snapshot.observed.liveness(node) is Liveness.ALIVE]
+    is_routed = any(service.has_routes or service.published_ports for service in facts.services.values())
+    alive = []
+    if is_routed:
+        alive = [node for node in snapshot.state.nodes if snapshot.observed.liveness(node) is Liveness.ALIVE]
     questions = {node: [] for node in alive[:INGRESS_NODES_MAX]} | questions
     if skipped := len(set(alive) - questions.keys()):
         missing.append(f"the requests through {skipped} nodes were not examined")
 
     query = EvidenceQuery(requests_of=tuple(facts.services), timeout_s=COLLECTION_SHARE * timeout_s)
-    queries = (
-        _query_node(agent, snapshot, node, query.model_copy(update={"tasks": tuple(tasks)}), timeout_s)
-        for node, tasks in questions.items()
-    )
+    queries = []
+    for node, tasks in questions.items():
+        node_query = query.model_copy(update={"tasks": tuple(tasks)})
+        queries.append(_query_node(agent, snapshot, node, node_query, timeout_s))
+
     answers = {}
     for node, answer in zip(questions, await asyncio.gather(*queries), strict=True):
         if isinstance(answer, str):

@@ -63,7 +63,10 @@ async def summarize_diagnosis(agent: AgentContext, service: ServiceId) -> str:
     viewer = Principal("diagnosis", (AccessGrant(role=AccessRole.VIEWER, stacks=(service.partition(".")[0],)),))
     facts = await gather_diagnosis_facts(agent, agent.take_snapshot(), DiagnosisScope(services=(service,)), viewer)
     findings = await run_in_diagnostic_thread(find_root_causes, facts)
-    return next((finding.summary for finding in findings if finding.cause != "unknown"), "")
+    for finding in findings:
+        if finding.cause != "unknown":
+            return finding.summary
+    return ""
 
 
 async def _run_diagnosis(call: Call[None, TargetQuery]) -> "tuple[DiagnosisFacts, DiagnosisView]":
@@ -101,7 +104,9 @@ def _scope(snapshot: ClusterSnapshot, principal: Principal, target: str) -> "Dia
     from swarmlet.features.diagnosis.core.facts import DiagnosisScope
 
     state = snapshot.state
-    nodes = {node: snapshot.node_name(node) for node in state.nodes if principal.has_permission(Permission.READ)}
+    nodes = {}
+    if principal.has_permission(Permission.READ):
+        nodes = {node: snapshot.node_name(node) for node in state.nodes}
     if not target:
         return DiagnosisScope(services=tuple(state.services), hosts=tuple(sorted(set(nodes.values()))))
     if (task := state.tasks.get(TaskId(target))) is not None and principal.can_read(task.value.service):

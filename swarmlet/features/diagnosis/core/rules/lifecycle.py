@@ -4,7 +4,7 @@ import re
 
 from msgspec.structs import replace
 
-from swarmlet.features.diagnosis.core.calls import LOOPBACK_PREFIXES
+from swarmlet.features.diagnosis.core.calls import LOOPBACK_PREFIXES, is_port_reachable
 from swarmlet.features.diagnosis.core.cases import PROBE_SOURCE, SHORTAGES, TaskSymptom, TaskUnderDiagnosis
 from swarmlet.features.diagnosis.core.hypotheses import EvidenceStrength, Hypothesis, RootCause
 from swarmlet.features.diagnosis.core.output import group_lines, quote
@@ -171,9 +171,6 @@ def _probe_misconfiguration(case: TaskUnderDiagnosis) -> str:
         return "needs a program that the image can't run"
     if _HTTP_NOT_FOUND.match(probe.output):
         return "requests a path that the program does not serve"
-    reachable = [
-        address for address in listening if address.endswith(f":{port}") and not address.startswith(LOOPBACK_PREFIXES)
-    ]
-    if port and listening and not reachable:
+    if port and listening and not is_port_reachable(listening, port):
         return f"connects to port {port} from outside while the program listens on {', '.join(listening[:3])}"
     return ""

@@ -193,8 +193,12 @@ class HostFirewallRule(TaskDiagnosisRule):
         clue = calls.find_connection_error_clue(case, RootCause.UPSTREAM_TIMEOUT)
         if clue is not None and calls.find_mentioned_services(case, clue.text):
             clue = None  # more likely a slow service
-        outside = [describe_lookup(lookup) for lookup in case.run.lookups if lookup.answers and not lookup.service]
-        if not (problems := case.host.firewall_problems) or not (clue or outside) or case.service.is_isolated:
+        outside = []
+        for lookup in case.run.lookups:
+            if lookup.answers and not lookup.service:
+                outside.append(describe_lookup(lookup))
+        problems = case.host.firewall_problems
+        if not problems or not (clue or outside) or case.service.is_isolated:
             return None
         score = clue.weight + 3 if clue else EvidenceStrength.SYMPTOM - 1  # outrank the timeout, but no other error
         summary = f"is blocked by a firewall on {case.task.node}"
@@ -239,10 +243,8 @@ def _why_forbidden(caller: ServiceFacts, callee: ServiceFacts, port: int | None)
 def _why_confined(case: TaskUnderDiagnosis, clue: DiagnosticClue) -> str:
     hosts = set(calls.extract_hosts(clue.text)) - LOOPBACK
     port = calls.extract_port(clue.text)
-    outside = (
-        lookup for lookup in case.run.lookups if "." in lookup.name and not lookup.service and lookup.name in hosts
-    )
-    if case.service.is_isolated and (any(outside) or any(map(is_ip_address, hosts))):
+    outside_names = {lookup.name for lookup in case.run.lookups if "." in lookup.name and not lookup.service}
+    if case.service.is_isolated and (hosts & outside_names or any(map(is_ip_address, hosts))):
         return "all of its networks are internal"
 
     nodes = {host.address for host in case.facts.hosts.values()}
