@@ -82,8 +82,12 @@ class TaskSnapshotCollector:
         self, sources: EvidenceSources, knowledge: LocalTaskState, journal: TaskRunHistory, end: RunOutcome | None
     ) -> None:
         assert knowledge.task is not None
-        self._sources, self._task, self._journal, self._end = sources, knowledge.task, journal, end
-        self._at, self._secrets = time.time(), sources.secrets(knowledge.task)
+        self._sources = sources
+        self._task = knowledge.task
+        self._journal = journal
+        self._end = end
+        self._at = time.time()
+        self._secrets = sources.secrets(knowledge.task)
         has_run = end.has_run if end is not None else journal.sample_at is not None
         self._container = knowledge.container if has_run else None
         self._is_unseen = has_run and journal.asked_at is None and journal.sample_at is None
@@ -167,20 +171,31 @@ class TaskSnapshotCollector:
             self._notes = notes
 
     def _redacted_lines(self, mask: TaskOutputFilter) -> tuple[OutputLine, ...]:
-        lines = [line for line in self._lines if line.at >= self._since and (not self._end or line.at <= self._at)]
+        # The log may also hold lines of earlier runs, and of the next one.
+        lines = []
+        for line in self._lines:
+            if line.at >= self._since and (not self._end or line.at <= self._at):
+                lines.append(line)
         if lines and not mask.is_complete:
             self._missing.append("log lines: the node could not redact secrets from them")
             return ()
-        self._missing += [line.text for line in lines[-LINES_MAX:] if line.stream == "gap"][:1]
-        return tuple(
-            OutputLine(at=line.at, stream=line.stream, text=mask(line.text))
-            for line in lines[-LINES_MAX:]
-            if line.stream != "gap"
-        )
+
+        redacted = []
+        gaps = []
+        for line in lines[-LINES_MAX:]:
+            if line.stream == "gap":
+                gaps.append(line.text)
+            else:
+                redacted.append(OutputLine(at=line.at, stream=line.stream, text=mask(line.text)))
+        self._missing += gaps[:1]
+        return tuple(redacted)
 
     def _snapshot(self) -> TaskSnapshot:
-        mask, (lookups, refused) = self._mask(), self._notes
-        template, journal, vitals = self._task.template, self._journal, self._vitals
+        mask = self._mask()
+        lookups, refused = self._notes
+        template = self._task.template
+        journal = self._journal
+        vitals = self._vitals
         limits = {
             "memory_limit_bytes": journal.gauges.memory_limit_bytes or template.limits.memory_bytes or None,
             "pids_limit": journal.gauges.pids_limit or template.limits.pids or None,
