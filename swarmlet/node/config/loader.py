@@ -48,6 +48,8 @@ UNSUPPORTED_KEYS = {
     "audit.sink": "Remove it, and export the log with 'swarmlet auth audit --follow'",
     "audit.sink_token_file": "Remove it, and export the log with 'swarmlet auth audit --follow'",
     "audit.sink_ca_file": "Remove it, and export the log with 'swarmlet auth audit --follow'",
+    "proxy.direct": "Remove it: the data plane relays tasks' traffic. For more throughput, raise proxy.cores",
+    "proxy.unencrypted_networks": "Remove it: traffic between nodes is always encrypted",
 }
 """The alternative to each key of a feature that swarmlet does not have."""
 
