@@ -47,7 +47,11 @@ def _exclusions(node: Node) -> tuple[str, ...]:
     if len(items) > EXCLUSIONS_MAX:
         raise compose_error_at(node, f"has more than {EXCLUSIONS_MAX} patterns: use '*' to combine some")
     problem = "is not a valid pattern, write a name like *.log or a path like /cache/thumbnails"
-    return tuple(check_pattern(item, string(item).rstrip("/"), EXCLUSION_PATTERN, problem) for item in items)
+    patterns = []
+    for item in items:
+        pattern = string(item).rstrip("/")
+        patterns.append(check_pattern(item, pattern, EXCLUSION_PATTERN, problem))
+    return tuple(patterns)
 
 
 class RetentionFields(ConvertibleMapping[Retention]):

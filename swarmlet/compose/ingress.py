@@ -62,7 +62,8 @@ class _RouteCollector:
     """Collects a stack's ingress routes and detects conflicts between them."""
 
     def __init__(self, services: Services, reading: ParseContext) -> None:
-        self._services, self._reading = services, reading
+        self._services = services
+        self._reading = reading
         self._owners: dict[HostAndPath, str] = {}
         self._routes: dict[str, list[HttpRoute]] = defaultdict(list)
         self._ports: dict[str, set[int]] = defaultdict(set)
@@ -74,10 +75,8 @@ class _RouteCollector:
     def apply_routes(self, name: str, service: ParsedService) -> ParsedService:
         if not (self._routes[name] or self._ports[name] or self._shared[name]):
             return service
-        ports, readiness = (
-            tuple(sorted(self._ports[name])),
-            service.spec.template.readiness or self._readiness.get(name),
-        )
+        ports = tuple(sorted(self._ports[name]))
+        readiness = service.spec.template.readiness or self._readiness.get(name)
         template = service.spec.template.model_copy(update={"ingress_ports": ports, "readiness": readiness})
         update = {"ingress": tuple(self._routes[name]), "middlewares": self._shared[name], "template": template}
         return replace(service, spec=service.spec.model_copy(update=update))
@@ -181,38 +180,44 @@ class _RouteCollector:
                 self._reading.report_error(caddy_labels[0].node, _CADDY_LABELS_ERROR)
 
     def add_label_routes(self, declared: Services, documents: Sequence[Node]) -> None:
-        services, warn = self._services, self._reading.warn
-        labels = {
-            name: found
-            for name, service in services.items()
-            if not service.keys.ours.has_key("ingress") and (found := _traefik_labels(service))
-        }
+        services = self._services
+        warn = self._reading.warn
+        labels_by_service = _collect_traefik_labels(services)
+
         if self._proxy:
             explanation = "which publishes the HTTP ports: without it, every node serves ingress itself"
-            for found in labels.values():
-                if any((label.name, label.value) != ("traefik.enable", "false") for label in found):
-                    warn(found[0].node, f"labels for Traefik are left to {self._proxy}, {explanation}")
-        if self._proxy or not labels:
+            for labels in labels_by_service.values():
+                if any((label.name, label.value) != ("traefik.enable", "false") for label in labels):
+                    warn(labels[0].node, f"labels for Traefik are left to {self._proxy}, {explanation}")
             return
+        if not labels_by_service:
+            return
+
+        # A route to an unreachable service is kept with a problem, so that no other router gets its requests.
         blockers = {name: _ingress_blocker(service.spec) for name, service in services.items()}
         reachable = {name for name in services if not blockers[name]}
         translator = traefik.TraefikTranslator(map(_traefik_labels, declared.values()), documents, reachable)
-        candidates = [
-            route if route.service in reachable else replace(route, problem=f"the service {blockers[route.service]}")
-            for route in translator.translate(labels, warn)
-        ]
+        candidates = []
+        for route in translator.translate(labels_by_service, warn):
+            if route.service in reachable:
+                candidates.append(route)
+            else:
+                candidates.append(replace(route, problem=f"the service {blockers[route.service]}"))
+
         routes = resolve_precedence(candidates, warn)
-        if served := next((route for route in routes if route.policy.is_proxied), None):
-            warn(served.node, PROXY_CONFIGURATION_WARNING)
+        proxied_routes = [route for route in routes if route.policy.is_proxied]
+        if proxied_routes:
+            warn(proxied_routes[0].node, PROXY_CONFIGURATION_WARNING)
         for route in routes:
             self._add_labelled(route, route.service, services[route.service])
-        for name, found in labels.items():
+        for name, labels in labels_by_service.items():
             if len(self._routes[name]) > ROUTES_MAX:  # dropping some could open their paths
-                self._reading.report_error(found[0].node, f"has more than {ROUTES_MAX} hosts and paths, write fewer")
+                self._reading.report_error(labels[0].node, f"has more than {ROUTES_MAX} hosts and paths, write fewer")
 
     def _add_labelled(self, labelled_route: LabelledRoute, name: str, service: ParsedService) -> None:
         known_ports = _declared_ports(service) or _probed_ports(service.spec)
-        place, port = labelled_route.place, labelled_route.port or choose_http_port(known_ports) or HTTP_PORT
+        place = labelled_route.place
+        port = labelled_route.port or choose_http_port(known_ports) or HTTP_PORT
         route = HttpRoute(host=place.host, path=place.path, port=port, policy=labelled_route.policy)
         if owner := self._claim_route(route, name):
             message = f"services.{owner} already serves {labelled_route.place}, write another host or path"
@@ -260,14 +265,20 @@ def _ingress_blocker(spec: ServiceSpec) -> str:
 
 def _declared_ports(service: ParsedService) -> set[int]:
     """Return the TCP container ports listed in `ports` and `expose`."""
-    published = {port.target for port in service.spec.template.ports if port.protocol == "tcp"}
-    exposed = (item.removesuffix("/tcp") for item in service.keys.expose)
-    return published | {int(port) for port in exposed if port.isascii() and port.isdecimal()}
+    ports = {port.target for port in service.spec.template.ports if port.protocol == "tcp"}
+    for exposed in service.keys.expose:
+        number = exposed.removesuffix("/tcp")
+        if number.isascii() and number.isdecimal():
+            ports.add(int(number))
+    return ports
 
 
 def _probed_ports(spec: ServiceSpec) -> set[int]:
-    checks = (spec.template.health_check, spec.template.readiness)
-    return {check.probe.port for check in checks if check and isinstance(check.probe, HttpProbe | TcpProbe)}
+    ports = set()
+    for check in (spec.template.health_check, spec.template.readiness):
+        if check and isinstance(check.probe, HttpProbe | TcpProbe):
+            ports.add(check.probe.port)
+    return ports
 
 
 def _is_proxy(service: ParsedService) -> bool:
@@ -280,13 +291,30 @@ def _traefik_labels(service: ParsedService) -> list[Label]:
     return [label for label in _proxy_labels(service) if not is_caddy_label(label.name)]
 
 
+def _collect_traefik_labels(services: Services) -> dict[str, list[Label]]:
+    """Return the Traefik labels by service, omitting services that have none or declare `x-swarmlet.ingress`."""
+    labels_by_service = {}
+    for name, service in services.items():
+        if service.keys.ours.has_key("ingress"):
+            continue
+        if labels := _traefik_labels(service):
+            labels_by_service[name] = labels
+    return labels_by_service
+
+
 def _proxy_labels(service: ParsedService) -> list[Label]:
     """Return a service's Traefik and Caddy labels from `deploy.labels`, `label_file` and `labels`."""
     keys = service.keys
-    labels_node, label_file_node = keys.node_for_key("labels"), keys.node_for_key("label_file")
-    labels = {pair.name: Label(pair.name, pair.value or "", pair.node) for pair in keys.deploy.labels}
+    labels_node = keys.node_for_key("labels")
+    label_file_node = keys.node_for_key("label_file")
+
+    labels: dict[str, Label] = {}
+    for pair in keys.deploy.labels:
+        labels[pair.name] = Label(pair.name, pair.value or "", pair.node)
     if label_file_node is not None:
-        labels |= {name: Label(name, value, label_file_node) for name, value in keys.label_file.items()}
+        for name, value in keys.label_file.items():
+            labels[name] = Label(name, value, label_file_node)
     if labels_node is not None:
-        labels |= {pair.name: Label(pair.name, pair.value or "", pair.node) for pair in name_value_pairs(labels_node)}
+        for pair in name_value_pairs(labels_node):
+            labels[pair.name] = Label(pair.name, pair.value or "", pair.node)
     return [label for label in labels.values() if is_proxy_label(label.name)]

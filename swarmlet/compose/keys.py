@@ -114,8 +114,11 @@ class ComposeMapping:
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
-        own = {key.name: key for key in vars(cls).values() if isinstance(key, ComposeKey)}
-        cls.keys = {name: key for base in cls.__bases__ for name, key in getattr(base, "keys", {}).items()} | own
+        inherited_keys: dict[str, ComposeKey[Any]] = {}
+        for base in cls.__bases__:
+            inherited_keys.update(getattr(base, "keys", {}))
+        own_keys = {key.name: key for key in vars(cls).values() if isinstance(key, ComposeKey)}
+        cls.keys = inherited_keys | own_keys
 
     def __init__(self, node: Node, reading: ParseContext) -> None:
         """Parse all keys. Raises `ComposeError` if the node is not a mapping or lacks a required key."""
@@ -169,12 +172,11 @@ class ComposeMapping:
 
     def build_model(self, model: type[ModelT], **others: Any) -> ModelT:
         """Build a model from the keys whose attribute names match its fields. `others` add or override fields."""
-        kind = type(self)
-        values = {
-            name: getattr(self, name)
-            for name in model.model_fields
-            if isinstance(getattr(kind, name, None), ComposeKey)
-        }
+        values = {}
+        for name in model.model_fields:
+            declaration = getattr(type(self), name, None)
+            if isinstance(declaration, ComposeKey):
+                values[name] = getattr(self, name)
         return model(**(values | others))
 
     def value_of(self, key: ComposeKey[T]) -> T:
@@ -276,12 +278,15 @@ def list_key(
         or_one: Also accept a single item without a list.
         **options: Parse and merge options.
     """
-    read_long, read_short = _with_context_argument(kind), _with_context_argument(short) if callable(short) else None
+    read_long = _with_context_argument(kind)
+    read_short = _with_context_argument(short) if callable(short) else None
 
     def item(node: Node, reading: ParseContext) -> T:
         if read_short is not None and not isinstance(node, Mapping):
             return read_short(node, reading)
-        return read_long(expand_short_syntax(short, node) if isinstance(short, str) and short else node, reading)
+        if isinstance(short, str) and short:
+            node = expand_short_syntax(short, node)
+        return read_long(node, reading)
 
     reader = list_or_single_reader(item) if or_one else list_reader(item)
     return ComposeKey(read=reader, default=lambda _: (), options={**_with_nested_fields(kind, options), "suffix": "[]"})
@@ -367,13 +372,20 @@ def _check_nested_keys(node: Node, parts: tuple[str, ...], reading: ParseContext
         for item in node.items:
             _check_nested_keys(item, parts, reading, f"{above}[]")
     elif isinstance(node, Mapping):
-        named = {re.split(r"[.[]", part[len(above) + 1 :])[0] for part in parts if part.startswith(f"{above}.")}
+        known_keys = set()
+        for part in parts:
+            if part.startswith(f"{above}."):
+                relative_pattern = part.removeprefix(f"{above}.")
+                known_keys.add(re.split(r"[.[]", relative_pattern)[0])
+
         for entry in node.entries:
-            if "*" in named or entry.key in named:
-                _check_nested_keys(entry.value, parts, reading, f"{above}.{'*' if '*' in named else entry.key}")
-            elif named and not entry.key.startswith("x-"):
-                near = get_close_matches(entry.key.lower(), named, n=1)
-                message = f"unknown key, {_suggest_keys(near or sorted(named))}"
+            if "*" in known_keys:
+                _check_nested_keys(entry.value, parts, reading, f"{above}.*")
+            elif entry.key in known_keys:
+                _check_nested_keys(entry.value, parts, reading, f"{above}.{entry.key}")
+            elif known_keys and not entry.key.startswith("x-"):
+                close_matches = get_close_matches(entry.key.lower(), known_keys, n=1)
+                message = f"unknown key, {_suggest_keys(close_matches or sorted(known_keys))}"
                 reading.report_error(entry, message)
 
 

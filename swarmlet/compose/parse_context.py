@@ -148,10 +148,14 @@ def _unset_variables_warning(names: Mapping[str, tuple[SourceLocation, str]]) ->
     place, path = next(iter(names.values()))
     if len(names) == 1:
         name = next(iter(names))
-        problem, remedy = f"the variable {quote_for_message(name)} is not set", f"set it, or write ${{{name}:-default}}"
+        problem = f"the variable {quote_for_message(name)} is not set"
+        remedy = f"set it, or write ${{{name}:-default}}"
     else:
-        listed = ", ".join(list(names)[:UNSET_NAMES_SHOWN_MAX]) + (" …" if len(names) > UNSET_NAMES_SHOWN_MAX else "")
-        problem, remedy = f"{len(names)} variables are not set ({listed})", "set them, or write ${NAME:-default}"
+        shown_names = ", ".join(list(names)[:UNSET_NAMES_SHOWN_MAX])
+        if len(names) > UNSET_NAMES_SHOWN_MAX:
+            shown_names += " …"
+        problem = f"{len(names)} variables are not set ({shown_names})"
+        remedy = "set them, or write ${NAME:-default}"
     return ComposeWarning(place, path, f"{problem} and treated as empty, {remedy}")
 
 

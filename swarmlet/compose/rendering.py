@@ -74,12 +74,17 @@ def _resolve_service(parsed: ParsedStack, name: str) -> dict[str, Value]:
 
 def _credential_hider(parsed: ParsedStack) -> Callable[[str, str], str]:
     """Return a function that marks the probable credentials in a value, given the value and its path pattern."""
-    named = [*parsed.substituted]
-    for name, spec in parsed.services.items():
-        named += [*spec.template.environment.items(), *parsed.written[name].keys.reading.given.variables.items()]
-    values = {value for name, value in named if SOUNDS_SECRET.search(name) and len(value) >= SECRET_CHARS_MIN}
-    credentials = [value for value in values if value.lower() not in ("true", "false")]
-    redactor = Redactor(credentials, placeholder=_MARK)
+    variables = list(parsed.substituted)
+    for service, spec in parsed.services.items():
+        variables.extend(spec.template.environment.items())
+        variables.extend(parsed.written[service].keys.reading.given.variables.items())
+
+    credentials = set()
+    for name, value in variables:
+        is_boolean = value.lower() in ("true", "false")
+        if SOUNDS_SECRET.search(name) and len(value) >= SECRET_CHARS_MIN and not is_boolean:
+            credentials.add(value)
+    redactor = Redactor(list(credentials), placeholder=_MARK)
 
     def hide(text: str, pattern: str) -> str:
         # The keys that the user has named are the part of the pattern below the last declared key.
@@ -112,13 +117,16 @@ def _to_yaml(value: Value, pattern: str, hide: Callable[[str, str], str]) -> yam
     if isinstance(value, Sequence):
         return yaml.SequenceNode(_STRING_TAG, [_to_yaml(item, f"{pattern}[]", hide) for item in value.items])
     entries = value if isinstance(value, MappingOf) else _entries(value)
-    pairs = [(_string(key), _to_yaml(child, child_key_pattern(pattern, key), hide)) for key, child in entries.items()]
+    pairs = []
+    for key, child in entries.items():
+        child_pattern = child_key_pattern(pattern, key)
+        pairs.append((_string(key), _to_yaml(child, child_pattern, hide)))
     return yaml.MappingNode(_STRING_TAG, pairs)
 
 
 def _string(text: str) -> yaml.ScalarNode:
     """Return a scalar that every version of YAML reads as this string."""
-    is_block = "\n" in text and text.replace("\n", "").isprintable()
-    return yaml.ScalarNode(
-        _STRING_TAG, text, style="|" if is_block else None if _NEEDS_NO_QUOTES.fullmatch(text) else '"'
-    )
+    if "\n" in text and text.replace("\n", "").isprintable():
+        return yaml.ScalarNode(_STRING_TAG, text, style="|")
+    style = None if _NEEDS_NO_QUOTES.fullmatch(text) else '"'
+    return yaml.ScalarNode(_STRING_TAG, text, style=style)

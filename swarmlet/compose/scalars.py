@@ -241,19 +241,21 @@ def name_value_pairs(node: Node) -> tuple[NameValuePair, ...]:
         raise compose_error_at(
             node, f"must be a mapping or a list, not {_describe_node(node)}, write 'NAME: value' lines below it"
         )
-    for item in node.items if isinstance(node, Sequence) else ():
-        parse_possibly_empty_string(item)
-    entries = expect_mapping(assignments_to_mapping(node)).entries
-    parsed = tuple(
-        NameValuePair(entry.key, None if is_null(entry.value) else scalar_as_text(entry.value), entry.value)
-        for entry in entries
-    )
-    for pair in parsed:
+    if isinstance(node, Sequence):
+        for item in node.items:
+            parse_possibly_empty_string(item)
+
+    pairs = []
+    for entry in expect_mapping(assignments_to_mapping(node)).entries:
+        value = None if is_null(entry.value) else scalar_as_text(entry.value)
+        pairs.append(NameValuePair(entry.key, value, entry.value))
+
+    for pair in pairs:
         if not pair.name or "=" in pair.name or "\0" in pair.name:
             raise compose_error_at(
                 pair.node, f"the name {quote_for_message(pair.name)} cannot be used, write NAME: value or NAME=value"
             )
-    return parsed
+    return tuple(pairs)
 
 
 def parse_or_raise_at(node: Node, parse: Callable[..., T], *arguments: str) -> T:

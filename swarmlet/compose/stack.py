@@ -11,6 +11,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import chain
 
 from swarmlet.compose.files.assembly import StackAssembler
 from swarmlet.compose.ingress import add_ingress_routes
@@ -98,8 +99,12 @@ class ParsedStack:
     @property
     def certificates(self) -> list[RouteCertificate]:
         """The distinct TLS certificates that ingress routes take from secrets."""
-        routes = (route for name in self.services for route in self.written[name].keys.ours.ingress)
-        return list(dict.fromkeys(route.certificate for route in routes if route.certificate))
+        certificates = []
+        for name in self.services:
+            for route in self.written[name].keys.ours.ingress:
+                if route.certificate:
+                    certificates.append(route.certificate)
+        return list(dict.fromkeys(certificates))
 
     def source_location_of(self, service: str, key: str) -> SourceLocation | None:
         """Return the source location of a service's key, such as `ports.8080` or `deploy.replicas`.
@@ -110,15 +115,24 @@ class ParsedStack:
         if parsed is None:
             return None
         name, _, item = key.partition(".")
-        ports = (port.node for port in parsed.ports if item == str(port.port.published or port.port.target))
-        node = next(ports, None) if name == "ports" else None
-        if name == "volumes":
+        node: Node | None = None
+        if name == "ports":
+            for parsed_port in parsed.ports:
+                if item == str(parsed_port.port.published or parsed_port.port.target):
+                    node = parsed_port.node
+                    break
+        elif name == "volumes":
+            # `item` is a path in the container. The innermost mount around it counts, and the last among equals.
             mounts = reversed((*parsed.keys.volumes, *parsed.keys.tmpfs))
-            around = [mount for mount in mounts if f"{item}/".startswith(f"{mount.mount.target.rstrip('/')}/")]
-            node = max(around, key=lambda mount: len(mount.mount.target)).node if around else None
-        if name == "x-swarmlet" and item in parsed.keys.ours.keys:
+            enclosing = [mount for mount in mounts if f"{item}/".startswith(f"{mount.mount.target.rstrip('/')}/")]
+            if enclosing:
+                node = max(enclosing, key=lambda mount: len(mount.mount.target)).node
+        elif name == "x-swarmlet" and item in parsed.keys.ours.keys:
             node = parsed.keys.ours.node_for_key(item)
-        return (node or (parsed.keys.node_for_key(name) if name else None) or parsed.keys.node).place
+
+        if not node and name:
+            node = parsed.keys.node_for_key(name)
+        return (node or parsed.keys.node).place
 
 
 def parse_stack(name: str, given: ComposeInputs) -> ParsedStack:
@@ -163,7 +177,8 @@ def _parse(name: str, given: ComposeInputs, deploying: bool) -> ParsedStack:
     written: Services = {}
     specs: dict[str, ServiceSpec] = {}
     builds: dict[str, BuildSpec] = {}
-    assembly, tree = StackAssembler(reading), None
+    assembly = StackAssembler(reading)
+    tree = None
     with suppress(ComposeError), findings.collect_errors():
         if not re.fullmatch(NAME_PATTERN, name):
             place = SourceLocation(given.sources[0].filename, 1, 1)
@@ -197,6 +212,7 @@ def _parse_stack_services(
         reading.warn(
             file.node_for_key("name") or root, f"the stack is {mismatch}: the name in the command takes precedence"
         )
+
     if file.services is None:
         raise file.missing_key_error("has no 'services', write 'services:'")
     declared = replace(
@@ -209,12 +225,17 @@ def _parse_stack_services(
     parsed = _parse_services(file.services, declared, assembly.broken)
     if not names:
         raise compose_error_at(file.services, "declares no service, write at least one")
+
+    # Only the services that the active profiles enable are deployed.
     left_out = {name: service for name, service in parsed.items() if service.keys.reading.is_left_out}
-    active, builds = _use_built_images({name: parsed[name] for name in parsed if name not in left_out}, reading)
+    enabled = {name: service for name, service in parsed.items() if name not in left_out}
+    active, builds = _use_built_images(enabled, reading)
     # Keep the names of services that failed to parse, because other services may refer to them.
     names = [name for name in names if name in active or name not in parsed]
     if reading.deploying and not names and not reading.findings.errors():
         raise compose_error_at(file.services, _empty_stack_message(left_out))
+
+    # Resolve and check everything that involves several services.
     active = resolve_shared_networks(active, names, reading)
     published = {name: service.ports for name, service in active.items() if service.spec.template.published_ports}
     check_port_conflicts(published, reading)
@@ -222,11 +243,16 @@ def _parse_stack_services(
     active = resolve_allowed_callers(active, [*names, *parsed], reading)
     active = add_ingress_routes(active, parsed, assembly.documents, reading)
     depends_on = resolve_dependencies(active, names, left_out, reading)
-    conditions = [dependency for dependencies in depends_on.values() for dependency in dependencies.items()]
-    specs = {
-        name: service.spec_with_dependencies(depends_on[name], (name, DependencyCondition.COMPLETED) in conditions)
-        for name, service in active.items()
-    }
+
+    awaited_services = set()
+    for conditions in depends_on.values():
+        for name, condition in conditions.items():
+            if condition == DependencyCondition.COMPLETED:
+                awaited_services.add(name)
+    specs = {}
+    for name, service in active.items():
+        specs[name] = service.spec_with_dependencies(depends_on[name], is_awaited=name in awaited_services)
+
     check_host_names(active, reading)
     check_pods(active, specs.values(), reading)
     if not reading.findings.errors():  # the limit of a single key gives better advice
@@ -261,7 +287,9 @@ def _parse_services(node: Node, reading: ParseContext, broken: Collection[str]) 
         return ServiceFields(entry.value, replace(reading, is_left_out=not is_enabled))
 
     declared = {name: keys for name, keys in read_named_entries(node, service, reading).items() if keys}
-    paths = RelativePaths((mount for keys in declared.values() for mount in keys.mounts_by_target().values()), reading)
+    mounts = chain.from_iterable(keys.mounts_by_target().values() for keys in declared.values())
+    paths = RelativePaths(mounts, reading)
+
     parsed: dict[str, ParsedService] = {}
     for name, keys in declared.items():
         with reading.collect_errors():
@@ -274,31 +302,39 @@ def _parse_services(node: Node, reading: ParseContext, broken: Collection[str]) 
 def _find_used_contents(root: Node, profiles: frozenset[str]) -> frozenset[tuple[str, str]]:
     """Return the configs and secrets that enabled services may refer to, by section and name, before parsing them."""
     services = getattr(get_mapping_value(root, "services"), "entries", ())
-    return frozenset(
-        (section, scalar_text(node))
-        for service in services
-        if is_service_enabled(service.value, profiles)
-        for section in ("configs", "secrets")
-        for key in (section, "x-swarmlet")
-        if (references := get_mapping_value(service.value, key)) is not None
-        for node in walk_tree(references)
-    )
+    used_contents = set()
+    for service in services:
+        if not is_service_enabled(service.value, profiles):
+            continue
+        for section in ("configs", "secrets"):
+            # Any text below these keys counts as a name. Ingress routes in `x-swarmlet` refer to contents too.
+            for key in (section, "x-swarmlet"):
+                references = get_mapping_value(service.value, key)
+                if references is None:
+                    continue
+                for node in walk_tree(references):
+                    used_contents.add((section, scalar_text(node)))
+    return frozenset(used_contents)
 
 
 def _empty_stack_message(left_out: Services) -> str:
     """Explain why no service is left to deploy. An empty stack is rejected because it would stop everything."""
-    profiles = sorted({profile for service in left_out.values() for profile in service.keys.profiles})
+    distinct_profiles: set[str] = set()
+    for service in left_out.values():
+        distinct_profiles.update(service.keys.profiles)
+    profiles = sorted(distinct_profiles)
     option = f"'--profile {profiles[0]}'"
     others = f" ({', '.join(profiles)} or '*' for all)" if len(profiles) > 1 else ""
     return f"every service is skipped, since none of their profiles is active: deploy with {option}{others}"
 
 
 def _list_builds(services: Services) -> dict[str, BuildSpec]:
-    return {
-        name: service.keys.build.to_build_spec(name, service.keys.platform, service.spec.template.image)
-        for name, service in services.items()
-        if service.keys.build
-    }
+    builds = {}
+    for name, service in services.items():
+        keys = service.keys
+        if keys.build:
+            builds[name] = keys.build.to_build_spec(name, keys.platform, service.spec.template.image)
+    return builds
 
 
 def _use_built_images(services: Services, reading: ParseContext) -> tuple[Services, dict[str, BuildSpec]]:

@@ -274,7 +274,8 @@ def read_networks(node: Node, reading: ParseContext) -> MappingOf[str, str]:
         if is_null(entry.value):
             return own
         fields = NetworkFields(entry.value, reading)
-        name = fields.name or (own if fields.external is None else fields.external or entry.key)
+        default_name = own if fields.external is None else fields.external or entry.key
+        name = fields.name or default_name
         if not name.isprintable():
             raise compose_error_at(entry, "the network's name has a control character, remove it")
         reading.subnets[name] = fields.ipam.subnets
@@ -497,8 +498,10 @@ def merge_options_for(pattern: str) -> KeyOptions:
 
 def key_has_effect(pattern: str) -> bool:
     """Return whether swarmlet implements the Compose key at a path pattern, and all keys that enclose it."""
-    ineffective_paths = (path for path, declared in KEYS.items() if declared.why)
-    return not any(pattern == path or pattern.startswith((f"{path}.", f"{path}[")) for path in ineffective_paths)
+    for path, declared in KEYS.items():
+        if declared.why and (pattern == path or pattern.startswith((f"{path}.", f"{path}["))):
+            return False
+    return True
 
 
 def is_declared(pattern: str) -> bool:

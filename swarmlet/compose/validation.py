@@ -42,7 +42,8 @@ CYCLE_SHOWN_MAX = 9
 
 def check_conflicting_keys(service: ParsedService) -> None:
     """Record an error for each combination of conflicting keys in a service."""
-    keys, spec = service.keys, service.spec
+    keys = service.keys
+    spec = service.spec
     _check_options(keys, spec.template.options)
     _check_lengths(keys, spec.template)
     _check_auto_userns(keys, spec.template)
@@ -51,8 +52,9 @@ def check_conflicting_keys(service: ParsedService) -> None:
         message = "a global service has one task on every node, remove this or write 'mode: replicated'"
         keys.deploy.report_error("replicas", message)
         keys.report_error("scale", message)
-    for message in _autoscale_conflicts(service) if spec.autoscale else ():
-        keys.ours.report_error("autoscale", message)
+    if spec.autoscale:
+        for message in _autoscale_conflicts(service):
+            keys.ours.report_error("autoscale", message)
     if spec.idle_s and (conflict := _scale_to_zero_conflict(spec)):
         keys.ours.report_error("scale_to_zero", f"cannot be combined with {conflict} (yet), remove one of the two")
     if spec.template.proxy_protocol and (conflict := _proxy_protocol_conflict(spec)):
@@ -99,21 +101,22 @@ def _warn_about_differences_from_docker(keys: ServiceFields, template: TaskTempl
 def _check_auto_userns(keys: ServiceFields, template: TaskTemplate) -> None:
     """Reject options that conflict with `userns_mode: auto`, which gives each task different host UIDs."""
     options = template.options
-    reasons = {
-        "'privileged'": options.privileged,
-        "a namespace of the node": options.host_namespaces or options.network is NetworkMode.HOST,
-        "'pod'": template.pod,
-        "a named volume that it writes to, whose files the next task would not own": any(
-            mount.kind is MountKind.VOLUME and mount.source and not mount.read_only for mount in template.mounts
-        ),
-        "a config or secret whose 'mode' denies access to other users": any(
-            not file.mode & 0o004 for file in template.files
-        ),
-    }
-    if options.security.private_userns and (
-        conflict := next((reason for reason, applies in reasons.items() if applies), "")
-    ):
-        keys.report_error("userns_mode", f"cannot be combined with {conflict}: remove one of the two")
+    if not options.security.private_userns:
+        return
+
+    if options.privileged:
+        conflict = "'privileged'"
+    elif options.host_namespaces or options.network is NetworkMode.HOST:
+        conflict = "a namespace of the node"
+    elif template.pod:
+        conflict = "'pod'"
+    elif any(mount.kind is MountKind.VOLUME and mount.source and not mount.read_only for mount in template.mounts):
+        conflict = "a named volume that it writes to, whose files the next task would not own"
+    elif any(not file.mode & 0o004 for file in template.files):
+        conflict = "a config or secret whose 'mode' denies access to other users"
+    else:
+        return
+    keys.report_error("userns_mode", f"cannot be combined with {conflict}: remove one of the two")
 
 
 def _check_lengths(keys: ServiceFields, template: TaskTemplate) -> None:
@@ -138,9 +141,13 @@ def _check_lengths(keys: ServiceFields, template: TaskTemplate) -> None:
 
 
 def _autoscale_conflicts(service: ParsedService) -> Iterator[str]:
-    spec, replicas, scaling = service.spec, service.replicas, service.spec.autoscale
+    spec = service.spec
+    replicas = service.replicas
+    scaling = spec.autoscale
     assert scaling is not None
-    limits, reservations = spec.template.limits, spec.template.reservations
+    limits = spec.template.limits
+    reservations = spec.template.reservations
+
     if spec.template.exclusive:
         yield "an exclusive service has one task at most, remove this or 'exclusive'"
     if spec.mode is ServiceMode.GLOBAL:
@@ -193,7 +200,9 @@ def _proxy_protocol_conflict(spec: ServiceSpec) -> str:
 
 def _exclusive_conflict(service: ParsedService) -> str:
     """Return the first conflict with `exclusive` (at most one task at any time), or ""."""
-    spec, update, replicas = service.spec, service.keys.deploy.update_config, service.replicas
+    spec = service.spec
+    update = service.keys.deploy.update_config
+    replicas = service.replicas
     if spec.job is not None:
         return "is not supported for a job (yet), whose concurrency policy prevents overlapping runs: remove this"
     if spec.mode is ServiceMode.GLOBAL:
@@ -214,7 +223,9 @@ def _exclusive_conflict(service: ParsedService) -> str:
 
 
 def _check_job(service: ParsedService) -> None:
-    keys, node, restart = service.keys, service.keys.node_for_key("restart"), service.keys.restart
+    keys = service.keys
+    node = keys.node_for_key("restart")
+    restart = keys.restart
     if service.spec.template.pod:
         keys.report_error("x-swarmlet", "a job's tasks cannot be in a pod (yet), remove 'pod'")
     if service.replicas == 0:
@@ -285,7 +296,8 @@ def resolve_allowed_callers(services: Services, names: Collection[str], reading:
 
 
 def _check_condition(dependency: DependsOnFields, service: ParsedService, reading: ParseContext) -> None:
-    name, template = service.spec.name, service.spec.template
+    name = service.spec.name
+    template = service.spec.template
     if dependency.condition is DependencyCondition.HEALTHY and template.health_check is None:
         unless = "unless its image has a health check, " if template.image_health_check.enabled else ""
         message = f"{unless}{name} is healthy as soon as it runs: write a health check there"
@@ -341,12 +353,15 @@ def _share_host_name(service: ParsedService, owner: ContainerOptions) -> ParsedS
 
 def _unify_pod_networks(services: Services, stack: str) -> Services:
     """Join all members of a pod to the same networks, because they share one IP address."""
-    default_networks, networks_by_pod = {default_network_name(stack): ()}, dict[str, dict[str, tuple[str, ...]]]()
+    default_networks = {default_network_name(stack): ()}
+    networks_by_pod: dict[str, dict[str, tuple[str, ...]]] = {}
     for service in services.values():
-        joins = {} if _network_owner(service, services) else default_networks
-        networks_by_pod.setdefault(service.spec.template.pod, {}).update(
-            dict.fromkeys(service.spec.networks or joins, ())
-        )
+        # A service in another's network namespace does not join the default network by itself.
+        implicit_networks = {} if _network_owner(service, services) else default_networks
+        pod_networks = networks_by_pod.setdefault(service.spec.template.pod, {})
+        for network in service.spec.networks or implicit_networks:
+            pod_networks[network] = ()
+
     updated = dict(services)
     for name, service in services.items():
         networks = networks_by_pod[service.spec.template.pod]
@@ -404,8 +419,11 @@ def check_pods(services: Services, specs: Iterable[ServiceSpec], reading: ParseC
 def _network_owner(service: ParsedService, services: Services) -> str | None:
     """Return the service whose network namespace this service shares, or None."""
     kind, name = service.keys.network_namespace_owner
-    named = (other_name for other_name, other in services.items() if other.keys.container_name == name)
-    return (next(named, name) if kind == "container" else name) or None
+    if kind == "container":
+        for other_name, other in services.items():
+            if other.keys.container_name == name:
+                return other_name
+    return name or None
 
 
 def _pod_name(owner: str, services: Services, hops_left: int) -> str:

@@ -13,7 +13,8 @@ from typing import ClassVar
 
 from msgspec import Struct
 
-KEY_PATH_CHARS_MAX, SHORTENED_KEY_CHARS = 300, 64
+KEY_PATH_CHARS_MAX = 300
+SHORTENED_KEY_CHARS = 64
 NULLS = frozenset({"", "~", "null", "Null", "NULL"})
 BOOLEANS = frozenset({"true", "True", "TRUE", "false", "False", "FALSE"})
 INTEGER = re.compile(r"[-+]?[0-9]+|0o[0-7]+|0x[0-9a-fA-F]+")
@@ -146,7 +147,10 @@ def map_children(node: Node, change: Callable[[Node, str], Node]) -> Node:
         case Sequence():
             return Sequence(node.place, node.path, tuple(change(item, "[]") for item in node.items), node.tag)
         case Mapping():
-            entries = (MappingEntry(entry.key, entry.place, change(entry.value, entry.key)) for entry in node.entries)
+            entries = []
+            for entry in node.entries:
+                value = change(entry.value, entry.key)
+                entries.append(MappingEntry(entry.key, entry.place, value))
             return Mapping(node.place, node.path, tuple(entries), node.tag, node.is_list_in_compose)
 
 
@@ -172,5 +176,7 @@ def is_null(node: Node) -> bool:
 def join_key_path(path: str, key: str) -> str:
     """Append a key to a dotted key path. A long path is cut, because every node below the key holds a copy."""
     if len(path) + len(key) > KEY_PATH_CHARS_MAX:
-        path, key = path[:KEY_PATH_CHARS_MAX], key[:SHORTENED_KEY_CHARS] + "…" * (len(key) > SHORTENED_KEY_CHARS)
+        path = path[:KEY_PATH_CHARS_MAX]
+        if len(key) > SHORTENED_KEY_CHARS:
+            key = key[:SHORTENED_KEY_CHARS] + "…"
     return f"{path}.{key}" if path else key

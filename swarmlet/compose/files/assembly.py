@@ -139,18 +139,23 @@ class StackAssembler:
 
     def _load_include(self, project: _Project, item: Node) -> Mapping:
         include = IncludeFields(expand_short_syntax("path", item), self._reading)
-        paths, env_files, base = include.path, include.env_file, include.project_directory
+        paths = include.path
+        env_files = include.env_file
+        project_directory = include.project_directory
         if not paths:
             raise compose_error_at(item, "includes no file, write 'path: other.yaml'")
         for path in paths:
             if path in project.chain:
-                cycle = " → ".join(map(basename, (*project.chain[project.chain.index(path) :], path)))
+                cycle_start = project.chain.index(path)
+                cycle_paths = [*project.chain[cycle_start:], path]
+                cycle = " → ".join(map(basename, cycle_paths))
                 raise compose_error_at(
                     item, f"a cycle of files that include each other ({cycle}), remove one 'include'"
                 )
         if len(project.chain) > DEPTH_MAX:
             raise compose_error_at(item, f"files are included deeper than {DEPTH_MAX} levels, include them further up")
-        base = base or dirname(paths[0])
+
+        base = project_directory or dirname(paths[0])
         variables = self._include_variables(env_files, base, item, project)
         sources = tuple(self._load_source(path, item) for path in paths)
         # The chain holds paths. An included source's filename is its path.

@@ -90,7 +90,8 @@ class ExtendsResolver(Struct, frozen=True):
     ) -> tuple[Node, int]:
         assert isinstance(own, Mapping)
         extends = ExtendsFields(expand_short_syntax("service", extension), self.reading)
-        name, path = extends.service, extends.file
+        name = extends.service
+        path = extends.file
         source = self.open(path, extension) if path else file
         services = source.services()
         if name not in services:
@@ -104,13 +105,21 @@ class ExtendsResolver(Struct, frozen=True):
             raise compose_error_at(
                 extension, f"a cycle of services that extend each other ({cycle}), remove one 'extends'"
             )
-        base, depth = self._resolve_service(source, name, chain) if len(chain) <= CHAIN_MAX else (own, CHAIN_MAX)
+
+        if len(chain) <= CHAIN_MAX:
+            base, depth = self._resolve_service(source, name, chain)
+        else:
+            base = own
+            depth = CHAIN_MAX
         if depth >= CHAIN_MAX:
             raise compose_error_at(
                 extension, f"more than {CHAIN_MAX} services extend one another in a row, write fewer"
             )
-        self.expansion.charge_node_budget(sum(1 for _ in walk_tree(base)), extension)
-        rest = replace(own, entries=tuple(entry for entry in own.entries if entry.key != _KEY))
-        base = remove_tagged_keys(apply_merge_tags(base), rest, "services.*", self.reading, is_extended=True)
-        merged = merge(base, apply_merge_tags(rest), "services.*")
+        base_node_count = sum(1 for _ in walk_tree(base))
+        self.expansion.charge_node_budget(base_node_count, extension)
+
+        own_entries = tuple(entry for entry in own.entries if entry.key != _KEY)
+        override = replace(own, entries=own_entries)
+        base = remove_tagged_keys(apply_merge_tags(base), override, "services.*", self.reading, is_extended=True)
+        merged = merge(base, apply_merge_tags(override), "services.*")
         return replace(merged, place=own.place, path=own.path, tag=own.tag), depth + 1

@@ -39,9 +39,14 @@ def merge(base: Node, override: Node, pattern: str) -> Node:
     if "replaces" in rules and rules["replaces"](base, override):
         return override
     if "form" in rules:
-        base, override = rules["form"](base), rules["form"](override)
+        normalize = rules["form"]
+        base = normalize(base)
+        override = normalize(override)
+
     merged = _merge_by_kind(base, override, pattern)
-    return _deduplicate(merged, rules["unique"]) if "unique" in rules and isinstance(merged, Sequence) else merged
+    if "unique" in rules and isinstance(merged, Sequence):
+        return _deduplicate(merged, rules["unique"])
+    return merged
 
 
 def holds_assignments(pattern: str) -> bool:
@@ -61,17 +66,22 @@ def remove_tagged_keys(base: Node, later: Node, pattern: str, reading: ParseCont
     if not isinstance(mapping, Mapping):
         return base
     is_list = mapping.is_list_in_compose or (isinstance(base, Sequence) and (is_extended or holds_assignments(pattern)))
-    kept = {entry.key: entry for entry in mapping.entries}
-    for entry in (entry for entry in later.entries if entry.key in kept):
-        if entry.value.tag is MergeTag.MERGE:
-            below = child_key_pattern(pattern, entry.key)
-            value = remove_tagged_keys(kept[entry.key].value, entry.value, below, reading, is_extended)
-            kept[entry.key] = replace(kept[entry.key], value=value)
+
+    base_entries = {entry.key: entry for entry in mapping.entries}
+    for entry in later.entries:
+        if entry.key not in base_entries:
             continue
-        del kept[entry.key]
+        if entry.value.tag is MergeTag.MERGE:
+            # The key itself stays, but keys below it may be tagged.
+            base_entry = base_entries[entry.key]
+            child_pattern = child_key_pattern(pattern, entry.key)
+            value = remove_tagged_keys(base_entry.value, entry.value, child_pattern, reading, is_extended)
+            base_entries[entry.key] = replace(base_entry, value=value)
+            continue
+        del base_entries[entry.key]
         if is_list and entry.value.tag is MergeTag.RESET:
             reading.warn(entry, "is removed, but Docker Compose would keep it: write !override before all the names")
-    return replace(mapping, entries=tuple(kept.values()), is_list_in_compose=is_list)
+    return replace(mapping, entries=tuple(base_entries.values()), is_list_in_compose=is_list)
 
 
 def remove_repeated_items(node: Node, reading: ParseContext, pattern: str = "") -> Node:

@@ -26,7 +26,8 @@ IGNORED_MIDDLEWARES = frozenset({"circuitbreaker", "contenttype", "errors", "inf
 """Types that do not decide which clients may reach a service."""
 STRIPPED_PREFIXES = "stripped_prefixes"
 """A key in `PolicyChanges` that belongs to the `LabelledRoute`, because its translation depends on the route's path."""
-TRUE, FALSE = ("true", "True", "TRUE", "t", "T", "1"), ("false", "False", "FALSE", "f", "F", "0")
+TRUE = ("true", "True", "TRUE", "t", "T", "1")
+FALSE = ("false", "False", "FALSE", "f", "F", "0")
 DIGITS_MAX = 16
 _FORWARD_AUTH_OPTIONS = (
     "address|trustforwardheader|auth(request|response)headers|addauthcookiestoresponse|max.*bodysize"
@@ -51,8 +52,9 @@ def apply_middleware(
     if kind == "forwardauth":
         reject_unknown_options(kind, options, _FORWARD_AUTH_OPTIONS)
         cookies = ["Set-Cookie"] if list_option(options, "addauthcookiestoresponse") else []
-        headers = list_option(options, "authrequestheaders"), list_option(options, "authresponseheaders") + cookies
-        changes = build_forward_auth(text_option(options, "address"), services, *headers)
+        request_headers = list_option(options, "authrequestheaders")
+        response_headers = list_option(options, "authresponseheaders") + cookies
+        changes = build_forward_auth(text_option(options, "address"), services, request_headers, response_headers)
     elif kind in _TRANSLATORS:
         translate, known = _TRANSLATORS[kind]
         reject_unknown_options(kind, options, known)
@@ -79,7 +81,8 @@ def text_option(options: Labels, name: str) -> str:
 
 def list_option(options: Labels, name: str) -> list[str]:
     """Return the items of a comma-separated option."""
-    return [item for part in text_option(options, name).split(",") if (item := part.strip())]
+    parts = text_option(options, name).split(",")
+    return [part.strip() for part in parts if part.strip()]
 
 
 def duration_option(options: Labels, name: str, default_s: float) -> float:
@@ -164,9 +167,12 @@ def _allow_from(options: Labels) -> PolicyChanges:
 
 
 def _rate(options: Labels) -> PolicyChanges:
-    average, burst = _number_option(options, "average", 0), _number_option(options, "burst", 1)
+    average = _number_option(options, "average", 0)
+    burst = _number_option(options, "burst", 1)
     period_s = duration_option(options, "period", 1.0)
-    return {"rate": RequestRateLimit(requests_per_s=average / period_s, burst=max(1, burst))} if average else {}
+    if not average:
+        return {}
+    return {"rate": RequestRateLimit(requests_per_s=average / period_s, burst=max(1, burst))}
 
 
 def _buffering(options: Labels) -> PolicyChanges:
@@ -195,7 +201,9 @@ _HEADER_OPTIONS = "|".join((
 
 
 def _headers(options: Labels) -> PolicyChanges:
-    request_headers, response_headers, changes = dict[str, str](), dict[str, str](), dict[str, Any]()
+    request_headers: dict[str, str] = {}
+    response_headers: dict[str, str] = {}
+    changes: dict[str, Any] = {}
     for name, label in options.items():
         header = label.name.rpartition(".")[2]
         if name.startswith("customrequestheaders."):
@@ -203,15 +211,20 @@ def _headers(options: Labels) -> PolicyChanges:
         elif name.startswith("customresponseheaders."):
             response_headers[header] = label.value
         elif name in _FLAG_HEADERS and label.value in TRUE:
-            response_headers |= dict([_FLAG_HEADERS[name]])
+            flag_header, flag_value = _FLAG_HEADERS[name]
+            response_headers[flag_header] = flag_value
         elif name in _VALUE_HEADERS:
             response_headers[_VALUE_HEADERS[name]] = label.value
         elif name == "stsseconds" and label.value != "0":
-            flags = {"stsincludesubdomains": "; includeSubDomains", "stspreload": "; preload"}
-            directives = "".join(text for flag, text in flags.items() if text_option(options, flag) in TRUE)
-            response_headers["Strict-Transport-Security"] = f"max-age={label.value}{directives}"
+            directives = [f"max-age={label.value}"]
+            if text_option(options, "stsincludesubdomains") in TRUE:
+                directives.append("includeSubDomains")
+            if text_option(options, "stspreload") in TRUE:
+                directives.append("preload")
+            response_headers["Strict-Transport-Security"] = "; ".join(directives)
         elif name in ("sslredirect", "ssltemporaryredirect") and label.value in TRUE:
             changes |= _REDIRECT_TO_HTTPS
+
     for header_name, value in (*request_headers.items(), *response_headers.items()):
         if problem := header_problem(header_name, value):
             raise UnsupportedLabelError(problem)

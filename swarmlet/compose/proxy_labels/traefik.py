@@ -8,6 +8,7 @@ import math
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -72,6 +73,12 @@ LabelGroups = Mapping[str, Labels]
 """The options of each Traefik router, service or middleware, by its name."""
 
 
+class _EntryPointSetting(NamedTuple):
+    entry_point: str
+    option: str
+    value: str
+
+
 class _Router(Struct):
     service: str
     """The Compose service that has the labels."""
@@ -108,52 +115,67 @@ class TraefikTranslator:
         for labels in declared:
             for name, options in _group_labels(labels, "http.middlewares").items():
                 self._middlewares[name].append(options)
-        text = " ".join(part for document in documents for part in _flatten(document)).lower()
-        self._static = [(name, option.replace("_", "."), value) for name, option, value in _STATIC_OPTION.findall(text)]
+
+        # Traefik's static settings are arguments or variables, so they are searched for in all the text.
+        scalars: list[str] = []
+        for document in documents:
+            scalars.extend(_flatten(document))
+        text = " ".join(scalars).lower()
+        self._entry_point_settings: list[_EntryPointSetting] = []
+        for entry_point, option, value in _STATIC_OPTION.findall(text):
+            self._entry_point_settings.append(_EntryPointSetting(entry_point, option.replace("_", "."), value))
         skips = [value.strip("= '\"") in TRUE or not value for value in _SKIP_VERIFY.findall(text)]
         self._skips_verification = bool(skips) and all(skips)
 
     def translate(self, labels_by_service: Mapping[str, Sequence[Label]], warn: Warn) -> list[LabelledRoute]:
         """Return the routes of all routers on all their entry points."""
-        routers, tcp_routers = list[_Router](), list[_Router]()
+        http_routers: list[_Router] = []
+        tcp_routers: list[_Router] = []
         for service, labels in labels_by_service.items():
             enable = next((label.value for label in labels if label.name.lower() == "traefik.enable"), "")
             if enable in FALSE:
                 continue
-            count = len(routers) + len(tcp_routers)
-            for found, kind in ((routers, "http"), (tcp_routers, "tcp")):
-                backends = _group_labels(labels, f"{kind}.services")
-                groups = _group_labels(labels, f"{kind}.routers")
-                found.extend(
-                    _Router(service, name, options, backends, enable in TRUE) for name, options in groups.items()
-                )
-            _warn_about_unused_labels(labels, warn, has_routers=len(routers) + len(tcp_routers) > count)
-        everywhere = list(dict.fromkeys(["web", "websecure", *(name for r in routers for name in r.entry_points)]))
+            own_http_routers = _read_routers(service, labels, "http", is_enabled=enable in TRUE)
+            own_tcp_routers = _read_routers(service, labels, "tcp", is_enabled=enable in TRUE)
+            _warn_about_unused_labels(labels, warn, has_routers=bool(own_http_routers or own_tcp_routers))
+            http_routers += own_http_routers
+            tcp_routers += own_tcp_routers
+
+        # A router without entry points is on all of them.
+        entry_point_names = ["web", "websecure"]
         definitions = defaultdict(list)
-        for router in routers:
+        for router in http_routers:
+            entry_point_names += router.entry_points
             definitions[router.name].append(router.options)
-        routes = [
-            route
-            for router in routers
-            for route in self._http_routes(
-                router, everywhere, is_ambiguous=_differ(definitions[router.name]), warn=warn
-            )
-        ]
-        hosts = {route.place.host for route in routes}
-        return routes + [route for router in tcp_routers for route in self._tcp_routes(router, hosts, warn)]
+        all_entry_points = list(dict.fromkeys(entry_point_names))
+
+        routes: list[LabelledRoute] = []
+        for router in http_routers:
+            is_ambiguous = _differ(definitions[router.name])
+            routes.extend(self._http_routes(router, all_entry_points, is_ambiguous=is_ambiguous, warn=warn))
+        http_hosts = {route.place.host for route in routes}
+        for router in tcp_routers:
+            routes.extend(self._tcp_routes(router, http_hosts, warn))
+        return routes
 
     def _http_routes(
-        self, router: _Router, everywhere: list[str], *, is_ambiguous: bool, warn: Warn
+        self, router: _Router, all_entry_points: list[str], *, is_ambiguous: bool, warn: Warn
     ) -> Iterator[LabelledRoute]:
-        start, rule = router.start_route(), router.options["rule"].value if "rule" in router.options else ""
+        start = router.start_route()
+        rule = router.options["rule"].value if "rule" in router.options else ""
         matches = parse_traefik_rule(rule) if rule else [RuleMatch(HostAndPath(f"{SOME_HOSTS}*"), "it has no rule")]
         if not matches:
             warn(start.node, f"{start.source} has no effect: no request matches its rule")
+
+        # Traefik ranks a router without a priority by the length of its rule. An invalid priority wins, and denies.
         priority = text_option(router.options, "priority") or "0"
         is_number = re.fullmatch(r"-?(0|[1-9][0-9]{0,18})", priority)
         rank = (int(priority) or len(rule.encode())) if is_number else math.inf
         has_tls = text_option(router.options, "tls") in TRUE or any(name.startswith("tls.") for name in router.options)
-        for entry_point in router.entry_points or everywhere:
+        entry_points = router.entry_points or all_entry_points
+        is_sole = all(ENTRY_POINTS.get(name) is Exposure.HTTP for name in entry_points)
+
+        for entry_point in entry_points:
             try:
                 if is_ambiguous:
                     raise UnsupportedLabelError("another service defines it differently, write another name")
@@ -162,40 +184,45 @@ class TraefikTranslator:
                 route = self._translate_router(router, entry_point)
             except UnsupportedLabelError as error:
                 route = replace(start, problem=str(error))
-            is_sole = all(ENTRY_POINTS.get(name) is Exposure.HTTP for name in router.entry_points or everywhere)
             for listener in _listeners(entry_point, has_tls=has_tls, is_sole=is_sole):
                 for place, doubt in matches:
                     yield replace(route, place=place, doubt=doubt, listener=listener, rank=(rank,))
 
     def _translate_router(self, router: _Router, entry_point: str) -> LabelledRoute:
         """Translate all but the rule of an HTTP router. Raises `UnsupportedLabelError`."""
-        options = (name for name, label in router.options.items() if (name, label.value) != ("tls.options", "default"))
-        reject_unknown_options(router.name, list(options), _ROUTER_OPTIONS)
+        option_names = list(router.options)
+        if "tls.options" in router.options and router.options["tls.options"].value == "default":
+            option_names.remove("tls.options")
+        reject_unknown_options(router.name, option_names, _ROUTER_OPTIONS)
+
         # A router without entry points is on all of them, and any might be the only public one.
         names = self._entry_point_middlewares(entry_point if router.entry_points else None)
-        backend, notes = _find_backend(router), list[str]()
+        backend = _find_backend(router)
+        notes: list[str] = []
         changes = _translate_backend(backend, notes, skips_verification=self._skips_verification)
         for name, labels in self._expand_chains([*names, *list_option(router.options, "middlewares")]):
             if labels is None:
                 changes = merge_policy_changes(changes, use_shared_middleware(name, notes))
             else:
                 changes = apply_middleware(changes, name, labels, self._auth_servers, notes)
+
         port = _backend_port(backend)
+        policy = build_policy({name: value for name, value in changes.items() if name != STRIPPED_PREFIXES})
+        plain_http_port = None if changes["is_https"] or changes["is_http2"] else port
+        readiness = _translate_health_check(backend, plain_http_port, notes)
         return replace(
             router.start_route(),
-            policy=build_policy({name: value for name, value in changes.items() if name != STRIPPED_PREFIXES}),
+            policy=policy,
             stripped_prefixes=changes.get(STRIPPED_PREFIXES, ()),
             port=port,
-            readiness=_translate_health_check(
-                backend, None if changes["is_https"] or changes["is_http2"] else port, notes
-            ),
+            readiness=readiness,
             notes=tuple(notes),
         )
 
     def _entry_point_middlewares(self, entry_point: str | None) -> list[str]:
         """Return the middlewares of one entry point or of all. Raises `UnsupportedLabelError` for other limits."""
         names: list[str] = []
-        for name, option, value in self._static:
+        for name, option, value in self._entry_point_settings:
             if entry_point not in (None, name):
                 continue
             if option == "http.middlewares":
@@ -257,8 +284,20 @@ def _group_labels(labels: Iterable[Label], kind: str) -> LabelGroups:
     return groups
 
 
+def _read_routers(service: str, labels: Sequence[Label], protocol: str, *, is_enabled: bool) -> list[_Router]:
+    """Return the routers that a service's labels define for `http` or `tcp`."""
+    backends = _group_labels(labels, f"{protocol}.services")
+    options_by_router = _group_labels(labels, f"{protocol}.routers")
+    return [_Router(service, name, options, backends, is_enabled) for name, options in options_by_router.items()]
+
+
 def _differ(definitions: Sequence[Labels]) -> bool:
-    return len({frozenset((name, label.value) for name, label in labels.items()) for labels in definitions}) > 1
+    """Return whether the definitions of one router or middleware disagree."""
+    distinct_definitions = set()
+    for labels in definitions:
+        options = frozenset((name, label.value) for name, label in labels.items())
+        distinct_definitions.add(options)
+    return len(distinct_definitions) > 1
 
 
 def _flatten(node: Node) -> Iterator[str]:
@@ -325,8 +364,11 @@ def _translate_backend(backend: Labels, notes: list[str], *, skips_verification:
     tls = BackendTls(skips_verification=True) if scheme == "https" and skips_verification else None
     if scheme == "https" and not skips_verification:
         notes.append(SYSTEM_CAS_NOTE)
-    sticky = any(name.startswith("loadbalancer.sticky") and label.value not in FALSE for name, label in backend.items())
-    return {"is_sticky": sticky, "is_http2": scheme == "h2c", "is_https": scheme == "https", "backend_tls": tls}
+    is_sticky = False
+    for name, label in backend.items():
+        if name.startswith("loadbalancer.sticky") and label.value not in FALSE:
+            is_sticky = True
+    return {"is_sticky": is_sticky, "is_http2": scheme == "h2c", "is_https": scheme == "https", "backend_tls": tls}
 
 
 def _translate_health_check(backend: Labels, port: int | None, notes: list[str]) -> HealthCheck | None:

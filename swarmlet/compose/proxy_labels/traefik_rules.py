@@ -6,6 +6,7 @@ to all the host and path pairs that it matches. A part that is not understood wi
 
 import re
 from collections.abc import Iterator
+from itertools import product
 from typing import NamedTuple
 
 from swarmlet.compose.proxy_labels.common import (
@@ -45,7 +46,8 @@ def parse_traefik_rule(rule: str, host_matcher: str = "host") -> list[RuleMatch]
 
 
 def _tokenize(rule: str) -> Iterator[str]:
-    offset, end = 0, len(rule.rstrip())
+    offset = 0
+    end = len(rule.rstrip())
     while offset < end:
         match = _TOKEN.match(rule, offset)
         if match is None:
@@ -60,7 +62,8 @@ class _RuleParser:
     """A recursive-descent parser for one rule. `&&` binds tighter than `||`."""
 
     def __init__(self, tokens: list[str], host_matcher: str) -> None:
-        self._tokens, self._host_matcher = tokens[::-1], host_matcher
+        self._tokens = tokens[::-1]
+        self._host_matcher = host_matcher
         self._depth = 0
 
     def parse(self) -> list[RuleMatch]:
@@ -85,7 +88,12 @@ class _RuleParser:
             others = self._parse_term()
             if len(matches) * len(others) > ROUTES_MAX:
                 raise UnsupportedLabelError(f"a rule has more than {ROUTES_MAX} hosts and paths, write several")
-            matches = [both for left in matches for right in others if (both := _intersect(left, right)) is not None]
+            intersections = []
+            for left, right in product(matches, others):
+                intersection = _intersect(left, right)
+                if intersection is not None:
+                    intersections.append(intersection)
+            matches = intersections
         return matches
 
     def _parse_term(self) -> list[RuleMatch]:
@@ -100,7 +108,9 @@ class _RuleParser:
             values = [self._next()]
             while self._accept(","):
                 values.append(self._next())
-            matches = [match for value in values for match in self._parse_matcher(matcher, value[1:-1])]
+            matches = []
+            for quoted_value in values:
+                matches.extend(self._parse_matcher(matcher, quoted_value[1:-1]))
         self._expect(")")
         return [RuleMatch(doubt="negation in a rule is not supported")] if is_negated else matches
 

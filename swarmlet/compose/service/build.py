@@ -35,8 +35,10 @@ from swarmlet.model.images import CLUSTER_REGISTRY
 
 BUILT_TAG = "latest"
 """The tag of a service's newest build."""
-IMAGE_CONTEXT, SERVICE_CONTEXT = "docker-image://", "service:"
-"""The prefixes of the additional contexts that are not directories."""
+IMAGE_CONTEXT = "docker-image://"
+"""The prefix of an additional context that is an image."""
+SERVICE_CONTEXT = "service:"
+"""The prefix of an additional context that is another service's image."""
 _REMOTE_CONTEXT = re.compile(r"[a-z+]+://|git@")
 _SET_IN_DOCKERFILE = "has no effect, write it in the Dockerfile's `RUN --mount=type=secret`"
 
@@ -67,7 +69,8 @@ class BuildSpec:
 
 
 def _context(node: Node) -> str:
-    if _REMOTE_CONTEXT.match(path := string(node)):
+    path = string(node)
+    if _REMOTE_CONTEXT.match(path):
         raise compose_error_at(node, "is not a local directory, clone the repository and write the path of the clone")
     return path
 
@@ -172,15 +175,20 @@ class BuildFields(ComposeMapping):
         repository = built_repository(self.reading.stack, service)
         if ImageReference.parse(repository) is None:
             self.reading.report_error(self.node, f"{repository} is not a valid image name, write another stack name")
+
+        secret_sources = {}
+        for secret in self.secrets:
+            secret_sources[secret.target or secret.source] = self.reading.secret_sources[secret.source]
+        platforms = self.platforms or (service_platform,)
         return BuildSpec(
             repository,
             self.context,
             self.dockerfile,
             self.dockerfile_inline,
             self.args,
-            {secret.target or secret.source: self.reading.secret_sources[secret.source] for secret in self.secrets},
+            secret_sources,
             self.target,
-            tuple(name for name in self.platforms or (service_platform,) if "/" in name),
+            tuple(name for name in platforms if "/" in name),
             {name: value or "" for name, value in self.labels.items()},
             self.no_cache,
             self.pull,

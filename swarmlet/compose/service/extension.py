@@ -362,9 +362,10 @@ class ScalePolicyFields(ConvertibleMapping[ScalePolicy]):
 
 
 def _policies(node: Node, reading: ParseContext) -> tuple[ScalePolicy, ...]:
-    count, most = len(read.expect_sequence(node).items), autoscale.POLICIES_MAX
-    if not 1 <= count <= most:
-        raise compose_error_at(node, f"has {count} policies, write 1 to {most}, like '- {{tasks: 4, period: 15s}}'")
+    count = len(read.expect_sequence(node).items)
+    if not 1 <= count <= autoscale.POLICIES_MAX:
+        remedy = f"write 1 to {autoscale.POLICIES_MAX}, like '- {{tasks: 4, period: 15s}}'"
+        raise compose_error_at(node, f"has {count} policies, {remedy}")
     return list_reader(ScalePolicyFields.read)(node, reading)
 
 
@@ -410,12 +411,13 @@ class AutoscaleFields(ConvertibleMapping[Autoscale]):
 
     def to_value(self) -> Autoscale:
         """Build the autoscaling settings, which need valid bounds and at least one metric."""
-        least, most = self.replicas_min, self.replicas_max
-        if most < least:
-            raise compose_error_at(self.node, f"max is {most} and min is {least}, write a max that is at least min")
+        if self.replicas_min > self.replicas_max:
+            problem = f"max is {self.replicas_max} and min is {self.replicas_min}"
+            raise compose_error_at(self.node, f"{problem}, write a max that is at least min")
         if not any(map(self.has_key, ("cpu", "memory", "metrics"))):
             raise self.missing_key_error("has no metric to scale on, write 'cpu: 70%', 'memory: 80%' or 'metrics:'")
-        scale_up, scale_down = self.scale_up.rules(autoscale.SCALE_UP), self.scale_down.rules(autoscale.SCALE_DOWN)
+        scale_up = self.scale_up.rules(autoscale.SCALE_UP)
+        scale_down = self.scale_down.rules(autoscale.SCALE_DOWN)
         return self.build_model(Autoscale, scale_up=scale_up, scale_down=scale_down)
 
 

@@ -44,7 +44,8 @@ from swarmlet.model.service.ingress import (
 HTTP_PORT = 80
 ROUTES_MAX = 500
 """Maximum number of routes per service. Every node keeps all routes in memory, with a certificate per host."""
-HEADERS_MAX, USERS_MAX = 100, 1_000
+HEADERS_MAX = 100
+USERS_MAX = 1_000
 STEPS_MAX = 10
 """Maximum length of each list of redirects, rewrites, auth services and middlewares."""
 REQUESTS_MAX = 1_000_000
@@ -238,7 +239,8 @@ def _secret(node: Node, reading: ParseContext) -> bytes:
 
 def _read_content(node: Node, reading: ParseContext, kind: SecretKind, alternative: str) -> bytes:
     """Return a referenced config's or secret's content, or b"" if it is unavailable (which is reported there)."""
-    name, declared = read.string(node), reading.contents.get(f"{kind}s", {})
+    name = read.string(node)
+    declared = reading.contents.get(f"{kind}s", {})
     if name not in declared:
         # Do not quote the value, because the user may have pasted the private key here.
         remedy = suggest_closest(name, declared, "the name of one below 'secrets:' at the top level")
@@ -248,9 +250,11 @@ def _read_content(node: Node, reading: ParseContext, kind: SecretKind, alternati
         return b""
     if secret_owner_stack(content.source) is None:
         raise compose_error_at(node, f"is external, write a {kind} with 'file' {alternative}")
-    # the peer must read the certificate to validate it
-    reading.encryptable_contents.pop(secret_id(kind, content.source), None)
-    reading.content_sources.pop(secret_id(kind, content.source), None)  # so an edit cannot keep it unread
+
+    # The peer must read the certificate to validate it.
+    content_id = secret_id(kind, content.source)
+    reading.encryptable_contents.pop(content_id, None)
+    reading.content_sources.pop(content_id, None)  # so an edit cannot keep it unread
     return base64.b64decode(content.content_base64)
 
 

@@ -70,10 +70,10 @@ def _dependencies(node: Node, reading: ParseContext) -> dict[str, DependsOnField
 
 def _default_dependency_node(item: Node) -> Node:
     defaults = {"condition": DependencyCondition.STARTED.value, "required": "true"}
-    entries = (
-        MappingEntry(name, item.place, Scalar(item.place, item.path, text, plain=True))
-        for name, text in defaults.items()
-    )
+    entries = []
+    for name, text in defaults.items():
+        value = Scalar(item.place, item.path, text, plain=True)
+        entries.append(MappingEntry(name, item.place, value))
     return Mapping(item.place, item.path, tuple(entries))
 
 

@@ -6,7 +6,7 @@ rejected, because a typo would silently create an empty volume.
 
 import re
 from posixpath import basename, join, normpath, relpath
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 
@@ -105,24 +105,44 @@ def _read_short_mount(node: Node, reading: ParseContext) -> ParsedMount:
     if len(parts) > 3:
         raise compose_error_at(node, "too many colons, write SOURCE:TARGET or SOURCE:TARGET:ro")
     source = parts[0]
-    read_only, propagation, no_copy = _options(node, parts[2] if len(parts) == 3 else "", reading)
+    options = _parse_short_options(node, parts[2] if len(parts) == 3 else "", reading)
     if not source:
         raise compose_error_at(node, "has no source (a variable that is not set?), write NAME:TARGET or /PATH:TARGET")
+
     if source.startswith((".", "~")) or "/" in source:
-        kind, volume = MountKind.BIND, _path(node, source, reading)
+        kind = MountKind.BIND
+        volume = _path(node, source, reading)
     else:
-        kind, volume = MountKind.VOLUME, _volume(node, source, reading)
-    if propagation and kind is not MountKind.BIND:
-        raise compose_error_at(node, f"the option {propagation} has no meaning for a {kind}, remove it")
-    target = _target(node, parts[1])
-    is_writable = read_only is False
-    options = {"read_only": bool(read_only), "propagation": propagation, "no_copy": no_copy}
-    return _build_mount(node, kind, volume, is_writable, target=target, **options)
+        kind = MountKind.VOLUME
+        volume = _volume(node, source, reading)
+    if options.propagation and kind is not MountKind.BIND:
+        raise compose_error_at(node, f"the option {options.propagation} has no meaning for a {kind}, remove it")
+
+    is_declared_writable = options.read_only is False
+    return _build_mount(
+        node,
+        kind,
+        volume,
+        is_declared_writable,
+        target=_target(node, parts[1]),
+        read_only=bool(options.read_only),
+        propagation=options.propagation,
+        no_copy=options.no_copy,
+    )
 
 
-def _options(node: Node, options_text: str, reading: ParseContext) -> tuple[bool | None, str, bool]:
-    """Parse the options of the short syntax into (read-only if specified, propagation, nocopy)."""
-    read_only, propagation, no_copy = None, "", False
+class _ShortOptions(NamedTuple):
+    read_only: bool | None
+    """None if neither `ro` nor `rw` is written."""
+    propagation: str
+    no_copy: bool
+
+
+def _parse_short_options(node: Node, options_text: str, reading: ParseContext) -> _ShortOptions:
+    """Parse the comma-separated options in `SOURCE:TARGET:OPTIONS`."""
+    read_only = None
+    propagation = ""
+    no_copy = False
     for option in options_text.split(",") if options_text else ():
         if option in ("ro", "rw"):
             read_only = option == "ro"
@@ -136,7 +156,7 @@ def _options(node: Node, options_text: str, reading: ParseContext) -> tuple[bool
             raise compose_error_at(
                 node, f"the option {quote_for_message(option)} is not supported by swarmlet (yet), write ro or rw"
             )
-    return read_only, propagation, no_copy
+    return _ShortOptions(read_only, propagation, no_copy)
 
 
 def _path(node: Node, source: str, reading: ParseContext) -> DeclaredVolume:
@@ -247,7 +267,8 @@ class LongMountFields(ConvertibleMapping[ParsedMount]):
 
     def to_value(self) -> ParsedMount:
         """Build the mount, rejecting options that do not apply to its type."""
-        kind, node = self.kind, self.node_for_key("source")
+        kind = self.kind
+        node = self.node_for_key("source")
         source = DeclaredVolume("")
         if kind is MountKind.BIND:
             if node is None:
@@ -256,12 +277,17 @@ class LongMountFields(ConvertibleMapping[ParsedMount]):
         elif kind is MountKind.VOLUME and node is not None and self.source:
             with self.reading.collect_errors():
                 source = _volume(node, self.source, self.reading)
-        for other in ("source" if kind is MountKind.TMPFS else "", *MountKind):
-            if other and other != kind:
-                self.report_error(other, f"has no meaning for a {kind}, remove it or write another type")
-        bind_options = {"propagation": self.bind.propagation, "create_source": self.bind.create_source}
+
+        # Each type has its options below a key of the same name.
+        inapplicable_keys: list[str] = [other_kind for other_kind in MountKind if other_kind != kind]
+        if kind is MountKind.TMPFS:
+            inapplicable_keys.insert(0, "source")
+        for key_name in inapplicable_keys:
+            self.report_error(key_name, f"has no meaning for a {kind}, remove it or write another type")
+
         options = {
-            **bind_options,
+            "propagation": self.bind.propagation,
+            "create_source": self.bind.create_source,
             "size_bytes": self.tmpfs.size_bytes,
             "mode": self.tmpfs.mode,
             "no_copy": self.volume.nocopy,
@@ -328,7 +354,8 @@ class FileMountFields(ComposeMapping):
         if self.source not in declared:
             remedy = suggest_closest(self.source, declared, f"'{self.source}:' below '{kind}:' at the top level")
             raise compose_error_at(self.node, f"{quote_for_message(self.source)} is not declared, {remedy}")
-        content, target = declared[self.source], normpath(join(DEFAULT_TARGET_DIRS[kind], self.target or self.source))
+        content = declared[self.source]
+        target = normpath(join(DEFAULT_TARGET_DIRS[kind], self.target or self.source))
         if content is None:
             return None
         file = self.build_model(
@@ -338,7 +365,9 @@ class FileMountFields(ComposeMapping):
             content_base64=content.content_base64,
             secret=kind == "secrets",
         )
-        return file.model_copy(update={"mode": 0o555}) if content.is_executable and not self.has_key("mode") else file
+        if content.is_executable and not self.has_key("mode"):
+            return file.model_copy(update={"mode": 0o555})
+        return file
 
 
 def _name_in_folder(node: Node) -> str:
@@ -372,16 +401,16 @@ class MountFields(ComposeMapping):
 
     def mounts_by_target(self) -> dict[str, ParsedMount]:
         """Return the volume and tmpfs mounts by target. As in Compose, the last mount for a target wins."""
-        kept: dict[str, ParsedMount] = {}
+        mounts: dict[str, ParsedMount] = {}
         for item in (*self.volumes, *self.tmpfs):
             if item.mount.kind is MountKind.BIND and basename(item.mount.source) in _ENGINE_SOCKETS:
                 self.reading.warn(item.node, _ENGINE_SOCKET_WARNING)
-            before = kept.get(item.mount.target)
-            if before is not None and before.mount != item.mount:
-                message = f"overrides the mount in line {before.node.place.line}, remove one of the two"
+            earlier = mounts.get(item.mount.target)
+            if earlier is not None and earlier.mount != item.mount:
+                message = f"overrides the mount in line {earlier.node.place.line}, remove one of the two"
                 self.reading.warn(item.node, message)
-            kept[item.mount.target] = item
-        return kept
+            mounts[item.mount.target] = item
+        return mounts
 
     def file_mounts(self, lines: dict[str, int]) -> tuple[FileMount, ...]:
         """Return the config and secret mounts, recording an error for each duplicate target.

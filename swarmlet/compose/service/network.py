@@ -163,8 +163,11 @@ def _port_identity(node: Node) -> str:
     """Return a port's identity for merging (address, published, target, protocol) in either syntax."""
     if isinstance(node, Scalar):
         return "\0".join(_split_port_spec(node.text))
-    parts = [scalar_text_at_key(node, name) for name in ("host_ip", "published", "target", "protocol")]
-    return "\0".join((*parts[:-1], parts[-1] or "tcp"))
+    address = scalar_text_at_key(node, "host_ip")
+    published = scalar_text_at_key(node, "published")
+    target = scalar_text_at_key(node, "target")
+    protocol = scalar_text_at_key(node, "protocol") or "tcp"
+    return "\0".join((address, published, target, protocol))
 
 
 def _expand_port_range(port_range: ParsedPortRange, reading: ParseContext) -> list[PublishedPort]:
@@ -294,12 +297,21 @@ def _items(node: Node) -> tuple[Node, ...]:
 
 
 def _name_servers(node: Node) -> tuple[str, ...]:
-    return tuple(parse_ip_address(item, value, _EXAMPLE) for item in _items(node) if (value := scalar_as_text(item)))
+    addresses = []
+    for item in _items(node):
+        text = scalar_as_text(item)
+        if text:
+            addresses.append(parse_ip_address(item, text, _EXAMPLE))
+    return tuple(addresses)
 
 
 def _search_domains(node: Node) -> tuple[str, ...]:
-    # To resolvers, a single dot means no search domains.
-    return tuple(name if (name := string(item)) == "." else _host_name(item, name) for item in _items(node))
+    domains = []
+    for item in _items(node):
+        name = string(item)
+        # To resolvers, a single dot means no search domains.
+        domains.append(name if name == "." else _host_name(item, name))
+    return tuple(domains)
 
 
 def _extra_hosts(node: Node) -> tuple[str, ...]:
@@ -307,11 +319,14 @@ def _extra_hosts(node: Node) -> tuple[str, ...]:
     hosts: dict[str, None] = {}
     for item in expect_sequence(_as_hosts(node)).items:
         value = string(item)
-        name, separator, rest = value.partition("=") if "=" in value else value.partition(":")
+        name, separator, address = value.partition("=" if "=" in value else ":")
         if not separator:
             raise compose_error_at(item, f"{quote_for_message(value)} has no address, write NAME=ADDRESS")
-        host, rest = _host_name(item, name.strip()), rest.strip()
-        hosts[f"{host}:{rest if rest == HOST_GATEWAY else parse_ip_address(item, rest, _EXAMPLE)}"] = None
+        host = _host_name(item, name.strip())
+        address = address.strip()
+        if address != HOST_GATEWAY:
+            address = parse_ip_address(item, address, _EXAMPLE)
+        hosts[f"{host}:{address}"] = None
     return tuple(hosts)
 
 
@@ -319,13 +334,13 @@ def _as_hosts(node: Node) -> Node:
     """Normalize `extra_hosts` to a list of `NAME=ADDRESS` strings."""
     if not isinstance(node, Mapping):
         return node
-    hosts = (
-        replace(item, text=f"{entry.key}={item.text}", plain=False)
-        if isinstance(item, Scalar) and not is_null(item)
-        else item
-        for entry in node.entries
-        for item in _items(entry.value)
-    )
+    hosts: list[Node] = []
+    for entry in node.entries:
+        for item in _items(entry.value):
+            if isinstance(item, Scalar) and not is_null(item):
+                hosts.append(replace(item, text=f"{entry.key}={item.text}", plain=False))
+            else:
+                hosts.append(item)  # `_extra_hosts` rejects it
     return Sequence(node.place, node.path, tuple(hosts))
 
 
@@ -389,11 +404,11 @@ class NetworkingFields(ComposeMapping):
     @property
     def fixed_addresses(self) -> dict[str, str]:
         """The service's static IPv4 addresses, by network."""
-        return {
-            name: attachment.ipv4_address
-            for name, attachment in self.networks.items()
-            if attachment and attachment.ipv4_address
-        }
+        addresses = {}
+        for network, attachment in self.networks.items():
+            if attachment and attachment.ipv4_address:
+                addresses[network] = attachment.ipv4_address
+        return addresses
 
     @property
     def network_namespace_owner(self) -> tuple[str, str]:
@@ -432,11 +447,13 @@ class NetworkingFields(ComposeMapping):
                 else:
                     targets = item.targets if item.protocol == "tcp" else ()
                     ports = [PublishedPort(target=target, published=target) for target in targets]
-                parsed_ports.extend(ParsedPort(port, item.node) for port in ports)
+                for port in ports:
+                    parsed_ports.append(ParsedPort(port, item.node))
+
         # As in Compose, the last of identical ports wins, and no address counts as 0.0.0.0.
-        return tuple(
-            {
-                item.port.model_copy(update={"host_address": item.port.host_address or _ANY_ADDRESS}): item
-                for item in parsed_ports
-            }.values()
-        )
+        distinct_ports: dict[PublishedPort, ParsedPort] = {}
+        for parsed in parsed_ports:
+            host_address = parsed.port.host_address or _ANY_ADDRESS
+            identity = parsed.port.model_copy(update={"host_address": host_address})
+            distinct_ports[identity] = parsed
+        return tuple(distinct_ports.values())

@@ -164,8 +164,8 @@ def _security(node: Node, reading: ParseContext) -> SecurityOptions:
 def _security_option(node: Node, security: SecurityOptions) -> dict[str, object]:
     option = string(node)
     # Docker accepts `=` and the older `:` as separator. The first one in the string counts.
-    split_at = min((index for separator in "=:" if (index := option.find(separator)) >= 0), default=len(option))
-    name, value = option[:split_at], option[split_at + 1 :]
+    separator = ":" if ":" in option.partition("=")[0] else "="
+    name, _, value = option.partition(separator)
     if name not in _SECURITY:
         remedy = suggest_closest(name, _SECURITY, f"one of {', '.join(_SECURITY)}")
         raise compose_error_at(node, f"{quote_for_message(option)} is not a valid security option, {remedy}")

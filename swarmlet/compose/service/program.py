@@ -126,7 +126,9 @@ def _load_env_files(
 ) -> dict[str, str]:
     values: dict[str, str] = {}
     for file in files:
-        content, place, path = reading.given.files.get(file.path), file.node.place, file.node.path
+        content = reading.given.files.get(file.path)
+        place = file.node.place
+        path = file.node.path
         with reading.collect_errors():
             if content is None:
                 if file.required and not reading.is_left_out:
@@ -143,6 +145,8 @@ def _load_env_files(
                 )
             if any("\0" in name + value for name, value in file_values.items()):
                 raise compose_error_at(file.node, f"the file {file.path} has a NUL character in a variable, remove it")
+
+            # Interpolation can make the values longer than the file.
             length = sum(len(name) + len(value) for name, value in file_values.items())
             reading.env_text_budget.consume(max(0, length - len(content)), place, path)
             values |= file_values
@@ -150,10 +154,13 @@ def _load_env_files(
 
 
 def _environment(node: Node, reading: ParseContext) -> dict[str, str | None]:
-    return {
-        pair.name: reading.given.variables.get(pair.name) if pair.value is None else pair.value
-        for pair in name_value_pairs(node)
-    }
+    environment: dict[str, str | None] = {}
+    for pair in name_value_pairs(node):
+        if pair.value is None:
+            environment[pair.name] = reading.given.variables.get(pair.name)
+        else:
+            environment[pair.name] = pair.value
+    return environment
 
 
 def _label_file(node: Node, reading: ParseContext) -> EnvFileFields:
@@ -201,15 +208,13 @@ def _unescape_double_quoted(quoted: re.Match[str]) -> str:
 
 def _splits_differently_in_compose(command_line: str) -> bool:
     """Return whether Compose's splitter (go-shellwords) departs from a shell's quoting rules for this command."""
-    escapes = (
-        escape
-        for quoted in _QUOTED.findall(command_line)
-        if quoted.startswith('"') or quoted in (r"\n", r"\t")
-        for escape in re.findall(r"\\(.)", quoted, re.DOTALL)
-    )
-    return any(escape not in '"\\$`' for escape in escapes) or bool(
-        re.search(r"[;&|<>`(]", _QUOTED.sub("", command_line))
-    )
+    for quoted in _QUOTED.findall(command_line):
+        if quoted.startswith('"') or quoted in (r"\n", r"\t"):
+            escaped_characters = re.findall(r"\\(.)", quoted, re.DOTALL)
+            if any(character not in '"\\$`' for character in escaped_characters):
+                return True
+    unquoted_text = _QUOTED.sub("", command_line)
+    return re.search(r"[;&|<>`(]", unquoted_text) is not None
 
 
 def _command(node: Node, reading: ParseContext) -> tuple[str, ...] | None:

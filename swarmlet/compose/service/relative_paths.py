@@ -46,17 +46,26 @@ class RelativePaths:
 
     def __init__(self, mounts: Iterable[ParsedMount], reading: ParseContext) -> None:
         """Classify the paths. `mounts` includes inactive services, so that a profile cannot change the result."""
-        self._reading, self._bytes_left = reading, STACK_BUNDLES_BYTES_MAX
+        self._reading = reading
+        self._bytes_left = STACK_BUNDLES_BYTES_MAX
         uses: dict[str, list[ParsedMount]] = defaultdict(list)
-        for mount in (mount for mount in mounts if mount.is_relative):
+        for mount in mounts:
+            if not mount.is_relative:
+                continue
             if len(uses) == RELATIVE_PATHS_MAX and mount.mount.source not in uses:
                 raise compose_error_at(mount.node, f"more than {RELATIVE_PATHS_MAX} relative paths, write fewer")
             uses[mount.mount.source].append(mount)
         self._uses = uses
         self._kinds = {path: reading.given.paths.get(path) for path in uses}
-        written = [path for path in uses if self._is_written(path, uses[path])]
-        inner = [path for path in uses if any(_is_below(path, outer) for outer in written)]
-        self._data = sorted({*written, *(path for path in inner if self._may_be_data(path, uses[path]))})
+
+        # Data is every directory that a service writes, and the directories inside it that readers mount.
+        written_paths = [path for path in uses if self._is_written(path, uses[path])]
+        data_paths = set(written_paths)
+        for path in uses:
+            is_inside_data = any(_is_below(path, outer) for outer in written_paths)
+            if is_inside_data and self._may_be_data(path, uses[path]):
+                data_paths.add(path)
+        self._data = sorted(data_paths)
 
     def resolve(self, service: str, mounts: Mapping[str, ParsedMount]) -> ResolvedMounts:
         """Replace a service's relative mounts, recording an error for each that cannot be sent."""
@@ -73,13 +82,14 @@ class RelativePaths:
                 elif (file := self._mount_config(service, parsed)) is not None:
                     resolved.files.append(file)
                 for inner in self._data_below(path):
-                    at = join(target, relpath(inner, path))
-                    if not any(other == at or (_is_below(at, other) and _is_below(other, target)) for other in mounts):
-                        resolved.mounts[at] = self._mount_volume(service, parsed, inner, at)
+                    inner_target = join(target, relpath(inner, path))
+                    if not _is_shadowed(inner_target, target, mounts):
+                        resolved.mounts[inner_target] = self._mount_volume(service, parsed, inner, inner_target)
         return resolved
 
     def _is_written(self, path: str, uses: list[ParsedMount]) -> bool:
-        writers, kind = [use for use in uses if not use.mount.read_only], self._kinds[path]
+        writers = [use for use in uses if not use.mount.read_only]
+        kind = self._kinds[path]
         if kind is PathKind.DIRECTORY:
             return any(use.is_declared_writable or not CONFIG_TARGET_PATTERN.match(use.mount.target) for use in writers)
         if kind is PathKind.EMPTY_DIRECTORY:
@@ -88,7 +98,8 @@ class RelativePaths:
 
     def _may_be_data(self, path: str, uses: list[ParsedMount]) -> bool:
         """Return whether a path inside a data directory is a directory in which readers expect the writer's files."""
-        kind, targets = self._kinds[path], [use.mount.target for use in uses]
+        kind = self._kinds[path]
+        targets = [use.mount.target for use in uses]
         if kind is PathKind.DIRECTORY:
             return not all(map(CONFIG_TARGET_PATTERN.match, targets))
         is_file = any(map(FILE_NAME_PATTERN.search, (path, *targets)))
@@ -98,7 +109,8 @@ class RelativePaths:
         return tuple(inner for inner in self._data if _is_below(inner, path))
 
     def _check_usable(self, parsed: ParsedMount) -> None:
-        path, kind = parsed.mount.source, self._kinds[parsed.mount.source]
+        path = parsed.mount.source
+        kind = self._kinds[path]
         if kind is None and self._reading.deploying:
             message = f"{path} is relative and was not sent: use 'swarmlet deploy', or write a named volume"
             raise compose_error_at(parsed.node, message)
@@ -106,7 +118,8 @@ class RelativePaths:
             raise compose_error_at(parsed.node, f"{path} {_UNUSABLE[kind]}")
 
     def _mount_volume(self, service: str, parsed: ParsedMount, path: str, target: str) -> ParsedMount:
-        reading, name = self._reading, self._config_name(path)
+        reading = self._reading
+        name = self._config_name(path)
         self._check_usable(replace(parsed, mount=parsed.mount.model_copy(update={"source": path})))
         described = self._describe(BundleRequest(path, True, self._data_below(path)), service, parsed)
         if described.bundle.problem and not reading.deploying:  # a deploy knows whether the volume exists
@@ -118,7 +131,9 @@ class RelativePaths:
         return ParsedMount(mount, parsed.node)
 
     def _mount_config(self, service: str, parsed: ParsedMount) -> FileMount | None:
-        reading, path, target = self._reading, parsed.mount.source, parsed.mount.target
+        reading = self._reading
+        path = parsed.mount.source
+        target = parsed.mount.target
         kind = self._kinds[path]
         if kind is None or (kind is PathKind.MISSING and not self._data_below(path)):
             message = f"{path} is missing, create it before you deploy"
@@ -136,12 +151,15 @@ class RelativePaths:
         elif any(_is_below(path, outer) for outer in self._data):
             reading.warn(parsed.node, "is sent as configuration, so it does not follow changes in the volume around it")
         reading.relative_mounts.append(RelativeMount(service, path, target))
-        name, is_directory = self._config_name(path), kind is not PathKind.FILE
+        name = self._config_name(path)
+        is_directory = kind is not PathKind.FILE
         return FileMount(target=target, content_base64="", source=name, path=path, is_directory=is_directory)
 
     def _describe(self, request: BundleRequest, service: str, parsed: ParsedMount) -> RelativePath:
         """Return what the client has found at a path, and count it against the stack's limit when it is first used."""
-        reading, path, name = self._reading, request.path, self._config_name(request.path)
+        reading = self._reading
+        path = request.path
+        name = self._config_name(path)
         if name in reading.relative_paths:
             return reading.relative_paths[name]
         bundle = reading.given.bundles.get(request.key, None if reading.deploying else Bundle())
@@ -152,9 +170,11 @@ class RelativePaths:
                 problem=f"exceeds the {format_size(STACK_BUNDLES_BYTES_MAX)} for all relative paths together"
             )
         self._bytes_left -= bundle.disk_bytes
+
         writers = [use for use in self._uses[path] if not use.mount.read_only]
         is_guessed = bool(writers) and not any(use.is_declared_writable for use in writers)
-        kind, volume = self._kinds[path] or PathKind.MISSING, f"{reading.stack}_{_label(path)}"
+        kind = self._kinds[path] or PathKind.MISSING
+        volume = f"{reading.stack}_{_label(path)}"
         described = RelativePath(request, kind, bundle, volume, is_guessed, service, parsed.mount.target)
         return reading.relative_paths.setdefault(name, described)
 
@@ -164,6 +184,16 @@ class RelativePaths:
 
 def _label(path: str) -> str:
     return path_label(path).lstrip(".-")
+
+
+def _is_shadowed(inner_target: str, outer_target: str, targets: Iterable[str]) -> bool:
+    """Return whether a service has a mount at `inner_target`, or between it and `outer_target`."""
+    for target in targets:
+        if target == inner_target:
+            return True
+        if _is_below(inner_target, target) and _is_below(target, outer_target):
+            return True
+    return False
 
 
 def _is_below(path: str, outer: str) -> bool:

@@ -241,7 +241,8 @@ def _ulimits(node: Node, reading: ParseContext) -> tuple[Ulimit, ...]:
             remedy = suggest_closest(entry.key, ULIMITS, f"one of {', '.join(sorted(ULIMITS))}")
             raise compose_error_at(entry, f"unknown ulimit, {remedy}")
         fields = UlimitFields(_soft_and_hard(entry.value), reading)
-        soft, hard = fields.soft, fields.hard
+        soft = fields.soft
+        hard = fields.hard
         if hard != UNLIMITED and (soft == UNLIMITED or soft > hard):
             raise compose_error_at(
                 entry.value, f"the soft limit {soft} is above the hard one {hard}, write at most that"
@@ -306,7 +307,8 @@ class LoggingFields(ConvertibleMapping[Logging]):
 
 def _changes_log_driver(base: Node, override: Node) -> bool:
     """Return whether an override changes the log driver, which makes the earlier options meaningless."""
-    base_driver, override_driver = scalar_text_at_key(base, "driver"), scalar_text_at_key(override, "driver")
+    base_driver = scalar_text_at_key(base, "driver")
+    override_driver = scalar_text_at_key(override, "driver")
     return bool(base_driver and override_driver and base_driver != override_driver)
 
 
@@ -356,31 +358,27 @@ class ServiceResourceFields(ComposeMapping):
 
     def limits_and_reservations(self, deploy: DeployResourceFields) -> tuple[Resources, Resources]:
         """Return (limits, reservations), combining the service-level keys with `deploy.resources`."""
-        limits, reservations = deploy.limits, deploy.reservations
+        limits = deploy.limits
+        reservations = deploy.reservations
         devices = self._reserved_devices(reservations)
-        limited = Resources(
-            cpus=self.reconcile_with_deploy_key(
-                ServiceResourceFields.cpus, limits.cpus or None, "resources.limits.cpus"
-            )
-            or 0.0,
-            memory_bytes=self.reconcile_with_deploy_key(
-                ServiceResourceFields.mem_limit, limits.memory or None, "resources.limits.memory"
-            )
-            or 0,
-            pids=self.reconcile_with_deploy_key(
-                ServiceResourceFields.pids_limit, limits.pids or None, "resources.limits.pids"
-            )
-            or 0,
-        )
-        memory = (
-            self.reconcile_with_deploy_key(
-                ServiceResourceFields.mem_reservation, reservations.memory or None, "resources.reservations.memory"
-            )
-            or 0
+
+        # In `deploy.resources`, 0 means not set, so it cannot conflict with a service-level key.
+        keys = ServiceResourceFields
+        cpus = self.reconcile_with_deploy_key(keys.cpus, limits.cpus or None, "resources.limits.cpus")
+        memory_bytes = self.reconcile_with_deploy_key(keys.mem_limit, limits.memory or None, "resources.limits.memory")
+        pids = self.reconcile_with_deploy_key(keys.pids_limit, limits.pids or None, "resources.limits.pids")
+        limited = Resources(cpus=cpus or 0.0, memory_bytes=memory_bytes or 0, pids=pids or 0)
+
+        reserved_bytes = self.reconcile_with_deploy_key(
+            keys.mem_reservation, reservations.memory or None, "resources.reservations.memory"
         )
         reserved = Resources(
-            cpus=reservations.cpus, memory_bytes=memory, devices=devices.devices, device_ids=devices.device_ids
+            cpus=reservations.cpus,
+            memory_bytes=reserved_bytes or 0,
+            devices=devices.devices,
+            device_ids=devices.device_ids,
         )
+
         for resource, is_over in (
             ("cpus", 0 < limited.cpus < reserved.cpus),
             ("memory", 0 < limited.memory_bytes < reserved.memory_bytes),

@@ -132,7 +132,8 @@ class ServiceFields(
 
         `relative_paths` is None for a service that is left out of the deploy, whose files are not needed.
         """
-        deploy, extension = self.deploy, self.ours
+        deploy = self.deploy
+        extension = self.ours
         if not self.has_key("image") and not self.has_key("build"):
             raise self.missing_key_error("has no 'image', write 'image: registry.example/name:tag'")
         replicas = self.reconcile_with_deploy_key(ServiceFields.scale, deploy.replicas, "replicas")
@@ -140,8 +141,10 @@ class ServiceFields(
         job = None
         if deploy.is_job or extension.has_key("job"):
             extension.report_error("on_crash_loop", "a job has retries instead of crash loops, remove this")
+            job = extension.job.policy(deploy.mode, replicas, restart)
             # The leader, not the node, decides whether to retry a job's task.
-            job, restart = extension.job.policy(deploy.mode, replicas, restart), _NEVER_RESTART
+            restart = _NEVER_RESTART
+
         ports = self.to_published_ports(on_host=self.network is NetworkMode.HOST)
         rollout = extension.rollout.policy(deploy.update_config, deploy.rollback_config)
         mounts = self.mounts_by_target()
@@ -169,6 +172,7 @@ class ServiceFields(
             job=job,
             volume_options={mount.mount.source: mount.options for mount in mounts.values() if mount.options},
         )
+
         # If no task may be unavailable, the user values availability over protection from concurrent writes.
         may_stop = spec.max_unavailable.count_for(spec.replicas) > 0
         if extension.exclusive or (deploy.update_config is None and spec.has_overlapping_writes and may_stop):
@@ -190,11 +194,16 @@ class ServiceFields(
     def _template(
         self, name: str, ports: tuple[ParsedPort, ...], restart: RestartPolicy, resolved: ResolvedMounts
     ) -> TaskTemplate:
-        extension, mounts = self.ours, self.mounts_by_target() | resolved.mounts
-        check, image_check = None, ImageHealthCheck()
+        extension = self.ours
+        mounts = self.mounts_by_target() | resolved.mounts
+        check = None
+        image_check = ImageHealthCheck()
         with self.reading.collect_errors():
             check, image_check = self.healthcheck.to_health_checks(extension.health, extension.node_for_key("health"))
         limits, reservations = self.limits_and_reservations(self.deploy.resources)
+        metrics = extension.autoscale.metrics if extension.autoscale else ()
+        scraped_ports = {metric.port for metric in metrics}
+
         return self.build_model(
             TaskTemplate,
             # Compose's name for a built image, by which other services may refer to it. `stack` replaces it.
@@ -222,9 +231,7 @@ class ServiceFields(
                 *resolved.files,
             ),
             proxy_protocol=tuple(sorted(set(extension.proxy_protocol))),
-            scraped_ports=tuple(sorted({metric.port for metric in extension.autoscale.metrics}))
-            if extension.autoscale
-            else (),
+            scraped_ports=tuple(sorted(scraped_ports)),
         )
 
 
@@ -258,12 +265,18 @@ class ParsedService(Struct, frozen=True):
         service = (
             self.with_template(restart=_NEVER_RESTART) if is_awaited and self.restart_policy_node is None else self
         )
-        kept = {name: dependency for name, dependency in self.keys.depends_on.items() if name in depends_on}
+        optional_dependencies = []
+        restarts_with = []
+        for name, dependency in self.keys.depends_on.items():
+            if name not in depends_on:
+                continue
+            if not dependency.required:
+                optional_dependencies.append(name)
+            if dependency.restart:
+                restarts_with.append(name)
         dependencies = {
             "depends_on": depends_on,
-            "optional_dependencies": tuple(
-                sorted(name for name, dependency in kept.items() if not dependency.required)
-            ),
-            "restarts_with": tuple(sorted(name for name, dependency in kept.items() if dependency.restart)),
+            "optional_dependencies": tuple(sorted(optional_dependencies)),
+            "restarts_with": tuple(sorted(restarts_with)),
         }
         return service.spec.model_copy(update=dependencies)

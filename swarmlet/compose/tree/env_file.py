@@ -95,7 +95,8 @@ def parse_raw_env_file(text: str, filename: str, variables: Mapping[str, str]) -
 def _assignments(text: str, filename: str) -> Iterator[Assignment]:
     check_file_size(text, filename)
     text = text.removeprefix("\ufeff")
-    offset, line = 0, 1
+    offset = 0
+    line = 1
     while offset < len(text):
         blank = _BLANK.match(text, offset)
         if blank:

@@ -119,16 +119,22 @@ def _closing_brace(text: str, opening: int) -> int:
 
     It counts braces, except directly after a `{`. If they do not balance, the last `}` of the line ends the reference.
     """
-    nesting, last = 0, None
+    nesting = 0
+    last_closing = None
     for brace in _BRACE.finditer(text, opening):
-        if brace[0] == "\n" and last is not None:
+        token = brace[0]
+        if token == "\n" and last_closing is not None:
             break
-        nesting += {"{": 1, "}": -1, "\n": 0}[brace[0][0]]
-        last = brace.end() - 1 if brace[0].endswith("}") else last
+        if token.startswith("{"):
+            nesting += 1
+        elif token.startswith("}"):
+            nesting -= 1
+        if token.endswith("}"):
+            last_closing = brace.end() - 1
         if nesting == 0:
             break
-    if last is not None:
-        return last
+    if last_closing is not None:
+        return last_closing
     raise TemplateError(
         f"{quote_for_message(text[opening - 1 :])} has no closing brace, write ${{NAME}} (or $$ for a dollar sign)"
     )

@@ -126,7 +126,9 @@ class _TreeBuilder:
         return _MERGE_TAGS[event.tag]
 
     def _items(self, depth: int) -> Iterator[Node]:
-        while not isinstance(event := next(self._events), yaml.SequenceEndEvent):
+        for event in self._events:
+            if isinstance(event, yaml.SequenceEndEvent):
+                return
             item = self._node(event, depth + 1)
             if item.tag is not MergeTag.MERGE:
                 raise self._error_at(event, f"the tag {item.tag} belongs before the value of a key, write it there")
@@ -134,7 +136,9 @@ class _TreeBuilder:
 
     def _entries(self, depth: int) -> Iterator[MappingEntry]:
         seen: dict[str, int] = {}
-        while not isinstance(event := next(self._events), yaml.MappingEndEvent):
+        for event in self._events:
+            if isinstance(event, yaml.MappingEndEvent):
+                return
             key = self._node(event, depth + 1)
             place = self._place(event)
             if not isinstance(key, Scalar):
@@ -211,12 +215,10 @@ class YamlAliasExpander:
                 items = (self._node(item, f"{path}[{index}]", depth + 1) for index, item in enumerate(node.items))
                 return Sequence(node.place, path, tuple(items), node.tag)
             case Mapping():
-                entries = (
-                    MappingEntry(
-                        entry.key, entry.place, self._node(entry.value, join_key_path(path, entry.key), depth + 1)
-                    )
-                    for entry in self._apply_merge_keys(node, path, depth).values()
-                )
+                entries = []
+                for entry in self._apply_merge_keys(node, path, depth).values():
+                    value = self._node(entry.value, join_key_path(path, entry.key), depth + 1)
+                    entries.append(MappingEntry(entry.key, entry.place, value))
                 return Mapping(node.place, path, tuple(entries), node.tag)
 
     def _apply_merge_keys(self, mapping: Mapping, path: str, depth: int) -> dict[str, MappingEntry]:
