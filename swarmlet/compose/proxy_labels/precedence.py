@@ -184,7 +184,7 @@ def _report(routes: Sequence[LabelledRoute], resolved: Sequence[LabelledRoute], 
         cause = f"because of {first.source}: {first.problem}"
         warn(first.node, f"requests for {places} are denied {cause}; {USE_INGRESS_HINT}")
 
-    # Warn once about each router that has won no place.
+    # Warn once about each router that has won no place because of a problem, a doubt or another service.
     used = {(route.service, route.source) for route in resolved}
     owners = {route.place: route.service for route in resolved}
     for route in routes:

@@ -11,10 +11,10 @@ SERVER_ERROR_SHARE_MIN = 0.01
 CLIENT_ERRORS_MIN = 5
 MISSED_ERRORS_MIN = 10
 """A failure is over once this many errors would have occurred at the earlier rate, and none did."""
+# Healthy servers also reset a few connections, and one connection may carry many requests.
 FAILED_CONNECTIONS_MIN = 3
 FAILED_CONNECTION_SHARE_MIN = 0.1
 MISSED_FAILURES_MIN = 3
-"""Healthy servers also reset a few connections, and one connection may carry many requests."""
 _PORT_COUNTS = ("proxied", "unserved", "reset", "connections", "connections_since")
 
 

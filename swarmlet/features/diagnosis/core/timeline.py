@@ -15,9 +15,9 @@ from swarmlet.features.diagnosis.core.output import LineGroup, group_lines, list
 from swarmlet.model.evidence import RECENT_WORK_S, OutputLine
 from swarmlet.model.quantities import format_duration
 
+# The window around a failure.
 BEFORE_S = 3.0
 AFTER_S = 2.0
-"""The window around a failure."""
 FAILURES_MAX = 20
 CANDIDATES_MAX = 30
 OWN_LINES_MAX = 4
