@@ -43,9 +43,11 @@ class NodeDowntimeTracker:
 
     def gone_since(self, agreed: Mapping[NodeId, Versioned[Node]], now: float, wall_now: float) -> dict[NodeId, float]:
         """Return the time since which each dead or departed node has been gone."""
-        return {
-            node: min(seen, _agreed_since(agreed.get(node), now, wall_now)) for node, seen in self._gone_since.items()
-        }
+        gone_since = {}
+        for node, seen_gone_at in self._gone_since.items():
+            stored_gone_at = _agreed_since(agreed.get(node), now, wall_now)
+            gone_since[node] = min(seen_gone_at, stored_gone_at)
+        return gone_since
 
 
 def read_liveness(membership: Memberlist) -> dict[NodeId, Liveness]:

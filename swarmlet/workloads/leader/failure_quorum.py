@@ -42,7 +42,9 @@ class FailureQuorum:
     def __init__(self, consensus: Consensus, membership: Memberlist, network: PeerNetwork) -> None:
         self.changed = ChangeSignal()
         """Set when a voter's report changes."""
-        self._consensus, self._membership, self._network = consensus, membership, network
+        self._consensus = consensus
+        self._membership = membership
+        self._network = network
         self._reports: dict[NodeId, failure_detection.FailureReport] = {}
         self._listening_since = time.monotonic()
         network.serve(FAILURE_REPORT, self._on_report)
@@ -57,54 +59,68 @@ class FailureQuorum:
                     last_sent = None, frozenset()
                     await sleep_until_next_interval(REPEAT_S)
                     continue
-                leader, own = self._consensus.leader_id, self._local_report()
-                if leader is not None and leader != self._consensus.node_id and (own or (leader, own) != last_sent):
-                    self._network.notify(leader, FAILURE_REPORT, IdList.of(sorted(own)))
-                last_sent = leader, own
+
+                leader = self._consensus.leader_id
+                failed_nodes = self._local_report()
+                is_due = bool(failed_nodes) or (leader, failed_nodes) != last_sent
+                if leader is not None and leader != self._consensus.node_id and is_due:
+                    self._network.notify(leader, FAILURE_REPORT, IdList.of(sorted(failed_nodes)))
+                last_sent = leader, failed_nodes
                 await wait_for_event(woken, REPEAT_S)
 
     def confirmed_failures(self) -> frozenset[NodeId]:
         """Return the nodes that a majority of voters reports as failed. Meaningful on the leader."""
-        own, now = self._consensus.node_id, time.monotonic()
+        own_id = self._consensus.node_id
+        now = time.monotonic()
         membership = self._consensus.raft.membership
         self._reports = {voter: report for voter, report in self._reports.items() if membership.is_voter(voter)}
-        opinions = self._reports | {own: failure_detection.FailureReport(self._local_report(), now)}
+
+        own_report = failure_detection.FailureReport(self._local_report(), now)
+        reports = self._reports | {own_id: own_report}
+        failed_nodes = failure_detection.quorum_failed_nodes((membership.voters, membership.outgoing), reports, now)
         # A leader has a majority right now, whatever the failure detectors report.
-        return failure_detection.quorum_failed_nodes((membership.voters, membership.outgoing), opinions, now) - {own}
+        return failed_nodes - {own_id}
 
     def confirmed_liveness(self, liveness: Mapping[NodeId, Liveness]) -> dict[NodeId, Liveness]:
         """Return the liveness map with DEAD downgraded to SUSPECT unless a majority of voters confirms it."""
-        confirmed = self.confirmed_failures()
-        return {
-            node: Liveness.SUSPECT if live is Liveness.DEAD and node not in confirmed else live
-            for node, live in liveness.items()
-        }
+        confirmed_failures = self.confirmed_failures()
+        verdicts = dict(liveness)
+        for node, verdict in liveness.items():
+            if verdict is Liveness.DEAD and node not in confirmed_failures:
+                verdicts[node] = Liveness.SUSPECT
+        return verdicts
 
     def problems(self) -> list[str]:
         """Return warnings about a lost quorum and, on the leader, unconfirmed node failures."""
-        voters, observed = self._consensus.raft.membership.voters, self._membership.observed()
+        voters = self._consensus.raft.membership.voters
+        observed = self._membership.observed()
         messages = []
-        reached = failure_detection.count_reachable_voters(self._consensus.node_id, voters, observed)
-        if reached < majority(len(voters)) and voters:
+
+        reachable_count = failure_detection.count_reachable_voters(self._consensus.node_id, voters, observed)
+        needed_count = majority(len(voters))
+        if reachable_count < needed_count and voters:
             messages.append(
-                f"no quorum: {reached} of {len(voters)} voters reachable, {majority(len(voters))} are needed: "
+                f"no quorum: {reachable_count} of {len(voters)} voters reachable, {needed_count} are needed: "
                 "nothing is changed or rescheduled, and tasks that need a lease do not run"
             )
+
         if self._consensus.is_leader:
-            messages += [
-                (
+            for name in self._unconfirmed_names():
+                messages.append(
                     f"{name} appears down from this node, but no majority of voters confirms it: its tasks are not "
                     "replaced"
                 )
-                for name in self._unconfirmed_names()
-            ]
         return messages
 
     def _unconfirmed_names(self) -> list[str]:
         """Return the names of UP nodes that this peer considers failed without a majority."""
-        doubted, nodes = self._local_report() - self.confirmed_failures(), self._consensus.replica.state.nodes
-        up = (nodes[id_].value for id_ in doubted if id_ in nodes and nodes[id_].value.status is NodeStatus.UP)
-        return sorted(node.name for node in up)
+        unconfirmed_ids = self._local_report() - self.confirmed_failures()
+        nodes = self._consensus.replica.state.nodes
+        names = []
+        for id_ in unconfirmed_ids:
+            if id_ in nodes and nodes[id_].value.status is NodeStatus.UP:
+                names.append(nodes[id_].value.name)
+        return sorted(names)
 
     def _local_report(self) -> frozenset[NodeId]:
         return failure_detection.locally_failed_nodes(
@@ -119,9 +135,9 @@ class FailureQuorum:
         if not self._consensus.raft.membership.is_voter(sender):
             return
         gone = frozenset(map(NodeId, report.ids))
-        before = self._reports.get(sender)
+        previous_report = self._reports.get(sender)
         self._reports[sender] = failure_detection.FailureReport(gone, time.monotonic())
-        if before is None or before.gone != gone:
+        if previous_report is None or previous_report.gone != gone:
             log.info("voter_reported_nodes_down", voter=sender, nodes=sorted(gone))
             self.changed.notify()
 
@@ -132,7 +148,8 @@ class HostProbes:
     def __init__(self, membership: Memberlist, agent_grace_s: float, may_lead: Callable[[], bool]) -> None:
         self.changed = ChangeSignal()
         """Set when a host's probe result is first known or changes."""
-        self._membership, self._may_lead = membership, may_lead
+        self._membership = membership
+        self._may_lead = may_lead
         self.presence = HostReachabilityTracker(agent_grace_s)
 
     async def run(self) -> None:
@@ -141,9 +158,9 @@ class HostProbes:
             while True:
                 woken.clear()
                 liveness = {id_: member.liveness for id_, member in self._membership.members().items()}
-                due = self.presence.observe(liveness if self._may_lead() else {}, time.monotonic())
-                if due:
-                    await asyncio.gather(*map(self._probe_host, due))
+                due_hosts = self.presence.observe(liveness if self._may_lead() else {}, time.monotonic())
+                if due_hosts:
+                    await asyncio.gather(*map(self._probe_host, due_hosts))
                 elif self.presence.needs_polling or any(verdict in SILENT for verdict in liveness.values()):
                     await wait_for_event(woken, TCP_PROBE_EVERY_S)
                 else:

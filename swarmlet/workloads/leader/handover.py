@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from swarmlet._util.backoff import Backoff
 from swarmlet.cluster.duty import INTERRUPTED, LeaderDuty, Step, StepResult
 from swarmlet.cluster.raft.consensus import Consensus
+from swarmlet.model.ids import NodeId
 from swarmlet.workloads.controllers.isolation import StepDownPolicy, next_voter_in_ring
 
 RETRY = Backoff(initial_s=1.0, max_s=1.0)
@@ -25,9 +26,7 @@ def hand_over_after_failures(duty: LeaderDuty, consensus: Consensus) -> LeaderDu
             result = await step()
         except Exception as error:
             if not isinstance(error, INTERRUPTED) and policy.should_step_down_after_failure(time.monotonic()):
-                voters, followers = consensus.raft.membership.voters, consensus.raft.replication_progress()
-                active = {node for node, progress in followers.items() if progress.recently_active}
-                successor = next_voter_in_ring(consensus.node_id, (voters & active) - {consensus.node_id})
+                successor = next_voter_in_ring(consensus.node_id, _find_active_voters(consensus))
                 log.error("leadership_transfer_requested", successor=successor, duty=duty.name)
                 consensus.transfer_leadership(successor)
             raise
@@ -35,3 +34,10 @@ def hand_over_after_failures(duty: LeaderDuty, consensus: Consensus) -> LeaderDu
         return result
 
     return replace(duty, begin=lambda term: partial(watch, duty.begin(term)), retry=RETRY)
+
+
+def _find_active_voters(consensus: Consensus) -> frozenset[NodeId]:
+    """Return the other voters that have recently answered this leader."""
+    followers = consensus.raft.replication_progress()
+    active_followers = {node for node, progress in followers.items() if progress.recently_active}
+    return (consensus.raft.membership.voters & active_followers) - {consensus.node_id}

@@ -67,8 +67,12 @@ class ServiceController:
         leases: Callable[[float], ExclusiveTaskLeases] = lambda _now: NO_LEASES,
     ) -> None:
         """`leases` returns the lease expiries of exclusive tasks, given the current wall-clock time."""
-        self._consensus, self._membership, self._failure_quorum, self._hosts = consensus, membership, failures, hosts
-        self._downtimes, self._leases = downtimes, leases
+        self._consensus = consensus
+        self._membership = membership
+        self._failure_quorum = failures
+        self._hosts = hosts
+        self._downtimes = downtimes
+        self._leases = leases
         self.settings = DEFAULT_SETTINGS
 
     def build_duty(self) -> LeaderDuty:
@@ -84,7 +88,8 @@ class ServiceController:
         return hand_over_after_failures(duty, self._consensus)
 
     def _build_input(self, term: Term, leader_since: float) -> ReconcileInput:
-        now, wall_now = time.monotonic(), term.now()
+        now = time.monotonic()
+        wall_now = term.now()
         self._downtimes.observe(read_liveness(self._membership), now)
         listened_s = now - (self._downtimes.listening_since or leader_since)
         return ReconcileInput(
@@ -107,9 +112,12 @@ class _Reconciliation:
     def __init__(
         self, term: Term, membership: Memberlist, build_input: Callable[[Term, float], ReconcileInput]
     ) -> None:
-        self._term, self._membership, self._build_input = term, membership, build_input
+        self._term = term
+        self._membership = membership
+        self._build_input = build_input
         self._leader_since = time.monotonic()
-        self._passes, self._idle_tracker = IncrementalReconciler(), IdleTracker(self._leader_since)
+        self._passes = IncrementalReconciler()
+        self._idle_tracker = IdleTracker(self._leader_since)
         self._faults = ServiceQuarantine()
         self._published: Mapping[ServiceId, ServiceProblem] = {}
         term.resources.callback(self._publish, {})
@@ -121,44 +129,58 @@ class _Reconciliation:
 
     async def _reconcile(self) -> float:
         """Run a pass and commit its transactions, and return the cluster time at which the next is due."""
-        state, now = self._term.state, time.monotonic()
-        inputs, aside = self._build_input(self._term, self._leader_since), self._faults.quarantined(state, now)
+        state = self._term.state
+        now = time.monotonic()
+        inputs = self._build_input(self._term, self._leader_since)
+        quarantined = self._faults.quarantined(state, now)
         idle_s = self._idle_tracker.observe(state, inputs.observed, now)
         try:
-            outcome = await run_reconcile_pass(self._passes, replace(inputs, idle_s=idle_s, aside=aside))
+            outcome = await run_reconcile_pass(self._passes, replace(inputs, idle_s=idle_s, aside=quarantined))
         except ServiceFault as fault:
-            if fault.service in aside:
+            if fault.service in quarantined:
                 raise
             log.error("service_quarantined", service=fault.service, exc_info=fault)
             self._faults.record_fault(fault.service, str(fault), state, now)
             return AT_ONCE  # for the other services
         pass_took_s = time.monotonic() - now
-        refused = await self._commit(outcome)
-        self._faults.retain_only(aside.keys() | refused)
+
+        refused_services = await self._commit(outcome)
+        self._faults.retain_only(quarantined.keys() | refused_services)
         await asyncio.sleep(min(pass_took_s, PASS_PAUSE_MAX_S))
-        due = [] if outcome.wake_at is None else [outcome.wake_at]
-        if (retry_in_s := self._faults.retry_in_s(time.monotonic())) is not None:
-            due.append(self._term.now() + retry_in_s)
-        return min(due, default=inf)
+
+        due_times = [] if outcome.wake_at is None else [outcome.wake_at]
+        retry_in_s = self._faults.retry_in_s(time.monotonic())
+        if retry_in_s is not None:
+            due_times.append(self._term.now() + retry_in_s)
+        return min(due_times, default=inf)
 
     async def _commit(self, outcome: ReconcileResult) -> set[ServiceId]:
         """Propose a pass's transactions, and quarantine and return the services whose writes were rejected."""
-        term, refused = self._term, set[ServiceId]()
-        are_nodes_settled = await _commit_in_order(outcome.node_transactions, term.commit)
-        for services in outcome.batches() if are_nodes_settled else ():
-            proposals = (_commit_in_order(outcome.service_transactions[service], term.submit) for service in services)
-            for service, result in zip(services, await asyncio.gather(*proposals, return_exceptions=True), strict=True):
+        refused_services = set[ServiceId]()
+        are_nodes_settled = await _commit_in_order(outcome.node_transactions, self._term.commit)
+        if not are_nodes_settled:
+            self._publish(outcome.problems)
+            return refused_services
+
+        for services in outcome.batches():
+            proposals = []
+            for service in services:
+                proposals.append(_commit_in_order(outcome.service_transactions[service], self._term.submit))
+            results = await asyncio.gather(*proposals, return_exceptions=True)
+
+            for service, result in zip(services, results, strict=True):
                 if isinstance(result, SwarmletError) and not isinstance(result, INTERRUPTED):
                     # Usually a store size limit; other services' transactions may still fit.
                     log.error("transaction_refused", service=service, error=str(result))
-                    self._faults.record_fault(service, str(result), term.state, time.monotonic())
-                    refused.add(service)
+                    self._faults.record_fault(service, str(result), self._term.state, time.monotonic())
+                    refused_services.add(service)
                 elif isinstance(result, BaseException):
                     raise result
+
         self._publish(outcome.problems)
-        for transaction in outcome.others if are_nodes_settled else ():
-            await term.commit(transaction)
-        return refused
+        for transaction in outcome.others:
+            await self._term.commit(transaction)
+        return refused_services
 
     def _publish(self, problems: Mapping[ServiceId, ServiceProblem]) -> None:
         for service in {*self._published, *problems}:

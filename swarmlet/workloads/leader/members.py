@@ -19,7 +19,8 @@ from swarmlet.workloads.leader.downtimes import NodeDowntimeTracker, read_livene
 from swarmlet.workloads.leader.failure_quorum import FailureQuorum
 from swarmlet.workloads.leader.handover import hand_over_after_failures
 
-PAUSE_S, RESYNC_S = 0.02, 5.0
+PAUSE_S = 0.02
+RESYNC_S = 5.0
 HANDOVER_WAIT_S = 1.0
 
 log = structlog.get_logger()
@@ -31,8 +32,10 @@ class MemberController:
     def __init__(
         self, consensus: Consensus, membership: Memberlist, failures: FailureQuorum, downtimes: NodeDowntimeTracker
     ) -> None:
-        self._consensus, self._membership = consensus, membership
-        self._failure_quorum, self._downtimes = failures, downtimes
+        self._consensus = consensus
+        self._membership = membership
+        self._failure_quorum = failures
+        self._downtimes = downtimes
         self.settings = voters.DEFAULT_SETTINGS
 
     def build_duty(self) -> LeaderDuty:
@@ -58,33 +61,20 @@ class MemberController:
 
     async def _change_voters(self, term: Term, leader_since: float) -> float:
         """Make the next change of Raft's membership, and return the seconds until another may be due."""
-        now, state = time.monotonic(), self._consensus.replica.state
-        self._downtimes.observe(seen := read_liveness(self._membership), now)
-        liveness = self._failure_quorum.confirmed_liveness(seen)
-        gone_since = self._downtimes.gone_since(state.nodes, now, term.now())
-        for node in self._forgotten(liveness):
-            liveness[node] = Liveness.LEFT
-            gone_since.setdefault(node, leader_since)
-        for node in self._too_old(liveness):
-            del liveness[node]
-        roles = {node: state.role_of(node) for node in liveness.keys() | self._consensus.raft.membership.members}
-        for node in (node for node, role in roles.items() if role is None):
-            liveness[node], gone_since[node] = Liveness.LEFT, -inf
-        observed = self._membership.observed().nodes.values()
-        # One that votes already keeps its vote: a fault in one direction must not shrink the quorum.
-        unfit = {node.id for node in observed if node.connectivity.is_outbound_only} - self._view().voters
-        members = voters.GossipView(
-            liveness,
-            gone_since,
-            {node.id: node.facts.zone for node in observed if node.facts},
-            frozenset(node for node, role in roles.items() if role is not NodeRole.VOTER or node in unfit),
-        )
-        listed = frozenset(state.voter_list.value.nodes) if state.voter_list else None
+        now = time.monotonic()
+        members = self._observe_members(term, leader_since, now)
+        voter_list = self._consensus.replica.state.voter_list
+        listed_voters = frozenset(voter_list.value.nodes) if voter_list else None
         view = self._view()
-        if view.leader in members.workers and (successors := (view.voters - members.workers) & view.match_index.keys()):
-            self._consensus.transfer_leadership(min(successors))
-            return HANDOVER_WAIT_S
-        change = voters.next_membership_change(view, members, now, listed, self.settings)
+
+        # A leader that may no longer vote hands over first, to a voter that has recently answered.
+        if view.leader in members.workers:
+            successors = (view.voters - members.workers) & view.match_index.keys()
+            if successors:
+                self._consensus.transfer_leadership(min(successors))
+                return HANDOVER_WAIT_S
+
+        change = voters.next_membership_change(view, members, now, listed_voters, self.settings)
         if change is None:
             wait_s = voters.next_membership_check_s(view, members, now, self.settings)
             return inf if wait_s is None else wait_s
@@ -92,30 +82,66 @@ class MemberController:
         log.info("membership_changed", change=str(change))
         return 0.0
 
+    def _observe_members(self, term: Term, leader_since: float, now: float) -> voters.GossipView:
+        """Return what gossip knows about the nodes, corrected by the committed state."""
+        state = self._consensus.replica.state
+        local_liveness = read_liveness(self._membership)
+        self._downtimes.observe(local_liveness, now)
+        liveness = self._failure_quorum.confirmed_liveness(local_liveness)
+        gone_since = self._downtimes.gone_since(state.nodes, now, term.now())
+
+        for node in self._forgotten(liveness):
+            liveness[node] = Liveness.LEFT
+            gone_since.setdefault(node, leader_since)
+        for node in self._too_old(liveness):
+            del liveness[node]
+
+        # An unknown or removed node counts as having left long ago, so that no timeout delays its removal.
+        roles = {node: state.role_of(node) for node in liveness.keys() | self._consensus.raft.membership.members}
+        for node, role in roles.items():
+            if role is None:
+                liveness[node] = Liveness.LEFT
+                gone_since[node] = -inf
+
+        zones = {}
+        outbound_only_nodes = set()
+        for observed in self._membership.observed().nodes.values():
+            if observed.facts:
+                zones[observed.id] = observed.facts.zone
+            if observed.connectivity.is_outbound_only:
+                outbound_only_nodes.add(observed.id)
+
+        # One that votes already keeps its vote: a fault in one direction must not shrink the quorum.
+        unfit_nodes = outbound_only_nodes - self._view().voters
+        workers = frozenset(node for node, role in roles.items() if role is not NodeRole.VOTER or node in unfit_nodes)
+        return voters.GossipView(liveness, gone_since, zones, workers)
+
     def _forgotten(self, liveness: Mapping[NodeId, Liveness]) -> list[NodeId]:
         """Return the dead or unknown Raft members that have no `Node` object, which count as departed."""
-        membership, nodes = self._consensus.raft.membership, self._consensus.replica.state.nodes
-        known = membership.voters | membership.learners
-        return [node for node in known - nodes.keys() if liveness.get(node) in (None, Liveness.DEAD)]
+        membership = self._consensus.raft.membership
+        members = membership.voters | membership.learners
+        unrecorded_members = members - self._consensus.replica.state.nodes.keys()
+        return [node for node in unrecorded_members if liveness.get(node) in (None, Liveness.DEAD)]
 
     def _too_old(self, liveness: Mapping[NodeId, Liveness]) -> list[NodeId]:
         """Return the joining nodes that are below the cluster's feature level."""
-        membership, observed = self._consensus.raft.membership, self._membership.observed()
+        membership = self._consensus.raft.membership
+        observed = self._membership.observed()
         joining = liveness.keys() - membership.voters - membership.learners
         level = self._consensus.replica.state.active_feature_level
         return [node for node in joining if feature_level.node_feature_level(observed, node) < level]
 
     def _view(self) -> voters.ConsensusStatus:
         raft = self._consensus.raft
+        match_index = {}
+        for node, progress in raft.replication_progress().items():
+            if progress.recently_active:
+                match_index[node] = progress.match_index
         return voters.ConsensusStatus(
             leader=self._consensus.node_id,
             voters=raft.membership.voters,
             learners=raft.membership.learners,
             commit_index=raft.commit_index,
-            match_index={
-                node: progress.match_index
-                for node, progress in raft.replication_progress().items()
-                if progress.recently_active
-            },
+            match_index=match_index,
             change_in_flight=raft.membership.is_joint,
         )
