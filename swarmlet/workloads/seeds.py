@@ -25,14 +25,25 @@ def find_desired_seed(state: ClusterState, name: str) -> SecretValue | None:
     if secret is None:
         return None
     versions = list_bundle_versions(state, name)
-    mounts = (mount for stored in state.services.values() for mount in stored.value.spec.template.mounts)
-    rolled_back = {mount.seed_value for mount in mounts if mount.seed == name} - {secret.value.current}
-    candidates = [versions[id_] for id_ in rolled_back if id_ in versions]
-    return max(candidates, key=lambda value: value.version, default=versions.get(secret.value.current))
+    current_id = secret.value.current
+
+    rolled_back_ids = set()
+    for stored in state.services.values():
+        for mount in stored.value.spec.template.mounts:
+            if mount.seed == name and mount.seed_value != current_id:
+                rolled_back_ids.add(mount.seed_value)
+
+    candidates = [versions[id_] for id_ in rolled_back_ids if id_ in versions]
+    return max(candidates, key=lambda value: value.version, default=versions.get(current_id))
 
 
 def find_seeds_in_use(state: ClusterState) -> set[str]:
     """Return the ids of the versions that a service, a task, a rollback or a volume's next merge may need."""
-    mounts = (mount for template in state.tables[TEMPLATES].objects.values() for mount in template.value.mounts)
-    deliveries = (stored.value.delivery for stored in state.volumes.values())
-    return {mount.seed_value for mount in mounts} | {delivery.value for delivery in deliveries if delivery}
+    version_ids = set()
+    for template in state.tables[TEMPLATES].objects.values():
+        for mount in template.value.mounts:
+            version_ids.add(mount.seed_value)
+    for volume in state.volumes.values():
+        if volume.value.delivery:
+            version_ids.add(volume.value.delivery.value)
+    return version_ids

@@ -20,8 +20,10 @@ from swarmlet.workloads.encryption import state_keys
 
 SOURCE_BYTES_MAX = 256 << 10
 """After compression. Each of a stack's revisions has a source."""
-MASKED_TEXTS_MAX, MASKED_CHARACTERS_MIN = 500, 6
-"""Beyond that many secrets, whole files are hidden. A shorter text is masked only behind a name that sounds secret."""
+MASKED_TEXTS_MAX = 500
+"""Beyond that many secrets, whole files are hidden."""
+MASKED_CHARACTERS_MIN = 6
+"""A shorter text is masked only behind a name that sounds secret."""
 _CONTENT = re.compile(
     r"""(?m)(?P<key>^(?P<indent> *)["']?content["']?: +|[{,] *["']?content["']?: +)"""
     r"""(?P<content>(?(indent).*(?:\n+(?P=indent) .*)*|(?:"(?:[^"\\]|\\.)*"|'[^']*'|[^,}]*)))"""
@@ -62,14 +64,21 @@ class StackSource(FrozenModel):
         redactor = Redactor(secrets, reads_settings=True, values_max=MASKED_TEXTS_MAX)
 
         def mask_text(text: str) -> str:
-            return redactor.redact(_CONTENT.sub(rf"\g<key>{HIDDEN}", text)) if redactor.is_complete else HIDDEN
+            if not redactor.is_complete:
+                return HIDDEN
+            without_contents = _CONTENT.sub(rf"\g<key>{HIDDEN}", text)
+            return redactor.redact(without_contents)
 
-        contents = (match["content"] for text in self.files.values() for match in _CONTENT.finditer(text))
-        in_contents = {name for content in contents for name in re.findall(r"\$\{?(\w+)", content)}
-        variables = {
-            name: HIDDEN if SOUNDS_SECRET.search(name) or name in in_contents else mask_text(value)
-            for name, value in self.variables.items()
-        }
+        # Inline contents are hidden, so the variables that they refer to are too.
+        content_variables = set[str]()
+        for text in self.files.values():
+            for match in _CONTENT.finditer(text):
+                content_variables.update(re.findall(r"\$\{?(\w+)", match["content"]))
+
+        variables = {}
+        for name, value in self.variables.items():
+            is_hidden = SOUNDS_SECRET.search(name) or name in content_variables
+            variables[name] = HIDDEN if is_hidden else mask_text(value)
         files = {name: mask_text(text) for name, text in self.files.items()}
         return StackSource(files=files, variables=variables, profiles=self.profiles)
 
@@ -78,17 +87,17 @@ def describe_source(
     files: Mapping[str, str], variables: Mapping[str, str], profiles: Iterable[str], specs: Collection[ServiceSpec]
 ) -> StackSource:
     """Return the source of a deploy, given the services that were parsed from it."""
-    # The content of a secret must be encrypted with the data key, like that of any other.
-    contents = {file.content for spec in specs for file in spec.template.files if file.secret and file.content}
-    secrets = {value for value in variables.values() if value.encode(errors="replace") in contents}
-    # A secret that is also in a service's environment has no better protection there, and an edit needs its value.
-    environments = "\0".join(value for spec in specs for value in spec.template.environment.values())
-    variables = {name: value for name, value in variables.items() if value not in secrets or value in environments}
-    lines = {line.strip() for text in files.values() for line in text.splitlines()}
-    texts = {*_list_secret_texts(specs, lines), *(variables[name] for name in variables if SOUNDS_SECRET.search(name))}
-    texts = {text for text in texts if not is_reference(text)}
+    variables = _drop_secret_contents(variables, specs)
+
+    source_lines = set[str]()
+    for text in files.values():
+        source_lines.update(map(str.strip, text.splitlines()))
+
+    candidates = set(_list_secret_texts(specs, source_lines))
+    candidates.update(_list_secret_values(variables))
+    secret_texts = sorted(text for text in candidates if not is_reference(text))
     return StackSource(
-        files=dict(files), variables=variables, profiles=tuple(sorted(profiles)), secret_texts=tuple(sorted(texts))
+        files=dict(files), variables=variables, profiles=tuple(sorted(profiles)), secret_texts=tuple(secret_texts)
     )
 
 
@@ -111,10 +120,39 @@ def decrypt_source(state: ClusterState, vault: Vault, stack: str, text: str) -> 
     return decode(StackSource, zlib.decompress(packed))
 
 
-def _list_secret_texts(specs: Iterable[ServiceSpec], lines: Container[str]) -> Iterator[str]:
+def _drop_secret_contents(variables: Mapping[str, str], specs: Iterable[ServiceSpec]) -> dict[str, str]:
+    """Return the variables without those that hold a secret's content, which must be encrypted with the data key."""
+    secret_contents = set()
+    environment_values: list[str] = []
     for spec in specs:
-        headers = (policy.request_headers for _, policy in spec.served_routes)
-        for values in (spec.template.environment, spec.template.labels, *headers):
-            yield from (value for name, value in values.items() if SOUNDS_SECRET.search(name))
+        environment_values += spec.template.environment.values()
         for file in spec.template.files:
-            yield from (line for line in file.content.decode(errors="replace").splitlines() if line.strip() in lines)
+            if file.secret and file.content:
+                secret_contents.add(file.content)
+    environments = "\0".join(environment_values)
+
+    stored_variables = {}
+    for name, value in variables.items():
+        is_secret = value.encode(errors="replace") in secret_contents
+        # A secret that is also in a service's environment has no better protection there, and an edit needs its value.
+        if not is_secret or value in environments:
+            stored_variables[name] = value
+    return stored_variables
+
+
+def _list_secret_texts(specs: Iterable[ServiceSpec], source_lines: Container[str]) -> Iterator[str]:
+    """Yield the values under names that sound secret, and the lines of mounted files that the source spells out."""
+    for spec in specs:
+        yield from _list_secret_values(spec.template.environment)
+        yield from _list_secret_values(spec.template.labels)
+        for _, policy in spec.served_routes:
+            yield from _list_secret_values(policy.request_headers)
+
+        for file in spec.template.files:
+            for line in file.content.decode(errors="replace").splitlines():
+                if line.strip() in source_lines:
+                    yield line
+
+
+def _list_secret_values(settings: Mapping[str, str]) -> list[str]:
+    return [value for name, value in settings.items() if SOUNDS_SECRET.search(name)]

@@ -19,7 +19,8 @@ from swarmlet.model.secrets import STATE_KEYS, StateKey
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 
-KEY_BYTES, ID_BYTES = 64, 16
+KEY_BYTES = 64
+ID_BYTES = 16
 """A ciphertext starts with its key's random id, which distinguishes it from older plaintext values."""
 
 _cipher = lru_cache(maxsize=16)(AESSIV)
@@ -27,9 +28,13 @@ _cipher = lru_cache(maxsize=16)(AESSIV)
 
 def current_state_key(state: ClusterState, vault: Vault) -> StateKey | None:
     """Return a usable key for encrypting stored data that no former voter knows, or None."""
-    keys = (stored.value for stored in state.tables[STATE_KEYS].objects.values())
-    fresh = (key for key in keys if key.secret.by == key.first_encrypted_by)
-    return next((state_key for state_key in fresh if not vault.is_data_key_missing(state, state_key.secret)), None)
+    for stored in state.tables[STATE_KEYS].objects.values():
+        key: StateKey = stored.value
+        # A former voter may know a key that existed before the data key was rotated.
+        has_first_data_key = key.secret.by == key.first_encrypted_by
+        if has_first_data_key and not vault.is_data_key_missing(state, key.secret):
+            return key
+    return None
 
 
 def create_state_key(state: ClusterState, vault: Vault) -> Transaction:
@@ -48,7 +53,8 @@ def state_key_of(state: ClusterState, text: bytes) -> StateKey | None:
 
 def encrypt(state: ClusterState, vault: Vault, key: StateKey, place: str, value: bytes) -> bytes:
     """Encrypt a value deterministically, bound to the location `place` and prefixed with the key's id."""
-    return bytes.fromhex(key.id) + _cipher(vault.decrypt(state, key.secret)).encrypt(value, [_label(place)])
+    cipher = _cipher(vault.decrypt(state, key.secret))
+    return bytes.fromhex(key.id) + cipher.encrypt(value, [_label(place)])
 
 
 def decrypt(state: ClusterState, vault: Vault, place: str, text: bytes) -> bytes:
@@ -67,16 +73,18 @@ def keys_for_backup(state: ClusterState, vault: Vault) -> dict[str, str]:
 
     Without them, such a backup would be unreadable once the voters are lost.
     """
-    keys = [stored.value for stored in state.tables[STATE_KEYS].objects.values()]
-    if not keys or get_backup_recipients(state):
+    stored_keys = state.tables[STATE_KEYS].objects
+    if not stored_keys or get_backup_recipients(state):
         return {}
     if not vault.is_ready(state):
         raise NoDataKey
-    return {
-        key.id: vault.decrypt(state, key.secret).hex()
-        for key in keys
-        if not vault.is_data_key_missing(state, key.secret)
-    }
+
+    plaintext_keys = {}
+    for stored in stored_keys.values():
+        key = stored.value
+        if not vault.is_data_key_missing(state, key.secret):
+            plaintext_keys[key.id] = vault.decrypt(state, key.secret).hex()
+    return plaintext_keys
 
 
 def _label(place: str) -> bytes:

@@ -79,7 +79,9 @@ def build_text_encryptor(state: ClusterState, vault: Vault, key: StateKey | None
     stored_texts = _find_stored_texts(state, vault, stack)
 
     def encrypt(text: str) -> str:
-        return stored_texts.get(text) or (encrypt_text(state, vault, key, stack, text) if key else text)
+        if stored_text := stored_texts.get(text):
+            return stored_text
+        return encrypt_text(state, vault, key, stack, text) if key else text
 
     return encrypt
 
@@ -110,29 +112,43 @@ def _list_stored_options(state: ClusterState, source: str) -> Iterator[dict[str,
 
 def _list_stored_specs(state: ClusterState, service: ServiceId) -> list[ServiceSpec]:
     """Return a service's current and former specs, newest first."""
-    current = [state.services[service].value.spec] if service in state.services else []
-    return current + [entry.value.spec for _, entry in sorted(state.history.get(service, {}).items(), reverse=True)]
+    specs = []
+    if service in state.services:
+        specs.append(state.services[service].value.spec)
+    history = state.history.get(service, {})
+    for _, entry in sorted(history.items(), reverse=True):
+        specs.append(entry.value.spec)
+    return specs
 
 
 def _as_stored_before(
     state: ClusterState, vault: Vault, service: ServiceId, desired: TaskTemplate
 ) -> dict[str, object]:
-    previous = [spec.template for spec in _list_stored_specs(state, service)]
+    """Return the template update that gives each field the newest stored form of the same value, if there is one."""
+    stored_specs = _list_stored_specs(state, service)
     update: dict[str, object] = {}
     for field, value in get_plaintext_fields(desired).items():
-        if same := next(
-            (ciphertext for ciphertext in previous if _try_decrypt(state, vault, service, ciphertext, field) == value),
-            None,
-        ):
-            update |= {name: getattr(same, name) for name in (field.value, field.ciphertext_field)}
+        for spec in stored_specs:
+            if _try_decrypt(state, vault, service, spec.template, field) == value:
+                update[field.value] = getattr(spec.template, field.value)
+                update[field.ciphertext_field] = getattr(spec.template, field.ciphertext_field)
+                break
     return update
 
 
 def _find_stored_texts(state: ClusterState, vault: Vault, stack: str) -> dict[str, str]:
     """Return a stack's encrypted texts by plaintext. Services that share a volume must store equal hooks."""
-    specs = (spec for id_ in state.services if stack_of(id_) == stack for spec in _list_stored_specs(state, id_))
-    texts = sorted(list_encrypted_texts(tuple(specs)))
-    return {plaintext: text for text in texts if (plaintext := decrypt_text(state, vault, text)) is not None}
+    specs = []
+    for service in state.services:
+        if stack_of(service) == stack:
+            specs += _list_stored_specs(state, service)
+
+    texts_by_plaintext = {}
+    for text in sorted(list_encrypted_texts(tuple(specs))):
+        plaintext = decrypt_text(state, vault, text)
+        if plaintext is not None:
+            texts_by_plaintext[plaintext] = text
+    return texts_by_plaintext
 
 
 def encrypt_text(state: ClusterState, vault: Vault, key: StateKey, stack: str, text: str) -> str:
@@ -154,7 +170,8 @@ def decrypt_template_field(
 ) -> FieldValue:
     """Return the plaintext of a private template field. Raises `NoDataKey` or `SecretUndecryptable`."""
     stored: FieldValue = getattr(template, field) or ()
-    if not (text := getattr(template, field.ciphertext_field)):
+    text = getattr(template, field.ciphertext_field)
+    if not text:
         return stored
     plaintext = state_keys.decrypt(state, vault, _place(service, field), b64decode(text))
     if isinstance(stored, dict):
@@ -166,8 +183,12 @@ def decrypt_template_fields(
     vault: Vault, state: ClusterState, service: ServiceId, template: TaskTemplate
 ) -> dict[str, object]:
     """Return the template update that decrypts the fields this node has the key for."""
-    values = {field: _try_decrypt(state, vault, service, template, field) for field in get_field_ciphertexts(template)}
-    update = build_decrypted_update({field: value for field, value in values.items() if value is not None})
+    plaintexts = {}
+    for field in get_field_ciphertexts(template):
+        plaintext = _try_decrypt(state, vault, service, template, field)
+        if plaintext is not None:
+            plaintexts[field] = plaintext
+    update = build_decrypted_update(plaintexts)
     decrypted = decrypt_container_texts(template, stack_of(service), partial(decrypt_text, state, vault))
     return {**update, "options": decrypted.options, "mounts": decrypted.mounts}
 

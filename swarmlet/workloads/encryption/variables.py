@@ -11,7 +11,8 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, build_write
 from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, format_name_list
 
-VARIABLES_MAX, VARIABLES_BYTES_MAX = 500, 128 << 10
+VARIABLES_MAX = 500
+VARIABLES_BYTES_MAX = 128 << 10
 
 
 def list_variable_names(state: ClusterState, stack: StackName) -> tuple[str, ...]:
@@ -26,8 +27,9 @@ def decrypt_variables(state: ClusterState, vault: Vault, stack: StackName) -> di
     if stored is None:
         return {}
     values = _decrypt_values(state, vault, stored.value)
-    if lost := [name for name in stored.value.names if name not in values]:
-        raise _refuse(stack, f"has lost {format_name_list(lost)} in a restore: use 'swarmlet stack env set'")
+    lost_names = [name for name in stored.value.names if name not in values]
+    if lost_names:
+        raise _refuse(stack, f"has lost {format_name_list(lost_names)} in a restore: use 'swarmlet stack env set'")
     return values
 
 
@@ -51,18 +53,27 @@ def build_variables_change(
 ) -> tuple[Transaction, list[str]]:
     """Return the transaction that sets variables, or unsets those that are None, and the names that it changes."""
     stored = state.tables[STACK_VARIABLES].objects.get(stack)
-    own, before = (set(stored.value.names), _decrypt_values(state, vault, stored.value)) if stored else (set(), {})
-    values = {name: value for name, value in {**before, **changes}.items() if value is not None}
-    names, plaintext = (own - changes.keys()) | values.keys(), json.encode(values)
-    changed = sorted((own - names) | {name for name in values if values[name] != before.get(name)})
-    if not changed:
+    old_names = set(stored.value.names) if stored else set()
+    old_values = _decrypt_values(state, vault, stored.value) if stored else {}
+
+    values = {name: value for name, value in {**old_values, **changes}.items() if value is not None}
+    # A name whose value was lost in a restore stays until it is set or unset, so that deploys keep refusing.
+    names = (old_names - changes.keys()) | values.keys()
+    plaintext = json.encode(values)
+
+    removed_names = old_names - names
+    updated_names = {name for name in values if values[name] != old_values.get(name)}
+    changed_names = sorted(removed_names | updated_names)
+    if not changed_names:
         return Transaction((), ()), []
     if len(names) > VARIABLES_MAX or len(plaintext) > VARIABLES_BYTES_MAX:
         raise _refuse(stack, f"may store {VARIABLES_MAX} variables of {VARIABLES_BYTES_MAX:,} bytes in all: unset some")
+
     key_step, encrypt = vault.prepare_encryption(state)
     ciphertext = encrypt(plaintext) if values else None
-    after = StackVariables(stack=stack, names=tuple(sorted(names)), values=ciphertext, changed_at=now)
-    return build_write(after, stored, f"change {format_name_list(changed)} of {stack}").merge(key_step), changed
+    variables = StackVariables(stack=stack, names=tuple(sorted(names)), values=ciphertext, changed_at=now)
+    write = build_write(variables, stored, f"change {format_name_list(changed_names)} of {stack}")
+    return write.merge(key_step), changed_names
 
 
 def _decrypt_values(state: ClusterState, vault: Vault, variables: StackVariables) -> dict[str, str]:
