@@ -10,12 +10,12 @@ N nodes and T identical tasks cost about N + T·log N.
 
 import heapq
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from swarmlet.model.ids import NodeId
 from swarmlet.model.service.placement import NODE_ID
 from swarmlet.workloads.scheduler.nodes import ClusterTopology, SchedulerNode
-from swarmlet.workloads.scheduler.rules import PreparedRules, Rank
+from swarmlet.workloads.scheduler.rules import NodeFilter, NodeScorer, PreparedRules, Rank, is_refused
 
 _Entry = tuple[Rank, SchedulerNode]
 """A rank ends with the node id, so there are no ties."""
@@ -26,68 +26,85 @@ class CandidateNodeQueue:
 
     def __init__(self, prepared: PreparedRules, nodes: Iterable[SchedulerNode], cluster: ClusterTopology) -> None:
         """`nodes` must already have passed the fixed filters."""
-        self._rankings = [ranking for _, ranking in prepared.scores]
-        self._own_values = [ranking.own or ranking.value for ranking in self._rankings if NODE_ID in ranking.per]
-        changing = [refusing for _, refusing in prepared.filters if not refusing.fixed]
-        self._own_refusals = [refusing.refusal for refusing in changing if refusing.per == NODE_ID]
-        self._wide_refusals = [refusing.refusal for refusing in changing if refusing.per != NODE_ID]
-        ranked = {per for ranking in self._rankings for per in ranking.per}
-        wide = sorted((ranked | {refusing.per for refusing in changing}) - {NODE_ID})
-        self._cells = self._make_cells(nodes, [cluster.attribute_by_node(per) for per in wide])
+        topology_keys = set[str]()
+        self._scorers: list[NodeScorer] = []
+        self._node_values: list[Callable[[SchedulerNode], float]] = []
+        for _, scorer in prepared.scores:
+            topology_keys.update(scorer.per)
+            self._scorers.append(scorer)
+            if NODE_ID in scorer.per:
+                self._node_values.append(scorer.own or scorer.value)
+
+        self._node_filters: list[NodeFilter] = []
+        self._domain_filters: list[NodeFilter] = []
+        for _, node_filter in prepared.filters:
+            if node_filter.fixed:
+                continue
+            topology_keys.add(node_filter.per)
+            if node_filter.per == NODE_ID:
+                self._node_filters.append(node_filter)
+            else:
+                self._domain_filters.append(node_filter)
+
+        domain_maps = [cluster.attribute_by_node(per) for per in sorted(topology_keys - {NODE_ID})]
+        self._cells = self._make_cells(nodes, domain_maps)
         self._best: list[tuple[Rank, int]] = []
-        for number, cell in enumerate(self._cells):
+        for cell_index, cell in enumerate(self._cells):
             heapq.heapify(cell)
-            if (rank := self._rank(number)) is not None:
-                self._best.append((rank, number))
+            rank = self._rank(cell_index)
+            if rank is not None:
+                self._best.append((rank, cell_index))
         heapq.heapify(self._best)
 
     def best_node(self) -> SchedulerNode | None:
         """Return the best feasible node, or None."""
         while self._best:
-            rank, number = self._best[0]
-            current = self._rank(number)
-            if current is None:
+            rank, cell_index = self._best[0]
+            current_rank = self._rank(cell_index)
+            if current_rank is None:
                 heapq.heappop(self._best)
-            elif current != rank:
-                heapq.heapreplace(self._best, (current, number))
+            elif current_rank != rank:
+                heapq.heapreplace(self._best, (current_rank, cell_index))
             else:
-                return self._cells[number][0][1]
+                return self._cells[cell_index][0][1]
         return None
 
     def rerank_after_placement(self) -> None:
         """Re-rank the node that `best_node` returned after a task was assigned to it."""
-        number = self._best[0][1]
-        cell = self._cells[number]
+        cell_index = self._best[0][1]
+        cell = self._cells[cell_index]
         node = cell[0][1]
-        if self._is_refused(node):
+        if is_refused(node, self._node_filters):
             heapq.heappop(cell)
         else:
             heapq.heapreplace(cell, self._entry(node))
-        rank = self._rank(number)
+        rank = self._rank(cell_index)
         if rank is None:
             heapq.heappop(self._best)
         else:
-            heapq.heapreplace(self._best, (rank, number))
+            heapq.heapreplace(self._best, (rank, cell_index))
 
-    def _make_cells(self, nodes: Iterable[SchedulerNode], values: list[Mapping[NodeId, str]]) -> list[list[_Entry]]:
+    def _make_cells(
+        self, nodes: Iterable[SchedulerNode], domain_maps: list[Mapping[NodeId, str]]
+    ) -> list[list[_Entry]]:
         cells: dict[tuple[str, ...], list[_Entry]] = defaultdict(list)
         for node in nodes:
-            if not self._is_refused(node):
-                cells[tuple([value[node.id] for value in values])].append(self._entry(node))
+            if not is_refused(node, self._node_filters):
+                domains = [domain_by_node[node.id] for domain_by_node in domain_maps]
+                cells[tuple(domains)].append(self._entry(node))
         return list(cells.values())
 
-    def _is_refused(self, node: SchedulerNode) -> bool:
-        return any([refusal(node) is not None for refusal in self._own_refusals])
-
     def _entry(self, node: SchedulerNode) -> _Entry:
-        return (*[value(node) for value in self._own_values], node.name, node.id), node
+        values = [value(node) for value in self._node_values]
+        return (*values, node.name, node.id), node
 
-    def _rank(self, number: int) -> Rank | None:
+    def _rank(self, cell_index: int) -> Rank | None:
         """Return the full rank of the cell's best node, or None if the cell has no feasible node."""
-        cell = self._cells[number]
+        cell = self._cells[cell_index]
         if not cell:
             return None
         node = cell[0][1]
-        if any(refusal(node) is not None for refusal in self._wide_refusals):
+        if is_refused(node, self._domain_filters):
             return None
-        return (*[ranking.value(node) for ranking in self._rankings], node.name, node.id)
+        values = [scorer.value(node) for scorer in self._scorers]
+        return (*values, node.name, node.id)

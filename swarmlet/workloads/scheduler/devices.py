@@ -16,24 +16,29 @@ CAPACITY_UNKNOWN = "its capacity is not known yet"
 
 def devices_fit(request: PlacementRequest, cluster: ClusterTopology) -> Iterator[NodeFilter]:
     """Reject nodes without enough free devices, or without the requested device ids."""
-    requested, ids = request.reservations.devices, request.reservations.device_ids
+    requested_counts = request.reservations.devices
+    requested_ids = request.reservations.device_ids
 
     def refusal(node: SchedulerNode) -> str | None:
         if node.capacity is None:
             return CAPACITY_UNKNOWN
-        for kind, count in requested.items():
-            if kind in ids and (reason := _ids_refusal(node, kind, ids[kind])) is not None:
-                return reason
-            has = node.device_count(kind)
-            if not has:
+        for kind, count in requested_counts.items():
+            if kind in requested_ids:
+                reason = _ids_refusal(node, kind, requested_ids[kind])
+                if reason is not None:
+                    return reason
+
+            total_count = node.device_count(kind)
+            if not total_count:
                 return f"has no {kind}"
-            free = max(has - node.reserved_devices.get(kind, 0), 0)
-            if free < (has if count == ALL_DEVICES else count):
-                needed = "all" if count == ALL_DEVICES else count
-                return f"needs {needed} × {kind}, {free} of {has} free"
+            free_count = max(total_count - node.reserved_devices.get(kind, 0), 0)
+            needed_count = total_count if count == ALL_DEVICES else count
+            if free_count < needed_count:
+                amount = "all" if count == ALL_DEVICES else count
+                return f"needs {amount} × {kind}, {free_count} of {total_count} free"
         return None
 
-    if requested:
+    if requested_counts:
         yield NodeFilter(refusal)
 
 
@@ -41,16 +46,16 @@ def _ids_refusal(node: SchedulerNode, kind: str, requested: Iterable[str]) -> st
     """Return why the requested device ids are unavailable on the node, or None."""
     if kind not in node.device_ids:
         return f"has no ids for its {kind}" if node.device_count(kind) else f"has no {kind}"
-    found: set[str] = set()
+    resolved_ids: set[str] = set()
     for device_id in requested:
         device = node.find_device(kind, device_id)
         if not device:
             return f"has no {kind} {device_id}"
         if node.is_device_in_use(kind, device):
             return f"its {kind} {device_id} is in use"
-        if device in found:
+        if device in resolved_ids:
             return f"its {kind} {device_id} is requested twice"
-        found.add(device)
+        resolved_ids.add(device)
     if node.unnamed_devices.get(kind, 0) > 0:
         return f"it is unknown which of its {kind} are in use: a task was assigned some before they had ids"
     return None
@@ -58,15 +63,18 @@ def _ids_refusal(node: SchedulerNode, kind: str, requested: Iterable[str]) -> st
 
 def allocate_devices(request: PlacementRequest, node: SchedulerNode, cluster: ClusterTopology) -> AllocatedDevices:
     """Choose the device ids that the task gets on this node, by kind."""
-    chosen = {}
+    allocation = {}
     for kind, count in request.reservations.devices.items():
         ids = node.device_ids.get(kind, ())
         if not ids or node.unnamed_devices.get(kind, 0) > 0:
             continue
-        own = [node.find_device(kind, device) for device in request.reservations.device_ids.get(kind, ())]
-        number = len(ids) if count == ALL_DEVICES else count
-        free = [id_ for id_ in ids if not node.is_device_in_use(kind, id_) and id_ not in own]
-        found = (*own, *free[: max(number - len(own), 0)])
-        if len(found) >= number:  # otherwise its facts are inconsistent, and the node reports what is missing
-            chosen[kind] = found
-    return chosen
+
+        named_ids = [node.find_device(kind, device) for device in request.reservations.device_ids.get(kind, ())]
+        free_ids = [id_ for id_ in ids if not node.is_device_in_use(kind, id_) and id_ not in named_ids]
+        needed_count = len(ids) if count == ALL_DEVICES else count
+        missing_count = max(needed_count - len(named_ids), 0)
+        chosen_ids = (*named_ids, *free_ids[:missing_count])
+        # With too few, the node's facts are inconsistent, and the node reports what is missing.
+        if len(chosen_ids) >= needed_count:
+            allocation[kind] = chosen_ids
+    return allocation

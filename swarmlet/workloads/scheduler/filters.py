@@ -105,15 +105,16 @@ def platform_matches(request: PlacementRequest, cluster: ClusterTopology) -> Ref
     def refusal(node: SchedulerNode) -> str | None:
         if node.os == os and architecture in ("", node.architecture):
             return None
-        found = f"is {node.os}/{node.architecture}" if node.os else "has a platform that is not known yet"
-        return f"{found}, not {request.placement.platform}"
+        platform = f"is {node.os}/{node.architecture}" if node.os else "has a platform that is not known yet"
+        return f"{platform}, not {request.placement.platform}"
 
     yield NodeFilter(refusal, fixed=True)
 
 
 def image_architecture(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes of an architecture that the image is not built for."""
-    if (architectures := request.placement.architectures) is None:
+    architectures = request.placement.architectures
+    if architectures is None:
         return
 
     def refusal(node: SchedulerNode) -> str | None:
@@ -130,11 +131,14 @@ def placement_constraints(request: PlacementRequest, cluster: ClusterTopology) -
 
     def refusal(node: SchedulerNode) -> str | None:
         for constraint in constraints:
-            found = node.attribute(constraint.attribute)
-            if not constraint.is_satisfied_by(found):
-                is_label = constraint.attribute.startswith(LABEL_PREFIX)
-                unset = "it has no such label" if is_label else "that is not known yet"
-                return f"{constraint} is not satisfied: {(f'it is {found}' if found else unset)}"
+            value = node.attribute(constraint.attribute)
+            if constraint.is_satisfied_by(value):
+                continue
+            if value:
+                return f"{constraint} is not satisfied: it is {value}"
+            if constraint.attribute.startswith(LABEL_PREFIX):
+                return f"{constraint} is not satisfied: it has no such label"
+            return f"{constraint} is not satisfied: that is not known yet"
         return None
 
     if constraints:
@@ -148,16 +152,16 @@ def service_affinity(request: PlacementRequest, cluster: ClusterTopology) -> Ref
     """Reject nodes that violate a required affinity to another service."""
     for affinity in request.placement.affinities:
         if affinity.required and not affinity.anti:
-            yield _counting(
-                neighbours(affinity, cluster), f"no task of {affinity.service}", affinity.per, refused=False
-            )
+            count = neighbours(affinity, cluster)
+            yield _counting(count, f"no task of {affinity.service}", affinity.per, refused=False)
 
 
 def service_anti_affinity(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes that violate a required anti-affinity to a service."""
     for affinity in request.placement.affinities:
         if affinity.required and affinity.anti:
-            yield _counting(neighbours(affinity, cluster), f"a task of {affinity.service}", affinity.per, refused=True)
+            count = neighbours(affinity, cluster)
+            yield _counting(count, f"a task of {affinity.service}", affinity.per, refused=True)
 
 
 def existing_anti_affinity(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
@@ -176,7 +180,12 @@ def neighbours(affinity: ServiceAffinity, cluster: ClusterTopology) -> Callable[
 
 def _counting(count: Callable[[SchedulerNode], int], who: str, per: str, *, refused: bool) -> NodeFilter:
     """Build a filter that rejects domains with such tasks if `refused`, otherwise domains without them."""
-    return NodeFilter(lambda node: f"{who} is {place_text(per, node)}" if (count(node) > 0) is refused else None, per)
+
+    def refusal(node: SchedulerNode) -> str | None:
+        has_such_tasks = count(node) > 0
+        return f"{who} is {place_text(per, node)}" if has_such_tasks is refused else None
+
+    return NodeFilter(refusal, per)
 
 
 def place_text(per: str, node: SchedulerNode) -> str:
@@ -189,7 +198,8 @@ def place_text(per: str, node: SchedulerNode) -> str:
 
 def per_node_limit(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes that have reached the service's `max_replicas_per_node`."""
-    limit, service = request.placement.per_node_max, request.service
+    limit = request.placement.per_node_max
+    service = request.service
 
     def refusal(node: SchedulerNode) -> str | None:
         count = node.tasks_of.get(service, 0)
@@ -204,7 +214,8 @@ def image_available(request: PlacementRequest, cluster: ClusterTopology) -> Refu
 
     Another stack's failure does not count, since it can cause one at will, as with `pull_policy: never`.
     """
-    image, stack = request.image, stack_of(request.service)
+    image = request.image
+    stack = stack_of(request.service)
 
     def refusal(node: SchedulerNode) -> str | None:
         has_failed = (stack, image) in node.images_missed and image not in node.images
@@ -221,8 +232,8 @@ def disk_writable(request: PlacementRequest, cluster: ClusterTopology) -> Refusa
     def refusal(node: SchedulerNode) -> str | None:
         return DISK_FAILED if node.disk_failed else None
 
-    belongs_there = request.is_global or request.data_nodes
-    if not belongs_there and any(node.disk_failed for node in cluster.nodes.values()):
+    is_tied_to_node = request.is_global or request.data_nodes
+    if not is_tied_to_node and any(node.disk_failed for node in cluster.nodes.values()):
         yield NodeFilter(refusal)
 
 
@@ -232,8 +243,8 @@ def receives_log(request: PlacementRequest, cluster: ClusterTopology) -> Refusal
     def refusal(node: SchedulerNode) -> str | None:
         return LACKS_LOG if node.lacks_log else None
 
-    belongs_there = request.is_global or request.data_nodes
-    if not belongs_there and any(node.lacks_log for node in cluster.nodes.values()):
+    is_tied_to_node = request.is_global or request.data_nodes
+    if not is_tied_to_node and any(node.lacks_log for node in cluster.nodes.values()):
         yield NodeFilter(refusal)
 
 
@@ -242,8 +253,10 @@ def host_ports_free(request: PlacementRequest, cluster: ClusterTopology) -> Refu
     ports = request.host_ports
 
     def refusal(node: SchedulerNode) -> str | None:
-        taken = next((port for port in ports if node.host_ports.get(port, 0)), None)
-        return None if taken is None else f"port {taken} is in use on the node"
+        for port in ports:
+            if node.host_ports.get(port, 0):
+                return f"port {port} is in use on the node"
+        return None
 
     if ports:
         yield NodeFilter(refusal)
@@ -251,7 +264,8 @@ def host_ports_free(request: PlacementRequest, cluster: ClusterTopology) -> Refu
 
 def resources_fit(request: PlacementRequest, cluster: ClusterTopology) -> Refusals:
     """Reject nodes without enough unreserved CPU or memory for the task's reservations."""
-    cpus, memory_bytes = request.reservations.cpus, request.reservations.memory_bytes
+    cpus = request.reservations.cpus
+    memory_bytes = request.reservations.memory_bytes
     if not cpus and not memory_bytes:
         return
 
@@ -265,12 +279,14 @@ def resources_fit(request: PlacementRequest, cluster: ClusterTopology) -> Refusa
         lacks_memory = memory_bytes and memory_bytes > free_bytes
         if not lacks_cpus and not lacks_memory:
             return None
-        short = []
+
+        shortages = []
         if lacks_cpus:
-            short.append(f"needs {_number(cpus)} CPU{'' if cpus == 1 else 's'}, {_number(max(free_cpus, 0))} free")
+            unit = "CPU" if cpus == 1 else "CPUs"
+            shortages.append(f"needs {_number(cpus)} {unit}, {_number(max(free_cpus, 0))} free")
         if lacks_memory:
-            short.append(f"needs {format_size(memory_bytes)} of memory, {format_size(max(free_bytes, 0))} free")
-        return " and ".join(short)
+            shortages.append(f"needs {format_size(memory_bytes)} of memory, {format_size(max(free_bytes, 0))} free")
+        return " and ".join(shortages)
 
     yield NodeFilter(refusal)
 

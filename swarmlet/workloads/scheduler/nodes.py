@@ -45,11 +45,11 @@ class PlacementRequest(Struct, frozen=True):
     @property
     def anti_affinities(self) -> list[tuple[str, ServiceId]]:
         """The required anti-affinities, as (topology key, service)."""
-        return [
-            (affinity.per, ServiceId(affinity.service))
-            for affinity in self.placement.affinities
-            if affinity.anti and affinity.required
-        ]
+        anti_affinities = []
+        for affinity in self.placement.affinities:
+            if affinity.anti and affinity.required:
+                anti_affinities.append((affinity.per, ServiceId(affinity.service)))
+        return anti_affinities
 
 
 class SchedulerNode(Struct):
@@ -109,8 +109,14 @@ class SchedulerNode(Struct):
         """Return a label or built-in attribute by its constraint name; empty if unset."""
         if name.startswith(LABEL_PREFIX):
             return self.labels.get(name[len(LABEL_PREFIX) :], "")
-        own = {NODE_ID: self.id, HOSTNAME: self.name, ROLE: self.role, OS: self.os, ARCHITECTURE: self.architecture}
-        return own.get(name, "")
+        built_in = {
+            NODE_ID: self.id,
+            HOSTNAME: self.name,
+            ROLE: self.role,
+            OS: self.os,
+            ARCHITECTURE: self.architecture,
+        }
+        return built_in.get(name, "")
 
     def update_reservations(self, request: PlacementRequest, count: int = 1, leaving: bool = False) -> None:
         """Reserve (`count` 1) or release (-1) a task's resources on this node."""
@@ -137,20 +143,26 @@ class SchedulerNode(Struct):
 
     def copy_reservations_from(self, account: "SchedulerNode") -> Self:
         """Copy the tasks' resource reservations from another record of the same node, and return `self`."""
-        self.reserved_cpus, self.reserved_memory_bytes = account.reserved_cpus, account.reserved_memory_bytes
-        self.reserved_devices, self.held = dict(account.reserved_devices), dict(account.held)
-        self.unnamed_devices, self.host_ports = dict(account.unnamed_devices), dict(account.host_ports)
-        self.tasks, self.tasks_of, self.anti_affinity_counts = (
-            account.tasks,
-            dict(account.tasks_of),
-            dict(account.anti_affinity_counts),
-        )
+        self.reserved_cpus = account.reserved_cpus
+        self.reserved_memory_bytes = account.reserved_memory_bytes
+        self.reserved_devices = dict(account.reserved_devices)
+        self.held = dict(account.held)
+        self.unnamed_devices = dict(account.unnamed_devices)
+        self.host_ports = dict(account.host_ports)
+        self.tasks = account.tasks
+        self.tasks_of = dict(account.tasks_of)
+        self.anti_affinity_counts = dict(account.anti_affinity_counts)
         return self
 
     def find_device(self, kind: str, requested: str) -> str:
         """Resolve a device id or CDI name suffix to the node's device id; empty if there is no match."""
         ids = self.device_ids.get(kind, ())
-        return requested if requested in ids else next((id_ for id_ in ids if id_.endswith(f"={requested}")), "")
+        if requested in ids:
+            return requested
+        for id_ in ids:
+            if id_.endswith(f"={requested}"):
+                return id_
+        return ""
 
     def is_device_in_use(self, kind: str, id_: str) -> bool:
         """Return whether a task holds this device."""
@@ -164,12 +176,12 @@ Counts = dict[str, int]
 class TopologyCounts(Struct, frozen=True):
     """A live view of task counts per topology domain, with each node's domain."""
 
-    of: Mapping[NodeId, str]
+    domain_by_node: Mapping[NodeId, str]
     counts: Counts
 
     def count(self, node: SchedulerNode) -> int:
         """Return the task count in the node's topology domain."""
-        return self.counts.get(self.of[node.id], 0)
+        return self.counts.get(self.domain_by_node[node.id], 0)
 
 
 class ClusterTopology:
@@ -201,27 +213,35 @@ class ClusterTopology:
     def find_stack_neighbours(self, service: ServiceId) -> dict[ServiceId, list[SchedulerNode]]:
         """Return the other services of a service's stack, each with the nodes of its non-leaving tasks."""
         prefix = f"{stack_of(service)}."
-        others = [id_ for id_, count in self._total.items() if count and id_ != service and id_.startswith(prefix)]
-        return {id_: [node for node in self.nodes.values() if node.tasks_of.get(id_)] for id_ in sorted(others)}
+        sibling_ids = []
+        for id_, count in self._total.items():
+            if count and id_ != service and id_.startswith(prefix):
+                sibling_ids.append(id_)
+
+        nodes_by_service = {}
+        for id_ in sorted(sibling_ids):
+            nodes_by_service[id_] = [node for node in self.nodes.values() if node.tasks_of.get(id_)]
+        return nodes_by_service
 
     def task_counts_by_domain(self, per: str, service: ServiceId) -> TopologyCounts:
         """Count the service's non-leaving tasks per topology domain."""
-        values = self.attribute_by_node(per)
+        domain_by_node = self.attribute_by_node(per)
         if per not in self._tasks[service]:
             counts: Counts = {}
-            for node in self.nodes.values() if self._total[service] else ():
-                if count := node.tasks_of.get(service, 0):
-                    counts[values[node.id]] = counts.get(values[node.id], 0) + count
+            if self._total[service]:
+                for node in self.nodes.values():
+                    if count := node.tasks_of.get(service, 0):
+                        domain = domain_by_node[node.id]
+                        counts[domain] = counts.get(domain, 0) + count
             self._tasks[service][per] = counts
-        return TopologyCounts(values, self._tasks[service][per])
+        return TopologyCounts(domain_by_node, self._tasks[service][per])
 
     def anti_affinity_counts(self, service: ServiceId) -> dict[str, TopologyCounts]:
         """Return, by topology key, the counts of tasks with an anti-affinity to the service."""
-        if service not in self._repelled:
-            return {}
-        return {
-            per: TopologyCounts(self.attribute_by_node(per), counts) for per, counts in self._repelled[service].items()
-        }
+        counts_by_key = {}
+        for per, counts in self._repelled.get(service, {}).items():
+            counts_by_key[per] = TopologyCounts(self.attribute_by_node(per), counts)
+        return counts_by_key
 
     def update_reservations(self, node: SchedulerNode, request: PlacementRequest, count: int, leaving: bool) -> None:
         """Add or remove a task on a node and update the per-domain counts."""

@@ -17,7 +17,7 @@ from swarmlet.workloads.scheduler.candidates import CandidateNodeQueue
 from swarmlet.workloads.scheduler.devices import allocate_devices
 from swarmlet.workloads.scheduler.filters import FILTERS
 from swarmlet.workloads.scheduler.nodes import ClusterTopology, PlacementRequest, SchedulerNode
-from swarmlet.workloads.scheduler.rules import PreparedRules, Rank, SchedulerRules, rule_display_name
+from swarmlet.workloads.scheduler.rules import PreparedRules, Rank, SchedulerRules, is_refused, rule_display_name
 from swarmlet.workloads.scheduler.scores import SCORES
 
 NO_NODE = "no-node"
@@ -71,25 +71,31 @@ def explain_node_verdicts(request: PlacementRequest, cluster: ClusterTopology) -
 
 def _verdict(prepared: PreparedRules, node: SchedulerNode) -> NodeVerdict:
     rules = []
-    for rule, refusing in prepared.filters:
-        reason = refusing.refusal(node)
+    for rule, node_filter in prepared.filters:
+        reason = node_filter.refusal(node)
         rules.append(RuleVerdict(rule_display_name(rule), reason is not None, reason or "fits"))
-    for score, ranking in prepared.scores:
-        rules.append(RuleVerdict(rule_display_name(score), False, ranking.explain(node), ranking.value(node)))
+    for score, scorer in prepared.scores:
+        rules.append(RuleVerdict(rule_display_name(score), False, scorer.explain(node), scorer.value(node)))
     return NodeVerdict(node.id, node.name, not any(rule.refused for rule in rules), tuple(rules))
 
 
 def collect_rejections(prepared: PreparedRules, nodes: Iterable[SchedulerNode]) -> Unplaceable:
     """Collect each node's first reason for rejecting the task."""
     reasons: dict[NodeId, str] = {}
-    closest = -1
+    furthest_position = -1
     for node in nodes:
-        for number, (_rule, refusing) in enumerate(prepared.filters):
-            if (reason := refusing.refusal(node)) is not None:
+        for position, (_rule, node_filter) in enumerate(prepared.filters):
+            reason = node_filter.refusal(node)
+            if reason is not None:
                 reasons[node.id] = reason
-                closest = max(closest, number)
+                furthest_position = max(furthest_position, position)
                 break
-    return Unplaceable(reasons, rule_display_name(prepared.filters[closest][0]) if reasons else NO_NODE)
+    if not reasons:
+        return Unplaceable(reasons, NO_NODE)
+
+    # The nodes that passed the most filters came closest to fitting.
+    deciding_rule, _ = prepared.filters[furthest_position]
+    return Unplaceable(reasons, rule_display_name(deciding_rule))
 
 
 _FixedFilterKey = tuple[tuple[Constraint, ...], str, tuple[str, ...] | None, tuple[Toleration, ...], bool]
@@ -102,7 +108,7 @@ class ClusterCapacity:
     def __init__(self, nodes: Iterable[SchedulerNode], rules: SchedulerRules = RULES) -> None:
         self.cluster = ClusterTopology(nodes)
         self._rules = rules
-        self._open: dict[_FixedFilterKey, list[SchedulerNode]] = {}
+        self._open_nodes_cache: dict[_FixedFilterKey, list[SchedulerNode]] = {}
         self._request: PlacementRequest | None = None
         self._candidates: CandidateNodeQueue | None = None
 
@@ -131,9 +137,9 @@ class ClusterCapacity:
         """Place a task on the best node, or return None. Faster than `place`, which collects reasons."""
         if self._request is not request and self._request != request:
             self._candidates = None
-            best = self._first(request)
+            best = self._find_best_node(request)
         else:
-            best = self._ordered(request).best_node()
+            best = self._ensure_queue(request).best_node()
         self._request = request
         if best is None:
             return None
@@ -160,9 +166,11 @@ class ClusterCapacity:
 
     def _reserve(self, node: SchedulerNode, request: PlacementRequest, leaving: bool = False) -> SuccessfulPlacement:
         """Allocate the task's devices on the node and book it there."""
-        found = [allocated(request, node, self.cluster) for allocated in self._rules.allocators]
-        if any(found):
-            request = replace(request, allocated={kind: ids for devices in found for kind, ids in devices.items()})
+        allocated: dict[str, tuple[str, ...]] = {}
+        for allocate in self._rules.allocators:
+            allocated.update(allocate(request, node, self.cluster))
+        if allocated:
+            request = replace(request, allocated=allocated)
         self.cluster.update_reservations(node, request, 1, leaving)
         return SuccessfulPlacement(node.id, request)
 
@@ -170,24 +178,25 @@ class ClusterCapacity:
         """Prepare a task's scheduling filters for repeated checks, which reflect later reservations."""
         return PreparedRules.for_request(request, self.cluster, SchedulerRules(self._rules.filters, ()))
 
-    def _first(self, request: PlacementRequest) -> SchedulerNode | None:
+    def _find_best_node(self, request: PlacementRequest) -> SchedulerNode | None:
+        """Narrow the nodes down rule by rule. For a single task, that is cheaper than building a queue."""
         prepared = PreparedRules.for_request(request, self.cluster, self._rules)
         nodes = self._open_nodes(request, prepared)
-        for _, refusing in prepared.filters:
-            if not refusing.fixed:
-                refusal = refusing.refusal
+        for _, node_filter in prepared.filters:
+            if not node_filter.fixed:
+                refusal = node_filter.refusal
                 nodes = [node for node in nodes if refusal(node) is None]
-        for _, ranking in prepared.scores:
+        for _, scorer in prepared.scores:
             if len(nodes) < 2:
                 break
-            values = [ranking.value(node) for node in nodes]
-            least = min(values)
-            if values.count(least) < len(values):
-                nodes = [node for node, value in zip(nodes, values, strict=True) if value == least]
+            values = [scorer.value(node) for node in nodes]
+            best_value = min(values)
+            if values.count(best_value) < len(values):
+                nodes = [node for node, value in zip(nodes, values, strict=True) if value == best_value]
         # The nodes are still ordered by name and id, so ties are broken as in `CandidateNodeQueue`.
         return nodes[0] if nodes else None
 
-    def _ordered(self, request: PlacementRequest) -> CandidateNodeQueue:
+    def _ensure_queue(self, request: PlacementRequest) -> CandidateNodeQueue:
         if self._candidates is None:
             prepared = PreparedRules.for_request(request, self.cluster, self._rules)
             self._candidates = CandidateNodeQueue(prepared, self._open_nodes(request, prepared), self.cluster)
@@ -204,11 +213,8 @@ class ClusterCapacity:
             placement.tolerations,
             request.is_global,
         )
-        if requirements not in self._open:
-            refusals = [refusing.refusal for _, refusing in prepared.filters if refusing.fixed]
-            self._open[requirements] = [
-                node
-                for node in sorted(self.cluster.nodes.values(), key=lambda node: (node.name, node.id))
-                if not any(refusal(node) is not None for refusal in refusals)
-            ]
-        return self._open[requirements]
+        if requirements not in self._open_nodes_cache:
+            fixed_filters = [node_filter for _, node_filter in prepared.filters if node_filter.fixed]
+            nodes = sorted(self.cluster.nodes.values(), key=lambda node: (node.name, node.id))
+            self._open_nodes_cache[requirements] = [node for node in nodes if not is_refused(node, fixed_filters)]
+        return self._open_nodes_cache[requirements]

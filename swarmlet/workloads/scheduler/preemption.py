@@ -51,7 +51,7 @@ class Preemption:
         self._ledger = ledger
         self._residents = residents
         self._request: PlacementRequest | None = None
-        self._found: dict[NodeId, _NodeResult] = {}
+        self._results: dict[NodeId, _NodeResult] = {}
         self.searched = 0
         """The number of node searches so far."""
 
@@ -60,29 +60,38 @@ class Preemption:
         filters = self._ledger.prepare_filters(request)
         # With affinities, a node's result can change although its own bookings have not.
         if self._request != request or filters.depends_on_other_nodes:
-            self._found.clear()
+            self._results.clear()
             self._request = request
-        best: tuple[_Cost, PreemptionPlan] | None = None
-        for id_ in [only] if only else self._residents:
-            found = self._on(id_, request, filters)
-            if found is not None and found.cost is not None and (best is None or found.cost < best[0]):
-                best = found.cost, PreemptionPlan(id_, found.victims)
-        return best[1] if best else None
 
-    def _on(self, id_: NodeId, request: PlacementRequest, filters: PreparedRules) -> _NodeResult | None:
-        node, known = self._ledger.cluster.nodes.get(id_), self._found.get(id_)
-        if node is None or (known is not None and known.bookings == node.bookings):
-            return known
+        best_cost: _Cost | None = None
+        best_plan = None
+        node_ids = [only] if only else self._residents
+        for id_ in node_ids:
+            result = self._search_node(id_, request, filters)
+            if result is None or result.cost is None:
+                continue
+            if best_cost is None or result.cost < best_cost:
+                best_cost = result.cost
+                best_plan = PreemptionPlan(id_, result.victims)
+        return best_plan
+
+    def _search_node(self, id_: NodeId, request: PlacementRequest, filters: PreparedRules) -> _NodeResult | None:
+        node = self._ledger.cluster.nodes.get(id_)
+        cached_result = self._results.get(id_)
+        if node is None or (cached_result is not None and cached_result.bookings == node.bookings):
+            return cached_result
+
+        residents = self._residents.get(id_, ())
         # Strictly lower, or services of equal priority would preempt each other forever.
-        lesser = [resident for resident in self._residents.get(id_, ()) if resident.request.priority < request.priority]
+        candidates = [resident for resident in residents if resident.request.priority < request.priority]
         victims: tuple[PreemptionCandidate, ...] = ()
-        if lesser:
+        if candidates:
             self.searched += 1
-            victims = _Search(self._ledger, node, filters).victims(lesser)
+            victims = _Search(self._ledger, node, filters).victims(candidates)
         cost = (*_cost(victims, node), node.name, node.id) if victims else None
         # Read the counter only now, because the search's trial releases advance it too.
-        self._found[id_] = _NodeResult(node.bookings, cost, victims)
-        return self._found[id_]
+        self._results[id_] = _NodeResult(node.bookings, cost, victims)
+        return self._results[id_]
 
 
 class _Search(Struct, frozen=True):
@@ -92,26 +101,33 @@ class _Search(Struct, frozen=True):
     node: SchedulerNode
     filters: PreparedRules
 
-    def victims(self, lesser: list[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
+    def victims(self, candidates: list[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
         """Return the tasks to preempt; empty if the task fits already or would not fit without them all."""
         if self._fits():
             return ()
-        for level in sorted({resident.request.priority for resident in lesser}):
-            if alone := self._one_alone([resident for resident in lesser if resident.request.priority == level]):
-                return alone
-            if sets := self._sets([resident for resident in lesser if resident.request.priority <= level]):
-                return min(sets, key=lambda victims: (_cost(victims, self.node), [victim.task for victim in victims]))
+
+        def rank(victims: tuple[PreemptionCandidate, ...]) -> tuple[tuple[int, int, float], list[TaskId]]:
+            return _cost(victims, self.node), [victim.task for victim in victims]
+
+        # A priority is touched only if all the lower ones together do not make room.
+        for priority in sorted({candidate.request.priority for candidate in candidates}):
+            at_priority = [candidate for candidate in candidates if candidate.request.priority == priority]
+            if single_victim := self._find_single_victim(at_priority):
+                return single_victim
+            up_to_priority = [candidate for candidate in candidates if candidate.request.priority <= priority]
+            if victim_sets := self._find_victim_sets(up_to_priority):
+                return min(victim_sets, key=rank)
         return ()
 
-    def _one_alone(self, residents: Iterable[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
+    def _find_single_victim(self, residents: Iterable[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
         """Return the smallest task whose preemption alone suffices."""
-        tried: set[int] = set()
-        for resident in sorted(
-            residents, key=lambda other_resident: (_size(other_resident, self.node), other_resident.task)
-        ):
-            if id(resident.request) in tried:
+        smallest_first = sorted(residents, key=lambda resident: (_size(resident, self.node), resident.task))
+        tried_requests: set[int] = set()
+        for resident in smallest_first:
+            if id(resident.request) in tried_requests:
                 continue
-            tried.add(id(resident.request))
+            tried_requests.add(id(resident.request))
+
             self._release([resident])
             fits = self._fits()
             self._assign([resident])
@@ -119,7 +135,7 @@ class _Search(Struct, frozen=True):
                 return (resident,)
         return ()
 
-    def _sets(self, residents: list[PreemptionCandidate]) -> list[tuple[PreemptionCandidate, ...]]:
+    def _find_victim_sets(self, residents: list[PreemptionCandidate]) -> list[tuple[PreemptionCandidate, ...]]:
         """Return one minimal victim set per add-back order; empty if removing all tasks does not suffice."""
         sets: list[tuple[PreemptionCandidate, ...]] = []
         for order in _orders(residents, self.node):
@@ -127,22 +143,22 @@ class _Search(Struct, frozen=True):
             if not self._fits():
                 self._assign(order)
                 break
-            victims = self._unspared(order)
+            victims = self._add_back(order)
             self._assign(victims)
             sets.append(victims)
         return sets
 
-    def _unspared(self, order: list[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
+    def _add_back(self, order: list[PreemptionCandidate]) -> tuple[PreemptionCandidate, ...]:
         """Add the released tasks back where possible, and return the rest as victims."""
         victims = []
-        refused: set[int] = set()
+        refused_requests: set[int] = set()
         for resident in order:
-            if id(resident.request) not in refused:
+            if id(resident.request) not in refused_requests:
                 self._assign([resident])
                 if self._fits():
                     continue
                 self._release([resident])
-                refused.add(id(resident.request))
+                refused_requests.add(id(resident.request))
             victims.append(resident)
         return tuple(victims)
 
@@ -160,13 +176,15 @@ class _Search(Struct, frozen=True):
 
 def _orders(residents: list[PreemptionCandidate], node: SchedulerNode) -> list[list[PreemptionCandidate]]:
     """Return the add-back orders: by descending priority, then smallest first or largest first."""
-    small_first, large_first = (
-        sorted(
+
+    def sort(size_sign: int) -> list[PreemptionCandidate]:
+        return sorted(
             residents,
-            key=lambda resident, sign=sign: (-resident.request.priority, sign * _size(resident, node), resident.task),  # type: ignore[misc]
+            key=lambda resident: (-resident.request.priority, size_sign * _size(resident, node), resident.task),
         )
-        for sign in (1, -1)
-    )
+
+    small_first = sort(1)
+    large_first = sort(-1)
     return [small_first] if small_first == large_first else [small_first, large_first]
 
 
@@ -176,8 +194,11 @@ def _cost(victims: Sequence[PreemptionCandidate], node: SchedulerNode) -> tuple[
 
 
 def _size(resident: PreemptionCandidate, node: SchedulerNode) -> float:
-    reserved, capacity = resident.request.reservations, node.capacity
+    """Return the sum of the shares of the node's CPUs and memory that a task reserves."""
+    reserved = resident.request.reservations
+    capacity = node.capacity
     if capacity is None:
         return 0.0
-    cpus = reserved.cpus / capacity.cpus if capacity.cpus else 0.0
-    return cpus + (reserved.memory_bytes / capacity.memory_bytes if capacity.memory_bytes else 0.0)
+    cpu_share = reserved.cpus / capacity.cpus if capacity.cpus else 0.0
+    memory_share = reserved.memory_bytes / capacity.memory_bytes if capacity.memory_bytes else 0.0
+    return cpu_share + memory_share

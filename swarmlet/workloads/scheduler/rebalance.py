@@ -17,7 +17,7 @@ from swarmlet.workloads.scheduler.scores import REBALANCING_SCORES
 
 SOURCES_MAX = 3
 """Only this many of a service's worst-ranked nodes are tried as sources."""
-_JUDGED = SchedulerRules(RULES.filters, REBALANCING_SCORES)
+_REBALANCING_RULES = SchedulerRules(RULES.filters, REBALANCING_SCORES)
 
 
 class TaskMove(Struct, frozen=True):
@@ -38,35 +38,40 @@ def find_rebalancing_moves(
     ledger: ClusterCapacity, services: Sequence[tuple[PlacementRequest, MovableTasks]], moves_max: int
 ) -> list[TaskMove]:
     """Return up to `moves_max` task moves that balance the nodes, and apply them to the nodes' reservations."""
-    planned: list[TaskMove] = []
+    moves: list[TaskMove] = []
     for request, movable in services:
-        left = {node: list(tasks) for node, tasks in movable.items() if tasks}
-        while left and len(planned) < moves_max:
-            move = _next(ledger, request, left)
+        unmoved_tasks = {node: list(tasks) for node, tasks in movable.items() if tasks}
+        while unmoved_tasks and len(moves) < moves_max:
+            move = _make_next_move(ledger, request, unmoved_tasks)
             if move is None:
                 break
-            planned.append(move)
-            left[move.source].pop()
-            if not left[move.source]:
-                del left[move.source]
-    return planned
+            moves.append(move)
+            unmoved_tasks[move.source].pop()
+            if not unmoved_tasks[move.source]:
+                del unmoved_tasks[move.source]
+    return moves
 
 
-def _next(ledger: ClusterCapacity, request: PlacementRequest, movable: dict[NodeId, list[TaskId]]) -> TaskMove | None:
-    prepared = PreparedRules.for_request(request, ledger.cluster, _JUDGED)
-    nodes = [node for id_ in movable if (node := ledger.cluster.nodes.get(id_)) is not None]
-    for source in sorted(nodes, key=prepared.rank, reverse=True)[:SOURCES_MAX]:
+def _make_next_move(
+    ledger: ClusterCapacity, request: PlacementRequest, movable: dict[NodeId, list[TaskId]]
+) -> TaskMove | None:
+    prepared = PreparedRules.for_request(request, ledger.cluster, _REBALANCING_RULES)
+    nodes = ledger.cluster.nodes
+    sources = [nodes[id_] for id_ in movable if id_ in nodes]
+    worst_first = sorted(sources, key=prepared.rank, reverse=True)
+    for source in worst_first[:SOURCES_MAX]:
+        # Both nodes are scored without the task, or it would count against its own node and move back and forth.
         ledger.release(source.id, request)
-        target = _better(ledger, request, prepared, source)
+        target = _find_better_node(ledger, request, prepared, source)
         if target is not None:
-            why = _difference(prepared, source, target)
+            why = _explain_move(prepared, source, target)
             ledger.assign(target.id, request)
             return TaskMove(movable[source.id][-1], source.id, target.id, why)
         ledger.assign(source.id, request)
     return None
 
 
-def _better(
+def _find_better_node(
     ledger: ClusterCapacity, request: PlacementRequest, prepared: PreparedRules, source: SchedulerNode
 ) -> SchedulerNode | None:
     """Return a strictly better node for the released task, or None."""
@@ -75,18 +80,17 @@ def _better(
         return None
     ledger.release(placed.node, placed.request)
     target = ledger.cluster.nodes[placed.node]
-    return target if _values(prepared, target) < _values(prepared, source) else None
+    return target if _score_values(prepared, target) < _score_values(prepared, source) else None
 
 
-def _values(prepared: PreparedRules, node: SchedulerNode) -> list[float]:
-    return [ranking.value(node) for _, ranking in prepared.scores]
+def _score_values(prepared: PreparedRules, node: SchedulerNode) -> list[float]:
+    return [scorer.value(node) for _, scorer in prepared.scores]
 
 
-def _difference(prepared: PreparedRules, source: SchedulerNode, target: SchedulerNode) -> str:
-    for score, ranking in prepared.scores:
-        if ranking.value(target) < ranking.value(source):
+def _explain_move(prepared: PreparedRules, source: SchedulerNode, target: SchedulerNode) -> str:
+    for score, scorer in prepared.scores:
+        if scorer.value(target) < scorer.value(source):
             return (
-                f"{rule_display_name(score)}: {ranking.explain(target)} there, "
-                f"{ranking.explain(source)} here without it"
+                f"{rule_display_name(score)}: {scorer.explain(target)} there, {scorer.explain(source)} here without it"
             )
     raise AssertionError("a move has a reason")

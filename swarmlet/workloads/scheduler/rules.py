@@ -66,6 +66,11 @@ def rule_display_name(rule: Filter | Score) -> str:
     return rule.__name__.replace("_", "-")
 
 
+def is_refused(node: SchedulerNode, filters: Iterable[NodeFilter]) -> bool:
+    """Return whether any of the filters rejects the node."""
+    return any(node_filter.refusal(node) is not None for node_filter in filters)
+
+
 Rank = tuple[float | str, ...]
 """The sort key of a node: its scores, then name and id."""
 
@@ -79,24 +84,29 @@ class PreparedRules(Struct, frozen=True):
     @classmethod
     def for_request(cls, request: PlacementRequest, cluster: ClusterTopology, rules: SchedulerRules) -> "PreparedRules":
         """Prepare each scheduling filter and score for one task's placement request."""
-        return cls(
-            [(rule, refusing) for rule in rules.filters for refusing in rule(request, cluster)],
-            [(rule, ranking) for rule in rules.scores for ranking in rule(request, cluster)],
-        )
+        filters = []
+        for filter_rule in rules.filters:
+            for node_filter in filter_rule(request, cluster):
+                filters.append((filter_rule, node_filter))
+        scores = []
+        for score_rule in rules.scores:
+            for scorer in score_rule(request, cluster):
+                scores.append((score_rule, scorer))
+        return cls(filters, scores)
 
     @property
     def depends_on_other_nodes(self) -> bool:
         """Whether any filter's result for a node depends on tasks on other nodes."""
-        return any(refusing.per != NODE_ID for _rule, refusing in self.filters)
+        return any(node_filter.per != NODE_ID for _rule, node_filter in self.filters)
 
     def rejection_reason(self, node: SchedulerNode) -> str | None:
         """Return the first filter's reason for rejecting the node, or None."""
-        for _rule, refusing in self.filters:
-            reason = refusing.refusal(node)
+        for _rule, node_filter in self.filters:
+            reason = node_filter.refusal(node)
             if reason is not None:
                 return reason
         return None
 
     def rank(self, node: SchedulerNode) -> Rank:
         """Return the node's sort key; lower is better."""
-        return (*[ranking.value(node) for _rule, ranking in self.scores], node.name, node.id)
+        return (*[scorer.value(node) for _rule, scorer in self.scores], node.name, node.id)

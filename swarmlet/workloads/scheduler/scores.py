@@ -21,10 +21,10 @@ def node_stability(request: PlacementRequest, cluster: ClusterTopology) -> Ranki
     """Avoid flapping nodes unless no stable node can take the task."""
 
     def explain(node: SchedulerNode) -> str:
-        times = (
-            f"went down {node.recent_failures} times recently" if node.recent_failures else "did not go down recently"
-        )
-        return f"{times}: avoided" if node.recent_failures >= FLAPPING_DOWNS else times
+        if not node.recent_failures:
+            return "did not go down recently"
+        history = f"went down {node.recent_failures} times recently"
+        return f"{history}: avoided" if node.recent_failures >= FLAPPING_DOWNS else history
 
     if cluster.recent_failures_max >= FLAPPING_DOWNS:
         yield NodeScorer(lambda node: float(node.recent_failures >= FLAPPING_DOWNS), explain)
@@ -35,23 +35,36 @@ def node_stability(request: PlacementRequest, cluster: ClusterTopology) -> Ranki
 
 def preferred_affinity(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Score nodes by the summed weights of preferred node and service affinities and anti-affinities."""
-    placement = request.placement
-    preferences = [_of_nodes(preference) for preference in placement.preferences]
-    preferences += [_of_services(affinity, cluster) for affinity in placement.affinities if not affinity.required]
-    if preferences:
-        own = [preference.value for preference in preferences if preference.per == (NODE_ID,)]
-        yield NodeScorer(
-            lambda node: sum([preference.value(node) for preference in preferences]),
-            lambda node: (
-                ", ".join(filter(None, (preference.explain(node) for preference in preferences))) or "no preference"
-            ),
-            tuple({NODE_ID, *(per for preference in preferences for per in preference.per)}),
-            lambda node: sum([value(node) for value in own]),
-        )
+    scorers = [_score_node_preference(preference) for preference in request.placement.preferences]
+    for affinity in request.placement.affinities:
+        if not affinity.required:
+            scorers.append(_score_service_affinity(affinity, cluster))
+    if not scorers:
+        return
+
+    topology_keys = {NODE_ID}
+    node_level_scorers = []
+    for scorer in scorers:
+        topology_keys.update(scorer.per)
+        if scorer.per == (NODE_ID,):
+            node_level_scorers.append(scorer)
+
+    def value(node: SchedulerNode) -> float:
+        return sum([scorer.value(node) for scorer in scorers])
+
+    def node_level_value(node: SchedulerNode) -> float:
+        return sum([scorer.value(node) for scorer in node_level_scorers])
+
+    def explain(node: SchedulerNode) -> str:
+        explanations = [scorer.explain(node) for scorer in scorers]
+        return ", ".join(filter(None, explanations)) or "no preference"
+
+    yield NodeScorer(value, explain, tuple(topology_keys), node_level_value)
 
 
-def _of_nodes(preference: NodePreference) -> NodeScorer:
-    constraint, weight = preference.constraint, preference.weight if preference.anti else -preference.weight
+def _score_node_preference(preference: NodePreference) -> NodeScorer:
+    constraint = preference.constraint
+    weight = preference.weight if preference.anti else -preference.weight
     description = f"{'avoided' if preference.anti else 'preferred'}: {preference.constraint}"
 
     def is_met(node: SchedulerNode) -> bool:
@@ -60,15 +73,18 @@ def _of_nodes(preference: NodePreference) -> NodeScorer:
     return NodeScorer(lambda node: weight * is_met(node), lambda node: description if is_met(node) else "")
 
 
-def _of_services(affinity: ServiceAffinity, cluster: ClusterTopology) -> NodeScorer:
+def _score_service_affinity(affinity: ServiceAffinity, cluster: ClusterTopology) -> NodeScorer:
     """Score an affinity by whether a task is present, and an anti-affinity by how many are."""
-    count, how = neighbours(affinity, cluster), "away" if affinity.anti else "beside"
+    count = neighbours(affinity, cluster)
+    relation = "away" if affinity.anti else "beside"
 
     def value(node: SchedulerNode) -> float:
-        return affinity.weight * count(node) if affinity.anti else -affinity.weight * (count(node) > 0)
+        if affinity.anti:
+            return affinity.weight * count(node)
+        return -affinity.weight * (count(node) > 0)
 
     def explain(node: SchedulerNode) -> str:
-        return f"{count(node)} of {affinity.service} {place_text(affinity.per, node)}, to be {how}"
+        return f"{count(node)} of {affinity.service} {place_text(affinity.per, node)}, to be {relation}"
 
     return NodeScorer(value, explain, (affinity.per,))
 
@@ -79,29 +95,29 @@ def _of_services(affinity: ServiceAffinity, cluster: ClusterTopology) -> NodeSco
 def topology_spread(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the topology domains with the fewest tasks of the service, for each `placement.preferences` label."""
     for per in request.placement.spread:
-        yield _over(request, per, cluster)
+        yield _score_spread(request, per, cluster)
 
 
 def fewest_tasks_of_service(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the nodes with the fewest tasks of the service."""
     service = request.service
     if request.placement.strategy is PlacementStrategy.SPREAD:
-        yield _tasks(lambda node: node.tasks_of.get(service, 0), lambda _: f"of {service}")
+        yield _score_task_count(lambda node: node.tasks_of.get(service, 0), lambda _: f"of {service}")
 
 
 def zone_spread(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the zones with the fewest tasks of the service, even without a spread preference."""
     is_spread = request.placement.strategy is PlacementStrategy.SPREAD and ZONE not in request.placement.spread
     if is_spread and len(set(cluster.attribute_by_node(ZONE).values())) > 1:
-        yield _over(request, ZONE, cluster)
+        yield _score_spread(request, ZONE, cluster)
 
 
-def _over(request: PlacementRequest, per: str, cluster: ClusterTopology) -> NodeScorer:
+def _score_spread(request: PlacementRequest, per: str, cluster: ClusterTopology) -> NodeScorer:
     count = cluster.task_counts_by_domain(per, request.service).count
-    return _tasks(count, lambda node: f"of {request.service} {place_text(per, node)}", per)
+    return _score_task_count(count, lambda node: f"of {request.service} {place_text(per, node)}", per)
 
 
-def _tasks(
+def _score_task_count(
     count: Callable[[SchedulerNode], int], which: Callable[[SchedulerNode], str], per: str = NODE_ID
 ) -> NodeScorer:
     """Build a score that prefers fewer tasks."""
@@ -118,26 +134,38 @@ def _tasks(
 
 def data_proximity(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the nodes near a volume of the task's stack."""
+    if not cluster.has_distances:
+        return
     stack = stack_of(request.service)
-    if cluster.has_distances and (holders := [n for n in cluster.nodes.values() if stack in n.stacks_with_data]):
-        yield _near({"its stack's data": holders})
+    holders = [node for node in cluster.nodes.values() if stack in node.stacks_with_data]
+    if holders:
+        yield _score_distance({"its stack's data": holders})
 
 
 def stack_proximity(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the nodes near a task of each other service of the stack."""
-    if cluster.has_distances and (neighbours_by_service := cluster.find_stack_neighbours(request.service)):
-        yield _near({str(service): nodes for service, nodes in neighbours_by_service.items()})
+    if not cluster.has_distances:
+        return
+    nodes_by_service = cluster.find_stack_neighbours(request.service)
+    if nodes_by_service:
+        yield _score_distance({str(service): nodes for service, nodes in nodes_by_service.items()})
 
 
-def _near(targets: Mapping[str, Sequence[SchedulerNode]]) -> NodeScorer:
+def _score_distance(targets: Mapping[str, Sequence[SchedulerNode]]) -> NodeScorer:
     """Build a score that prefers a short distance to the nearest node of each target."""
 
     def measure(node: SchedulerNode) -> dict[str, int]:
-        # The targets' measurements count, so that a node cannot attract tasks by claiming to be near.
-        return {name: min(other.distances_ms.get(node.id, 0) for other in nodes) for name, nodes in targets.items()}
+        distances_ms = {}
+        for name, target_nodes in targets.items():
+            # The targets' measurements count, so that a node cannot attract tasks by claiming to be near.
+            distances_ms[name] = min(target.distances_ms.get(node.id, 0) for target in target_nodes)
+        return distances_ms
 
     def explain(node: SchedulerNode) -> str:
-        distant = [f"{distance_ms} ms from {name}" for name, distance_ms in measure(node).items() if distance_ms]
+        distant = []
+        for name, distance_ms in measure(node).items():
+            if distance_ms:
+                distant.append(f"{distance_ms} ms from {name}")
         return ", ".join(distant) or f"near {', '.join(targets)}"
 
     # Only a doubling counts, which leaves the choice among the nodes of one distant site to the later scores.
@@ -162,10 +190,15 @@ def image_locality(request: PlacementRequest, cluster: ClusterTopology) -> Ranki
 
 def most_allocated(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the node with the smallest free share of CPU and memory, when bin-packing."""
+
+    def reserved_share_sum(node: SchedulerNode) -> float:
+        return sum(_reserved_shares(node, unknown=0.0))
+
+    def explain(node: SchedulerNode) -> str:
+        return f"{1 - reserved_share_sum(node) / 2:.0%} free"
+
     if request.placement.strategy is PlacementStrategy.BINPACK:
-        yield NodeScorer(
-            lambda node: 2.0 - sum(_reserved(node, 0.0)), lambda node: f"{1 - sum(_reserved(node, 0.0)) / 2:.0%} free"
-        )
+        yield NodeScorer(lambda node: 2.0 - reserved_share_sum(node), explain)
 
 
 def most_tasks(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
@@ -182,22 +215,25 @@ def fewest_tasks(request: PlacementRequest, cluster: ClusterTopology) -> Ranking
 
 def least_allocated(request: PlacementRequest, cluster: ClusterTopology) -> Rankings:
     """Prefer the node whose scarcer resource (CPU or memory) is least reserved, when spreading."""
+
+    def largest_share(node: SchedulerNode) -> float:
+        return max(_reserved_shares(node, unknown=1.0))
+
     if request.placement.strategy is PlacementStrategy.SPREAD:
-        yield NodeScorer(
-            lambda node: max(_reserved(node, 1.0)), lambda node: f"{max(_reserved(node, 1.0)):.0%} reserved"
-        )
+        yield NodeScorer(largest_share, lambda node: f"{largest_share(node):.0%} reserved")
 
 
-_ALL_TASKS = _tasks(lambda node: node.tasks, lambda _: "in total")
+_ALL_TASKS = _score_task_count(lambda node: node.tasks, lambda _: "in total")
 
 
-def _reserved(node: SchedulerNode, unknown: float) -> tuple[float, float]:
+def _reserved_shares(node: SchedulerNode, unknown: float) -> tuple[float, float]:
     """Return the node's reserved shares of CPU and memory, or `unknown` if its facts have not arrived."""
     capacity = node.capacity
     if capacity is None:
         return unknown, unknown
-    cpus = node.reserved_cpus / capacity.cpus if capacity.cpus else 0.0
-    return cpus, node.reserved_memory_bytes / capacity.memory_bytes if capacity.memory_bytes else 0.0
+    cpu_share = node.reserved_cpus / capacity.cpus if capacity.cpus else 0.0
+    memory_share = node.reserved_memory_bytes / capacity.memory_bytes if capacity.memory_bytes else 0.0
+    return cpu_share, memory_share
 
 
 REBALANCING_SCORES = (
