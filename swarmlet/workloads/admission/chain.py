@@ -7,11 +7,12 @@ guards.
 """
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from swarmlet.model.ids import stack_of
 from swarmlet.model.objects import NODES, SERVICES, STACKS, PortClaimLock
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Operation, RevisionPrecondition, build_write
@@ -79,13 +80,25 @@ def admit_change(
     review = AdmissionReview(state, change, who, context, now)
     review = replace(review, change=ports.allocate_dynamic_ports(review))
     review = replace(review, change=volumes.complete_mounts(review))
-    for checks in (RULES,) if context.is_copy else (RULES, POLICIES):
-        if refusals := [refusal for rule in checks for refusal in rule(review)]:
-            raise AdmissionError(*refusals)
-    compares, operations = _claim_guards(review)
-    compares += _task_limit_guards(review)
-    compares += tuple(RevisionPrecondition(key, state.revision_of(key)) for key in sorted(policy_store_keys(review)))
-    return AdmittedChange(review.change, (*_read_guards(state, review.change), *compares), operations)
+
+    _enforce(RULES, review)
+    if not context.is_copy:
+        _enforce(POLICIES, review)
+
+    claim_guards, operations = _claim_guards(review)
+    task_limit_guards = _task_limit_guards(review)
+    policy_guards = _guard_keys(state, policy_store_keys(review))
+    read_guards = _read_guards(state, review.change)
+    return AdmittedChange(review.change, (*read_guards, *claim_guards, *task_limit_guards, *policy_guards), operations)
+
+
+def _enforce(rules: Iterable[Rule], review: AdmissionReview) -> None:
+    """Raise `AdmissionError` with the refusals of all rules, if there are any."""
+    refusals: list[AdmissionRefusal] = []
+    for rule in rules:
+        refusals += rule(review)
+    if refusals:
+        raise AdmissionError(*refusals)
 
 
 def _claim_guards(review: AdmissionReview) -> tuple[tuple[RevisionPrecondition, ...], tuple[Operation, ...]]:
@@ -93,35 +106,51 @@ def _claim_guards(review: AdmissionReview) -> tuple[tuple[RevisionPrecondition, 
     has_claims = bool(ingress.new_ingress_locations(review)) or volumes.has_new_written_volumes(review)
     if not has_claims and not ports.new_port_claims(review):
         return (), ()
-    taken = build_write(PortClaimLock(by=min(review.change.services)), review.state.port_claim_lock)
+    lock_write = build_write(PortClaimLock(by=min(review.change.services)), review.state.port_claim_lock)
     # Reclaiming ports reserved for a rollback needs no write, so concurrent rollbacks do not conflict.
-    takes_any = has_claims or bool(ports.new_port_claims(review, but_returned=True))
-    return taken.compares, taken.operations if takes_any else ()
+    if has_claims or ports.new_port_claims(review, but_returned=True):
+        return lock_write.compares, lock_write.operations
+    return lock_write.compares, ()
 
 
 def _task_limit_guards(review: AdmissionReview) -> tuple[RevisionPrecondition, ...]:
     """Guard the rest of a stack whose service a user scales up, so that concurrent requests cannot exceed its limit."""
-    state, id_ = review.state, review.change.scales
-    if id_ is None or review.who is Initiator.CLUSTER:
+    state = review.state
+    scaled_id = review.change.scales
+    if scaled_id is None or review.who is Initiator.CLUSTER:
         return ()
-    current = state.services[id_].value
-    if review.change.services[id_].replicas <= current.spec.replicas:
+    current = state.services[scaled_id].value
+    if review.change.services[scaled_id].replicas <= current.spec.replicas:
         return ()
-    others = (state.services[other] for other in review.change.unchanged_services(state))
-    return tuple(stored.unchanged_precondition for stored in others if stored.value.stack == current.stack)
+
+    guards = []
+    for id_ in review.change.unchanged_services(state):
+        stored = state.services[id_]
+        if stored.value.stack == current.stack:
+            guards.append(stored.unchanged_precondition)
+    return tuple(guards)
 
 
 def _read_guards(state: ClusterState, change: DesiredChange) -> list[RevisionPrecondition]:
     """Guard the changed objects, the rest of a deployed stack and the other members of affected pods."""
-    ids, stacks = {*change.services}, [change.deployed_stack] if change.deployed_stack else []
-    pods = {(id_.partition(".")[0], spec.template.pod) for id_, spec in change.services.items() if spec.template.pod}
-    if pods or stacks:
+    pods = set()
+    for id_, spec in change.services.items():
+        if spec.template.pod:
+            pods.add((stack_of(id_), spec.template.pod))
+
+    service_ids = set(change.services)
+    if pods or change.deployed_stack:
         for id_, stored in state.services.items():
-            if stored.value.stack in stacks or (stored.value.stack, stored.value.spec.template.pod) in pods:
-                ids.add(id_)
-    keys = [
-        *(SERVICES + id_ for id_ in ids),
-        *(NODES + id_ for id_ in change.nodes),
-        *(STACKS + name for name in stacks),
-    ]
+            service = stored.value
+            if service.stack == change.deployed_stack or (service.stack, service.spec.template.pod) in pods:
+                service_ids.add(id_)
+
+    keys = [SERVICES + id_ for id_ in service_ids]
+    keys += [NODES + id_ for id_ in change.nodes]
+    if change.deployed_stack:
+        keys.append(STACKS + change.deployed_stack)
+    return _guard_keys(state, keys)
+
+
+def _guard_keys(state: ClusterState, keys: Iterable[str]) -> list[RevisionPrecondition]:
     return [RevisionPrecondition(key, state.revision_of(key)) for key in sorted(keys)]

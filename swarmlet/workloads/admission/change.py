@@ -51,19 +51,17 @@ class DesiredChange(Struct, frozen=True):
     @classmethod
     def for_stack_deploy(cls, spec: StackSpec) -> "DesiredChange":
         """Build the change that deploys a whole stack."""
-        name = StackName(spec.name)
-        services = {
-            service_id(name, other_service): service for other_service, service in sorted(spec.services.items())
-        }
-        return cls(services, deployed_stack=name)
+        stack = StackName(spec.name)
+        services = {service_id(stack, name): service for name, service in sorted(spec.services.items())}
+        return cls(services, deployed_stack=stack)
 
     def unchanged_services(self, state: ClusterState) -> list[ServiceId]:
         """Return the existing services that this change does not touch."""
-        return [
-            id_
-            for id_, stored in sorted(state.services.items())
-            if id_ not in self.services and stored.value.stack != self.deployed_stack
-        ]
+        unchanged_ids = []
+        for id_, stored in sorted(state.services.items()):
+            if id_ not in self.services and stored.value.stack != self.deployed_stack:
+                unchanged_ids.append(id_)
+        return unchanged_ids
 
 
 class AdmissionContext(Struct, frozen=True):
@@ -109,12 +107,13 @@ class AdmissionContext(Struct, frozen=True):
                 agents[port].append(node.name)
             for port in node.ports.others:
                 others[port].append(node.name)
-        addresses = frozenset(
-            address
-            for node in observed.nodes.values()
-            for address in (node.address.host, *((*node.facts.vips, *node.facts.configured_vips) if node.facts else ()))
-        )
-        return cls(dict(agents), dict(others), len(alive), free, http_ports, behind, addresses=addresses)
+
+        addresses = set()
+        for node in observed.nodes.values():
+            addresses.add(node.address.host)
+            if node.facts:
+                addresses.update(node.facts.vips, node.facts.configured_vips)
+        return cls(dict(agents), dict(others), len(alive), free, http_ports, behind, addresses=frozenset(addresses))
 
 
 EMPTY_ADMISSION_CONTEXT = AdmissionContext()

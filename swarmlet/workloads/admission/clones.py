@@ -25,7 +25,8 @@ RESERVED = "preview-name"
 
 def check_preview_names(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject a new stack or route whose name is reserved for the previews of another stack."""
-    state, deployed = review.state, review.change.deployed_stack
+    state = review.state
+    deployed = review.change.deployed_stack
     sources = _list_stacks_with_previews(state)
     if not sources:
         return

@@ -26,49 +26,69 @@ class IngressLocation(NamedTuple):
         return f"{self.host or 'any host'}{self.path}{' (exact)' if self.is_exact else ''}"
 
 
+class _Owner(NamedTuple):
+    service: ServiceId
+    for_rollback: bool
+    """Only the revision that a rollback would restore has the route."""
+
+
 def check_ingress_conflicts(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject new ingress routes whose host and path belong to another service."""
-    new = new_ingress_locations(review)
-    if not new:
+    new_locations = new_ingress_locations(review)
+    if not new_locations:
         return
-    state, change = review.state, review.change
-    owners: dict[IngressLocation, tuple[ServiceId, bool]] = {}
-    for id_, spec, for_return in current_and_rollback_specs(state, change.unchanged_services(state)):
-        for place in _locations(spec):
-            owners.setdefault(place, (id_, for_return))
-    for id_, place in new:
-        owner, for_return = owners.setdefault(place, (id_, False))
-        if owner != id_:
-            why = f"'{owner}' keeps it until its rollout is done" if for_return else f"'{owner}' already serves it"
-            message = f"'{id_}' cannot serve {place}: {why}; write another host or path"
-            yield AdmissionRefusal("route-conflict", SERVICES + id_, message, RefusalKind.CONFLICT, key=INGRESS)
+
+    owners: dict[IngressLocation, _Owner] = {}
+    unchanged_ids = review.change.unchanged_services(review.state)
+    for id_, spec, for_rollback in current_and_rollback_specs(review.state, unchanged_ids):
+        for location in _locations(spec):
+            owners.setdefault(location, _Owner(id_, for_rollback))
+
+    for id_, location in new_locations:
+        # Within the change, the first service to ask for a free location gets it.
+        owner = owners.setdefault(location, _Owner(id_, for_rollback=False))
+        if owner.service == id_:
+            continue
+        why = "keeps it until its rollout is done" if owner.for_rollback else "already serves it"
+        message = f"'{id_}' cannot serve {location}: '{owner.service}' {why}; write another host or path"
+        yield AdmissionRefusal("route-conflict", SERVICES + id_, message, RefusalKind.CONFLICT, key=INGRESS)
 
 
 def check_middleware_conflicts(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject shared middlewares whose name belongs to another service."""
-    state, change = review.state, review.change
-    desired = [(id_, name) for id_, spec in change.services.items() for name in spec.middlewares]
-    if not desired:
+    change = review.change
+    if not any(spec.middlewares for spec in change.services.values()):
         return
-    others = current_and_rollback_specs(state, change.unchanged_services(state))
-    owners = {name: id_ for id_, spec, _ in others for name in spec.middlewares}
-    for id_, name in desired:
-        if (owner := owners.setdefault(name, id_)) != id_:
-            message = f"'{id_}' cannot define the middleware '{name}': '{owner}' already does; write another name"
-            yield AdmissionRefusal(
-                "route-conflict", SERVICES + id_, message, RefusalKind.CONFLICT, key="x-swarmlet.middlewares"
-            )
+
+    owners: dict[str, ServiceId] = {}
+    for id_, spec, _ in current_and_rollback_specs(review.state, change.unchanged_services(review.state)):
+        for name in spec.middlewares:
+            owners[name] = id_
+
+    for id_, spec in change.services.items():
+        for name in spec.middlewares:
+            owner = owners.setdefault(name, id_)
+            if owner != id_:
+                message = f"'{id_}' cannot define the middleware '{name}': '{owner}' already does; write another name"
+                yield AdmissionRefusal(
+                    "route-conflict", SERVICES + id_, message, RefusalKind.CONFLICT, key="x-swarmlet.middlewares"
+                )
 
 
 def new_ingress_locations(review: AdmissionReview) -> list[tuple[ServiceId, IngressLocation]]:
     """Return the ingress routes that the change adds, excluding those reserved for a rollback."""
-    state, desired = review.state, review.change.services
-    before = {
-        (id_, place)
-        for id_, spec, _ in current_and_rollback_specs(state, [id_ for id_ in desired if id_ in state.services])
-        for place in _locations(spec)
-    }
-    return [(id_, place) for id_, spec in desired.items() for place in _locations(spec) if (id_, place) not in before]
+    existing_ids = [id_ for id_ in review.change.services if id_ in review.state.services]
+    held_locations = set()
+    for id_, spec, _ in current_and_rollback_specs(review.state, existing_ids):
+        for location in _locations(spec):
+            held_locations.add((id_, location))
+
+    new_locations = []
+    for id_, spec in review.change.services.items():
+        for location in _locations(spec):
+            if (id_, location) not in held_locations:
+                new_locations.append((id_, location))
+    return new_locations
 
 
 def _locations(spec: ServiceSpec) -> list[IngressLocation]:

@@ -6,7 +6,7 @@
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Protocol
 
 from swarmlet.model.frozen import encode
@@ -42,25 +42,33 @@ class StoredSizes(Protocol):
 
 def check_task_limit(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject a request for more or larger tasks than the stack may have."""
-    state, change = review.state, review.change
+    state = review.state
+    change = review.change
     if review.who is Initiator.CLUSTER or change.restarts or change.rotates_to or not change.services:
         return
     stack = stack_of(min(change.services))
-    kept = [*change.services, *(id_ for id_ in change.unchanged_services(state) if stack_of(id_) == stack)]
-    counts, sizes = Counter[ServiceId](), Counter[ServiceId]()
+    service_ids = list(change.services)
+    service_ids += [id_ for id_ in change.unchanged_services(state) if stack_of(id_) == stack]
+
+    # What the stack may have before the change.
+    task_counts = Counter[ServiceId]()
+    spec_sizes = Counter[ServiceId]()
+    existing_ids = [id_ for id_ in service_ids if id_ in state.services]
+    for id_, spec, _ in current_and_rollback_specs(state, existing_ids):
+        task_counts[id_] = max(task_counts[id_], _count_tasks(state, spec), _count_tasks_of_runs(state, id_))
+        spec_sizes[id_] = max(spec_sizes[id_], measure_spec(spec))
+    one_off_counts = _count_active_one_offs(state, service_ids)
+    count_before, size_before = _add_up(task_counts + one_off_counts, spec_sizes)
+
     # A changed service keeps its former count, since its rollout may be rolled back.
-    for id_, spec, _ in current_and_rollback_specs(state, [id_ for id_ in kept if id_ in state.services]):
-        counts[id_] = max(counts[id_], _count_tasks(state, spec), _count_tasks_of_runs(state, id_))
-        sizes[id_] = max(sizes[id_], measure_spec(spec))
-    one_offs = Counter(id_ for id_ in kept for run in state.one_off_runs_of(id_) if run.value.state.is_active)
-    count_before, size_before = _add_up(counts + one_offs, sizes)
     for id_, spec in change.services.items():
         if change.is_one_off:
-            one_offs[id_] += 1
+            one_off_counts[id_] += 1
         else:
-            counts[id_] = max(counts[id_], _count_tasks(state, spec))
-        sizes[id_] = max(sizes[id_], measure_spec(spec))
-    count, size_bytes = _add_up(counts + one_offs, sizes)
+            task_counts[id_] = max(task_counts[id_], _count_tasks(state, spec))
+        spec_sizes[id_] = max(spec_sizes[id_], measure_spec(spec))
+    count, size_bytes = _add_up(task_counts + one_off_counts, spec_sizes)
+
     limit = effective_policy(state, stack).tasks_max
     assert limit is not None
     if count > max(limit, count_before):
@@ -80,22 +88,27 @@ def check_stored_bytes(state: ClusterState, store: StoredSizes, transaction: Tra
         # Adding up a stack's objects takes time, and cannot matter while the whole store is below the limit.
         if not stack or growth_bytes <= 0 or store.size_bytes + growth_bytes <= limit:
             continue
-        if (size_bytes := measure_stored_bytes(state, store, stack) + growth_bytes) > limit:
+        size_bytes = measure_stored_bytes(state, store, stack) + growth_bytes
+        if size_bytes > limit:
             use = f"would take {format_size(size_bytes)} of the cluster state"
-            raise AdmissionError(
-                _refusal(stack, describe_exceeded_limit(stack, use, format_size(limit), "--max-state SIZE"))
-            )
+            message = describe_exceeded_limit(stack, use, format_size(limit), "--max-state SIZE")
+            raise AdmissionError(_refusal(stack, message))
 
 
 def measure_stored_bytes(state: ClusterState, store: StoredSizes, stack: str) -> int:
     """Return the size of a stack's objects in the store, including the templates that they share."""
     keys: set[str] = set()
     for prefix, table in state.tables.items():
-        if (owner := table.kind.stack) is not None:
-            keys.update(prefix + name for name, stored in table.objects.items() if owner.find(stored.value) == stack)
-    shared = {part for key in keys for part in state.references.references_of(key)}
-    shared |= {part for key in shared for part in state.references.references_of(key)}  # the templates of specs
-    return sum(map(store.size_bytes_of, keys | shared))
+        stack_field = table.kind.stack
+        if stack_field is None:
+            continue
+        for name, stored in table.objects.items():
+            if stack_field.find(stored.value) == stack:
+                keys.add(prefix + name)
+
+    shared_keys = _find_references(state, keys)
+    shared_keys |= _find_references(state, shared_keys)  # the templates of specs
+    return sum(map(store.size_bytes_of, keys | shared_keys))
 
 
 def _measure_growth(state: ClusterState, transaction: Transaction) -> Counter[str]:
@@ -105,12 +118,16 @@ def _measure_growth(state: ClusterState, transaction: Transaction) -> Counter[st
     """
     growth = Counter[str]()
     for key, value in transaction.final_values().items():
-        if (kind := kind_of(key)) is None or kind.stack is None or kind.prefix in (HISTORY, STACK_REVISIONS):
+        kind = kind_of(key)
+        if kind is None or kind.stack is None or kind.prefix in (HISTORY, STACK_REVISIONS):
             continue
-        if stored := state.tables[kind.prefix].objects.get(key.removeprefix(kind.prefix)):
-            growth[kind.stack.find(stored.value)] -= len(encode(stored.value)) + STATUS_CHANGE_BYTES
+        stored = state.tables[kind.prefix].objects.get(key.removeprefix(kind.prefix))
+        if stored:
+            old_stack = kind.stack.find(stored.value)
+            growth[old_stack] -= len(encode(stored.value)) + STATUS_CHANGE_BYTES
         if value is not None:
-            growth[kind.stack.parse(extract_string_field(value, kind.stack.field)) or ""] += len(value)
+            new_stack = kind.stack.parse(extract_string_field(value, kind.stack.field)) or ""
+            growth[new_stack] += len(value)
     return growth
 
 
@@ -131,6 +148,22 @@ def _count_tasks(state: ClusterState, spec: ServiceSpec) -> int:
 def _count_tasks_of_runs(state: ClusterState, service: ServiceId) -> int:
     """Count the tasks of a job's active runs, which keep the policy that they started with."""
     return sum(run.value.completions for run in state.job_runs_of(service) if run.value.state.is_active)
+
+
+def _count_active_one_offs(state: ClusterState, services: Iterable[ServiceId]) -> Counter[ServiceId]:
+    counts = Counter[ServiceId]()
+    for id_ in services:
+        for run in state.one_off_runs_of(id_):
+            if run.value.state.is_active:
+                counts[id_] += 1
+    return counts
+
+
+def _find_references(state: ClusterState, keys: Iterable[str]) -> set[str]:
+    references = set[str]()
+    for key in keys:
+        references.update(state.references.references_of(key))
+    return references
 
 
 def _refusal(stack: str, message: str) -> AdmissionRefusal:

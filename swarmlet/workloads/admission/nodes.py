@@ -32,7 +32,8 @@ def check_label_count(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
         stored = review.state.nodes.get(id_)
         for what, count_max in (("labels", LABELS_MAX), ("taints", TAINTS_MAX)):
             count = len(getattr(node, what))
-            if count > max(count_max, len(getattr(stored.value, what)) if stored else 0):
+            old_count = len(getattr(stored.value, what)) if stored else 0
+            if count > max(count_max, old_count):
                 message = (
                     f"{node.name} would have {count} {what}, but at most {count_max} are allowed: remove some first"
                 )
@@ -41,7 +42,9 @@ def check_label_count(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
 
 def check_node_deletion(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject deleting a node that is up. The tasks of any other node are given up with it."""
-    for id_ in (id_ for id_, after in review.change.nodes.items() if after is None):
+    for id_, updated_node in review.change.nodes.items():
+        if updated_node is not None:
+            continue
         node = review.state.nodes[id_].value
         if node.status is NodeStatus.UP:
             message = f"{node.name} is up and would rejoin immediately: stop its agent first, or drain it"
@@ -53,7 +56,10 @@ def _changed(review: AdmissionReview) -> list[tuple[NodeId, Node]]:
 
 
 def _label_and_taint_pairs(node: Node) -> list[tuple[str, str]]:
-    return [*node.labels.items(), *((taint.key, taint.value) for taint in node.taints)]
+    pairs = list(node.labels.items())
+    for taint in node.taints:
+        pairs.append((taint.key, taint.value))
+    return pairs
 
 
 def describe_invalid_label(key: str, value: str) -> str:

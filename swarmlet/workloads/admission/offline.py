@@ -17,5 +17,10 @@ def check_offline(spec: StackSpec, *, applies_policy: bool) -> list[AdmissionRef
     change = DesiredChange.for_stack_deploy(spec)
     review = AdmissionReview(ClusterState(), change, Initiator.PERSON, EMPTY_ADMISSION_CONTEXT, math.inf)
     review = replace(review, change=volumes.complete_mounts(review))
-    rules = (*volumes.SELF_CONTAINED_RULES, *([check_security_policies] if applies_policy else []))
-    return [refusal for rule in rules for refusal in rule(review)]
+
+    refusals: list[AdmissionRefusal] = []
+    for rule in volumes.SELF_CONTAINED_RULES:
+        refusals += rule(review)
+    if applies_policy:
+        refusals += check_security_policies(review)
+    return refusals

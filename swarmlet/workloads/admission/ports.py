@@ -22,7 +22,7 @@ from itertools import chain
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmlet.model.ids import ServiceId, StackName
+from swarmlet.model.ids import ServiceId, StackName, stack_of
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.revisions import RolloutState
 from swarmlet.model.spec import WILDCARD_ADDRESSES, PublishedPort, ServiceSpec
@@ -60,59 +60,73 @@ class PortClaim(Struct, frozen=True):
     def _may_take_clients_of(self, other: "PortClaim") -> bool:
         """Return whether two stacks publish one port on addresses that a name such as `localhost` resolves to."""
         is_same_port = (self.number, self.port.protocol) == (other.number, other.port.protocol)
-        if not is_same_port or self.service.partition(".")[0] == other.service.partition(".")[0]:
+        if not is_same_port or stack_of(self.service) == stack_of(other.service):
             return False
         addresses = {self.port.host_address, other.port.host_address}
         return addresses == {"127.0.0.1", "::1"} or not addresses.isdisjoint(WILDCARD_ADDRESSES)
 
     def to_refusal(self, rule: str, why: str, kind: RefusalKind = RefusalKind.INVALID) -> AdmissionRefusal:
         """Build the admission error that rejects this use of a node port."""
-        message, key = f"cannot use port {self.number}: {why}; choose another port", f"ports.{self.number}"
         if self.by_ingress:
-            message, key = f"cannot use ingress, which needs port {self.number} on the nodes: {why}", INGRESS
+            message = f"cannot use ingress, which needs port {self.number} on the nodes: {why}"
+            key = INGRESS
+        else:
+            message = f"cannot use port {self.number}: {why}; choose another port"
+            key = f"ports.{self.number}"
         return AdmissionRefusal(rule, SERVICES + self.service, f"'{self.service}' {message}", kind, key=key)
 
 
 def check_port_conflicts(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject new port claims that conflict with another claim."""
-    new = new_port_claims(review)
-    if not new:
+    new_claims = new_port_claims(review)
+    if not new_claims:
         return
-    taken: dict[int, list[PortClaim]] = defaultdict(list)
-    keys = {claim.key for claim in new}
-    staying = (claim for claim in _desired(review) if claim.key not in keys)
-    for claim in (*_held(review, review.change.unchanged_services(review.state)), *staying):
-        taken[claim.number].append(claim)
-    for claim in new:
-        other = next((held for held in taken[claim.number] if claim.conflicts_with(held)), None)
-        if other is not None:
-            yield claim.to_refusal("port-taken", _describe_conflict(claim, other), RefusalKind.CONFLICT)
-        taken[claim.number].append(claim)
+
+    # The first owner keeps a port, so existing claims come first, including those that the changed services keep.
+    claims_by_number: dict[int, list[PortClaim]] = defaultdict(list)
+    for claim in _held_claims(review, review.change.unchanged_services(review.state)):
+        claims_by_number[claim.number].append(claim)
+    new_keys = {claim.key for claim in new_claims}
+    for claim in _desired_claims(review):
+        if claim.key not in new_keys:
+            claims_by_number[claim.number].append(claim)
+
+    for claim in new_claims:
+        for earlier_claim in claims_by_number[claim.number]:
+            if claim.conflicts_with(earlier_claim):
+                yield claim.to_refusal("port-taken", _describe_conflict(claim, earlier_claim), RefusalKind.CONFLICT)
+                break
+        claims_by_number[claim.number].append(claim)
 
 
 def check_reserved_ports(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject new claims of ports that an agent uses, or that other programs use on every node."""
     context = review.context
     for claim in new_port_claims(review):
-        agents, others = context.agent_ports.get(claim.number, ()), context.others.get(claim.number, ())
-        if agents and not claim.on_host:
-            yield claim.to_refusal("port-reserved", f"swarmlet's own agent listens there on {format_name_list(agents)}")
-        if others and len(others) == context.nodes and claim.port.protocol == "tcp":
-            yield claim.to_refusal(
-                "port-reserved", f"another program listens there on every node ({format_name_list(others)})"
-            )
+        agent_nodes = context.agent_ports.get(claim.number, ())
+        if agent_nodes and not claim.on_host:
+            why = f"swarmlet's own agent listens there on {format_name_list(agent_nodes)}"
+            yield claim.to_refusal("port-reserved", why)
+
+        occupied_nodes = context.others.get(claim.number, ())
+        if occupied_nodes and len(occupied_nodes) == context.nodes and claim.port.protocol == "tcp":
+            why = f"another program listens there on every node ({format_name_list(occupied_nodes)})"
+            yield claim.to_refusal("port-reserved", why)
 
 
 def new_port_claims(review: AdmissionReview, *, but_returned: bool = False) -> list[PortClaim]:
     """Return the port claims that the change adds. `but_returned` excludes ports reserved for a rollback."""
-    held_before = _held(review, [id_ for id_ in review.change.services if id_ in review.state.services])
-    own = {claim.key for claim in held_before if but_returned or not claim.for_rollback}
-    return [claim for claim in _desired(review) if claim.key not in own]
+    existing_ids = [id_ for id_ in review.change.services if id_ in review.state.services]
+    held_keys = set()
+    for claim in _held_claims(review, existing_ids):
+        if but_returned or not claim.for_rollback:
+            held_keys.add(claim.key)
+    return [claim for claim in _desired_claims(review) if claim.key not in held_keys]
 
 
-def _held(review: AdmissionReview, services: Iterable[ServiceId]) -> Iterator[PortClaim]:
-    for id_, spec, for_return in current_and_rollback_specs(review.state, services):
-        yield from _claims(id_, spec, review.context.http_ports, for_return=for_return)
+def _held_claims(review: AdmissionReview, services: Iterable[ServiceId]) -> Iterator[PortClaim]:
+    for id_, spec, for_rollback in current_and_rollback_specs(review.state, services):
+        yield from _claims(id_, spec, review.context.http_ports, for_rollback=for_rollback)
 
 
 def current_and_rollback_specs(
@@ -122,18 +136,25 @@ def current_and_rollback_specs(
     for id_ in services:
         service = state.services[id_].value
         yield id_, service.spec, False
-        stored = state.rollouts.get(id_)
-        if stored is None or stored.value.revision != service.revision or stored.value.state is not RolloutState.DONE:
-            before = state.last_healthy_revision(id_, service.revision)
-            if before is not None:
-                yield id_, before.spec, True
+
+        rollout = state.rollouts.get(id_)
+        is_rolled_out = (
+            rollout is not None
+            and rollout.value.revision == service.revision
+            and rollout.value.state is RolloutState.DONE
+        )
+        if not is_rolled_out:
+            rollback_revision = state.last_healthy_revision(id_, service.revision)
+            if rollback_revision is not None:
+                yield id_, rollback_revision.spec, True
 
 
 def find_port_owner(state: ClusterState, services: Iterable[ServiceId], ports: Sequence[int]) -> str:
     """Return the first of some services that itself uses one of some TCP ports of the nodes; empty if none does."""
     for id_, spec, _ in current_and_rollback_specs(state, services):
-        if any(claim.number in ports and claim.port.protocol == "tcp" for claim in _claims(id_, spec, ())):
-            return id_
+        for claim in _claims(id_, spec, http_ports=()):
+            if claim.number in ports and claim.port.protocol == "tcp":
+                return id_
     return ""
 
 
@@ -142,27 +163,34 @@ def find_http_port_owner(state: ClusterState, known: AdmissionContext, besides: 
     others = [id_ for id_, service in state.services.items() if service.value.stack != besides]
     if owner := find_port_owner(state, others, known.http_ports):
         return owner
-    taken = any(len(known.others.get(port, ())) == known.nodes for port in known.http_ports)
-    return "another program on every node" if known.nodes and taken else ""
+    for port in known.http_ports:
+        occupied_nodes = known.others.get(port, ())
+        if known.nodes and len(occupied_nodes) == known.nodes:
+            return "another program on every node"
+    return ""
 
 
-def _desired(review: AdmissionReview) -> Iterator[PortClaim]:
+def _desired_claims(review: AdmissionReview) -> Iterator[PortClaim]:
     for id_, spec in review.change.services.items():
         yield from _claims(id_, spec, review.context.http_ports)
 
 
 def _claims(
-    service: ServiceId, spec: ServiceSpec, http_ports: Sequence[int], *, for_return: bool = False
+    service: ServiceId, spec: ServiceSpec, http_ports: Sequence[int], *, for_rollback: bool = False
 ) -> Iterator[PortClaim]:
     for port in spec.template.published_ports:
         if port.published is not None:
-            yield PortClaim(service, port.published, port, for_rollback=for_return)
-    for number, protocol in sorted({(port.target, port.protocol) for port in spec.template.ports_on_host}):
+            yield PortClaim(service, port.published, port, for_rollback=for_rollback)
+
+    host_ports = {(port.target, port.protocol) for port in spec.template.ports_on_host}
+    for number, protocol in sorted(host_ports):
         port = PublishedPort(target=number, published=number, protocol=protocol)
-        yield PortClaim(service, number, port, on_host=True, for_rollback=for_return)
-    for number in http_ports if spec.served_routes else ():
-        port = PublishedPort(target=number, published=number)
-        yield PortClaim(service, number, port, by_ingress=True, for_rollback=for_return)
+        yield PortClaim(service, number, port, on_host=True, for_rollback=for_rollback)
+
+    if spec.served_routes:
+        for number in http_ports:
+            port = PublishedPort(target=number, published=number)
+            yield PortClaim(service, number, port, by_ingress=True, for_rollback=for_rollback)
 
 
 def _describe_conflict(claim: PortClaim, other: PortClaim) -> str:
@@ -181,49 +209,60 @@ def _describe_conflict(claim: PortClaim, other: PortClaim) -> str:
 
 def allocate_dynamic_ports(review: AdmissionReview) -> DesiredChange:
     """Return the change with a number allocated to each dynamically published port. Raises `AdmissionError`."""
-    state, change, nodes = review.state, review.change, review.context
-    if all(port.published for spec in change.services.values() for port in spec.template.ports):
+    change = review.change
+    context = review.context
+    if not any(map(_has_dynamic_port, change.services.values())):
         return change
-    given = {claim.number for claim in _desired(review)}
-    taken = {*given, *nodes.agent_ports, *nodes.others, *_ports_in_history(review)}
+
+    assigned_numbers = {claim.number for claim in _desired_claims(review)}
+    taken_numbers = {*assigned_numbers, *context.agent_ports, *context.others, *_ports_in_history(review)}
     services = {}
     for id_, spec in change.services.items():
-        stored, ports = state.services.get(id_), list[PublishedPort]()
-        before = stored.value.spec.template.published_ports if stored else ()
+        stored = review.state.services.get(id_)
+        previous_ports = stored.value.spec.template.published_ports if stored else ()
+        ports = []
         for port in spec.template.ports:
-            number = port.published or _allocate_port(id_, port, before, nodes.free, given, taken)
-            given.add(number)
-            taken.add(number)
+            number = port.published
+            if not number:
+                number = _allocate_port(id_, port, previous_ports, context.free, assigned_numbers, taken_numbers)
+            assigned_numbers.add(number)
+            taken_numbers.add(number)
             ports.append(port.model_copy(update={"published": number, "choice": None}))
         template = spec.template.model_copy(update={"ports": tuple(ports)})
         services[id_] = spec.model_copy(update={"template": template})
     return replace(change, services=services)
 
 
+def _has_dynamic_port(spec: ServiceSpec) -> bool:
+    return not all(port.published for port in spec.template.ports)
+
+
 def _allocate_port(
     service: ServiceId,
     port: PublishedPort,
-    before: Iterable[PublishedPort],
-    free: range,
-    given: Container[int],
-    taken: Container[int],
+    previous_ports: Iterable[PublishedPort],
+    default_range: range,
+    assigned_numbers: Container[int],
+    taken_numbers: Container[int],
 ) -> int:
-    """Return the port's previous number unless the change reassigns it, otherwise one that is not `taken`."""
-    choice = range(port.choice[0], port.choice[1] + 1) if port.choice else free
+    """Return the port's previous number unless the change reassigns it, otherwise one that is not taken."""
+    choice = range(port.choice[0], port.choice[1] + 1) if port.choice else default_range
+
+    identity = (port.target, port.host_address, port.protocol)
+    for previous in previous_ports:
+        is_same_port = (previous.target, previous.host_address, previous.protocol) == identity
+        number = previous.published
+        if is_same_port and number and number in choice and number not in assigned_numbers:
+            return number
+
+    # The search starts at a hash of the port's identity, so that a dry run predicts the number.
     protocol = "" if port.protocol == "tcp" else f"/{port.protocol}"
-    first = zlib.crc32(f"{service} {port.host_address} {port.target}{protocol}".encode())
-    place = port.target, port.host_address, port.protocol
-    kept = (
-        earlier.published
-        for earlier in before
-        if (earlier.target, earlier.host_address, earlier.protocol) == place and earlier.published in choice
-    )
-    for number in kept:
-        if number and number not in given:
+    checksum = zlib.crc32(f"{service} {port.host_address} {port.target}{protocol}".encode())
+    start = checksum % len(choice)
+    for number in chain(choice[start:], choice[:start]):
+        if number not in taken_numbers:
             return number
-    for number in chain(choice[first % len(choice) :], choice[: first % len(choice)]):
-        if number not in taken:
-            return number
+
     message = (
         f"'{service}' can't publish its port {port.target}: none from {choice[0]} to {choice[-1]} is free; choose "
         f'one yourself ("8080:{port.target}")'
@@ -233,6 +272,9 @@ def _allocate_port(
 
 def _ports_in_history(review: AdmissionReview) -> Iterator[int]:
     for id_, service in review.state.services.items():
-        revisions = (stored.value.spec for stored in review.state.history.get(id_, {}).values())
-        for spec in (service.value.spec, *revisions):
-            yield from (claim.number for claim in _claims(id_, spec, review.context.http_ports))
+        specs = [service.value.spec]
+        for revision in review.state.history.get(id_, {}).values():
+            specs.append(revision.value.spec)
+        for spec in specs:
+            for claim in _claims(id_, spec, review.context.http_ports):
+                yield claim.number

@@ -83,14 +83,25 @@ def resolve_node_id(name: str, nodes: Mapping[NodeId, tuple[str, bool]]) -> Node
     """Resolve a node id or name, preferring the node that is up. `nodes` maps ids to (name, is up)."""
     if name in nodes:
         return NodeId(name)
-    matches = sorted(node for node, (its_name, _) in nodes.items() if its_name == name)
-    if not matches:
-        raise not_found_error("node", NODES + name, name, sorted({its_name for its_name, _ in nodes.values()}))
-    chosen = matches if len(matches) == 1 else [node for node in matches if nodes[node][1]]
-    if len(chosen) != 1:
-        message = f"several nodes are called '{name}': name one by its id, {' or '.join(matches)}"
-        raise AdmissionError(AdmissionRefusal("ambiguous-node", NODES + name, message))
-    return chosen[0]
+
+    known_names = set()
+    matching_ids = []
+    up_ids = []
+    for id_, (node_name, is_up) in nodes.items():
+        known_names.add(node_name)
+        if node_name == name:
+            matching_ids.append(id_)
+            if is_up:
+                up_ids.append(id_)
+
+    if not matching_ids:
+        raise not_found_error("node", NODES + name, name, sorted(known_names))
+    if len(matching_ids) == 1:
+        return matching_ids[0]
+    if len(up_ids) == 1:
+        return up_ids[0]
+    message = f"several nodes are called '{name}': name one by its id, {' or '.join(sorted(matching_ids))}"
+    raise AdmissionError(AdmissionRefusal("ambiguous-node", NODES + name, message))
 
 
 def format_name_list(names: Sequence[str]) -> str:
@@ -105,10 +116,10 @@ def require_service(state: ClusterState, service: ServiceId) -> Versioned[Servic
     """Return the stored service, or raise `AdmissionError` listing the existing ones."""
     stored = state.services.get(service)
     if stored is None:
-        of_stack = [id_ for id_, stored in sorted(state.services.items()) if stored.value.stack == StackName(service)]
-        if of_stack:
+        member_ids = [id_ for id_, stored in sorted(state.services.items()) if stored.value.stack == StackName(service)]
+        if member_ids:
             cause = f"'{service}' is a stack, name one of its services"
-            raise _refuse_unknown("service", SERVICES + service, cause, of_stack)
+            raise _refuse_unknown("service", SERVICES + service, cause, member_ids)
         raise not_found_error("service", SERVICES + service, service, sorted(state.services))
     return stored
 

@@ -5,6 +5,7 @@ Rollbacks are checked too, since they may refer to a secret that was removed or 
 
 from collections.abc import Iterator
 
+from swarmlet.model.ids import stack_of
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS
 from swarmlet.workloads.admission.change import AdmissionReview
@@ -15,12 +16,14 @@ def check_secret_access(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject mounts of external secrets that are missing or not shared with the stack, using the same message."""
     state = review.state
     for id_, spec in review.change.services.items():
-        stack, stored = id_.partition(".")[0], state.services.get(id_)
-        had = stored.value.spec.template.files if stored else ()
+        stack = stack_of(id_)
+        stored = state.services.get(id_)
+        mounted_files = stored.value.spec.template.files if stored else ()
         for file in spec.template.files:
-            if not file.is_external or file in had:
+            if not file.is_external or file in mounted_files:
                 continue
-            secret, kind = state.tables[SECRETS].objects.get(file.secret_id), file.kind
+            kind = file.kind
+            secret = state.tables[SECRETS].objects.get(file.secret_id)
             if secret is None or not secret.value.is_mountable_by(stack):
                 message = (
                     f"{id_}: there is no {kind} '{file.source}' for the stack {stack}: create it with `swarmlet "

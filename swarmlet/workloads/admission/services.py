@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from swarmlet.model.ids import stack_of
 from swarmlet.model.objects import SERVICES, STACKS
 from swarmlet.model.pods import find_pod_problems
 from swarmlet.model.releases.features import NeedsUpgrade, downgrade_to_level
@@ -47,8 +48,8 @@ def check_replica_count(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject replica counts that are out of range, or above one for an exclusive service."""
     for id_, spec in review.change.services.items():
         stored = review.state.services.get(id_)
-        before = stored.value.spec if stored else None
-        if before and (before.replicas, before.template.exclusive) == (spec.replicas, spec.template.exclusive):
+        old_spec = stored.value.spec if stored else None
+        if old_spec and old_spec.replicas == spec.replicas and old_spec.template.exclusive == spec.template.exclusive:
             continue
         if not 0 <= spec.replicas <= REPLICAS_MAX:
             message = f"'{id_}' can't have {spec.replicas} replicas: specify a number from 0 to {REPLICAS_MAX}"
@@ -73,11 +74,12 @@ def check_dependency_graph(review: AdmissionReview) -> Iterator[AdmissionRefusal
         return
     depends_on = {service.name: sorted(service.depends_on) for service in review.change.services.values()}
     for name, dependencies in depends_on.items():
-        for missing in (dependency for dependency in dependencies if dependency not in depends_on):
-            message = f"service '{name}' of stack '{stack}' depends on '{missing}', which is not in the stack"
-            yield AdmissionRefusal(
-                "unknown-dependency", f"{SERVICES}{stack}.{name}", message, key=f"depends_on.{missing}"
-            )
+        for dependency in dependencies:
+            if dependency in depends_on:
+                continue
+            message = f"service '{name}' of stack '{stack}' depends on '{dependency}', which is not in the stack"
+            key = f"depends_on.{dependency}"
+            yield AdmissionRefusal("unknown-dependency", f"{SERVICES}{stack}.{name}", message, key=key)
     if cycle := find_dependency_cycle(depends_on):
         message = f"services of stack '{stack}' have a dependency cycle: {' -> '.join(cycle)}"
         yield AdmissionRefusal("dependency-cycle", STACKS + stack, message)
@@ -85,14 +87,17 @@ def check_dependency_graph(review: AdmissionReview) -> Iterator[AdmissionRefusal
 
 def check_pod_compatibility(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject changes that make a pod's members incompatible, including its unchanged members."""
-    state, change = review.state, review.change
-    in_pods = (id_ for id_, spec in change.services.items() if spec.template.pod)
-    for stack in dict.fromkeys(id_.partition(".")[0] for id_ in in_pods):
-        before = {id_: stored.value.spec for id_, stored in state.services.items() if stored.value.stack == stack}
-        staying = [before[id_] for id_ in change.unchanged_services(state) if id_ in before]
-        changed = [spec for id_, spec in change.services.items() if id_.partition(".")[0] == stack]
-        existing_faults = set(find_pod_problems(before.values()))
-        for fault in find_pod_problems([*changed, *staying]):
+    state = review.state
+    change = review.change
+    stacks_with_pods = [stack_of(id_) for id_, spec in change.services.items() if spec.template.pod]
+    for stack in dict.fromkeys(stacks_with_pods):
+        old_specs = {id_: stored.value.spec for id_, stored in state.services.items() if stored.value.stack == stack}
+        new_specs = [spec for id_, spec in change.services.items() if stack_of(id_) == stack]
+        new_specs += [old_specs[id_] for id_ in change.unchanged_services(state) if id_ in old_specs]
+
+        # A problem that exists already must not block the change.
+        existing_faults = set(find_pod_problems(old_specs.values()))
+        for fault in find_pod_problems(new_specs):
             if fault not in existing_faults:
                 yield AdmissionRefusal("pod", f"{SERVICES}{stack}.{fault.service}", str(fault), key="x-swarmlet.pod")
 
@@ -103,18 +108,21 @@ CONCURRENT_RUNS_MAX = 10
 
 def check_run_concurrency(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject a job run that violates the concurrency policy, or a global run without eligible nodes."""
-    run, beside = review.change.run, review.change.beside
+    run = review.change.run
     if run is None:
         return
-    job, why, rule = run.service, "", "run-conflict"
-    if beside and run.policy.concurrency is ConcurrencyPolicy.FORBID:
-        why = (
-            f"run {beside[-1]} of '{job}' is still active, and its concurrency policy forbids another run: wait, "
-            f"or cancel it with 'swarmlet job cancel {beside[-1]}'"
+    job = run.service
+    active_runs = review.change.beside
+
+    if active_runs and run.policy.concurrency is ConcurrencyPolicy.FORBID:
+        message = (
+            f"run {active_runs[-1]} of '{job}' is still active, and its concurrency policy forbids another run: wait, "
+            f"or cancel it with 'swarmlet job cancel {active_runs[-1]}'"
         )
-    elif len(beside) >= CONCURRENT_RUNS_MAX:
-        why = f"{len(beside)} runs of '{job}' are still active, which is the maximum: wait, or cancel one"
+        yield AdmissionRefusal("run-conflict", SERVICES + job, message, RefusalKind.CONFLICT)
+    elif len(active_runs) >= CONCURRENT_RUNS_MAX:
+        message = f"{len(active_runs)} runs of '{job}' are still active, which is the maximum: wait, or cancel one"
+        yield AdmissionRefusal("run-conflict", SERVICES + job, message, RefusalKind.CONFLICT)
     elif not run.nodes and review.state.services[job].value.spec.mode is ServiceMode.GLOBAL:
-        why, rule = f"'{job}' is a global job, but no node is eligible to run it", "no-node-for-run"
-    if why:
-        yield AdmissionRefusal(rule, SERVICES + job, why, RefusalKind.CONFLICT)
+        message = f"'{job}' is a global job, but no node is eligible to run it"
+        yield AdmissionRefusal("no-node-for-run", SERVICES + job, message, RefusalKind.CONFLICT)

@@ -29,8 +29,13 @@ from swarmlet.model.volume_claims import SLOT_PLACEHOLDER
 from swarmlet.workloads.admission.refusals import AdmissionError, AdmissionRefusal, RefusalKind
 from swarmlet.workloads.admission.volumes import find_volumes_named
 
-NETWORK, VOLUME, HOST, PRIORITY = "network", "volume", "ingress host", "priority"
-SHARE, ANTI_AFFINITY, IMAGE = "network file system", "anti-affinity to", "image"
+NETWORK = "network"
+VOLUME = "volume"
+HOST = "ingress host"
+PRIORITY = "priority"
+SHARE = "network file system"
+ANTI_AFFINITY = "anti-affinity to"
+IMAGE = "image"
 MIDDLEWARE = "shared middleware"
 COMPOSE_KEYS = {
     MIDDLEWARE: "x-swarmlet.middlewares",
@@ -42,6 +47,7 @@ COMPOSE_KEYS = {
     ANTI_AFFINITY: "x-swarmlet",
     IMAGE: "image",
 }
+FOREIGN_NAME = "it may be another stack's; declare one without `name` and `external`"
 NEVER_ALLOWED = {
     PRIORITY: "it would preempt tasks of other stacks; write 0 or less",
     SHARE: "it may hold another stack's files; remove `driver_opts`",
@@ -63,21 +69,18 @@ def check_tenant_isolation(state: ClusterState, principal: Principal, transactio
     if principal.has_permission(Permission.DEPLOY):
         return transaction
     tenancy = _Tenancy(state, principal)
-    refusals = [
-        AdmissionRefusal(
-            "other-stack",
-            service.key,
-            (
-                f"{principal.name} may not use the {used.kind} '{used.name or '*'}' in '{service.id}': {why}, or have "
-                "a cluster-wide deployer deploy this once"
-            ),
-            RefusalKind.FORBIDDEN,
-            key=COMPOSE_KEYS[used.kind],
-        )
-        for service in _written(state, transaction)
-        for used in sorted(set(_used_by(service)))
-        if (why := tenancy.denial_reason(service.stack, used))
-    ]
+    refusals = []
+    for service in _decode_written_services(state, transaction):
+        for resource in sorted(set(_list_resources(service))):
+            why = tenancy.denial_reason(service.stack, resource)
+            if not why:
+                continue
+            message = (
+                f"{principal.name} may not use the {resource.kind} '{resource.name or '*'}' in '{service.id}': {why}, "
+                "or have a cluster-wide deployer deploy this once"
+            )
+            key = COMPOSE_KEYS[resource.kind]
+            refusals.append(AdmissionRefusal("other-stack", service.key, message, RefusalKind.FORBIDDEN, key=key))
     if refusals:
         raise AdmissionError(*refusals)
     return transaction
@@ -90,9 +93,13 @@ def check_certificate_hosts(
     if principal.has_permission(Permission.DEPLOY) or not names:
         return
     tenancy = _Tenancy(state, principal)
-    own = {route.host for service in stack.services.values() for route in service.ingress}
+    own_hosts = set()
+    for service in stack.services.values():
+        for route in service.ingress:
+            own_hosts.add(route.host)
+
     for name in names:
-        if name not in own or tenancy.is_foreign_host(name):
+        if name not in own_hosts or tenancy.is_foreign_host(name):
             message = (
                 f"{principal.name} may not supply a certificate for {name}, which is not a host of this stack "
                 "alone: have an operator run 'swarmlet network cert import'"
@@ -117,91 +124,124 @@ def may_pull_image(principal: Principal, stack: str, name: str) -> bool:
 
 
 class _Tenancy:
-    def __init__(self, state: ClusterState, principal: Principal) -> None:
-        self._state, self._principal = state, principal
-        self._used = {
-            (str(stored.value.stack), used) for stored in state.services.values() for used in _used_by(stored.value)
-        }
-        self._foreign = {str(stack) for stack in state.stacks if not principal.has_permission(Permission.DEPLOY, stack)}
-        self._foreign_hosts = {used.name for stack, used in self._used if used.kind == HOST and stack in self._foreign}
+    """The resources that each stack uses, as seen by one deployer. A stack that it may not deploy is foreign."""
 
-    def denial_reason(self, stack: str, used: SharedResource) -> str:
-        if (stack, used) in self._used:
+    def __init__(self, state: ClusterState, principal: Principal) -> None:
+        self._state = state
+        self._principal = principal
+        self._foreign_stacks = {str(stack) for stack in state.stacks if not self._may_deploy(stack)}
+        self._uses: set[tuple[str, SharedResource]] = set()
+        self._foreign_hosts: set[str] = set()
+        for stored in state.services.values():
+            stack = stored.value.stack
+            for resource in _list_resources(stored.value):
+                self._uses.add((stack, resource))
+                if resource.kind == HOST and stack in self._foreign_stacks:
+                    self._foreign_hosts.add(resource.name)
+
+    def denial_reason(self, stack: str, resource: SharedResource) -> str:
+        """Return why the deployer may not use a resource in a stack, or an empty string if it may."""
+        # This is how a cluster-wide deployer grants access: by deploying the stack once.
+        if (stack, resource) in self._uses:
             return ""
-        if used.kind == IMAGE:
-            is_allowed = may_pull_image(self._principal, stack, used.name)
+        if resource.kind == IMAGE:
+            is_allowed = may_pull_image(self._principal, stack, resource.name)
             return "" if is_allowed else "it is another stack's; ask for the permission 'inspect' on that stack"
-        if used.kind in NEVER_ALLOWED:
-            return NEVER_ALLOWED[used.kind]
-        if used.kind == ANTI_AFFINITY:
-            is_own = self._principal.has_permission(Permission.DEPLOY, used.name.partition(".")[0])
+        if resource.kind in NEVER_ALLOWED:
+            return NEVER_ALLOWED[resource.kind]
+        if resource.kind == ANTI_AFFINITY:
+            is_own = self._may_deploy(resource.name.partition(".")[0])
             return "" if is_own else "it would keep that service off nodes; write `required: false`"
-        if used.kind == VOLUME:
-            owners = {volume.stack for volume in find_volumes_named(self._state, used.name)}
-            if not all(self._principal.has_permission(Permission.DEPLOY, owner) for owner in owners):
-                return "it may be another stack's; declare one without `name` and `external`"
-            if used.name in self._state.volumes:
-                return ""
-            if "_" in "".join(SLOT_PLACEHOLDER.split(used.name)[1:]):
-                return "a replica's volume may be another stack's; write no `_` after {{.Task.Slot}}"
-        if used.kind != HOST:
-            return "" if self._owns(used) else "it may be another stack's; declare one without `name` and `external`"
-        if not used.name or used.name.startswith("*"):
-            return "it would get requests for other stacks; write a whole host name"
-        return "another stack serves that host; write another host" if self.is_foreign_host(used.name) else ""
+        if resource.kind == VOLUME:
+            return self._volume_denial_reason(resource)
+        if resource.kind == HOST:
+            return self._host_denial_reason(resource.name)
+        return "" if self._owns(resource) else FOREIGN_NAME
 
     def is_foreign_host(self, host: str) -> bool:
         return any(_includes(other, host) or _includes(host, other) for other in self._foreign_hosts)
 
-    def _owns(self, used: SharedResource) -> bool:
+    def _volume_denial_reason(self, volume: SharedResource) -> str:
+        # An existing volume belongs to the stack that it was created for, whatever its name.
+        for existing in find_volumes_named(self._state, volume.name):
+            if not self._may_deploy(existing.stack):
+                return FOREIGN_NAME
+        if volume.name in self._state.volumes:
+            return ""
+
+        # A new one belongs to the stack before an underscore, so that prefix must not depend on the slot.
+        text_after_slot = "".join(SLOT_PLACEHOLDER.split(volume.name)[1:])
+        if "_" in text_after_slot:
+            return "a replica's volume may be another stack's; write no `_` after {{.Task.Slot}}"
+        return "" if self._owns(volume) else FOREIGN_NAME
+
+    def _host_denial_reason(self, host: str) -> str:
+        if not host or host.startswith("*"):
+            return "it would get requests for other stacks; write a whole host name"
+        return "another stack serves that host; write another host" if self.is_foreign_host(host) else ""
+
+    def _owns(self, resource: SharedResource) -> bool:
         """Return whether the name is the deployer's. A name in use is its user's; else the longer prefix wins."""
-        stacks = [used.name[:end] for end, letter in enumerate(used.name[:64]) if letter == "_"]
-        if any(stack in self._foreign and _may_be_same(used, other) for stack, other in self._used):
-            return False
-        possible = [
-            stack
-            for stack in stacks
-            if stack in self._foreign or self._principal.has_permission(Permission.DEPLOY, stack)
-        ]
-        return bool(possible) and possible[-1] not in self._foreign
+        for stack, used_resource in self._uses:
+            if stack in self._foreign_stacks and _may_be_same(resource, used_resource):
+                return False
+
+        prefixes = [resource.name[:end] for end, letter in enumerate(resource.name[:64]) if letter == "_"]
+        for stack in reversed(prefixes):
+            if stack in self._foreign_stacks:
+                return False
+            if self._may_deploy(stack):
+                return True
+        return False
+
+    def _may_deploy(self, stack: str) -> bool:
+        return self._principal.has_permission(Permission.DEPLOY, stack)
 
 
 def _may_be_same(one: SharedResource, other: SharedResource) -> bool:
     """Return whether two names can mean one resource. A slot placeholder stands for any number."""
-    if one.kind != other.kind or not (SLOT_PLACEHOLDER.search(one.name) or SLOT_PLACEHOLDER.search(other.name)):
+    has_placeholder = SLOT_PLACEHOLDER.search(one.name) or SLOT_PLACEHOLDER.search(other.name)
+    if one.kind != other.kind or not has_placeholder:
         return one == other
-    first, second = (re.sub("[0-9]+", "0", SLOT_PLACEHOLDER.sub("0", network.name)) for network in (one, other))
-    return first == second
+    return _zero_numbers(one.name) == _zero_numbers(other.name)
+
+
+def _zero_numbers(name: str) -> str:
+    return re.sub("[0-9]+", "0", SLOT_PLACEHOLDER.sub("0", name))
 
 
 def _includes(pattern: str, host: str) -> bool:
     return pattern in ("", host, "*." + host.partition(".")[2])
 
 
-def _used_by(service: Service) -> Iterator[SharedResource]:
+def _list_resources(service: Service) -> Iterator[SharedResource]:
     spec = service.spec
     yield SharedResource(IMAGE, spec.template.image)
-    yield from (SharedResource(NETWORK, name) for name in (*service.networks, *spec.fixed_addresses))
-    volumes = (mount.source for mount in spec.template.mounts if mount.kind is MountKind.VOLUME)
-    yield from (SharedResource(VOLUME, name) for name in volumes if name)
-    yield from (SharedResource(HOST, route.host) for route, _ in spec.served_routes)
-    yield from (SharedResource(MIDDLEWARE, name, shared.model_dump_json()) for name, shared in spec.middlewares.items())
-    shares = (mount.driver_options for mount in spec.template.mounts if mount.is_shared)
-    yield from (
-        SharedResource(SHARE, share.get("device", ""), f"{share['type']} {share.get('o', '')}") for share in shares
-    )
-    yield from (
-        SharedResource(ANTI_AFFINITY, affinity.service)
-        for affinity in spec.placement.affinities
-        if affinity.anti and affinity.required
-    )
+    for name in (*service.networks, *spec.fixed_addresses):
+        yield SharedResource(NETWORK, name)
+
+    for mount in spec.template.mounts:
+        if mount.kind is MountKind.VOLUME and mount.source:
+            yield SharedResource(VOLUME, mount.source)
+        if mount.is_shared:
+            options = mount.driver_options
+            yield SharedResource(SHARE, options.get("device", ""), f"{options['type']} {options.get('o', '')}")
+
+    for route, _ in spec.served_routes:
+        yield SharedResource(HOST, route.host)
+    for name, middleware in spec.middlewares.items():
+        yield SharedResource(MIDDLEWARE, name, middleware.model_dump_json())
+
+    for affinity in spec.placement.affinities:
+        if affinity.anti and affinity.required:
+            yield SharedResource(ANTI_AFFINITY, affinity.service)
     if spec.priority > 0:
         yield SharedResource(PRIORITY, str(spec.priority))
 
 
-def _written(state: ClusterState, transaction: Transaction) -> Iterable[Service]:
+def _decode_written_services(state: ClusterState, transaction: Transaction) -> Iterable[Service]:
     for operation in transaction.operations:
         if isinstance(operation, Put) and operation.key.startswith(SERVICES):
-            found = decode_tolerantly(Service, operation.value, state.resolve_reference)
-            assert found.value is not None and not found.problem, "this release has just encoded it"
-            yield found.value
+            decoded = decode_tolerantly(Service, operation.value, state.resolve_reference)
+            assert decoded.value is not None and not decoded.problem, "this release has just encoded it"
+            yield decoded.value

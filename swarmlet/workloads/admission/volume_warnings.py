@@ -8,7 +8,7 @@ from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import NO_NODE, ServiceId
 from swarmlet.model.objects import SERVICES, Service
 from swarmlet.model.service.rollout import UpdateOrder
-from swarmlet.model.spec import ServiceMode
+from swarmlet.model.spec import Mount, ServiceMode
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.model.volume_claims import VolumeClaim, anonymous_claim, claims_of, is_node_local
@@ -20,89 +20,129 @@ WARNINGS_MAX = 20
 
 def volume_warnings(before: ClusterState, stack: str, transaction: Transaction) -> list[str]:
     """Return the warnings for a transaction that changes a stack's services, those about data first."""
-    written = transaction.final_values()
-    ids = [ServiceId(key.removeprefix(SERVICES)) for key in written if key.startswith(f"{SERVICES}{stack}.")]
+    ids = []
+    for key in transaction.final_values():
+        if key.startswith(f"{SERVICES}{stack}."):
+            ids.append(ServiceId(key.removeprefix(SERVICES)))
     if not ids:
         return []
     after = before.after(transaction)
-    old, new = ({id_: state.services[id_].value for id_ in ids if id_ in state.services} for state in (before, after))
-    added = [service for id_, service in new.items() if id_ not in old]
+    old_services = {id_: before.services[id_].value for id_ in ids if id_ in before.services}
+    new_services = {id_: after.services[id_].value for id_ in ids if id_ in after.services}
+    added_services = [service for id_, service in new_services.items() if id_ not in old_services]
+
     warnings: list[str] = []
-    for id_, service in old.items():
-        for successor in [new[id_]] if id_ in new else _find_renamed(service, added):
-            warnings += _data_warnings(before, after, service, successor)
-    for id_, service in new.items():
-        warnings += _protection_warnings(after, service)
-        warnings += single_voter_warnings(after, [service])
-        if id_ not in old or (old[id_].revision, old[id_].spec.rollout) != (service.revision, service.spec.rollout):
-            warnings += _rollout_warnings(after, service)
+    for id_, old in old_services.items():
+        successors = [new_services[id_]] if id_ in new_services else _find_renamed(old, added_services)
+        for successor in successors:
+            warnings += _data_warnings(before, after, old, successor)
+
+    for id_, new in new_services.items():
+        warnings += _protection_warnings(after, new)
+        warnings += single_voter_warnings(after, [new])
+        previous = old_services.get(id_)
+        if previous is None or previous.revision != new.revision or previous.spec.rollout != new.spec.rollout:
+            warnings += _rollout_warnings(after, new)
     return list(dict.fromkeys(warnings))[:WARNINGS_MAX]
 
 
 def single_voter_warnings(state: ClusterState, services: Iterable[Service]) -> list[str]:
     """Return a warning for each service that needs a lease, if the loss of one node can end the quorum."""
-    roles = [role for node in state.identities if (role := state.role_of(node)) is not None]
-    voters = len(state.voter_list.value.nodes) if state.voter_list else roles.count(NodeRole.VOTER)
-    if len(roles) < 2 or voters >= 3:
+    roles = [role for role in map(state.role_of, state.identities) if role is not None]
+    voter_count = len(state.voter_list.value.nodes) if state.voter_list else roles.count(NodeRole.VOTER)
+    if len(roles) < 2 or voter_count >= 3:
         return []
-    return [
-        f"{service.id} does not survive the loss of a voter: an exclusive service or the writer of a replicated volume "
-        "stops on every node without a quorum. Failover takes three voters"
-        for service in services
-        if service.spec.template.needs_lease
-    ]
+
+    warnings = []
+    for service in services:
+        if service.spec.template.needs_lease:
+            warnings.append(
+                f"{service.id} does not survive the loss of a voter: an exclusive service or the writer of a "
+                "replicated volume stops on every node without a quorum. Failover takes three voters"
+            )
+    return warnings
 
 
 def _find_renamed(removed: Service, added: Sequence[Service]) -> list[Service]:
     """Return the added services that may be a removed one under a new name: same image, or else a same mount point."""
 
     def repository(service: Service) -> str:
-        return service.spec.template.image.partition("@")[0].rpartition("/")[2].partition(":")[0]
+        without_digest = service.spec.template.image.partition("@")[0]
+        name_and_tag = without_digest.rpartition("/")[2]
+        return name_and_tag.partition(":")[0]
 
-    targets = {mount.target for mount in removed.spec.template.mounts if mount.has_node_local_data}
-    same_image = [service for service in added if repository(service) == repository(removed)]
-    return same_image or [
-        service for service in added if any(m.target in targets for m in service.spec.template.mounts)
-    ]
+    data_targets = {mount.target for mount in removed.spec.template.mounts if mount.has_node_local_data}
+
+    def shares_mount_point(service: Service) -> bool:
+        return any(mount.target in data_targets for mount in service.spec.template.mounts)
+
+    with_same_image = [service for service in added if repository(service) == repository(removed)]
+    return with_same_image or list(filter(shares_mount_point, added))
 
 
 def _data_warnings(before: ClusterState, after: ClusterState, old: Service, new: Service) -> Iterator[str]:
-    slots = range(1, max(1, min(count_concurrent_tasks(old.spec), count_concurrent_tasks(new.spec))) + 1)
-    replicas = [(slot, NO_NODE) for slot in slots]
+    """Compare the volumes of each replica that exists both before and after the change."""
+    common_count = min(count_concurrent_tasks(old.spec), count_concurrent_tasks(new.spec))
+    replicas = [(slot, NO_NODE) for slot in range(1, max(1, common_count) + 1)]
     if ServiceMode.GLOBAL in (old.spec.mode, new.spec.mode):
-        replicas = [(1, node) for node in sorted({task.value.node for task in before.tasks_of(old.id)})]
+        nodes = {task.value.node for task in before.tasks_of(old.id)}
+        replicas = [(1, node) for node in sorted(nodes)]
+
     for slot, node in replicas:
-        had, gets = claims_of(before, old, slot, node), claims_of(after, new, slot, node)
-        for claim in had:
-            stored, target = before.volumes.get(claim.name), claim.mount.target
-            if stored is None or not stored.value.is_provisioned:
+        old_claims = claims_of(before, old, slot, node)
+        new_claims = claims_of(after, new, slot, node)
+        old_names = {claim.name for claim in old_claims}
+        empty_claims = [claim for claim in new_claims if not _has_data(after, claim) and claim.name not in old_names]
+
+        for old_claim in old_claims:
+            if not _has_data(before, old_claim):
                 continue
-            fresh = [other for other in gets if not _has_data(after, other) and all(other.name != c.name for c in had)]
-            if targets := [other.mount.target for other in gets if other.name == claim.name]:
-                if not claim.mount.read_only and normpath(target) not in map(normpath, targets):
-                    yield (
-                        f"{new.id} now mounts the volume {claim.name} at {targets[0]}. If it still looks in {target}, "
-                        "it starts WITHOUT ITS DATA, which stays in the volume"
-                    )
-                for inner in (other for other in fresh if other.mount.target.startswith(f"{target}/")):
-                    yield (
-                        f"{new.id} gets a NEW VOLUME at {inner.mount.target}, which hides the files that the volume "
-                        f"{claim.name} has there. To carry them over, take them from 'swarmlet volume export "
-                        f"{claim.name} FILE' and run 'swarmlet volume import {inner.name} DIRECTORY --replace'"
-                    )
+            new_targets = [claim.mount.target for claim in new_claims if claim.name == old_claim.name]
+            if new_targets:
+                yield from _describe_remount(new, old_claim, new_targets, empty_claims)
                 continue
-            same = next((other for other in gets if other.mount.target == target), None)
-            if same is None and claim.is_anonymous and new.id != old.id:
-                same = anonymous_claim(after, new, target, slot, node)  # the image's VOLUME
-            yield from _describe_switch(after, new, stored.value, target, same, fresh)
+
+            # The replica no longer mounts this volume.
+            target = old_claim.mount.target
+            replacement = next((claim for claim in new_claims if claim.mount.target == target), None)
+            if replacement is None and old_claim.is_anonymous and new.id != old.id:
+                replacement = anonymous_claim(after, new, target, slot, node)  # the image's VOLUME
+            old_volume = before.volumes[old_claim.name].value
+            yield from _describe_switch(after, new, old_volume, target, replacement, empty_claims)
+
+
+def _describe_remount(
+    service: Service, old: VolumeClaim, new_targets: list[str], empty_claims: list[VolumeClaim]
+) -> Iterator[str]:
+    """Warn if a volume that stays mounted has moved, or if a new volume hides a part of it."""
+    old_target = old.mount.target
+    if not old.mount.read_only and normpath(old_target) not in map(normpath, new_targets):
+        yield (
+            f"{service.id} now mounts the volume {old.name} at {new_targets[0]}. If it still looks in {old_target}, "
+            "it starts WITHOUT ITS DATA, which stays in the volume"
+        )
+    for claim in empty_claims:
+        if claim.mount.target.startswith(f"{old_target}/"):
+            yield (
+                f"{service.id} gets a NEW VOLUME at {claim.mount.target}, which hides the files that the volume "
+                f"{old.name} has there. To carry them over, take them from 'swarmlet volume export "
+                f"{old.name} FILE' and run 'swarmlet volume import {claim.name} DIRECTORY --replace'"
+            )
 
 
 def _describe_switch(
-    state: ClusterState, service: Service, old: Volume, target: str, new: VolumeClaim | None, fresh: list[VolumeClaim]
+    state: ClusterState,
+    service: Service,
+    old: Volume,
+    target: str,
+    new: VolumeClaim | None,
+    empty_claims: list[VolumeClaim],
 ) -> Iterator[str]:
     if new is None:
-        around = (claim for claim in fresh if _are_nested(claim.mount.target, target))
-        where = "".join(f" and gets the NEW VOLUME {claim.name} at {claim.mount.target}" for claim in around)
+        where = ""
+        for claim in empty_claims:
+            if _are_nested(claim.mount.target, target):
+                where += f" and gets the NEW VOLUME {claim.name} at {claim.mount.target}"
         yield f"{service.id} no longer mounts its data at {target}{where}. The data is kept in the volume {old.name}"
     elif new.host_path or new.mount.is_shared:
         yield f"{service.id} mounts other storage at {target}. Its data is not copied and stays in {old.name}"
@@ -140,18 +180,34 @@ def _protection_warnings(state: ClusterState, service: Service) -> Iterator[str]
 
 
 def _rollout_warnings(state: ClusterState, service: Service) -> Iterator[str]:
-    spec, rollout = service.spec, service.spec.rollout
-    claims = (claim for claim in claims_of(state, service, 1) if not claim.mount.read_only)
-    written = next((claim for claim in claims if claim.mount.needs_lease or is_node_local(state, claim)), None)
-    if written is None or spec.job is not None:
+    spec = service.spec
+    written_mount = _find_single_writer_mount(state, service)
+    if written_mount is None or spec.job is not None:
         return
+
     # Start-first is also the default, and the parser cannot replace it for a VOLUME that only the image declares.
-    is_start_first = rollout.update.order is UpdateOrder.START_FIRST and written.mount in spec.template.mounts
-    declared = "blue-green" if rollout.blue_green else "start-first" if is_start_first else ""
-    if declared or rollout.canary:
-        how = f", not {declared}" if declared else ", also in its canary steps"
-        is_blocked = spec.max_unavailable.count_for(spec.replicas) == 0
-        yield (
-            f"{service.id} is updated stop-first{how}, because two tasks of a replica must not write to "
-            f"{written.mount.target} at once" + ("; 'max_unavailable: 0' will block its updates" if is_blocked else "")
-        )
+    is_start_first = spec.rollout.update.order is UpdateOrder.START_FIRST and written_mount in spec.template.mounts
+    if spec.rollout.blue_green:
+        contrast = "not blue-green"
+    elif is_start_first:
+        contrast = "not start-first"
+    elif spec.rollout.canary:
+        contrast = "also in its canary steps"
+    else:
+        return
+
+    warning = (
+        f"{service.id} is updated stop-first, {contrast}, because two tasks of a replica must not write to "
+        f"{written_mount.target} at once"
+    )
+    if spec.max_unavailable.count_for(spec.replicas) == 0:
+        warning += "; 'max_unavailable: 0' will block its updates"
+    yield warning
+
+
+def _find_single_writer_mount(state: ClusterState, service: Service) -> Mount | None:
+    """Return the first mount that an old and a new task of a replica must not write to at once."""
+    for claim in claims_of(state, service, 1):
+        if not claim.mount.read_only and (claim.mount.needs_lease or is_node_local(state, claim)):
+            return claim.mount
+    return None

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from swarmlet.errors import quote_for_message
-from swarmlet.model.ids import ServiceId
+from swarmlet.model.ids import ServiceId, stack_of
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.service.container import Namespace
 from swarmlet.model.spec import Mount, MountKind, ServiceMode, ServiceSpec, VolumeMode, get_autoscale_settings
@@ -21,7 +21,8 @@ from swarmlet.workloads.admission.change import AdmissionReview, DesiredChange
 from swarmlet.workloads.admission.refusals import AdmissionRefusal, RefusalKind
 
 MODE_KEY = "x-swarmlet.volume_mode"
-TARGET_DEPTH_MAX, TARGET_BYTES_MAX = 64, 1024
+TARGET_DEPTH_MAX = 64
+TARGET_BYTES_MAX = 1024
 
 
 def complete_mounts(review: AdmissionReview) -> DesiredChange:
@@ -34,10 +35,16 @@ def complete_mounts(review: AdmissionReview) -> DesiredChange:
 
 
 def _complete_spec(state: ClusterState, stack: str, spec: ServiceSpec) -> ServiceSpec:
-    completed = [_complete_mount(state, stack, spec, mount) for mount in spec.template.mounts]
-    leases_s = [options.lease_s for mount, options in completed if mount.needs_lease and options]
-    mounts, lease_s = tuple(mount for mount, _ in completed), min([spec.template.lease_s, *leases_s])
-    return spec.model_copy(update={"template": spec.template.model_copy(update={"mounts": mounts, "lease_s": lease_s})})
+    """Return the spec with completed mounts, and with the shortest lease that it or one of its volumes asks for."""
+    mounts = []
+    lease_s = spec.template.lease_s
+    for declared_mount in spec.template.mounts:
+        mount, options = _complete_mount(state, stack, spec, declared_mount)
+        mounts.append(mount)
+        if mount.needs_lease and options:
+            lease_s = min(lease_s, options.lease_s)
+    template = spec.template.model_copy(update={"mounts": tuple(mounts), "lease_s": lease_s})
+    return spec.model_copy(update={"template": template})
 
 
 def _complete_mount(
@@ -78,11 +85,11 @@ def find_volumes_named(state: ClusterState, source: str) -> list[Volume]:
 def check_mount_targets(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject mount points that are too deep or too long. A node creates the directories that lead to them."""
     for id_, spec in review.change.services.items():
-        targets = {mount.target: f"volumes.{mount.target}" for mount in spec.template.mounts}
-        targets |= {
-            file.target: f"volumes.{file.target}" if file.path else f"{file.kind}s" for file in spec.template.files
-        }
-        for target, key in targets.items():
+        keys_by_target = {mount.target: f"volumes.{mount.target}" for mount in spec.template.mounts}
+        for file in spec.template.files:
+            keys_by_target[file.target] = f"volumes.{file.target}" if file.path else f"{file.kind}s"
+
+        for target, key in keys_by_target.items():
             if target.count("/") > TARGET_DEPTH_MAX or len(target.encode()) > TARGET_BYTES_MAX:
                 limits = f"{TARGET_DEPTH_MAX} directories deep or {TARGET_BYTES_MAX:,} bytes long"
                 message = f"'{id_}' mounts {quote_for_message(target)}, which is more than {limits}: shorten it"
@@ -101,16 +108,26 @@ def check_volume_mode(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
 
 def _describe_mode_problem(spec: ServiceSpec, mount: Mount) -> str:
     what = f"{quote_for_message(mount.source)} at {mount.target}"
-    is_global, count = spec.mode is ServiceMode.GLOBAL, count_concurrent_tasks(spec)
+    is_global = spec.mode is ServiceMode.GLOBAL
+    count = count_concurrent_tasks(spec)
+
+    # A declared mode must be possible for this kind of storage.
     if mount.is_shared and spec.volume_mode is VolumeMode.PER_REPLICA:
         return f"cannot have one copy per replica of the network share {what}: write 'volume_mode: shared'"
     if is_global and not mount.is_shared:
         if spec.volume_mode is VolumeMode.SHARED and not any(other.is_shared for other in _written_mounts(spec)):
             return f"is global, so each node has its own copy of {what}: remove 'volume_mode', or use a network share"
         return ""
+
+    # Without one, the author has to choose as soon as there are several writers.
     if spec.volume_mode is not None or not (is_global or count > 1):
         return ""
-    tasks = "a task on every node" if is_global else f"{'up to ' if spec.autoscale else ''}{count} tasks"
+    if is_global:
+        tasks = "a task on every node"
+    elif spec.autoscale:
+        tasks = f"up to {count} tasks"
+    else:
+        tasks = f"{count} tasks"
     shared = "'x-swarmlet: {volume_mode: shared}'"
     if mount.is_shared:
         return f"would have {tasks} writing to {what}: if the application allows that, write {shared}"
@@ -123,18 +140,28 @@ def _describe_mode_problem(spec: ServiceSpec, mount: Mount) -> str:
 
 def check_volume_declarations(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject services of a stack that give one volume different modes, driver options or settings."""
-    state, change = review.state, review.change
-    checked = dict(_services_to_check(review))
-    stacks = {id_.partition(".")[0] for id_, spec in checked.items() if spec.template.mounts}
-    staying = {id_: state.services[id_].value.spec for id_ in change.unchanged_services(state)} if stacks else {}
-    first: dict[tuple[str, str, str], tuple[ServiceId, object]] = {}
-    for id_, spec in (*staying.items(), *change.services.items()):
-        stack = id_.partition(".")[0]
-        for mount in spec.template.mounts if stack in stacks else ():
-            for name, value in _declarations(spec, mount, is_deploy=change.deployed_stack is not None):
-                other, declared = first.setdefault((stack, mount.source, name), (id_, value))
-                if declared != value and id_ in checked:
-                    message = f"'{id_}' and '{other}' mount {mount.source} with different '{name}': write the same"
+    change = review.change
+    checked_specs = dict(_services_to_check(review))
+    stacks = {stack_of(id_) for id_, spec in checked_specs.items() if spec.template.mounts}
+    if not stacks:
+        return
+
+    # The unchanged services come first, so that a difference is reported for the service that introduces it.
+    specs = {id_: review.state.services[id_].value.spec for id_ in change.unchanged_services(review.state)}
+    specs.update(change.services)
+
+    first_declarations: dict[tuple[str, str, str], tuple[ServiceId, object]] = {}
+    for id_, spec in specs.items():
+        stack = stack_of(id_)
+        if stack not in stacks:
+            continue
+        for mount in spec.template.mounts:
+            for setting, value in _declarations(spec, mount, is_deploy=change.deployed_stack is not None):
+                first_id, first_value = first_declarations.setdefault((stack, mount.source, setting), (id_, value))
+                if first_value != value and id_ in checked_specs:
+                    message = (
+                        f"'{id_}' and '{first_id}' mount {mount.source} with different '{setting}': write the same"
+                    )
                     yield AdmissionRefusal("volume-conflict", SERVICES + id_, message, key=f"volumes.{mount.target}")
 
 
@@ -167,7 +194,7 @@ def check_existing_volumes(review: AdmissionReview) -> Iterator[AdmissionRefusal
     for id_, spec in _services_to_check(review):
         for mount in spec.template.mounts:
             if mount.kind is MountKind.VOLUME and mount.source:
-                for rule, problem in _find_volume_problems(review.state, id_.partition(".")[0], spec, mount):
+                for rule, problem in _find_volume_problems(review.state, stack_of(id_), spec, mount):
                     key = f"volumes.{mount.target}"
                     if problem not in reported:
                         yield AdmissionRefusal(rule, SERVICES + id_, f"'{id_}': {problem}", RefusalKind.CONFLICT, key)
@@ -177,29 +204,42 @@ def check_existing_volumes(review: AdmissionReview) -> Iterator[AdmissionRefusal
 def _find_volume_problems(
     state: ClusterState, stack: str, spec: ServiceSpec, mount: Mount
 ) -> Iterator[tuple[str, str]]:
+    """Yield the rule and the description of each conflict between a mount and the cluster's volumes."""
     if mount.is_external:
-        if name := next((name for name in _external_names(spec, mount) if name not in state.volumes), ""):
-            commands = f"'swarmlet volume create {name} --stack {stack}'"
-            commands += f" or 'swarmlet volume import {name} SOURCE --stack {stack}'"
-            yield "external-volume", f"the external volume {name} does not exist in this cluster: run {commands}"
+        for name in _external_names(spec, mount):
+            if name not in state.volumes:
+                commands = f"'swarmlet volume create {name} --stack {stack}'"
+                commands += f" or 'swarmlet volume import {name} SOURCE --stack {stack}'"
+                yield "external-volume", f"the external volume {name} does not exist in this cluster: run {commands}"
+                break
         return
-    existing = [volume for volume in find_volumes_named(state, mount.source) if volume.is_provisioned]
-    if changed := next((volume for volume in existing if volume.driver_options != mount.driver_options), None):
-        remedy = f"restore them, write another volume name, or delete it with 'swarmlet volume rm {changed.name}'"
-        yield "volume-changed", f"the volume {changed.name} was created with other 'driver_opts': {remedy}"
-    deployed = (other for stored in state.services.values() for other in stored.value.spec.template.mounts)
-    if not existing and any(_has_other_engine_options(other, mount) for other in deployed):
+
+    existing_volumes = [volume for volume in find_volumes_named(state, mount.source) if volume.is_provisioned]
+    for volume in existing_volumes:
+        if volume.driver_options != mount.driver_options:
+            remedy = f"restore them, write another volume name, or delete it with 'swarmlet volume rm {volume.name}'"
+            yield "volume-changed", f"the volume {volume.name} was created with other 'driver_opts': {remedy}"
+            break
+    if not existing_volumes and _has_other_engine_options(state, mount):
         yield "volume-changed", f"the volume {mount.source} is in use with other 'driver_opts': write another name"
+
+    # Only the owner's declaration counts, so different settings of another stack would have no effect.
     options = spec.volume_options.get(mount.source)
-    foreign = (volume for volume in existing if volume.stack != stack and options not in (None, volume.options))
-    if owned := next(foreign, None):
-        yield "volume-conflict", f"the volume {owned.name} has its settings from another stack: remove its 'x-swarmlet'"
+    for volume in existing_volumes:
+        if volume.stack != stack and options not in (None, volume.options):
+            problem = f"the volume {volume.name} has its settings from another stack: remove its 'x-swarmlet'"
+            yield "volume-conflict", problem
+            break
 
 
-def _has_other_engine_options(deployed: Mount, mount: Mount) -> bool:
+def _has_other_engine_options(state: ClusterState, mount: Mount) -> bool:
     """Return whether Podman has made a volume of the same name, which the cluster does not record, differently."""
-    is_in_memory = deployed.kind is MountKind.VOLUME and deployed.volume_class is None
-    return is_in_memory and deployed.source == mount.source and deployed.driver_options != mount.driver_options
+    for stored in state.services.values():
+        for deployed in stored.value.spec.template.mounts:
+            is_in_memory = deployed.kind is MountKind.VOLUME and deployed.volume_class is None
+            if is_in_memory and deployed.source == mount.source and deployed.driver_options != mount.driver_options:
+                return True
+    return False
 
 
 def check_other_stacks_writers(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
@@ -208,16 +248,10 @@ def check_other_stacks_writers(review: AdmissionReview) -> Iterator[AdmissionRef
     That is usually one file with a fixed `name` deployed twice, which would run two databases on the same files.
     """
     for id_, spec in _services_to_check(review):
-        stack = id_.partition(".")[0]
+        stack = stack_of(id_)
         for mount in filter(_is_own_written_volume, spec.template.mounts):
-            writers = {
-                stored.value.stack
-                for stored in review.state.services.values()
-                for other in stored.value.spec.template.mounts
-                if other.source == mount.source and _is_own_written_volume(other)
-                if spec.pin_to_data or stored.value.spec.pin_to_data
-            }
-            if writers and stack not in writers:
+            writing_stacks = _find_writing_stacks(review.state, spec, mount.source)
+            if writing_stacks and stack not in writing_stacks:
                 message = (
                     f"'{id_}': another stack already writes to the volume {mount.source}: write another 'name', or "
                     "'external: true' if both can safely use the same files"
@@ -226,17 +260,31 @@ def check_other_stacks_writers(review: AdmissionReview) -> Iterator[AdmissionRef
                 yield AdmissionRefusal("volume-conflict", SERVICES + id_, message, RefusalKind.CONFLICT, key)
 
 
+def _find_writing_stacks(state: ClusterState, spec: ServiceSpec, source: str) -> set[str]:
+    """Return the stacks that write to a volume as their own. Two services that are not pinned do not conflict."""
+    stacks = set[str]()
+    for stored in state.services.values():
+        service = stored.value
+        if not spec.pin_to_data and not service.spec.pin_to_data:
+            continue
+        for mount in service.spec.template.mounts:
+            if mount.source == source and _is_own_written_volume(mount):
+                stacks.add(service.stack)
+    return stacks
+
+
 def has_new_written_volumes(review: AdmissionReview) -> bool:
     """Return whether a service begins to write to a volume, so that `check_other_stacks_writers` must not race."""
 
-    def sources(spec: ServiceSpec) -> set[str]:
+    def written_sources(spec: ServiceSpec) -> set[str]:
         return {mount.source for mount in spec.template.mounts if _is_own_written_volume(mount)}
 
-    stored = review.state.services
-    return any(
-        sources(spec) - (sources(stored[id_].value.spec) if id_ in stored else set())
-        for id_, spec in review.change.services.items()
-    )
+    for id_, spec in review.change.services.items():
+        stored = review.state.services.get(id_)
+        old_sources = written_sources(stored.value.spec) if stored else set()
+        if written_sources(spec) - old_sources:
+            return True
+    return False
 
 
 def _is_own_written_volume(mount: Mount) -> bool:
@@ -247,33 +295,43 @@ def _external_names(spec: ServiceSpec, mount: Mount) -> list[str]:
     """Return the volumes that an external mount needs for all replicas that the service may have."""
     if spec.mode is ServiceMode.GLOBAL:
         return [SLOT_PLACEHOLDER.sub("0", mount.source)]
-    slots = range(1, max(1, spec.job.completions if spec.job else count_concurrent_tasks(spec)) + 1)
+    replica_count = spec.job.completions if spec.job else count_concurrent_tasks(spec)
+    slots = range(1, max(1, replica_count) + 1)
     if SLOT_PLACEHOLDER.search(mount.source):
         return [SLOT_PLACEHOLDER.sub(str(slot), mount.source) for slot in slots]
-    has_copies = spec.volume_mode is VolumeMode.PER_REPLICA and not mount.read_only
-    return [mount.source, *(f"{mount.source}~{slot}" for slot in slots[1:] if has_copies)]
+
+    # The first replica uses the plain name.
+    names = [mount.source]
+    if spec.volume_mode is VolumeMode.PER_REPLICA and not mount.read_only:
+        for slot in slots[1:]:
+            names.append(f"{mount.source}~{slot}")
+    return names
 
 
 def _written_mounts(spec: ServiceSpec) -> list[Mount]:
     """Return the mounts whose data all replicas would write, unless `volume_mode` separates them."""
-    return [
-        mount
-        for mount in spec.template.mounts
-        if mount.source and mount.volume_class and not mount.read_only and not SLOT_PLACEHOLDER.search(mount.source)
-        if spec.pin_to_data or mount.is_external or mount.seed
-    ]
+    mounts = []
+    for mount in spec.template.mounts:
+        is_written = mount.source and mount.volume_class and not mount.read_only
+        if not is_written or SLOT_PLACEHOLDER.search(mount.source):
+            continue
+        if spec.pin_to_data or mount.is_external or mount.seed:
+            mounts.append(mount)
+    return mounts
 
 
 def _services_to_check(review: AdmissionReview) -> Iterator[tuple[ServiceId, ServiceSpec]]:
+    """Yield the services with mounts that are new or deployed, or that get other mounts or more writers."""
     for id_, spec in review.change.services.items():
+        if not spec.template.mounts:
+            continue
         stored = review.state.services.get(id_)
-        before = stored.value.spec if stored else None
-        if spec.template.mounts and (
-            before is None
-            or review.change.deployed_stack is not None
-            or (before.template.mounts, before.volume_mode) != (spec.template.mounts, spec.volume_mode)
-            or count_concurrent_tasks(spec) > max(1, count_concurrent_tasks(before))
-        ):
+        if stored is None or review.change.deployed_stack is not None:
+            yield id_, spec
+            continue
+        old_spec = stored.value.spec
+        has_other_mounts = old_spec.template.mounts != spec.template.mounts or old_spec.volume_mode != spec.volume_mode
+        if has_other_mounts or count_concurrent_tasks(spec) > max(1, count_concurrent_tasks(old_spec)):
             yield id_, spec
 
 

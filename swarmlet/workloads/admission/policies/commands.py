@@ -1,5 +1,7 @@
 """Build the transactions that change security policies."""
 
+from collections.abc import Iterable
+
 from swarmlet.errors import quote_for_message
 from swarmlet.model.frozen import FieldOf
 from swarmlet.model.image_reference import ImageReference
@@ -48,20 +50,16 @@ def grant_policy_exception(state: ClusterState, stack: str, requested: PolicyExc
     policy = effective_policy(state, stack)
     if requested.rule not in BUILT_IN_RULES and not is_vulnerability_id(requested.rule):
         raise not_found_error("rule", POLICIES + stack, requested.rule, BUILT_IN_RULES)
-    others = (
-        exception
-        for exception in policy.exceptions
-        if (exception.rule, exception.service) != (requested.rule, requested.service)
-    )
+    exceptions = _without_exception(policy.exceptions, requested.service, requested.rule)
     return _update_policy(
-        state, stack, f"allow {requested.rule}, owner {requested.owner}", exceptions=(*others, requested)
+        state, stack, f"allow {requested.rule}, owner {requested.owner}", exceptions=(*exceptions, requested)
     )
 
 
 def revoke_policy_exception(state: ClusterState, stack: str, service: str, rule: str) -> Transaction:
     """Remove a stack's or service's exception from a rule."""
     before = stored_policy(state, stack).exceptions
-    after = tuple(exception for exception in before if (exception.rule, exception.service) != (rule, service))
+    after = _without_exception(before, service, rule)
     if after == before:
         known = [f"{exception.rule} for {exception.service or 'the stack'}" for exception in before]
         raise not_found_error("exception", POLICIES + stack, f"{rule} for {service or 'the stack'}", known)
@@ -83,7 +81,8 @@ def allow_host_path(state: ClusterState, stack: str, path: str) -> Transaction:
 
 def revoke_host_path(state: ClusterState, stack: str, path: str) -> Transaction:
     """Remove a host path prefix from a stack's policy."""
-    before, prefix = stored_policy(state, stack).host_paths, normalize_host_path(path)
+    before = stored_policy(state, stack).host_paths
+    prefix = normalize_host_path(path)
     if prefix not in before:
         raise not_found_error("path", POLICIES + stack, path, before)
     paths = tuple(other for other in before if other != prefix)
@@ -95,16 +94,25 @@ def _update_policy(state: ClusterState, scope: str, what: str, /, **changes: Fie
     after = before.model_copy(update=changes)
     if before.key in state.unreadable:
         raise _invalid(scope, "a newer release wrote this policy: upgrade this node, or use another node")
-    if max(map(len, (after.signers, after.exceptions, after.host_paths, after.registries or ()))) > ENTRIES_MAX:
+    entry_lists = (after.signers, after.exceptions, after.host_paths, after.registries or ())
+    if max(map(len, entry_lists)) > ENTRIES_MAX:
         raise _invalid(scope, f"a policy has at most {ENTRIES_MAX} entries of a kind, remove some")
-    for images in (*(after.registries or ()), *(signer.images for signer in after.signers if signer.images)):
+
+    image_prefixes = list(after.registries or ())
+    image_prefixes += [signer.images for signer in after.signers if signer.images]
+    for images in image_prefixes:
         example = ImageReference.parse(f"{images}/an/image")
         if example is None or not example.is_within(images):
             raise _invalid(scope, f"'{images}' would match no image, write a registry first, like docker.io/library")
+
     operation = Delete(after.key) if after == SecurityPolicy(scope=scope) else put(after.key, after)
     reason = f"policy of {'the cluster' if scope == CLUSTER_SCOPE else scope}: {what}"
     compare = RevisionPrecondition(after.key, state.revision_of(after.key))
     return Transaction((compare,), () if after == before else (operation,), reason=reason)
+
+
+def _without_exception(exceptions: Iterable[PolicyException], service: str, rule: str) -> tuple[PolicyException, ...]:
+    return tuple(exception for exception in exceptions if (exception.rule, exception.service) != (rule, service))
 
 
 def _invalid(scope: str, message: str) -> AdmissionError:

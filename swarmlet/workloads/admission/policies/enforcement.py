@@ -15,7 +15,7 @@ from functools import cached_property
 from msgspec import Struct
 
 from swarmlet.model.backups import RESTORE_TESTS
-from swarmlet.model.ids import ServiceId, find_governing_stack
+from swarmlet.model.ids import ServiceId, find_governing_stack, stack_of
 from swarmlet.model.objects import SERVICES
 from swarmlet.model.policy import (
     CLUSTER_SCOPE,
@@ -122,15 +122,14 @@ class PolicyChecker(Struct, frozen=True, dict=True):
 
     def findings(self, id_: ServiceId, spec: ServiceSpec) -> Iterator[PolicyFinding]:
         """Yield a service's violations, including those with exceptions."""
-        policy = effective_policy(self.state, id_.partition(".")[0])
+        policy = effective_policy(self.state, stack_of(id_))
         for rule, violation in self._built_in_violations(policy, spec):
-            granted = (
-                exception
-                for exception in policy.exceptions
-                if exception.rule == rule and exception.service in ("", spec.name)
-            )
-            exception = max(granted, key=lambda exception: exception.ends_at, default=None)
-            yield PolicyFinding(id_, rule, violation.key, violation.message, exception, violation.host_path)
+            matching_exceptions = []
+            for exception in policy.exceptions:
+                if exception.rule == rule and exception.service in ("", spec.name):
+                    matching_exceptions.append(exception)
+            last_exception = max(matching_exceptions, key=lambda exception: exception.ends_at, default=None)
+            yield PolicyFinding(id_, rule, violation.key, violation.message, last_exception, violation.host_path)
 
     def audit_running_services(
         self, includes_stack: Callable[[str], bool] = lambda _stack: True
@@ -142,25 +141,34 @@ class PolicyChecker(Struct, frozen=True, dict=True):
 
     def _built_in_violations(self, policy: SecurityPolicy, spec: ServiceSpec) -> Iterator[tuple[str, RuleViolation]]:
         assert policy.level is not None
-        checks = {
-            **LEVELS[policy.level],
-            **{requirement.value: REQUIREMENTS[requirement] for requirement in policy.required or ()},
-        }
-        for rule, check in checks.items():
-            found = self._outside_allowed_paths(policy, check(spec)) if rule == HOST_PATHS else check(spec)
-            yield from ((rule, violation) for violation in found)
-        if HOST_PATHS in checks:
-            yield from ((HOST_PATHS, found) for found in self._borrowed_host_paths(spec))
-        if HOST_PORTS in checks:
-            yield from ((HOST_PORTS, found) for found in check_extra_hosts(spec, self.context.addresses))
-        yield from ((REGISTRIES, found) for found in check_allowed_registries(spec, policy.registries or ()))
-        yield from (
-            (SIGNATURE, found) for found in check_image_signature(spec, policy.signers, self.context.unverified)
-        )
+        checks = dict(LEVELS[policy.level])
+        for requirement in policy.required or ():
+            checks[requirement.value] = REQUIREMENTS[requirement]
 
-    def _outside_allowed_paths(self, policy: SecurityPolicy, found: Iterable[RuleViolation]) -> Iterator[RuleViolation]:
+        violations: list[tuple[str, Iterable[RuleViolation]]] = []
+        for rule, check in checks.items():
+            if rule == HOST_PATHS:
+                violations.append((rule, self._outside_allowed_paths(policy, check(spec))))
+            else:
+                violations.append((rule, check(spec)))
+
+        # These checks need more than the spec: the other services, the nodes' addresses or the policy's settings.
+        if HOST_PATHS in checks:
+            violations.append((HOST_PATHS, self._borrowed_host_paths(spec)))
+        if HOST_PORTS in checks:
+            violations.append((HOST_PORTS, check_extra_hosts(spec, self.context.addresses)))
+        violations.append((REGISTRIES, check_allowed_registries(spec, policy.registries or ())))
+        violations.append((SIGNATURE, check_image_signature(spec, policy.signers, self.context.unverified)))
+
+        for rule, rule_violations in violations:
+            for violation in rule_violations:
+                yield rule, violation
+
+    def _outside_allowed_paths(
+        self, policy: SecurityPolicy, violations: Iterable[RuleViolation]
+    ) -> Iterator[RuleViolation]:
         """Drop the violations that the stack's host path prefixes allow (see `host_paths`)."""
-        for violation in found:
+        for violation in violations:
             if not find_outermost_prefix(policy.host_paths, violation.host_path):
                 yield violation
 
@@ -173,18 +181,29 @@ class PolicyChecker(Struct, frozen=True, dict=True):
 
     @cached_property
     def _host_volumes(self) -> set[str]:
-        mounts = (mount for stored in self.state.services.values() for mount in stored.value.spec.template.mounts)
-        return {mount.source for mount in mounts if mount.driver_options and host_path_of(mount)}
+        names = set()
+        for stored in self.state.services.values():
+            for mount in stored.value.spec.template.mounts:
+                if mount.driver_options and host_path_of(mount):
+                    names.add(mount.source)
+        return names
 
 
 def check_security_policies(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject changed services that violate a security policy without a valid exception."""
-    judged = _services_to_check(review)
-    for key in sorted(policy_store_keys(review) & review.state.unreadable.keys()) if judged else ():
+    specs = _services_to_check(review)
+    if not specs:
+        return
+
+    unreadable_keys = policy_store_keys(review) & review.state.unreadable.keys()
+    for key in sorted(unreadable_keys):
         message = f"a newer release wrote {key}: upgrade this node, or use another node"
         yield AdmissionRefusal("needs-upgrade", key, message, RefusalKind.CONFLICT)
+
     checker = PolicyChecker(review.state, review.context)
-    findings = (finding for id_, spec in judged.items() for finding in checker.findings(id_, spec))
+    findings: list[PolicyFinding] = []
+    for id_, spec in specs.items():
+        findings += checker.findings(id_, spec)
     yield from build_refusals(findings, review.now)
 
 
@@ -199,48 +218,63 @@ def build_refusals(
 
 def _build_allow_commands(findings: Sequence[PolicyFinding], is_session: bool) -> Iterator[str]:
     """Yield the command that allows each violation: one for all data paths of a stack, and one per service."""
-    rules: dict[str, set[str]] = defaultdict(set)
+    rules_by_service: dict[str, set[str]] = defaultdict(set)
     for finding in findings:
         if not is_data_path(finding.host_path):
-            rules[finding.service].add(finding.rule)
-    paths: dict[str, set[str]] = defaultdict(set)
+            rules_by_service[finding.service].add(finding.rule)
+
+    # An exception from the rule covers the service's data paths too, so those need no command of their own.
+    paths_by_stack: dict[str, set[str]] = defaultdict(set)
     for finding in findings:
-        if finding.rule not in rules[finding.service]:
-            paths[finding.service.partition(".")[0]].add(finding.host_path)
+        if finding.rule not in rules_by_service[finding.service]:
+            paths_by_stack[stack_of(finding.service)].add(finding.host_path)
+
     for finding in findings:
-        stack, broken = finding.service.partition(".")[0], rules[finding.service]
-        if finding.rule in broken:
+        broken_rules = rules_by_service[finding.service]
+        if finding.rule not in broken_rules:
+            stack = stack_of(finding.service)
+            yield f"swarmlet policy allow-path {stack} {shlex.join(sorted(paths_by_stack[stack]))}"
+            continue
+
+        if is_session:
+            duration = " --for 1h"
+        elif broken_rules <= RESTRICTED.keys():
             # An image needs its privileges for good, whereas an admin's own requirements are meant to be met.
-            duration = "" if broken <= RESTRICTED.keys() else " --for 30d"
-            duration = " --for 1h" if is_session else duration
-            yield f"swarmlet policy allow {finding.service} {' '.join(sorted(broken))}{duration}"
+            duration = ""
         else:
-            yield f"swarmlet policy allow-path {stack} {shlex.join(sorted(paths[stack]))}"
+            duration = " --for 30d"
+        yield f"swarmlet policy allow {finding.service} {' '.join(sorted(broken_rules))}{duration}"
 
 
 def policy_store_keys(review: AdmissionReview) -> set[str]:
     """Return the store keys of the policies that apply to a change, whether or not they exist."""
-    return {POLICIES + scope for id_ in review.change.services for scope in (CLUSTER_SCOPE, id_.partition(".")[0])}
+    keys = set()
+    for id_ in review.change.services:
+        keys.add(POLICIES + CLUSTER_SCOPE)
+        keys.add(POLICIES + stack_of(id_))
+    return keys
 
 
 def _services_to_check(review: AdmissionReview) -> dict[ServiceId, ServiceSpec]:
-    state, change = review.state, review.change
+    """Return the services that are new, changed or scaled up."""
+    change = review.change
     if change.restarts or change.rotates_to or not change.services:
         return {}
-    desired = dict(change.services)
+    desired_specs = dict(change.services)
     if change.deployed_stack:
-        stack = link_service_revisions(
-            StackSpec(name=change.deployed_stack, services={service.name: service for service in desired.values()})
-        )
-        desired = {id_: stack.services[service.name] for id_, service in desired.items()}
-    judged = {}
-    for id_, spec in desired.items():
-        stored = state.services.get(id_)
+        specs_by_name = {spec.name: spec for spec in desired_specs.values()}
+        linked_stack = link_service_revisions(StackSpec(name=change.deployed_stack, services=specs_by_name))
+        desired_specs = {id_: linked_stack.services[spec.name] for id_, spec in desired_specs.items()}
+
+    checked_specs = {}
+    for id_, spec in desired_specs.items():
+        stored = review.state.services.get(id_)
+        # A deploy leaves the replica count of an autoscaled service as it is.
         keeps_replicas = change.deployed_stack is not None and get_autoscale_settings(spec) is not None
         grows = stored is not None and spec.replicas > stored.value.spec.replicas and not keeps_replicas
         if stored is None or grows or _declared(spec) != _declared(stored.value.spec):
-            judged[id_] = spec
-    return judged
+            checked_specs[id_] = spec
+    return checked_specs
 
 
 def _declared(spec: ServiceSpec) -> ServiceSpec:

@@ -24,16 +24,16 @@ _PLAIN_BIND_OPTIONS = frozenset({"bind", "rbind", "ro", "rw"})
 
 def bound_path_of(mount: Mount) -> str:
     """Return the normalized host path that a mount binds, or "" if it binds none or no prefix could allow it."""
-    path = mount.source
-    if mount.kind is not MountKind.BIND:
-        options, flags = mount.driver_options, set(mount.driver_options.get("o", "").split(","))
-        is_bind = (
-            flags <= _PLAIN_BIND_OPTIONS
-            and flags & {"bind", "rbind"}
-            and options.get("type", "none") in ("none", "bind")
-        )
-        path = options.get("device", "") if is_bind else ""
-    return normalize_host_path(path)
+    if mount.kind is MountKind.BIND:
+        return normalize_host_path(mount.source)
+
+    # A volume can bind a host path too, through its driver options.
+    options = mount.driver_options
+    flags = set(options.get("o", "").split(","))
+    has_plain_bind_flags = flags <= _PLAIN_BIND_OPTIONS and flags & {"bind", "rbind"}
+    if has_plain_bind_flags and options.get("type", "none") in ("none", "bind"):
+        return normalize_host_path(options.get("device", ""))
+    return ""
 
 
 def is_data_path(path: str) -> bool:
@@ -44,11 +44,14 @@ def is_data_path(path: str) -> bool:
 def normalize_host_path(path: str) -> str:
     """Return an absolute path without redundant separators, or "" if it is relative, has `..` or is the root."""
     parts = [part for part in path.split("/") if part not in ("", ".")]
-    return "/" + "/".join(parts) if path.startswith("/") and parts and ".." not in parts else ""
+    if not path.startswith("/") or not parts or ".." in parts:
+        return ""
+    return "/" + "/".join(parts)
 
 
 def find_outermost_prefix(prefixes: Iterable[str], path: str) -> str:
     """Return the shortest prefix that is the normalized path or one of its parents, or ""."""
-    return min(
-        (prefix for prefix in prefixes if path and PurePosixPath(path).is_relative_to(prefix)), key=len, default=""
-    )
+    if not path:
+        return ""
+    enclosing_prefixes = filter(PurePosixPath(path).is_relative_to, prefixes)
+    return min(enclosing_prefixes, key=len, default="")

@@ -13,8 +13,12 @@ WARNED_BEFORE_S = 7 * 24 * 3600
 
 def unconfined_node_warnings(observed: ObservedState) -> Iterator[str]:
     """Yield a warning if nodes run tasks as plain processes, which no security level confines."""
-    if bare := sorted(node.name for node in observed.nodes.values() if node.facts and node.facts.runtime == "process"):
-        yield f"no security level is enforced on {format_name_list(bare)}: tasks run there as plain processes"
+    names = []
+    for node in observed.nodes.values():
+        if node.facts and node.facts.runtime == "process":
+            names.append(node.name)
+    if names:
+        yield f"no security level is enforced on {format_name_list(sorted(names))}: tasks run there as plain processes"
 
 
 def expiring_exception_warnings(state: ClusterState, stack: str, now: float) -> Iterator[str]:

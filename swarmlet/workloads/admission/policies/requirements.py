@@ -15,15 +15,17 @@ from swarmlet.model.spec import RestartCondition, ServiceSpec
 from swarmlet.workloads.admission.policies.standards import PolicyCheck, RuleViolation
 from swarmlet.workloads.admission.refusals import format_name_list
 
-REGISTRIES, SIGNATURE, VULNERABILITIES = "registries", "signature", "vulnerabilities"
+REGISTRIES = "registries"
+SIGNATURE = "signature"
+VULNERABILITIES = "vulnerabilities"
 
 
 def check_allowed_registries(spec: ServiceSpec, allowed: Sequence[str]) -> Iterator[RuleViolation]:
     """Yield a violation if the image is outside the allowed registries. An empty list allows all."""
     image = ImageReference.parse(spec.template.image)
     if allowed and (image is None or not any(map(image.is_within, allowed))):
-        instead = f"write the full name of an image below {format_name_list(allowed)}"
-        yield RuleViolation("image", f"{quote_for_message(spec.template.image)} names no allowed registry; {instead}")
+        remedy = f"write the full name of an image below {format_name_list(allowed)}"
+        yield RuleViolation("image", f"{quote_for_message(spec.template.image)} names no allowed registry; {remedy}")
 
 
 def signers_for_image(image: ImageReference, signers: Sequence[ImageSigner]) -> list[ImageSigner]:
@@ -37,19 +39,25 @@ def check_image_signature(
     """Yield a violation if the image lacks a required signature. `unverified` maps images to verification errors."""
     if not signers:
         return
-    template, image = spec.template, ImageReference.parse(spec.template.image)
+    template = spec.template
+    image = ImageReference.parse(template.image)
     if image is None or not image.registry:
         # A host could resolve a short name or an id to an image that needs a signature.
         yield RuleViolation("image", f"{quote_for_message(template.image)} names no registry; write REGISTRY/NAME:TAG")
-    elif desired := signers_for_image(image, signers):
-        if not image.digest or template.signed_by not in (signer.public_key for signer in desired):
-            why = unverified.get(template.image, "none was verified when it was deployed")
-            names = format_name_list([signer.name for signer in desired])
-            instead = "sign it with 'cosign sign --key' and deploy again"
-            shown = template.image.removesuffix(f"@{UNBUILT_DIGEST}")
-            yield RuleViolation("image", f"{shown} needs a signature of {names}, but {why}; {instead}")
-        elif template.pull_policy is PullPolicy.NEVER:
-            yield RuleViolation("pull_policy", "hosts verify a signature when they pull; remove 'pull_policy'")
+        return
+    trusted_signers = signers_for_image(image, signers)
+    if not trusted_signers:
+        return
+
+    is_verified = image.digest and any(signer.public_key == template.signed_by for signer in trusted_signers)
+    if not is_verified:
+        why = unverified.get(template.image, "none was verified when it was deployed")
+        names = format_name_list([signer.name for signer in trusted_signers])
+        remedy = "sign it with 'cosign sign --key' and deploy again"
+        image_name = template.image.removesuffix(f"@{UNBUILT_DIGEST}")
+        yield RuleViolation("image", f"{image_name} needs a signature of {names}, but {why}; {remedy}")
+    elif template.pull_policy is PullPolicy.NEVER:
+        yield RuleViolation("pull_policy", "hosts verify a signature when they pull; remove 'pull_policy'")
 
 
 def _digest(spec: ServiceSpec) -> Iterator[RuleViolation]:
@@ -70,13 +78,13 @@ def _no_latest(spec: ServiceSpec) -> Iterator[RuleViolation]:
 def _limits(spec: ServiceSpec) -> Iterator[RuleViolation]:
     limits = spec.template.limits
     if not limits.cpus or not limits.memory_bytes:
-        instead = "write 'deploy: {resources: {limits: {cpus: 1, memory: 512M}}}'"
-        yield RuleViolation("deploy", f"it has no {('memory' if limits.cpus else 'CPUs')} limit; {instead}")
+        remedy = "write 'deploy: {resources: {limits: {cpus: 1, memory: 512M}}}'"
+        yield RuleViolation("deploy", f"it has no {('memory' if limits.cpus else 'CPUs')} limit; {remedy}")
 
 
 def _health_check(spec: ServiceSpec) -> Iterator[RuleViolation]:
-    ends = spec.job is not None or spec.template.restart.condition is RestartCondition.NEVER
-    if spec.template.health_check is None and not ends:
+    runs_to_completion = spec.job is not None or spec.template.restart.condition is RestartCondition.NEVER
+    if spec.template.health_check is None and not runs_to_completion:
         yield RuleViolation("healthcheck", "it declares no health check; write 'healthcheck: {test: […]}'")
 
 

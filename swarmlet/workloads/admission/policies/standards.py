@@ -138,9 +138,13 @@ def _host_paths(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for mount in spec.template.mounts:
         if breaks_host_paths_rule(mount):
             path = host_path_of(mount)
-            instead = "a named volume or a relative path" if mount.kind is MountKind.BIND else "no 'driver_opts'"
-            instead = "':ro' after it" if mount.kind is MountKind.BIND and path in CLOCK_FILES else instead
-            message = f"it mounts the host path {quote_for_message(path)}; write {instead}"
+            if mount.kind is not MountKind.BIND:
+                remedy = "no 'driver_opts'"
+            elif path in CLOCK_FILES:
+                remedy = "':ro' after it"
+            else:
+                remedy = "a named volume or a relative path"
+            message = f"it mounts the host path {quote_for_message(path)}; write {remedy}"
             yield RuleViolation(f"volumes.{mount.target}", message, bound_path_of(mount))
 
 
@@ -150,7 +154,8 @@ def _exposes_engine(path: str) -> bool:
 
 def _engine_socket(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for mount in spec.template.mounts:
-        if (path := host_path_of(mount)) and _exposes_engine(path):
+        path = host_path_of(mount)
+        if path and _exposes_engine(path):
             yield RuleViolation(
                 f"volumes.{mount.target}",
                 f"{quote_for_message(path)} exposes the container engine to it; remove the mount",
@@ -159,10 +164,11 @@ def _engine_socket(spec: ServiceSpec) -> Iterator[RuleViolation]:
 
 def _devices(spec: ServiceSpec) -> Iterator[RuleViolation]:
     for device in spec.template.options.devices:
-        instead = "write 'deploy.resources.reservations.devices' for one that a node offers"
-        yield RuleViolation("devices", f"it uses the host device {quote_for_message(device.source)}; {instead}")
+        remedy = "write 'deploy.resources.reservations.devices' for one that a node offers"
+        yield RuleViolation("devices", f"it uses the host device {quote_for_message(device.source)}; {remedy}")
     for mount in spec.template.mounts:
-        if "dev" in (*mount.options, *mount.driver_options.get("o", "").split(",")):
+        driver_flags = mount.driver_options.get("o", "").split(",")
+        if "dev" in mount.options or "dev" in driver_flags:
             yield RuleViolation(
                 f"volumes.{mount.target}", "it mounts with device files enabled; remove the option 'dev'"
             )
@@ -171,8 +177,8 @@ def _devices(spec: ServiceSpec) -> Iterator[RuleViolation]:
 def _seccomp(spec: ServiceSpec) -> Iterator[RuleViolation]:
     profile = spec.template.options.security.seccomp
     if profile and (normpath(profile) != profile or not profile.startswith(SECCOMP_FOLDERS)):
-        instead = f"remove it, or write a profile below {SECCOMP_FOLDERS[0]}"
-        yield RuleViolation("security_opt", f"its seccomp profile is {quote_for_message(profile)}; {instead}")
+        remedy = f"remove it, or write a profile below {SECCOMP_FOLDERS[0]}"
+        yield RuleViolation("security_opt", f"its seccomp profile is {quote_for_message(profile)}; {remedy}")
 
 
 def _apparmor(spec: ServiceSpec) -> Iterator[RuleViolation]:

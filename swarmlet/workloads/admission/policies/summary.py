@@ -19,16 +19,24 @@ PART_CHARS_MAX = 200
 def summarize_policy(state: ClusterState, service: Service, now: float) -> dict[str, str]:
     """Summarize the service's effective policy. Summaries are stored, so their wording must not change."""
     policy = effective_policy(state, service.stack)
-    own = (exception for exception in policy.exceptions if exception.service in ("", service.spec.name))
+
+    signers = []
+    for signer in policy.signers:
+        fingerprint = _digest(signer.public_key + (signer.images or ""))
+        signers.append(f"{signer.name}#{fingerprint}")
+
+    excepted_rules = []
+    for exception in policy.exceptions:
+        if exception.service in ("", service.spec.name) and now < exception.ends_at:
+            excepted_rules.append(exception.rule)
+
     parts = {
         "level": str(policy.level),
         "registries": _listed(policy.registries or ()),
         "required": _listed(policy.required or ()),
-        "signers": _listed(
-            f"{signer.name}#{_digest(signer.public_key + (signer.images or ''))}" for signer in policy.signers
-        ),
+        "signers": _listed(signers),
         "host paths": _listed(policy.host_paths),
-        "exceptions": _listed(exception.rule for exception in own if now < exception.ends_at),
+        "exceptions": _listed(excepted_rules),
     }
     return {part: text for part, text in parts.items() if text}
 

@@ -64,28 +64,36 @@ def get_vulnerability_policy(state: ClusterState, stack: str) -> VulnerabilityPo
 
 def list_running_images(state: ClusterState) -> dict[ServiceId, list[str]]:
     """Return each service's image, followed by other images that its tasks still use."""
-    running = {}
+    images_by_service = {}
     for id_, service in state.services.items():
-        tasks = (stored.value for stored in state.tasks_of(id_))
-        of_tasks = (task.template.image for task in tasks if task.desired is DesiredTaskState.RUN)
-        running[id_] = list(dict.fromkeys((service.value.spec.template.image, *of_tasks)))
-    return running
+        images = [service.value.spec.template.image]
+        for task in state.tasks_of(id_):
+            if task.value.desired is DesiredTaskState.RUN:
+                images.append(task.value.template.image)
+        images_by_service[id_] = list(dict.fromkeys(images))
+    return images_by_service
 
 
 def assess_image(state: ClusterState, image: str, now: float) -> Assessment:
     """Return the status of an image, as a service's template names it."""
-    scan, scanner = get_scan(state, image), get_scanner_state(state)
+    scan = get_scan(state, image)
+    scanner = get_scanner_state(state)
     if scan is None:
         return Assessment(ScanStatus.UNKNOWN, "it is not in the cluster's registry: add it with 'swarmlet image push'")
     database = scanner.database
     is_stale = database is None or now > database.built_at + DATABASE_AGE_MAX_S
     is_outdated = database is not None and scan.database != database.digest
+
+    # An answer is on its way, unless a recent failure delays the next attempt.
     failures = (scanner.tool_failure, scan.failure)
     failure = next((failure for failure in failures if failure and now < failure.retry_at), None)
-    if failure is None and is_stale and (scanner.candidate is not None or now >= scanner.next_check_at):
-        return Assessment(ScanStatus.PENDING, "waiting for the vulnerability database", scan)
-    if failure is None and (scan.requested_by or is_outdated or (scan.failure and database)):
-        return Assessment(ScanStatus.PENDING, "waiting for the scan", scan)
+    if failure is None:
+        if is_stale and (scanner.candidate is not None or now >= scanner.next_check_at):
+            return Assessment(ScanStatus.PENDING, "waiting for the vulnerability database", scan)
+        if scan.requested_by or is_outdated or (scan.failure and database):
+            return Assessment(ScanStatus.PENDING, "waiting for the scan", scan)
+
+    # Only a complete scan with a current database gives a verdict.
     reasons = []
     if is_stale:
         lack = "the vulnerability database is over 5 days old" if database else "there is no vulnerability database"
@@ -105,24 +113,32 @@ def find_violations(state: ClusterState, service: ServiceId, scan: ImageScan, no
     excepted = _excepted_rules(effective_policy(state, stack), name, now)
     if policy.action is VulnerabilityAction.IGNORE or VULNERABILITIES in excepted:
         return []
-    violations = [
-        vulnerability
-        for group in scan.groups
-        if group.severity.rank >= policy.severity.rank and (group.is_fixable or not policy.only_fixable)
-        for vulnerability in group.vulnerabilities.split()
-    ]
-    return [vulnerability for vulnerability in violations if not (excepted and _is_excepted(vulnerability, excepted))]
+
+    violations = []
+    for group in scan.groups:
+        is_severe = group.severity.rank >= policy.severity.rank
+        if not is_severe or (policy.only_fixable and not group.is_fixable):
+            continue
+        for vulnerability in group.vulnerabilities.split():
+            if not excepted or not _is_excepted(vulnerability, excepted):
+                violations.append(vulnerability)
+    return violations
 
 
 def name_vulnerabilities(vulnerabilities: Sequence[str]) -> list[str]:
     """Return the best known name of each `ID[/ALIAS…]`: its only alias, which is usually a CVE, or else its id."""
-    names = (vulnerability.split("/") for vulnerability in vulnerabilities)
-    return list(dict.fromkeys(parts[1] if len(parts) == 2 else parts[0] for parts in names))
+    names = []
+    for vulnerability in vulnerabilities:
+        id_, *aliases = vulnerability.split("/")
+        names.append(aliases[0] if len(aliases) == 1 else id_)
+    return list(dict.fromkeys(names))
 
 
 def check_vulnerabilities(review: AdmissionReview) -> Iterator[AdmissionRefusal]:
     """Reject a new image that a blocking policy objects to, or whose vulnerabilities are unknown."""
-    for id_, spec in review.change.services.items() if review.who is Initiator.PERSON else ():
+    if review.who is not Initiator.PERSON:
+        return
+    for id_, spec in review.change.services.items():
         if spec.template.image not in review.context.unbuilt:
             yield from check_image(review.state, id_, spec.template.image, review.now)
 
@@ -131,7 +147,8 @@ def check_image(
     state: ClusterState, id_: ServiceId, image: str, now: float, exception_duration: str = "30d"
 ) -> Iterator[AdmissionRefusal]:
     """Yield the reason why a blocking policy does not let a service use an image. Its present image is allowed."""
-    (stack, _, name), stored = id_.partition("."), state.services.get(id_)
+    stack, _, name = id_.partition(".")
+    stored = state.services.get(id_)
     if stored is not None and stored.value.spec.template.image == image:
         return
     if get_vulnerability_policy(state, stack).action is not VulnerabilityAction.BLOCK:
@@ -144,9 +161,11 @@ def check_image(
         yield AdmissionRefusal(SCAN_PENDING, assessment.scan.key, message, RefusalKind.CONFLICT)
         return
     if assessment.scan is None or assessment.status is ScanStatus.UNKNOWN:
-        rule, problem = VULNERABILITIES, f"the vulnerabilities of its image are unknown, as {assessment.reason}"
+        rule = VULNERABILITIES
+        problem = f"the vulnerabilities of its image are unknown, as {assessment.reason}"
     elif names := name_vulnerabilities(find_violations(state, id_, assessment.scan, now)):
-        rule, problem = names[0], f"its image has {format_name_list(names)}; see 'swarmlet image scan {image}'"
+        rule = names[0]
+        problem = f"its image has {format_name_list(names)}; see 'swarmlet image scan {image}'"
     else:
         return
     message = (
@@ -173,11 +192,17 @@ def vulnerability_warnings(state: ClusterState, stack: StackName, now: float) ->
             services_by_problem[f"vulnerabilities are unknown, as {assessment.reason}"].append(id_)
         elif assessment.status is ScanStatus.PENDING:
             services_by_problem["not scanned for vulnerabilities yet: see 'swarmlet image scan'"].append(id_)
-    yield from (f"{format_name_list(services)}: {problem}" for problem, services in services_by_problem.items())
+
+    for problem, services in services_by_problem.items():
+        yield f"{format_name_list(services)}: {problem}"
 
 
 def _excepted_rules(policy: SecurityPolicy, service: str, now: float) -> set[str]:
-    return {granted.rule for granted in policy.exceptions if granted.service in ("", service) and now < granted.ends_at}
+    rules = set()
+    for exception in policy.exceptions:
+        if exception.service in ("", service) and now < exception.ends_at:
+            rules.add(exception.rule)
+    return rules
 
 
 def _is_excepted(vulnerability: str, excepted: set[str]) -> bool:
