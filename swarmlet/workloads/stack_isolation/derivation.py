@@ -40,8 +40,9 @@ from swarmlet.workloads.stack_isolation.restrictions import (
 from swarmlet.workloads.stack_isolation.route_restrictions import restrict_routes
 
 KEPT_CAPABILITIES = DEFAULT_CAPABILITIES | {"IPC_LOCK", "SYS_NICE", "SYS_RESOURCE"}
-OOM_SCORE_ADJ, CPU_SHARES_MAX = 1000, 256
-"""If a node runs short, the copy gives way to production."""
+OOM_SCORE_ADJ = 1000
+CPU_SHARES_MAX = 256
+"""With these two, the copy gives way to production if a node runs short."""
 DATABASE_FILE_PATTERN = re.compile(r"\.(db|sqlite)$")
 WEB_PORTS = (80, 3000, 5000, 8000, 8080)
 KEPT_SYSTEM_PATHS = ("/etc/", "/usr/")
@@ -59,8 +60,11 @@ class CopiedVolume(NamedTuple):
 def collect_specs(state: ClusterState, stack: StackName) -> dict[str, ServiceSpec]:
     """Return the stored specs of a stack's services, sorted by name."""
     ids = sorted(id_ for id_, stored in state.services.items() if stored.value.stack == stack)
-    specs = [state.services[id_].value.spec for id_ in ids]
-    return {spec.name: spec for spec in specs}
+    specs = {}
+    for id_ in ids:
+        spec = state.services[id_].value.spec
+        specs[spec.name] = spec
+    return specs
 
 
 def select_services(state: ClusterState, stack: StackName, tested: Collection[ServiceId]) -> set[str]:
@@ -70,7 +74,8 @@ def select_services(state: ClusterState, stack: StackName, tested: Collection[Se
     """
     specs = collect_specs(state, stack)
     pending = [name for name in specs if service_id(stack, name) in tested]
-    if not all(identify_image(specs[name].template.image) for name in pending):
+    are_all_databases = all(identify_image(specs[name].template.image) for name in pending)
+    if not are_all_databases:
         pending = [name for name, spec in specs.items() if spec.job is None]
     selected: set[str] = set()
     while pending:
@@ -99,7 +104,9 @@ class Isolation:
 
         `stack` equals `name` for specs that are deployed to an existing clone.
         """
-        self._state, self._stack, self._name = state, stack, name
+        self._state = state
+        self._stack = stack
+        self._name = name
         self._clone = clone
         # The files that are deployed to a clone may spell out a name of its parent.
         self.names = CopyNames(name, [stack, clone.parent] if clone else [stack])
@@ -188,14 +195,22 @@ class Isolation:
         self, spec: ServiceSpec, originals: Mapping[str, ServiceSpec], hosts: Mapping[str, str]
     ) -> ServiceSpec:
         original, replica = self._original(spec)
+        has_tasks = spec.mode is ServiceMode.GLOBAL or spec.replicas > 0
+        is_running = has_tasks and not original.is_stopped
+
         shared_networks = []
         if CloneAllowance.NETWORKS in self._allowances:
             shared_networks = [network for network in spec.networks if not self.names.is_own(network)]
         # Its services still need each other's aliases, which are not listed in a shared network.
         own_networks = {self.names.rename(network): aliases for network, aliases in spec.networks.items()}
-        has_tasks = spec.mode is ServiceMode.GLOBAL or spec.replicas > 0
-        is_running = has_tasks and not original.is_stopped
-        routes = [self._isolate_route(route, policy, hosts) for route, policy in spec.served_routes]
+        fixed_addresses = {self.names.rename(network): address for network, address in spec.fixed_addresses.items()}
+
+        routes = []
+        for route, policy in spec.served_routes:
+            copied_route = self._isolate_route(route, policy, hosts)
+            if copied_route is not None:
+                routes.append(copied_route)
+
         return copy_fields(
             spec,
             template=self._isolate_template(original, replica, spec.template),
@@ -205,10 +220,10 @@ class Isolation:
             links={alias: name for alias, name in spec.links.items() if name in originals},
             networks={**dict.fromkeys(shared_networks, ()), **own_networks},
             unlisted_networks=tuple(shared_networks),
-            fixed_addresses={self.names.rename(network): address for network, address in spec.fixed_addresses.items()},
+            fixed_addresses=fixed_addresses,
             isolated=spec.isolated or CloneAllowance.OUTBOUND not in self._allowances,
             allow_from=self._isolate_callers(spec.allow_from, originals),
-            ingress=tuple(route for route in routes if route is not None),
+            ingress=tuple(routes),
             placement=self._isolate_placement(spec.placement),
             volume_mode=spec.volume_mode and VolumeMode.SHARED,
             volume_options=self._isolate_volume_options(spec),
@@ -239,9 +254,11 @@ class Isolation:
         return tuple(dict.fromkeys(copies))
 
     def _isolate_placement(self, placement: Placement) -> Placement:
-        required = [affinity for affinity in placement.affinities if affinity.required]
-        foreign = [affinity for affinity in required if not self.names.is_own_service(affinity.service)]
-        return copy_fields(placement, affinities=tuple(map(copy_fields, foreign)))
+        affinities = []
+        for affinity in placement.affinities:
+            if affinity.required and not self.names.is_own_service(affinity.service):
+                affinities.append(copy_fields(affinity))
+        return copy_fields(placement, affinities=tuple(affinities))
 
     def _isolate_volume_options(self, spec: ServiceSpec) -> dict[str, VolumeOptions]:
         # A size limit needs the btrfs pool, which only a clone gives back when production runs short of space.
@@ -260,7 +277,10 @@ class Isolation:
         redirect = _move_redirect(policy.redirect, hosts)
         if host is None or redirect is None:
             return None
-        approvers = [copy_fields(auth, service=self.names.rename_service(auth.service)) for auth in policy.forward_auth]
+
+        approvers = []
+        for auth in policy.forward_auth:
+            approvers.append(copy_fields(auth, service=self.names.rename_service(auth.service)))
         tls = None
         if policy.is_https:
             declared = policy.backend_tls or BackendTls()
@@ -269,18 +289,28 @@ class Isolation:
         return copy_fields(route, host=host, source_host=route.host, policy=copied_policy)
 
     def _isolate_template(self, original: Service, replica: Replica, template: TaskTemplate) -> TaskTemplate:
-        claimed = [claim.mount for claim in claims_of(self._state, original, replica.slot, replica.node)]
-        mounts = [self._isolate_mount(mount, is_data=mount in claimed) for mount in template.mounts]
+        data_mounts = [claim.mount for claim in claims_of(self._state, original, replica.slot, replica.node)]
+        mounts = []
+        for mount in template.mounts:
+            copied_mount = self._isolate_mount(mount, is_data=mount in data_mounts)
+            if copied_mount is not None:
+                mounts.append(copied_mount)
         files = [copy_fields(file, source=self.names.rename_secret(file.source)) for file in template.files]
-        exposed = [ExposedPort(target=port.target, protocol=port.protocol) for port in template.ports]
-        exposed += [ExposedPort(target=port) for port in template.ingress_ports]
+
+        # Published and ingress ports stay exposed, even where the copy does not publish or route them.
+        exposed = []
+        for port in template.ports:
+            exposed.append(ExposedPort(target=port.target, protocol=port.protocol))
+        for target in template.ingress_ports:
+            exposed.append(ExposedPort(target=target))
         exposed += map(copy_fields, template.exposed_ports)
+
         published = template.published_ports if CloneAllowance.PORTS in self._allowances else ()
         return copy_fields(
             template,
             options=self._isolate_options(original, replica, template.options),
             cap_add=tuple(name for name in template.cap_add if name in KEPT_CAPABILITIES),
-            mounts=tuple(mount for mount in mounts if mount is not None),
+            mounts=tuple(mounts),
             files=tuple(files),
             ports=tuple(copy_fields(port, published=None) for port in published),
             ingress_ports=template.ingress_ports if self._has_routes else (),
@@ -308,11 +338,18 @@ class Isolation:
         if mount.kind is MountKind.VOLUME:
             seed = mount.seed and self.names.rename_secret(mount.seed)
             return _copy_mount(mount, MountKind.VOLUME, self._rename_volume(mount), seed)
-        is_system_file = mount.source.startswith(KEPT_SYSTEM_PATHS) and not mount.source.endswith(".sock")
+
+        # The rest are host paths. One that stays mounted becomes read-only.
         if DATABASE_FILE_PATTERN.search(mount.source) and mount.is_writable_host_path:
             return None  # the copy would read production's live data
-        if is_system_file if mount.is_system_path else FILE_NAME_PATTERN.search(mount.source):
+        if mount.is_system_path:
+            stays_mounted = mount.source.startswith(KEPT_SYSTEM_PATHS) and not mount.source.endswith(".sock")
+        else:
+            stays_mounted = FILE_NAME_PATTERN.search(mount.source) is not None
+        if stays_mounted:
             return _copy_mount(mount, MountKind.BIND, mount.source)
+
+        # Any other is left out, or becomes a volume of the copy.
         source = f"{self._name}_host-{path_label(mount.source)}"
         if mount.is_system_path or (mount.read_only and not is_data and source not in self._state.volumes):
             return None  # it may hold the socket of a database on the host, which works through a read-only mount
@@ -353,7 +390,9 @@ def _route_published_port(specs: dict[str, ServiceSpec]) -> dict[str, ServiceSpe
     candidates = []
     for name, spec in specs.items():
         if not owns_file_format(spec):
-            candidates += [(port not in WEB_PORTS, name, port) for port in list_public_ports(spec)]
+            for port in list_public_ports(spec):
+                is_unusual_port = port not in WEB_PORTS
+                candidates.append((is_unusual_port, name, port))
     if not candidates:
         return specs
     _, name, port = min(candidates)

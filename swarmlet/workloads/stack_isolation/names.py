@@ -58,15 +58,23 @@ class CopyNames:
         label = format_stack_label(self.stack)
         hosts = set[str]()
         for spec in specs:
-            hosts.update(route.host for route, policy in spec.served_routes if policy.is_proxied)
-        named = [host for host in hosts if host and "*" not in host]
-        named.sort(key=lambda host: (len(host), host))
+            for route, policy in spec.served_routes:
+                if policy.is_proxied:
+                    hosts.add(route.host)
+        exact_hosts = [host for host in hosts if host and "*" not in host]
+        exact_hosts.sort(key=lambda host: (len(host), host))
+
         if not domain:
-            return {host: host if host.startswith(f"{label}.") else f"{label}.{host}" for host in named}
+            copy_hosts = {}
+            for host in exact_hosts:
+                copy_hosts[host] = host if host.startswith(f"{label}.") else f"{label}.{host}"
+            return copy_hosts
+
+        # Under a domain, the shortest host gets the copy's plain label, and the others a longer one.
         if not hosts:
             return {}
-        main = named[0] if named else min(hosts)
-        labels = {main: label, **_label_hosts(label, named[1:])}
+        main_host = exact_hosts[0] if exact_hosts else min(hosts)
+        labels = {main_host: label, **_label_hosts(label, exact_hosts[1:])}
         return {host: f"{own_label}.{domain}" for host, own_label in labels.items()}
 
 
@@ -82,10 +90,13 @@ def check_names_are_free(state: ClusterState, name: StackName, copies: Mapping[s
         if service.stack == name:
             continue
         taken_names.update(service.networks)
-        taken_hosts.update(route.host for route, _ in service.spec.served_routes)
+        for route, _ in service.spec.served_routes:
+            taken_hosts.add(route.host)
         # A stopped service may await a volume that does not exist yet, and would get the copy's data in it.
-        sources = [mount.source for mount in service.spec.template.mounts if mount.kind is MountKind.VOLUME]
-        taken_names.update(source for source in sources if source and source not in state.volumes)
+        for mount in service.spec.template.mounts:
+            if mount.kind is MountKind.VOLUME and mount.source and mount.source not in state.volumes:
+                taken_names.add(mount.source)
+
     for spec in copies.values():
         names = set(spec.networks or [default_network_name(name)]) - set(spec.unlisted_networks)
         names.update(mount.source for mount in spec.template.mounts)

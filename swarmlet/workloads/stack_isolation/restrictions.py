@@ -27,13 +27,19 @@ from swarmlet.workloads.stack_isolation.route_restrictions import (
 
 def list_public_ports(spec: ServiceSpec) -> list[int]:
     """Return the TCP ports of a service that the nodes publish on the addresses where they serve the ingress."""
-    ports = [port for port in spec.template.published_ports if port.protocol == "tcp"]
-    return [port.target for port in ports if port.host_address in ("", *WILDCARD_ADDRESSES)]
+    targets = []
+    for port in spec.template.published_ports:
+        if port.protocol == "tcp" and port.host_address in ("", *WILDCARD_ADDRESSES):
+            targets.append(port.target)
+    return targets
 
 
 def record_service(original: ServiceSpec, copy: ServiceSpec) -> OriginalService:
     """Return the restrictions of a service, given the copy that was derived from it."""
-    volumes = [mount.source for mount in copy.template.mounts if mount.kind is MountKind.VOLUME and mount.source]
+    volumes = []
+    for mount in copy.template.mounts:
+        if mount.kind is MountKind.VOLUME and mount.source:
+            volumes.append(mount.source)
     return OriginalService(
         allow_from=copy.allow_from,
         isolated=copy.isolated,
@@ -52,8 +58,10 @@ class RouteRecorder:
 
     def __init__(self, state: ClusterState, stack: StackName, names: CopyNames, hosts: Mapping[str, str]) -> None:
         """`hosts` has the copy's host name for each one that it serves."""
-        self._state, self._stack = state, stack
-        self._names, self._hosts = names, hosts
+        self._state = state
+        self._stack = stack
+        self._names = names
+        self._hosts = hosts
         self._middlewares: dict[str, SharedMiddleware] = {}
         self._own_middlewares = set[str]()
         for stored in state.services.values():
@@ -101,21 +109,25 @@ class RouteRecorder:
         defaults = sorted(name for name, middleware in self._middlewares.items() if middleware.is_default)
         # A default ends with the stack that defines it, whereas a route that names it then denies all requests.
         own_defaults = [name for name in defaults if name in self._own_middlewares and name not in policy.middlewares]
-        approvers = [self._rename_approver(auth) for auth in policy.forward_auth]
 
         # Patterns and auth services decide by the host name, which is another one in the copy.
-        shared = [self._middlewares[name] for name in (*defaults, *policy.middlewares) if name in self._middlewares]
-        depends_on_host = any(middleware.regex_redirects or middleware.forward_auth for middleware in (policy, *shared))
+        depends_on_host = bool(policy.regex_redirects or policy.forward_auth)
+        for name in (*defaults, *policy.middlewares):
+            middleware = self._middlewares.get(name)
+            if middleware is not None and (middleware.regex_redirects or middleware.forward_auth):
+                depends_on_host = True
         original_hosts = policy.original_hosts
         if depends_on_host and self._hosts.get(route.host) != route.host:
             original_hosts += (self._choose_example_host(route.host),)
 
+        # An empty value removes the client's header, which a service may rely on.
+        removed_headers = {name: "" for name, value in policy.request_headers.items() if not value}
         restrictions = policy.model_copy(
             update={
                 "middlewares": (*own_defaults, *policy.middlewares),
-                "forward_auth": tuple(approvers),
+                "forward_auth": tuple(map(self._rename_approver, policy.forward_auth)),
                 "original_hosts": original_hosts,
-                "request_headers": {name: "" for name, value in policy.request_headers.items() if not value},
+                "request_headers": removed_headers,
             }
         )
         return add_restrictions(restrictions, _describe_callers(spec, route.port))
@@ -177,10 +189,13 @@ def restrict_service(stack: StackName, spec: ServiceSpec, restrictions: Restrict
     sources = {mount.source for mount in spec.template.mounts}
     original = restrictions.services.get(spec.name) or _describe_new_service(sources, restrictions.services.values())
 
+    # The copy stays in another stack's network only if the record allows that network.
     shared_networks = [name for name in spec.unlisted_networks if name in original.shared_networks]
     closed_networks = set(spec.unlisted_networks) - set(shared_networks)
     networks = {name: aliases for name, aliases in spec.networks.items() if name not in closed_networks}
-    own_networks = [name for name in networks if name not in shared_networks] or [default_network_name(stack)]
+    own_networks = [name for name in networks if name not in shared_networks]
+    if not own_networks:
+        own_networks = [default_network_name(stack)]
 
     allowed_ports = set(map(_identify_port, original.ports))
     ports = [port for port in spec.template.ports if _identify_port(port) in allowed_ports]
@@ -226,6 +241,7 @@ def _restrict_callers(
     original_callers: tuple[AllowedSource, ...] | None,
     own_networks: Collection[str],
 ) -> tuple[AllowedSource, ...] | None:
+    """Return an `allow_from` that admits no more clients from outside the copy than the original's. None allows all."""
     if original_callers is None or callers == original_callers:
         return callers
 
@@ -262,11 +278,15 @@ def _intersect_callers(first: AllowedSource, second: AllowedSource) -> list[Allo
 
 def _restrict_placement(placement: Placement, original: OriginalService) -> Placement:
     # If both name a node, no node could satisfy them, and the data is on the original's.
-    decided = {constraint.attribute for constraint in original.constraints if constraint.equal}
-    added = [constraint for constraint in placement.constraints if constraint.attribute not in decided]
-    constraints = dict.fromkeys((*original.constraints, *added))
-    affinities = dict.fromkeys((*original.affinities, *placement.affinities))
-    return placement.model_copy(update={"constraints": tuple(constraints), "affinities": tuple(affinities)})
+    fixed_attributes = {constraint.attribute for constraint in original.constraints if constraint.equal}
+    constraints = list(original.constraints)
+    for constraint in placement.constraints:
+        if constraint.attribute not in fixed_attributes:
+            constraints.append(constraint)
+
+    unique_constraints = tuple(dict.fromkeys(constraints))
+    unique_affinities = tuple(dict.fromkeys((*original.affinities, *placement.affinities)))
+    return placement.model_copy(update={"constraints": unique_constraints, "affinities": unique_affinities})
 
 
 def _restrict_volume_sizes(spec: ServiceSpec, originals: Iterable[OriginalService]) -> dict[str, VolumeOptions]:
@@ -287,6 +307,10 @@ def _describe_callers(spec: ServiceSpec, port: int) -> HttpPolicy:
     """Return the restriction that a service's `allow_from` puts on its routes to a port."""
     if spec.allow_from is None:
         return HttpPolicy()
-    callers = [caller for caller in spec.allow_from if not caller.ports or port in caller.ports]
-    ranges = tuple(caller.addresses for caller in callers if caller.addresses)
-    return HttpPolicy(allow_from=ranges, is_denied=not ranges)
+    ranges = []
+    for caller in spec.allow_from:
+        applies_to_port = not caller.ports or port in caller.ports
+        if applies_to_port and caller.addresses:
+            ranges.append(caller.addresses)
+    # A route's empty list allows everyone, so it must become a denial.
+    return HttpPolicy(allow_from=tuple(ranges), is_denied=not ranges)

@@ -31,7 +31,8 @@ ORIGINAL_HOSTS_MAX = 10
 """An auth service is asked once for each of them, so a route that stands for more denies all requests."""
 ROTATIONS_MAX = 100
 """A user whose rotation is forgotten cannot log in to the clone until its files have the present hash."""
-OPEN, DENIED = HttpPolicy(), HttpPolicy(is_denied=True)
+OPEN = HttpPolicy()
+DENIED = HttpPolicy(is_denied=True)
 OTHER_TEXT = b"\0"
 """Continues a sample path in a way that no route does."""
 T = TypeVar("T")
@@ -92,7 +93,8 @@ class _Table(Generic[T]):
         if exact := self.entries.get(_Location(path, _Matching.EXACT)):
             return exact
         for length in sorted(self._lengths, reverse=True):
-            prefix, rest = path[:length], path[length:]
+            prefix = path[:length]
+            rest = path[length:]
             ends_segment = rest[:1] in (b"", b"/")
             if ends_segment and (entries := self.entries.get(_Location(prefix, _Matching.SEGMENTS))):
                 return entries
@@ -144,7 +146,11 @@ def restrict_routes(
             _restrict_host(routes, original, original_host)
         for copied in routes:
             ingress[copied.service].append(copied.route.model_copy(update={"policy": copied.policy}))
-    return {name: spec.model_copy(update={"ingress": tuple(ingress[name])}) for name, spec in copies.items()}
+
+    restricted_specs = {}
+    for name, spec in copies.items():
+        restricted_specs[name] = spec.model_copy(update={"ingress": tuple(ingress[name])})
+    return restricted_specs
 
 
 def follow_routes(former: Restrictions, present: Restrictions) -> Restrictions:
@@ -178,28 +184,27 @@ def add_restrictions(policy: HttpPolicy, other: HttpPolicy) -> HttpPolicy:
     if policy.allow_from and other.allow_from and policy.allow_from != other.allow_from:
         allow_from = intersect_ranges(policy.allow_from, other.allow_from)
         is_denied = is_denied or not allow_from
+
     users = policy.users or other.users
     if policy.users and other.users:
         users = {name: digest for name, digest in policy.users.items() if other.users.get(name) == digest}
         is_denied = is_denied or not users
-    rates = [rate for rate in (policy.rate, other.rate) if rate is not None]
-    rate = None
-    if rates:
-        requests_per_s = min(rate.requests_per_s for rate in rates)
-        rate = RequestRateLimit(requests_per_s=requests_per_s, burst=min(rate.burst for rate in rates))
-    body_limits = [limit for limit in (policy.body_bytes_max, other.body_bytes_max) if limit]
+
     original_hosts = _unite(policy.original_hosts, other.original_hosts)
     is_denied = is_denied or len(original_hosts) > ORIGINAL_HOSTS_MAX
+
     # A service may trust a header because the route removes the client's.
-    own_headers = {name.lower() for name in policy.request_headers}
+    own_headers = set(map(str.lower, policy.request_headers))
     removed_headers = {name: "" for name in other.request_headers if name.lower() not in own_headers}
+
+    body_limits = [limit for limit in (policy.body_bytes_max, other.body_bytes_max) if limit]
     return policy.model_copy(
         update={
             "is_denied": is_denied,
             "is_internal": policy.is_internal or other.is_internal,
             "allow_from": allow_from,
             "users": users,
-            "rate": rate,
+            "rate": _combine_rate_limits(policy.rate, other.rate),
             "body_bytes_max": min(body_limits, default=0),
             "forward_auth": _unite(policy.forward_auth, other.forward_auth),
             "regex_redirects": _unite(other.regex_redirects, policy.regex_redirects),
@@ -211,6 +216,15 @@ def add_restrictions(policy: HttpPolicy, other: HttpPolicy) -> HttpPolicy:
     )
 
 
+def _combine_rate_limits(first: RequestRateLimit | None, second: RequestRateLimit | None) -> RequestRateLimit | None:
+    limits = [limit for limit in (first, second) if limit is not None]
+    if not limits:
+        return None
+    requests_per_s = min(limit.requests_per_s for limit in limits)
+    burst = min(limit.burst for limit in limits)
+    return RequestRateLimit(requests_per_s=requests_per_s, burst=burst)
+
+
 class _Original:
     """The routes of an original, as the ingress would match them."""
 
@@ -218,12 +232,16 @@ class _Original:
         self._restrictions = restrictions
         self._tables = defaultdict[str, _Table[OriginalRoute]](_Table)
         self._hosts_by_copy = defaultdict[str, set[str]](set)
+        self._proxied: list[OriginalRoute] = []
+        self._routed_services = set[str]()
+        self._proxied_hosts = set[str]()
         for route in restrictions.routes:
             self._tables[route.host].add(_Location.of(route.path, route.policy), route)
             self._hosts_by_copy[route.copy_host].add(route.host)
-        self._proxied = [route for route in restrictions.routes if route.policy.is_proxied]
-        self._routed_services = {route.service for route in self._proxied}
-        self._proxied_hosts = {route.host for route in self._proxied}
+            if route.policy.is_proxied:
+                self._proxied.append(route)
+                self._routed_services.add(route.service)
+                self._proxied_hosts.add(route.host)
         self._known_hosts = set(self._tables)
 
     def select_hosts(self, host: str, source_hosts: Sequence[str]) -> list[str]:
@@ -300,12 +318,17 @@ def _restrict_host(routes: list[_CopiedRoute], original: _Original, original_hos
     original_routes = original.list_routes(original_host)
     routes += list(_split_routes(routes, original, original_host))
     table = _build_table(routes)
-    locations = [*table.entries, *(_Location.of(route.path, route.policy) for route in original_routes)]
+
+    # Each route of the copy gets the restrictions of the routes that the original has for the same sample paths.
+    locations = list(table.entries)
+    for route in original_routes:
+        locations.append(_Location.of(route.path, route.policy))
     for location in dict.fromkeys(locations):
         for path in location.samples:
             matched = original.match(original_host, path)
             for copied in table.match(path):
                 copied.policy = original.restrict(copied, matched)
+
     # With TLS passthrough the ingress sees no path, so one route gets the requests of all.
     has_passthrough = any(route.policy.is_passthrough for route in original_routes if route.host == original_host)
     for copied in routes:
@@ -316,20 +339,22 @@ def _restrict_host(routes: list[_CopiedRoute], original: _Original, original_hos
 def _split_routes(routes: Sequence[_CopiedRoute], original: _Original, original_host: str) -> Iterator[_CopiedRoute]:
     """Yield a route for each restricted location that the copy lacks, so that a broader route can stay as it is."""
     table = _build_table(routes)
-    taken = {(copied.route.path, copied.policy.is_exact) for copied in routes}
+    taken_paths = {(copied.route.path, copied.policy.is_exact) for copied in routes}
     for part in original.list_routes(original_host):
         location = _Location.of(part.path, part.policy)
         path = location.samples[-1]
         matched = original.match(original_host, path)
-        if part not in matched or (part.path, part.policy.is_exact) in taken:
+        if part not in matched or (part.path, part.policy.is_exact) in taken_paths:
             continue
+
         broader = next(iter(table.match(path)), None)
         if broader is not None and broader.location.specificity >= location.specificity:
             continue
         policy = _choose_policy_of_part(original, broader, matched)
         if policy is None:
             continue
-        taken.add((part.path, part.policy.is_exact))
+
+        taken_paths.add((part.path, part.policy.is_exact))
         matching = {"is_exact": part.policy.is_exact, "is_string_prefix": part.policy.is_string_prefix}
         owner = broader or routes[0]
         route = owner.route.model_copy(update={"path": part.path})
@@ -380,14 +405,19 @@ def _list_rotations(former: Restrictions, present: Restrictions, original: _Orig
             for user, former_hash in route.policy.users.items():
                 if successor.policy.users.get(user, former_hash) != former_hash:
                     replacements[user, former_hash] = successor.policy.users[user]
+
+    # An earlier rotation follows a further one, so that each former hash leads to the latest.
     present_hashes = {}
     for rotation in former.rotations:
         latest_hash = replacements.get((rotation.user, rotation.present_hash), rotation.present_hash)
         present_hashes[rotation.user, rotation.former_hash] = latest_hash
     present_hashes |= replacements
+
+    # A hash that some route still has is not a former one.
     for route in present.routes:
         for login in route.policy.users.items():
             present_hashes.pop(login, None)
+
     rotations = []
     for (user, former_hash), present_hash in present_hashes.items():
         rotations.append(PasswordRotation(user=user, former_hash=former_hash, present_hash=present_hash))
