@@ -200,8 +200,10 @@ class _Tenancy:
 
 def _may_be_same(one: SharedResource, other: SharedResource) -> bool:
     """Return whether two names can mean one resource. A slot placeholder stands for any number."""
+    if one.kind != other.kind:
+        return False
     has_placeholder = SLOT_PLACEHOLDER.search(one.name) or SLOT_PLACEHOLDER.search(other.name)
-    if one.kind != other.kind or not has_placeholder:
+    if not has_placeholder:
         return one == other
     return _zero_numbers(one.name) == _zero_numbers(other.name)
 

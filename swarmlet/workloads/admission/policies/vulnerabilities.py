@@ -84,7 +84,7 @@ def assess_image(state: ClusterState, image: str, now: float) -> Assessment:
     is_stale = database is None or now > database.built_at + DATABASE_AGE_MAX_S
     is_outdated = database is not None and scan.database != database.digest
 
-    # An answer is on its way, unless a recent failure delays the next attempt.
+    # A due download or scan counts as pending, unless a recent failure delays the next attempt.
     failures = (scanner.tool_failure, scan.failure)
     failure = next((failure for failure in failures if failure and now < failure.retry_at), None)
     if failure is None:
