@@ -32,7 +32,8 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 CHECK_TIMEOUT_S = 45.0
 """Shorter than the time for which a worker waits for the voter that it forwards to."""
-POOLS_MAX, OFFERS_MAX = 32, 200
+POOLS_MAX = 32
+OFFERS_MAX = 200
 
 
 def find_pool(state: ClusterState, name: str) -> Versioned[NodePool]:
@@ -59,14 +60,21 @@ async def check_pool(
     before = state.node_pools[pool.name].value if pool.name in state.node_pools else None
     is_same_provider = before is not None and before.provider is pool.provider
     _check_provider(state, pool)
-    stored = decrypt_credentials(state, vault, before) if before and is_same_provider and credentials is None else {}
-    if before and is_same_provider and credentials is None and before.settings == pool.settings:
-        offers = before.offers
+
+    if before and is_same_provider and credentials is None:
+        credentials = decrypt_credentials(state, vault, before)
+        if before.settings == pool.settings:
+            offers = before.offers
+        else:
+            offers = await _fetch_offers(inputs, pool, credentials)
     else:
-        offers = await _fetch_offers(inputs, pool, credentials or stored)
-    if pool.max_hourly_cost is not None and (unpriced := [offer for offer in offers if offer.hourly_cost is None]):
-        raise _refuse(pool, f"the price of {unpriced[0].size} is unknown: add it to the settings, or drop the cost cap")
-    return pool.model_copy(update={"offers": offers}), credentials or stored
+        credentials = credentials or {}
+        offers = await _fetch_offers(inputs, pool, credentials)
+
+    for offer in offers:
+        if pool.max_hourly_cost is not None and offer.hourly_cost is None:
+            raise _refuse(pool, f"the price of {offer.size} is unknown: add it to the settings, or drop the cost cap")
+    return pool.model_copy(update={"offers": offers}), credentials
 
 
 def preview_pool(inputs: ReconcileInput, pool: NodePool) -> list[str]:
@@ -81,26 +89,26 @@ def preview_pool(inputs: ReconcileInput, pool: NodePool) -> list[str]:
 
 def build_pool_update(state: ClusterState, vault: Vault, pool: NodePool, credentials: Mapping[str, str]) -> Transaction:
     """Return the transaction that saves a pool, which also resets its failures. It is empty if neither is needed."""
-    before, history = state.node_pools.get(pool.name), state.tables[NODE_POOL_HISTORIES].objects.get(pool.name)
+    before = state.node_pools.get(pool.name)
+    history = state.tables[NODE_POOL_HISTORIES].objects.get(pool.name)
     if before is None and len(state.node_pools) >= POOLS_MAX:
         raise _refuse(pool, f"there are {POOLS_MAX} pools already: remove one with 'swarmlet machine pool rm'")
     _check_provider(state, pool)  # again, since a machine may have been bought during the provider's response
+
     has_failures = history and (history.value.failure or history.value.offer_failures or history.value.unsatisfied)
     is_same = before and before.value.model_copy(update={"credentials": None}) == pool
     with suppress(SecretUndecryptable):  # saving replaces lost credentials
         if before and is_same and not has_failures and decrypt_credentials(state, vault, before.value) == credentials:
             return Transaction((), ())
+
     steps = [] if state.server_tag else [build_write(ServerTag(value=secrets.token_hex(8)), None)]
     if credentials:
         data_key, encrypt = vault.prepare_encryption(state)
         pool = pool.model_copy(update={"credentials": encrypt(json.dumps(dict(credentials)).encode())})
         steps.append(data_key)
     reason = f"save node pool {pool.name} with {pool.min_count} to {pool.max_count} machines"
-    return reduce(
-        Transaction.merge,
-        steps,
-        build_write(pool, before, reason).with_preconditions(_guard_purchases(state, pool.name)),
-    )
+    pool_write = build_write(pool, before, reason).with_preconditions(_guard_purchases(state, pool.name))
+    return reduce(Transaction.merge, steps, pool_write)
 
 
 def build_pool_removal(state: ClusterState, name: str, keeps_servers: bool) -> Transaction:
@@ -108,7 +116,8 @@ def build_pool_removal(state: ClusterState, name: str, keeps_servers: bool) -> T
 
     Raises `AdmissionError`.
     """
-    stored, machines = find_pool(state, name), list_machines(state, name)
+    stored = find_pool(state, name)
+    machines = list_machines(state, name)
     names = ", ".join(machine.value.name for machine in machines) or "no machine"
     if not keeps_servers:
         return stored.build_update(f"remove node pool {name}, which drains and deletes {names}", is_removed=True)
@@ -131,12 +140,12 @@ async def _fetch_offers(
     inputs: ReconcileInput, pool: NodePool, credentials: Mapping[str, str]
 ) -> tuple[MachineOffer, ...]:
     """Return the provider's offers, provided that they can run the release and it knows the running machines."""
-    tag, machines = inputs.state.server_tag, [stored.value for stored in list_machines(inputs.state, pool.name)]
-    running = [
-        machine
-        for machine in machines
-        if machine.state is MachineState.CREATED or inputs.observed.liveness(machine.node) is Liveness.ALIVE
-    ]
+    tag = inputs.state.server_tag
+    running = []
+    for stored in list_machines(inputs.state, pool.name):
+        machine = stored.value
+        if machine.state is MachineState.CREATED or inputs.observed.liveness(machine.node) is Liveness.ALIVE:
+            running.append(machine)
 
     def fetch(provider: Provider) -> tuple[list[MachineOffer], list[Server]]:
         return provider.list_offers(), provider.list_servers(tag) if running else []
@@ -147,15 +156,20 @@ async def _fetch_offers(
         raise _refuse(pool, str(error)) from None
     if not 0 < len(offers) <= OFFERS_MAX:
         raise _refuse(pool, f"the provider has {len(offers)} offers: choose 1 to {OFFERS_MAX} sizes and locations")
+
     release = get_releases(inputs.state).current
     missing = {normalize_architecture(offer.architecture) for offer in offers}
-    if missing := missing - {architecture for _, architecture in (release.targets if release else ())}:
+    if release:
+        missing -= {architecture for _, architecture in release.targets}
+    if missing:
         raise _refuse(pool, f"the cluster stores no release for new {min(missing)} servers: pass one with --release")
+
     # In another account or region, a delete would find nothing and succeed, and the server would run on.
-    if lost := [machine.name for machine in running if machine.id not in {server.machine_id for server in servers}]:
-        raise _refuse(
-            pool, f"with these settings and credentials, the provider does not list {lost[0]}: use a new pool"
-        )
+    listed_machine_ids = {server.machine_id for server in servers}
+    for machine in running:
+        if machine.id not in listed_machine_ids:
+            problem = f"with these settings and credentials, the provider does not list {machine.name}: use a new pool"
+            raise _refuse(pool, problem)
     return tuple(offers)
 
 

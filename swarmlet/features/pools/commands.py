@@ -1,7 +1,7 @@
 """`swarmlet machine pool`: manage groups of nodes that the cluster creates and deletes on demand."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -12,6 +12,9 @@ from swarmlet.cli.options import DryRunOption, YesOption, confirm
 from swarmlet.cli.output import format_count, print_document, print_result
 from swarmlet.features.machines.endpoints import LIST_NODE_POOLS, SET_NODE_POOL
 from swarmlet.features.pools.endpoints import GET_NODE_POOL, REMOVE_NODE_POOL, PoolRemovalQuery
+
+if TYPE_CHECKING:
+    from swarmlet.features.machines.schema.pools import NodePoolView
 
 app = typer.Typer(name="pool", no_args_is_help=True, help="Manage node pools, which grow and shrink on demand.")
 PoolArgument = Annotated[
@@ -59,9 +62,8 @@ def set_pool(
         "max_hourly_cost": max_hourly_cost,
         "explain_only": explain_only,
     }
-    request = validate_document(
-        NodePoolRequest, fields | {key: option for key, option in options.items() if option is not None}
-    )
+    overrides = {key: option for key, option in options.items() if option is not None}
+    request = validate_document(NodePoolRequest, fields | overrides)
     if release and not dry_run:
         upload_release(client, read_release(release), make_current=True)
     reply = client.call(SET_NODE_POOL, name, body=request)
@@ -77,9 +79,15 @@ def list_pools() -> None:
         "name provider machines min=min_count max=max_count hourly_cost mode problem | max_hourly_cost labels",
         empty="there are no node pools: add one with 'swarmlet machine pool set'",
         machines=lambda pool: len(pool.machines),
-        mode=lambda pool: "explain-only" if pool.explain_only else "removing" if pool.is_removed else "active",
+        mode=_describe_mode,
         problem=lambda pool: " ".join(sorted({decision.problem for decision in pool.decisions if decision.problem})),
     )
+
+
+def _describe_mode(pool: "NodePoolView") -> str:
+    if pool.explain_only:
+        return "explain-only"
+    return "removing" if pool.is_removed else "active"
 
 
 @app.command()
@@ -94,7 +102,10 @@ def explain(name: PoolArgument) -> None:
     pool = connect().call(GET_NODE_POOL, name)
     cap = "" if pool.max_hourly_cost is None else f" of at most {pool.max_hourly_cost:g}"
     size = f"{format_count(len(pool.machines), 'machine')}, between {pool.min_count} and {pool.max_count}"
-    lines = [f"{'problem' if decision.problem else 'decision':9} {decision.message}" for decision in pool.decisions]
+    lines = []
+    for decision in pool.decisions:
+        label = "problem" if decision.problem else "decision"
+        lines.append(f"{label:9} {decision.message}")
     summary = f"{name}: {size}, costing {pool.hourly_cost:g}{cap} an hour"
     print_result(pool, [summary, *(lines or ["the leader has reported no decision yet"])])
 

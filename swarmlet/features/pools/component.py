@@ -10,7 +10,8 @@ from swarmlet.agent.components.cluster import ClusterComponent
 from swarmlet.api.agent_context import AgentContext
 from swarmlet.cluster.duty import LeaderDuty, Step, Term
 
-PAUSE_S, RESYNC_S = 0.5, 10.0
+PAUSE_S = 0.5
+RESYNC_S = 10.0
 """Changes of resource usage start no round."""
 RETRY = Backoff(initial_s=30.0, max_s=30.0)
 """A new autoscaler lists the servers of all pools, and providers limit the rate of requests."""
@@ -20,8 +21,8 @@ class PoolsComponent(AgentComponent):
     """Creates and deletes the servers of node pools while this node leads."""
 
     def __init__(self, agent: AgentContext) -> None:
-
-        self._cluster, self._counters = agent.get(ClusterComponent), Counter[str]()
+        self._cluster = agent.get(ClusterComponent)
+        self._counters = Counter[str]()
 
     @override
     def duties(self) -> list[LeaderDuty]:

@@ -64,8 +64,12 @@ class PoolController:
     def __init__(
         self, term: Term, consensus: Consensus, membership: Memberlist, vault: Vault, counters: Counter[str]
     ) -> None:
-        self._term, self._consensus, self._membership, self._vault = term, consensus, membership, vault
-        self._core, self._counters = Autoscaler(term.state.server_tag, SystemRandom()), counters
+        self._term = term
+        self._consensus = consensus
+        self._membership = membership
+        self._vault = vault
+        self._core = Autoscaler(term.state.server_tag, SystemRandom())
+        self._counters = counters
         self._results: list[tuple[Call, Result, float]] = []
         self._published: Sequence[Decision] = ()
         term.resources.callback(self._publish, ())
@@ -76,7 +80,8 @@ class PoolController:
             return await self._run_pass()
         except Exception as error:
             if not isinstance(error, INTERRUPTED):
-                message, kind = "the autoscaler fails: see the leader's log", ProblemKind.PROVIDER_FAILING
+                message = "the autoscaler fails: see the leader's log"
+                kind = ProblemKind.PROVIDER_FAILING
                 self._publish([Decision(pool, message, problem=kind) for pool in self._term.state.node_pools])
             raise
 
@@ -94,6 +99,7 @@ class PoolController:
         create_by = time.monotonic() + CREATE_START_S
         result = await asyncio.to_thread(self._core.decide, inputs)
         term.require_current()
+
         for call in result.calls:
             pool = inputs.state.node_pools[call.pool].value
             term.spawn(self._call(call, pool, _bind_call(call, inputs.state.server_tag)))
@@ -146,22 +152,26 @@ class PoolController:
 
     def _publish(self, decisions: Sequence[Decision]) -> None:
         """Gossip the decisions. If they are too many, problems take precedence, and single machines come last."""
-        if decisions != self._published:
-            self._published = decisions
-            items = [
-                PoolDecision(
-                    pool=decision.pool,
-                    message=decision.message,
-                    machine=decision.machine,
-                    service=decision.service,
-                    problem=decision.problem or "",
-                )
-                for decision in sorted(
-                    decisions, key=lambda decision: (decision.problem is None, bool(decision.machine))
-                )
-            ]
-            fitting = sum(size <= REPORT_BYTES_MAX for size in accumulate(len(encode(item)) for item in items))
-            self._membership.publish(POOL_DECISIONS_KEY, PoolDecisions(items=tuple(items[:fitting])) if items else None)
+        if decisions == self._published:
+            return
+        self._published = decisions
+
+        by_precedence = sorted(decisions, key=lambda decision: (decision.problem is None, bool(decision.machine)))
+        items = []
+        for decision in by_precedence:
+            item = PoolDecision(
+                pool=decision.pool,
+                message=decision.message,
+                machine=decision.machine,
+                service=decision.service,
+                problem=decision.problem or "",
+            )
+            items.append(item)
+
+        running_totals = accumulate(len(encode(item)) for item in items)
+        fitting_count = sum(total_bytes <= REPORT_BYTES_MAX for total_bytes in running_totals)
+        report = PoolDecisions(items=tuple(items[:fitting_count])) if items else None
+        self._membership.publish(POOL_DECISIONS_KEY, report)
 
 
 def _bind_call(call: ListServers | DeleteServer, server_tag: str) -> Callable[[Provider], Result]:
@@ -171,10 +181,16 @@ def _bind_call(call: ListServers | DeleteServer, server_tag: str) -> Callable[[P
 
 
 def _build_request(purchase: Purchase, inputs: ReconcileInput, token: str) -> ServerRequest:
-    machine, observed = purchase.machine, inputs.observed
+    machine = purchase.machine
+    observed = inputs.observed
     if (release := get_releases(inputs.state).current) is None:
         raise ProviderRefused("the cluster stores no release for new servers")
-    voters = (node for node in inputs.voters if observed.liveness(node) is Liveness.ALIVE)
-    setup = (token, sorted(str(observed.nodes[node].address) for node in voters), release, machine.name)
-    scripts = (render_user_data(*setup), render_setup_script(*setup))
-    return ServerRequest(inputs.state.server_tag, machine.id, machine.name, machine.offer, *scripts)
+
+    voter_addresses = []
+    for node in inputs.voters:
+        if observed.liveness(node) is Liveness.ALIVE:
+            voter_addresses.append(str(observed.nodes[node].address))
+    voter_addresses.sort()
+    user_data = render_user_data(token, voter_addresses, release, machine.name)
+    setup_script = render_setup_script(token, voter_addresses, release, machine.name)
+    return ServerRequest(inputs.state.server_tag, machine.id, machine.name, machine.offer, user_data, setup_script)

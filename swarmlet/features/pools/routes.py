@@ -29,7 +29,8 @@ def get_node_pool(snapshot: ClusterSnapshot, call: Call) -> NodePoolView:
 @routes.handle(SET_NODE_POOL)
 async def set_node_pool(call: Call[NodePoolRequest]) -> WriteReply:
     """Create or replace a node pool, if its provider accepts the settings and credentials."""
-    agent, request = call.agent, call.body
+    agent = call.agent
+    request = call.body
     fields = request.model_dump(exclude={"credentials", "explain_only"})
     pool = NodePool(name=call.path["pool"], offers=(), is_dry_run=request.explain_only, **fields)
     await call.catch_up()
@@ -45,7 +46,8 @@ async def set_node_pool(call: Call[NodePoolRequest]) -> WriteReply:
 @routes.handle(endpoints.REMOVE_NODE_POOL)
 async def remove_node_pool(call: Call[None, PoolRemovalQuery]) -> WriteReply:
     """Drain and delete a pool's machines, and then remove it. With `keep_servers`, only forget it and its machines."""
-    name, keeps_servers = call.path["pool"], call.query.keep_servers
+    name = call.path["pool"]
+    keeps_servers = call.query.keep_servers
     return await call.commit(lambda state: changes.build_pool_removal(state, name, keeps_servers))
 
 

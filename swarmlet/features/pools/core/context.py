@@ -38,13 +38,16 @@ class PoolView(Struct, frozen=True):
     @classmethod
     def from_state(cls, state: ClusterState, name: str, log: ProviderLog) -> "PoolView":
         """Build the view of a pool, without the failures that predate its last change."""
-        stored, before = state.node_pools[name], state.tables[NODE_POOL_HISTORIES].objects.get(name)
-        history = before.value if before else None
+        stored = state.node_pools[name]
+        stored_history = state.tables[NODE_POOL_HISTORIES].objects.get(name)
+        history = stored_history.value if stored_history else None
         if history is None or history.pool_revision != stored.revision:
             retired = history.retired if history else ()
             history = NodePoolHistory(name=name, pool_revision=stored.revision, retired=retired)
-        machines = [machine for _, machine in sorted(state.tables[MACHINES].by["pool"].get(name, {}).items())]
-        return cls(stored, stored.value, machines, history, before, log)
+
+        machines_by_key = state.tables[MACHINES].by["pool"].get(name, {})
+        machines = [machines_by_key[key] for key in sorted(machines_by_key)]
+        return cls(stored, stored.value, machines, history, stored_history, log)
 
     def select(self, *states: MachineState) -> list[Machine]:
         """Return the machines that are in one of these states."""
@@ -61,18 +64,25 @@ class PoolView(Struct, frozen=True):
 
     def describe_duplicates(self, machine: Machine) -> str:
         """Return a message if two recent listings agree that a machine has several servers. One may be wrong."""
-        found = [sorted(server.id for server in listing.servers.get(machine.id, ())) for listing in self.log.listings]
-        ids = next((ids for ids in found if len(ids) > 1 and found.count(ids) > 1), None)
-        return f"the provider created several servers for it ({', '.join(ids)}), of which one can join" if ids else ""
+        ids_per_listing = []
+        for listing in self.log.listings:
+            servers = listing.servers.get(machine.id, ())
+            ids_per_listing.append(sorted(server.id for server in servers))
+
+        for server_ids in ids_per_listing:
+            if len(server_ids) > 1 and ids_per_listing.count(server_ids) > 1:
+                return f"the provider created several servers for it ({', '.join(server_ids)}), of which one can join"
+        return ""
 
     def describe_excess(self) -> str:
         """Return why the pool must shrink; empty if it need not."""
-        spec, kept = self.spec, self.select(*ON_THE_WAY, MachineState.JOINED, MachineState.DRAINING)
+        spec = self.spec
+        live_machines = self.select(*ON_THE_WAY, MachineState.JOINED, MachineState.DRAINING)
         if spec.is_removed:
             return "the pool is being removed"
-        if len(kept) > spec.max_count:
+        if len(live_machines) > spec.max_count:
             return f"the pool has more than its maximum of {spec.max_count} machines"
-        cost = sum(machine.offer.hourly_cost or 0.0 for machine in kept)
+        cost = sum(machine.offer.hourly_cost or 0.0 for machine in live_machines)
         if spec.max_hourly_cost is not None and cost > spec.max_hourly_cost + COST_ROUNDING:
             return f"the pool costs more than its cap of {spec.max_hourly_cost:g} an hour"
         return ""
@@ -116,9 +126,12 @@ class Pass(Struct):
 
     def propose(self, transaction: Transaction) -> None:
         """Add a transaction, unless an earlier one invalidates it. In that case the next pass decides again."""
-        written = {operation.key for earlier in self.transactions for operation in earlier.operations}
-        if written.isdisjoint(compare.key for compare in transaction.compares):
-            self.transactions.append(transaction)
+        compared_keys = {compare.key for compare in transaction.compares}
+        for earlier in self.transactions:
+            for operation in earlier.operations:
+                if operation.key in compared_keys:
+                    return
+        self.transactions.append(transaction)
 
     def build_transition(
         self, stored: Versioned[Machine], state: MachineState, reason: str, **fields: FieldOf[Machine]

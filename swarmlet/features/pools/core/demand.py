@@ -58,21 +58,28 @@ class Demand(Struct, frozen=True):
         """Return the tasks that a drain would have to place on other nodes."""
         requests = dict[object, PlacementRequest]()
         for allocation in self.allocations:
-            record, request = allocation.task, replace(allocation.request, allocated={})
-            if allocation.node == node and not request.is_global and record.readiness is not TaskReadiness.ENDED:
-                pod = pod_key_of(record.task)
-                members = self.view.pods.members.get((pod.stack, pod.pod), ()) if pod else ()
-                requests[pod or record.id] = merge_pod_request(request, members) if members else request
+            record = allocation.task
+            request = replace(allocation.request, allocated={})
+            if allocation.node != node or request.is_global or record.readiness is TaskReadiness.ENDED:
+                continue
+
+            # The members of a pod move together, so they share one request.
+            pod = pod_key_of(record.task)
+            members = self.view.pods.members.get((pod.stack, pod.pod), ()) if pod else ()
+            requests[pod or record.id] = merge_pod_request(request, members) if members else request
         return sort_requests(requests.values())
 
 
 def has_unplaceable_tasks(inputs: ReconcileInput) -> bool:
     """Return whether demand is worth measuring. A stale report only costs time."""
-    problems = (problem for node in inputs.observed.nodes.values() for problem in node.problems.values())
-    one_offs = (stored.value for stored in inputs.state.one_off_runs.values())
-    return any(problem.unplaceable for problem in problems) or any(
-        run.state.is_active and not run.started for run in one_offs
-    )
+    for node in inputs.observed.nodes.values():
+        for problem in node.problems.values():
+            if problem.unplaceable:
+                return True
+    for stored in inputs.state.one_off_runs.values():
+        if stored.value.state.is_active and not stored.value.started:
+            return True
+    return False
 
 
 def place_all(nodes: Iterable[SchedulerNode], requests: Iterable[PlacementRequest]) -> list[PlacementRequest]:
@@ -93,33 +100,48 @@ def sort_requests(requests: Iterable[PlacementRequest]) -> list[PlacementRequest
 
 
 def _measure(inputs: ReconcileInput) -> Demand:
-    view, allocations = ClusterView.from_input(inputs), Allocations()
+    view = ClusterView.from_input(inputs)
+    allocations = Allocations()
     planned = ReconcilePlans.build(view)
     place_planned_tasks(view, planned, allocations, None)
     plans: list[Plan] = [*planned.services.values(), *planned.runs.values()]
-    stops, existing = {task for plan in plans for task in plan.stops}, allocations.all(view)
-    staying = {
-        resident.task.id: resident
-        for resident in existing
-        if resident.task.should_run and resident.task.id not in stops
-    }
-    ledger = allocations.build_cluster_capacity(
-        view, (resident for resident in existing if resident.task.id not in staying)
-    )
+
+    # Book the nodes as they will be: without the tasks that stop, and with those that are about to be created.
+    stopping_ids = set[str]()
+    for plan in plans:
+        stopping_ids.update(plan.stops)
+    residents = allocations.all(view)
+    staying = {}
+    for resident in residents:
+        if resident.task.should_run and resident.task.id not in stopping_ids:
+            staying[resident.task.id] = resident
+    leaving = (resident for resident in residents if resident.task.id not in staying)
+    ledger = allocations.build_cluster_capacity(view, leaving)
+
     pending = dict[object, PlacementRequest]()
     for plan in plans:
         for creation in plan.creations:
             request = replace(_build_request(creation.vacancy.service), allocated=creation.task.devices)
             ledger.assign(creation.task.node, request)
-        placed = {creation.vacancy.key for creation in plan.creations}
-        for vacancy in plan.vacancies if plan.report.unplaceable else ():
-            if vacancy.key not in placed:
+        if not plan.report.unplaceable:
+            continue
+        placed_keys = {creation.vacancy.key for creation in plan.creations}
+        for vacancy in plan.vacancies:
+            if vacancy.key not in placed_keys:
                 pending.update(_describe_vacancy(view, plan, vacancy))
-    specs = ((plan.service, plan.service.spec) for plan in planned.services.values())
-    global_requests = [_build_request(service) for service, spec in specs if spec.mode is ServiceMode.GLOBAL]
-    is_changing = any(plan.creations for plan in plans)
+
+    global_requests = []
+    for service_plan in planned.services.values():
+        if service_plan.service.spec.mode is ServiceMode.GLOBAL:
+            global_requests.append(_build_request(service_plan.service))
+
     return Demand(
-        view, ledger.cluster.nodes, [*staying.values()], sort_requests(pending.values()), global_requests, is_changing
+        view=view,
+        nodes=ledger.cluster.nodes,
+        allocations=list(staying.values()),
+        pending=sort_requests(pending.values()),
+        global_requests=global_requests,
+        is_changing=any(plan.creations for plan in plans),
     )
 
 
@@ -129,23 +151,49 @@ def _build_request(service: Service) -> PlacementRequest:
 
 def _describe_vacancy(view: ClusterView, plan: Plan, vacancy: MissingTask) -> Iterator[tuple[object, PlacementRequest]]:
     """Yield a missing task's request, with a key that is equal for all tasks that must share its node."""
-    state, service, pod = view.state, vacancy.service, vacancy.pod
+    state = view.state
+    service = vacancy.service
+    pod = vacancy.pod
     if vacancy.node or (pod in view.pods.anchors and pod not in view.pods.leaving):
         return  # only one existing node will do
+
     key: object = pod or (service.id, plan.run_id, vacancy.key)
     members = list(view.pods.members[pod.stack, pod.pod]) if pod else [service]
-    request, usage = _build_request(service), view.volumes.usage
+    request = _build_request(service)
+
+    # Volumes tie a task to the nodes that have their data, and to the other replicas that mount them.
     if any(view.volumes.concerns(member.id) for member in members):
-        group = usage.group_of(replicas=[Replica(member.id, vacancy.key[0]) for member in members])
-        volumes = (state.volumes[name].value for name in group.volumes if name in state.volumes)
-        holders = {volume.node for volume in volumes if volume.node and volume.is_provisioned}
-        paths = {claim.host_path for replica in group.replicas for claim in usage.claims.get(replica, ())}
-        reports = ((id_, record.observed.host_paths) for id_, record in view.nodes.items() if record.observed)
-        holders = holders or {id_ for id_, has_content in reports if any(map(has_content.get, paths))}
-        request = replace(request, data_nodes=frozenset(holders))
+        replicas = [Replica(member.id, vacancy.key[0]) for member in members]
+        group = view.volumes.usage.group_of(replicas=replicas)
+        data_nodes = _find_volume_holders(view, group.volumes) or _find_host_path_holders(view, group.replicas)
+        request = replace(request, data_nodes=frozenset(data_nodes))
         if len(group.replicas) > 1:
-            key, members = (
-                frozenset(group.replicas),
-                [state.services[replica.service].value for replica in group.replicas],
-            )
-    yield key, merge_pod_request(request, members) if len(members) > 1 else request
+            key = frozenset(group.replicas)
+            members = [state.services[replica.service].value for replica in group.replicas]
+
+    if len(members) > 1:
+        request = merge_pod_request(request, members)
+    yield key, request
+
+
+def _find_volume_holders(view: ClusterView, volume_names: Iterable[str]) -> set[NodeId]:
+    holders = set()
+    for name in volume_names:
+        stored = view.state.volumes.get(name)
+        if stored is not None and stored.value.node and stored.value.is_provisioned:
+            holders.add(stored.value.node)
+    return holders
+
+
+def _find_host_path_holders(view: ClusterView, replicas: Iterable[Replica]) -> set[NodeId]:
+    """Return the nodes that report content in a host path that one of the replicas mounts."""
+    paths = set()
+    for replica in replicas:
+        for claim in view.volumes.usage.claims.get(replica, ()):
+            paths.add(claim.host_path)
+
+    holders = set()
+    for node_id, record in view.nodes.items():
+        if record.observed and any(map(record.observed.host_paths.get, paths)):
+            holders.add(node_id)
+    return holders

@@ -11,7 +11,8 @@ from swarmlet.model.machines import Machine, NodePool
 from swarmlet.model.observed import ZONE_LABEL
 from swarmlet.model.transaction import Transaction, build_write
 
-POOL_LABEL, MACHINE_LABEL = "swarmlet.pool", "swarmlet.machine"
+POOL_LABEL = "swarmlet.pool"
+MACHINE_LABEL = "swarmlet.machine"
 CREATE_START_S = 30.0
 """How long after its intent a create may still be started. Other leaders rely on this limit."""
 

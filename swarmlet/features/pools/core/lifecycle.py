@@ -48,7 +48,9 @@ def advance_pool(run: Pass, pool: PoolView) -> None:
         else:
             _replace_if_dead(run, pool, stored)
         awaits_listing |= machine.state in ON_THE_WAY and not _is_creating(pool, machine)
+        # Duplicates count once two listings agree on them, so another listing settles a disagreement.
         awaits_listing |= bool(pool.count_duplicates(machine)) != bool(pool.describe_duplicates(machine))
+
     strays = _delete_strays(run, pool)
     _poll(run, pool, awaits_listing or strays)
     if pool.spec.is_removed and not (pool.machines or strays):
@@ -59,7 +61,8 @@ def start_deletion(
     run: Pass, pool: PoolView, stored: Versioned[Machine], reason: str, *, is_failure: bool = False
 ) -> None:
     """Commit the intent to delete a machine and remove its node, or explain why that is not safe."""
-    state, machine = run.inputs.state, stored.value
+    state = run.inputs.state
+    machine = stored.value
     node = machine.node or _find_node(state, machine)
     if state.role_of(node) and (obstacle := find_removal_obstacle(run.inputs, node)):
         run.explain(pool, f"{reason}, but it is kept because {obstacle}", machine, ProblemKind.REMOVAL_BLOCKED)
@@ -86,8 +89,10 @@ def _is_creating(pool: PoolView, machine: Machine) -> bool:
 
 def _find_node(state: ClusterState, machine: Machine) -> NodeId:
     # The identity keeps the token's labels, whereas the token itself is deleted after it expires.
-    joined = (id_ for id_, stored in state.identities.items() if stored.value.labels.get(MACHINE_LABEL) == machine.id)
-    return next(joined, NO_NODE)
+    for node_id, stored in state.identities.items():
+        if stored.value.labels.get(MACHINE_LABEL) == machine.id:
+            return node_id
+    return NO_NODE
 
 
 def _build_token_removal(state: ClusterState, machine: Machine) -> Transaction:
@@ -102,10 +107,16 @@ def _count_failure(
     """Return the history's fields after a failed purchase. Purchases that overlapped count as one failure."""
 
     def count(before: PurchaseFailure | None) -> PurchaseFailure:
-        total = before.count + (machine.since >= before.at) if before else 1
+        if before is None:
+            total = 1
+        elif machine.since >= before.at:
+            total = before.count + 1
+        else:
+            total = before.count
         return PurchaseFailure(count=total, at=run.inputs.now, reason=reason)
 
-    history, offer = pool.history, name_offer(machine.offer)
+    history = pool.history
+    offer = name_offer(machine.offer)
     return {
         "failure": history.failure if is_sold_out else count(history.failure),
         "offer_failures": {**history.offer_failures, offer: count(history.offer_failures.get(offer))},
@@ -118,17 +129,28 @@ def _retire(pool: PoolView, machine: Machine) -> tuple[str, ...]:
 
 def _record_creation(run: Pass, pool: PoolView, stored: Versioned[Machine]) -> bool:
     """Store a machine's server ID, or drop the machine if its create was refused. Return whether it changes."""
-    state, machine = run.inputs.state, stored.value
+    state = run.inputs.state
+    machine = stored.value
     if machine.server_id:
         return False
-    result, listed = pool.log.creates.get(machine.id), pool.log.latest.servers.get(machine.id)
-    if server := result if isinstance(result, Server) else listed[0] if listed else None:
+
+    # If the result of the create was lost, a listing reveals the server.
+    result = pool.log.creates.get(machine.id)
+    listed_servers = pool.log.latest.servers.get(machine.id)
+    server = None
+    if isinstance(result, Server):
+        server = result
+    elif listed_servers:
+        server = listed_servers[0]
+
+    if server:
         # `since` stays, so that the join timeout ends with the token.
         after = MachineState.CREATED if machine.state is MachineState.REQUESTED else machine.state
         run.propose(stored.build_update(f"machine {machine.name} has a server", state=after, server_id=server.id))
     elif isinstance(result, ProviderRefused) and not _find_node(state, machine):
         is_sold_out = isinstance(result, SoldOut)
-        reason = f"{name_offer(machine.offer)} {'is sold out' if is_sold_out else f'was refused: {result}'}"
+        outcome = "is sold out" if is_sold_out else f"was refused: {result}"
+        reason = f"{name_offer(machine.offer)} {outcome}"
         failures = _count_failure(run, pool, machine, reason, is_sold_out=is_sold_out)
         step = stored.build_delete(f"machine {machine.name}: {reason}").merge(_build_token_removal(state, machine))
         run.propose(step.merge(pool.build_history_update(retired=_retire(pool, machine), **failures)))
@@ -138,14 +160,14 @@ def _record_creation(run: Pass, pool: PoolView, stored: Versioned[Machine]) -> b
 
 
 def _await_join(run: Pass, pool: PoolView, stored: Versioned[Machine]) -> None:
-    inputs, machine = run.inputs, stored.value
+    inputs = run.inputs
+    machine = stored.value
     node = _find_node(inputs.state, machine)
-    seen = inputs.observed.nodes.get(node)
+    report = inputs.observed.nodes.get(node)
     # Until it has the log, a node takes no tasks, and would look like a failed purchase.
-    if is_available(inputs, node) and seen and seen.facts and not seen.connectivity.lacks_log:
-        failures = {
-            key: value for key, value in pool.history.offer_failures.items() if key != name_offer(machine.offer)
-        }
+    if is_available(inputs, node) and report and report.facts and not report.connectivity.lacks_log:
+        failures = dict(pool.history.offer_failures)
+        failures.pop(name_offer(machine.offer), None)
         step = run.build_transition(stored, MachineState.JOINED, machine.reason, node=node)
         run.propose(step.merge(pool.build_history_update(failure=None, offer_failures=failures)))
     elif run.has_elapsed(machine.since, pool.spec.join_timeout_s):
@@ -165,7 +187,8 @@ def _await_join(run: Pass, pool: PoolView, stored: Versioned[Machine]) -> None:
 
 
 def _replace_if_dead(run: Pass, pool: PoolView, stored: Versioned[Machine]) -> None:
-    inputs, machine = run.inputs, stored.value
+    inputs = run.inputs
+    machine = stored.value
     node = inputs.state.nodes.get(machine.node)
     if node is None:
         start_deletion(run, pool, stored, "its node was removed")
@@ -183,24 +206,34 @@ def _replace_if_dead(run: Pass, pool: PoolView, stored: Versioned[Machine]) -> N
 
 def _advance_deletion(run: Pass, pool: PoolView, stored: Versioned[Machine]) -> bool:
     """Delete a machine's servers, and its record once they are gone. Return whether a listing would help."""
-    machine, log = stored.value, pool.log
+    machine = stored.value
+    log = pool.log
     # A transaction cannot guard against new objects, such as a volume. None can arrive now that the node is removed.
     if obstacle := find_removal_obstacle(run.inputs, machine.node):
         run.explain(pool, f"its server is kept because {obstacle}", machine, ProblemKind.REMOVAL_BLOCKED)
         return False
     run.explain(pool, f"is being deleted: {machine.reason}", machine)
-    listed, own = log.latest.servers.get(machine.id, ()), Server(machine.server_id, run.cluster_id, machine.id)
-    call = log.deletes.get(own)
+
+    # The recorded server is deleted even if no listing shows it.
+    listed_servers = log.latest.servers.get(machine.id, ())
+    recorded_server = Server(machine.server_id, run.cluster_id, machine.id)
+    call = log.deletes.get(recorded_server)
     is_deleted = call is not None and not call.is_running and call.error is None
-    _delete_servers(run, pool, {*listed, *([own] if own.id and not is_deleted else [])})
+    remaining_servers = set(listed_servers)
+    if recorded_server.id and not is_deleted:
+        remaining_servers.add(recorded_server)
+    _delete_servers(run, pool, remaining_servers)
+
+    # One listing confirms a successful delete. Without one, it takes several listings in a row.
     if call is not None and is_deleted:
-        is_gone = not listed and log.latest.started_at >= call.ended_at
-    elif not own.id or (call is not None and isinstance(call.error, ProviderRefused)):
+        is_gone = not listed_servers and log.latest.started_at >= call.ended_at
+    elif not recorded_server.id or (call is not None and isinstance(call.error, ProviderRefused)):
         # A provider refuses to delete a server that a listing attributed to this machine by mistake.
         since = max(machine.since, run.inputs.clock_jumped_at) + SETTLE_S
         is_gone = not _is_creating(pool, machine) and log.has_been_absent(machine.id, since)
     else:
         return False
+
     if is_gone:
         step = stored.build_delete(f"machine {machine.name} is gone")
         run.propose(step.merge(pool.build_history_update(retired=_retire(pool, machine))))
@@ -233,10 +266,13 @@ def _delete_servers(run: Pass, pool: PoolView, servers: Iterable[Server]) -> Non
         call = deletes.get(server) or CallRecord()
         if call.error and call.repeats > FAILURES_TOLERATED:
             run.explain(pool, f"cannot delete server {server.id}: {call.error}", problem=ProblemKind.PROVIDER_FAILING)
+
+        # After a successful delete, only a newer listing shows that the server has survived.
         is_needed = call.error is not None or pool.log.latest.started_at >= call.ended_at
         has_room = sum(other.is_running for other in deletes.values()) < DELETES_RUNNING_MAX
         if is_needed and has_room and run.is_due(call.retry_at):
-            call.is_running, deletes[server] = True, call
+            call.is_running = True
+            deletes[server] = call
             run.calls.append(DeleteServer(pool.spec.name, server))
 
 
@@ -245,7 +281,8 @@ def _poll(run: Pass, pool: PoolView, is_awaited: bool) -> None:
     if call.error and call.repeats > FAILURES_TOLERATED:
         run.explain(pool, f"cannot list its servers: {call.error}", problem=ProblemKind.PROVIDER_FAILING)
     is_urgent = is_awaited or call.error is not None
-    if run.is_due(call.retry_at if is_urgent else max(call.retry_at, call.ended_at + IDLE_POLL_S)):
+    due_at = call.retry_at if is_urgent else max(call.retry_at, call.ended_at + IDLE_POLL_S)
+    if run.is_due(due_at):
         call.is_running = True
         run.calls.append(ListServers(pool.spec.name, run.inputs.now))
 

@@ -9,8 +9,9 @@ from msgspec import Struct, field
 from swarmlet._util.backoff import Backoff
 from swarmlet.features.machines.providers.interface import Server
 
-BUSY_POLL_S, IDLE_POLL_S = 30.0, 900.0
-"""The intervals between listings while a machine waits for one, and otherwise."""
+BUSY_POLL_S = 30.0
+"""The interval between listings while a machine waits for one."""
+IDLE_POLL_S = 900.0
 CALL_BACKOFF = Backoff(BUSY_POLL_S, IDLE_POLL_S)
 LISTINGS_KEPT = 5
 """How many listings in a row must lack a server to prove, without a successful delete, that it does not exist."""
@@ -40,7 +41,9 @@ class CallRecord(Struct):
 
     def finish(self, now: float, result: object) -> None:
         """Record that the call has ended."""
-        self.is_running, self.ended_at, self.repeats = False, now, self.repeats + 1
+        self.is_running = False
+        self.ended_at = now
+        self.repeats = self.repeats + 1
         self.error = result if isinstance(result, Exception) else None
 
 
@@ -60,6 +63,6 @@ class ProviderLog(Struct):
 
     def has_been_absent(self, machine_id: str, since: float) -> bool:
         """Return whether enough listings in a row, all started after `since`, had no server of a machine."""
-        return len(self.listings) == LISTINGS_KEPT and all(
-            listing.started_at >= since and machine_id not in listing.servers for listing in self.listings
-        )
+        if len(self.listings) != LISTINGS_KEPT:
+            return False
+        return all(listing.started_at >= since and machine_id not in listing.servers for listing in self.listings)

@@ -50,13 +50,14 @@ def build_data_guards(state: ClusterState, node: NodeId) -> Iterator[RevisionPre
     """Return the preconditions that the volumes, backups, a node's blobs and the other holders are unchanged."""
     blobs = (stored for stored in state.image_blobs.values() if node in stored.value.holders)
     backups = state.tables[VOLUME_BACKUPS].objects.values()
-    read: Iterator[Versioned[Any]] = chain(state.nodes.values(), state.volumes.values(), backups, blobs)
-    return (stored.unchanged_precondition for stored in islice(read, DATA_GUARDS_MAX))
+    guarded: Iterator[Versioned[Any]] = chain(state.nodes.values(), state.volumes.values(), backups, blobs)
+    return (stored.unchanged_precondition for stored in islice(guarded, DATA_GUARDS_MAX))
 
 
 def _find_only_copies(inputs: ReconcileInput, node: NodeId) -> Iterator[str]:
     state = inputs.state
-    for volume in (stored.value for stored in state.volumes.values()):
+    for stored_volume in state.volumes.values():
+        volume = stored_volume.value
         operation = state.operation_of(volume)
         if volume.node == node and (volume.is_provisioned or state.role_of(node)):
             yield f"it holds volume {volume.name}: move, restore or remove the volume"
@@ -64,9 +65,12 @@ def _find_only_copies(inputs: ReconcileInput, node: NodeId) -> Iterator[str]:
             yield f"it holds a replica of volume {volume.name}, whose primary is unavailable"
         elif operation and node in (operation.source, operation.target):
             yield f"it takes part in a {operation.kind} of volume {volume.name}"
+
     for data in describe_retained_data(state, inputs.observed).get(node, ()):
         yield f"it holds {data}: to give them up, drain the node and run 'swarmlet node rm'"
-    for blob in (stored.value for stored in state.image_blobs.values()):
+
+    for stored_blob in state.image_blobs.values():
+        blob = stored_blob.value
         if blob.copies > 1 and node in blob.holders:
             others = (holder for holder in blob.holders if holder != node and not is_draining(state, holder))
             if not any(is_available(inputs, holder) for holder in others):

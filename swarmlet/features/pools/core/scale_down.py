@@ -19,7 +19,7 @@ from swarmlet.features.volumes.core.cluster import is_available
 from swarmlet.model.ids import NodeId
 from swarmlet.model.machines import Machine, MachineState
 from swarmlet.model.objects import Drain, Task
-from swarmlet.model.transaction import Versioned
+from swarmlet.model.transaction import Transaction, Versioned
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.view.task import occupies_node
 from swarmlet.workloads.scheduler import PlacementRequest
@@ -42,12 +42,16 @@ class Retiree(Struct, frozen=True):
 
 def measure_load(inputs: ReconcileInput, node: NodeId) -> float:
     """Return the share of a node's CPUs or memory that tasks reserve or use, without those of global services."""
-    facts, cpus, memory_bytes = inputs.observed.nodes[node].facts, 0.0, 0
+    facts = inputs.observed.nodes[node].facts
     if facts is None or not facts.cpus or not facts.memory_bytes:
         return 1.0
+
+    cpus = 0.0
+    memory_bytes = 0
     for task in inputs.state.tasks_on(node):
         if task.slot and _is_active(inputs, task):
-            reserved, used = task.template.reservations, inputs.observed.usage_of(node, task.id)
+            reserved = task.template.reservations
+            used = inputs.observed.usage_of(node, task.id)
             cpus += max(reserved.cpus, used.cpu_milli / 1000 if used else 0.0)
             memory_bytes += max(reserved.memory_bytes, used.memory_bytes if used else 0)
     return max(cpus / facts.cpus, memory_bytes / facts.memory_bytes)
@@ -55,76 +59,102 @@ def measure_load(inputs: ReconcileInput, node: NodeId) -> float:
 
 def find_retirees(run: Pass, underused_before: Mapping[str, float]) -> tuple[list[Retiree], dict[str, float]]:
     """Return the machines to try to drain, in order, and since when each machine has been underused."""
-    inputs, retirees, underused = run.inputs, list[Retiree](), dict[str, float]()
+    inputs = run.inputs
+    retirees = list[Retiree]()
+    underused = dict[str, float]()
     for pool in run.pools:
-        excess, has_spare = pool.describe_excess(), count_missing(run, pool) < 0
+        excess = pool.describe_excess()
+        has_spare = count_missing(run, pool) < 0
         for stored in pool.machines:
-            machine, after_s = stored.value, pool.spec.scale_down_after_s
+            machine = stored.value
+            after_s = pool.spec.scale_down_after_s
             if machine.state is not MachineState.JOINED or not is_available(inputs, machine.node):
                 continue
+
             load = measure_load(inputs, machine.node)
             if load < UNDERUSED_SHARE:
                 underused[machine.id] = underused_before.get(machine.id, inputs.now)
-            required = excess or pool.describe_duplicates(machine)
+
+            compelling_reason = excess or pool.describe_duplicates(machine)
             aborts = machine.aborted_drains
             if aborts and not run.has_elapsed(machine.since, DRAIN_BACKOFF.delay_s(aborts)):
                 run.explain(pool, f"is not drained again yet: {machine.reason}", machine)
-            elif required:
-                retirees.append(Retiree(pool, stored, required, True, load))
+            elif compelling_reason:
+                retirees.append(Retiree(pool, stored, compelling_reason, is_required=True, load=load))
             elif machine.id not in underused:
                 run.explain(pool, "is in use", machine)
             elif not has_spare:
                 run.explain(pool, f"is underused, but is kept for the pool's minimum of {pool.spec.min_count}", machine)
             elif run.has_elapsed(underused[machine.id], after_s):
-                retirees.append(Retiree(pool, stored, f"it has been underused for {after_s:g} s", False, load))
+                reason = f"it has been underused for {after_s:g} s"
+                retirees.append(Retiree(pool, stored, reason, is_required=False, load=load))
             else:
                 run.explain(pool, f"is underused, and may be drained after {after_s:g} s of that", machine)
-    return sorted(retirees, key=lambda retiree: (not retiree.is_required, retiree.load)), underused
+
+    retirees.sort(key=lambda retiree: (not retiree.is_required, retiree.load))
+    return retirees, underused
 
 
 def start_drain(run: Pass, demand: Demand, retirees: Iterable[Retiree]) -> list[PlacementRequest]:
     """Drain the first machine that can go. Return the tasks that need a new node before a required drain."""
-    inputs, homeless = run.inputs, list[PlacementRequest]()
-    state = inputs.state
+    inputs = run.inputs
+    homeless = list[PlacementRequest]()
     is_busy = any(pool.select(MachineState.DRAINING) for pool in run.pools) or demand.is_changing
     for retiree in retirees:
-        pool, machine, left = retiree.pool, retiree.stored.value, list[PlacementRequest]()
+        pool = retiree.pool
+        machine = retiree.stored.value
         obstacle = find_removal_obstacle(inputs, machine.node) or _find_drain_obstacle(inputs, machine.node)
         if not obstacle and (is_busy or not run.may_remove):
             run.explain(pool, f"{retiree.reason}; it waits until the cluster is stable", machine)
             continue
-        if not obstacle and (left := place_all(demand.copy_nodes(machine.node), demand.find_displaced(machine.node))):
-            obstacle = f"no other node can run its task of {left[0].service}"
+
+        unplaced = list[PlacementRequest]()
+        if not obstacle:
+            unplaced = place_all(demand.copy_nodes(without=machine.node), demand.find_displaced(machine.node))
+        if unplaced:
+            obstacle = f"no other node can run its task of {unplaced[0].service}"
+
         if obstacle:
             problem = ProblemKind.REMOVAL_BLOCKED if retiree.is_required else None
             run.explain(pool, f"{retiree.reason}, but it is kept because {obstacle}", machine, problem)
-            homeless = homeless or (left if retiree.is_required and not pool.spec.is_dry_run else [])
+            if not homeless and retiree.is_required and not pool.spec.is_dry_run:
+                homeless = unplaced
         elif pool.spec.is_dry_run:
             run.explain(pool, f"would be drained (dry run): {retiree.reason}", machine)
         else:
-            step = run.build_transition(retiree.stored, MachineState.DRAINING, retiree.reason)
-            step = step.merge(state.nodes[machine.node].build_update(cordoned=True, drain=Drain(since=inputs.now)))
-            # Two overlapping decisions conflict, since each writes a machine that the other compares.
-            guards = (stored.unchanged_precondition for stored in state.machines.values())
-            run.propose(step.with_preconditions(pool.stored.unchanged_precondition, *guards))
+            run.propose(_build_drain_start(run, retiree))
             break
     return [] if is_busy else homeless
 
 
+def _build_drain_start(run: Pass, retiree: Retiree) -> Transaction:
+    state = run.inputs.state
+    node = state.nodes[retiree.stored.value.node]
+    step = run.build_transition(retiree.stored, MachineState.DRAINING, retiree.reason)
+    step = step.merge(node.build_update(cordoned=True, drain=Drain(since=run.inputs.now)))
+    # Two overlapping decisions conflict, since each writes a machine that the other compares.
+    guards = (stored.unchanged_precondition for stored in state.machines.values())
+    return step.with_preconditions(retiree.pool.stored.unchanged_precondition, *guards)
+
+
 def advance_drain(run: Pass, pool: PoolView, stored: Versioned[Machine], demand: Demand) -> None:
     """Delete a draining machine once it is empty, or abort the drain."""
-    inputs, machine = run.inputs, stored.value
+    inputs = run.inputs
+    machine = stored.value
     node = inputs.state.nodes.get(machine.node)
     if node is None or (node.value.drain and not is_available(inputs, machine.node)):
         return  # it is replaced like any dead node
-    if node.value.drain is None or node.value.drain.deadline is not None:
-        why = "an operator changed it"
+
+    # The autoscaler's drains have no deadline.
+    is_own_drain = node.value.drain is not None and node.value.drain.deadline is None
+    if not is_own_drain:
+        abort_reason = "an operator changed it"
     elif pool.spec.is_dry_run:
-        why = "the pool is in dry-run mode"
+        abort_reason = "the pool is in dry-run mode"
     elif _is_needed(demand, machine.node):
-        why = "pending tasks need the node"
+        abort_reason = "pending tasks need the node"
     elif run.has_elapsed(machine.since, DRAIN_TIMEOUT_S):
-        why = f"it did not finish within {DRAIN_TIMEOUT_S:g} s"
+        abort_reason = f"it did not finish within {DRAIN_TIMEOUT_S:g} s"
     else:
         facts = inputs.observed.nodes[machine.node].facts
         has_tasks = any(_is_active(inputs, task) for task in inputs.state.tasks_on(machine.node))
@@ -133,9 +163,12 @@ def advance_drain(run: Pass, pool: PoolView, stored: Versioned[Machine], demand:
         else:
             start_deletion(run, pool, stored, machine.reason)
         return
+
     aborts = machine.aborted_drains + 1
-    step = run.build_transition(stored, MachineState.JOINED, f"its drain was aborted: {why}", aborted_drains=aborts)
-    if node.value.drain is not None and node.value.drain.deadline is None:
+    step = run.build_transition(
+        stored, MachineState.JOINED, f"its drain was aborted: {abort_reason}", aborted_drains=aborts
+    )
+    if is_own_drain:
         step = step.merge(node.build_update(cordoned=False, drain=None))
     run.propose(step)
 
@@ -148,11 +181,17 @@ def _find_drain_obstacle(inputs: ReconcileInput, node: NodeId) -> str:
     state = inputs.state
     if state.nodes[node].value.cordoned:
         return "an operator cordoned it"
-    if job := next((task.service for task in state.tasks_on(node) if task.run and _is_active(inputs, task)), None):
-        return f"it is running a job of {job}"
-    others = {id_ for id_, stored in state.nodes.items() if is_available(inputs, id_) and not stored.value.cordoned}
-    for volume in (stored.value for stored in state.volumes.values() if node in stored.value.replica_nodes):
-        if len(others - {node}) < volume.options.replicas:
+    for task in state.tasks_on(node):
+        if task.run and _is_active(inputs, task):
+            return f"it is running a job of {task.service}"
+
+    other_node_count = 0
+    for node_id, stored_node in state.nodes.items():
+        if node_id != node and is_available(inputs, node_id) and not stored_node.value.cordoned:
+            other_node_count += 1
+    for stored_volume in state.volumes.values():
+        volume = stored_volume.value
+        if node in volume.replica_nodes and other_node_count < volume.options.replicas:
             return f"no other node can take its replica of volume {volume.name}"
     return ""
 
@@ -161,8 +200,13 @@ def _is_needed(demand: Demand, node: NodeId) -> bool:
     """Return whether ending a node's drain would let more tasks run, or spare its own a wait for capacity."""
     if not demand.pending:
         return False
+
+    pending_services = {request.service for request in demand.pending}
+    for request in demand.find_displaced(node):
+        if request.service in pending_services:
+            return True
+
     reopened = [replace(member, cordoned=False) if member.id == node else member for member in demand.copy_nodes()]
-    is_own = not {request.service for request in demand.pending}.isdisjoint(
-        request.service for request in demand.find_displaced(node)
-    )
-    return is_own or len(place_all(reopened, demand.pending)) < len(place_all(demand.copy_nodes(), demand.pending))
+    unplaced_without_drain = place_all(reopened, demand.pending)
+    unplaced_with_drain = place_all(demand.copy_nodes(), demand.pending)
+    return len(unplaced_without_drain) < len(unplaced_with_drain)

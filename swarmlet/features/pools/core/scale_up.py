@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from math import inf
 from random import Random
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -28,10 +29,12 @@ from swarmlet.workloads.controllers.nodes.records import LINUX, WORKER, build_sc
 from swarmlet.workloads.scheduler import ClusterCapacity, PlacementRequest, SchedulerNode, Unplaceable, filters
 from swarmlet.workloads.scheduler.rules import SchedulerRules
 
-POOL_BACKOFF, OFFER_BACKOFF = Backoff(30.0, 1800.0), Backoff(120.0, 3600.0)
+POOL_BACKOFF = Backoff(30.0, 1800.0)
+OFFER_BACKOFF = Backoff(120.0, 3600.0)
 """An offer waits longer than its pool, so that the next attempt tries another."""
-SYSTEM_MEMORY_SHARE, SYSTEM_MEMORY_BYTES = 0.06, 64 << 20
-"""The part of a server's advertised memory that firmware and the kernel keep."""
+# Firmware and the kernel keep a share of a server's advertised memory, and a fixed amount on top.
+SYSTEM_MEMORY_SHARE = 0.06
+SYSTEM_MEMORY_BYTES = 64 << 20
 CREATES_RUNNING_MAX = 5
 PROBATION_S = 600.0
 """How long a new node is compared with the expectation for which it was bought."""
@@ -52,52 +55,83 @@ class _Candidate(Struct, frozen=True):
     left: list[PlacementRequest]
 
 
+class _PoolOffer(NamedTuple):
+    pool: PoolView
+    offer: MachineOffer
+
+
 def count_missing(run: Pass, pool: PoolView) -> int:
     """Return how many machines a pool lacks for its minimum. Those whose nodes are down do not count."""
-    joined = pool.select(MachineState.JOINED, MachineState.DRAINING)
-    count = len(pool.select(*ON_THE_WAY)) + sum(absence_s(run.inputs, machine.node) is None for machine in joined)
-    return 0 if pool.spec.is_removed else pool.spec.min_count - count
+    if pool.spec.is_removed:
+        return 0
+    count = len(pool.select(*ON_THE_WAY))
+    for machine in pool.select(MachineState.JOINED, MachineState.DRAINING):
+        if absence_s(run.inputs, machine.node) is None:
+            count += 1
+    return pool.spec.min_count - count
 
 
 def record_unsatisfied(run: Pass, pool: PoolView, demand: Demand, displaced: Sequence[PlacementRequest]) -> None:
     """Remember the pending tasks that a node bought for them refuses even when it is empty."""
-    inputs, found, waiting = run.inputs, dict[str, str](), [*demand.pending, *displaced]
+    inputs = run.inputs
+    waiting = [*demand.pending, *displaced]
+    refusals = dict[str, str]()
     for machine in pool.select(MachineState.JOINED):
         record = demand.view.nodes.get(machine.node)
         requests = {request.service: request for request in waiting if request.service in machine.bought_for}
         if not requests or record is None or not record.is_alive or inputs.now > machine.since + PROBATION_S:
             continue
+
         level = inputs.state.active_feature_level
-        empty = build_scheduler_node(record.node, record.observed, inputs.voters, inputs.now, level)
-        ledger = ClusterCapacity([demand.add_global_tasks(empty)], _LASTING_RULES)
+        empty_node = build_scheduler_node(record.node, record.observed, inputs.voters, inputs.now, level)
+        ledger = ClusterCapacity([demand.add_global_tasks(empty_node)], _LASTING_RULES)
         for service, request in requests.items():
             key = _hash_requirements(machine.offer, request)
-            if key not in pool.history.unsatisfied and (why := ledger.prepare_filters(request).rejection_reason(empty)):
-                found[key] = f"{machine.name} was bought for {service} but refused it ({why})"
-    if found:
-        kept = dict([*pool.history.unsatisfied.items(), *found.items()][-UNSATISFIED_KEPT_MAX:])
-        run.propose(pool.build_history_update("; ".join(found.values()), unsatisfied=kept))
+            if key in pool.history.unsatisfied:
+                continue
+            reason = ledger.prepare_filters(request).rejection_reason(empty_node)
+            if reason:
+                refusals[key] = f"{machine.name} was bought for {service} but refused it ({reason})"
+
+    if refusals:
+        all_refusals = [*pool.history.unsatisfied.items(), *refusals.items()]
+        latest_refusals = dict(all_refusals[-UNSATISFIED_KEPT_MAX:])
+        run.propose(pool.build_history_update("; ".join(refusals.values()), unsatisfied=latest_refusals))
 
 
 def scale_up(run: Pass, demand: Demand, displaced: Sequence[PlacementRequest], rng: Random) -> None:
     """Buy a machine for pending tasks, for `displaced` ones that must leave their node, or for a pool's minimum."""
-    coming = [_build_node(pool, machine, demand) for pool in run.pools for machine in pool.select(*ON_THE_WAY)]
+    # The machines that are on their way take tasks first, so that no task is bought for twice.
+    coming = []
+    for pool in run.pools:
+        for machine in pool.select(*ON_THE_WAY):
+            coming.append(_build_node(pool, machine, demand))
     nodes = [*demand.copy_nodes(), *coming]
     pending = place_all(nodes, demand.pending) + place_all(coming, displaced)
+
     planner = _Planner(run, demand, nodes, rng)
     pools = [pool for pool in run.pools if not pool.spec.is_removed]
-    if chosen := planner.choose([pool for pool in pools if not pool.spec.is_dry_run], pending):
-        pool, machine = chosen.pool, chosen.machine
+    buying_pools = [pool for pool in pools if not pool.spec.is_dry_run]
+    chosen = planner.choose(buying_pools, pending)
+    if chosen:
+        pool = chosen.pool
+        machine = chosen.machine
         summary = f"machine {machine.name} is requested as {name_offer(machine.offer)}, {machine.reason}"
         run.purchase = Purchase(pool.spec, machine, pool.build_history_update(summary))
         return
+
+    # No later pass sees the purchases of a dry run, so this pass plays through all of them.
+    dry_run_pools = [pool for pool in pools if pool.spec.is_dry_run]
     for _ in range(POOL_MACHINES_MAX):
-        if not (chosen := planner.choose([pool for pool in pools if pool.spec.is_dry_run], pending)):
+        chosen = planner.choose(dry_run_pools, pending)
+        if not chosen:
             break
-        offer, pending = chosen.machine.offer, chosen.left
+        offer = chosen.machine.offer
+        pending = chosen.left
         run.explain(chosen.pool, f"would create a {name_offer(offer)} (dry run), {chosen.machine.reason}")
         nodes.append(chosen.node)
         planner.imagined.append(chosen.machine)
+
     for pool in pools:
         planner.explain_refusal(pool, pending)
 
@@ -106,51 +140,91 @@ class _Planner:
     """The comparison of offers within one pass."""
 
     def __init__(self, run: Pass, demand: Demand, nodes: list[SchedulerNode], rng: Random) -> None:
-        self._run, self._demand, self._nodes, self._rng = run, demand, nodes, rng
+        self._run = run
+        self._demand = demand
+        self._nodes = nodes
+        self._rng = rng
         self.imagined: list[Machine] = []
         """The machines that dry-run pools would have bought so far."""
 
     def choose(self, pools: Sequence[PoolView], pending: list[PlacementRequest]) -> _Candidate | None:
         """Return the best machine for the first task that can be helped, or else for a pool below its minimum."""
-        offers = [(pool, offer) for pool in pools for offer in pool.spec.offers if not self._find_obstacle(pool, offer)]
+        offers = []
+        for pool in pools:
+            for offer in pool.spec.offers:
+                if not self._find_obstacle(pool, offer):
+                    offers.append(_PoolOffer(pool, offer))
+
         for request in _distinct(pending):
-            ordered = sorted(pending, key=lambda other: other != request)
-            untried = (
-                offer for offer in offers if _hash_requirements(offer[1], request) not in offer[0].history.unsatisfied
-            )
-            packed = (self._pack(pool, offer, ordered) for pool, offer in untried)
-            if fitting := [candidate for candidate in packed if len(candidate.left) < len(pending)]:
-                needed = max(pending.count(request), len(pending) - min(len(candidate.left) for candidate in fitting))
-                return min(
-                    fitting, key=lambda candidate: self._rank(candidate, len(pending) - len(candidate.left), needed)
-                )
-        short = [self._pack(pool, offer, []) for pool, offer in offers if self._count_missing(pool) > 0]
-        best = min(
-            short, key=lambda candidate: self._rank(candidate, 1, self._count_missing(candidate.pool)), default=None
-        )
-        return best and _Candidate(best.pool, best.machine, best.node, pending)
+            candidate = self._choose_for_task(offers, request, pending)
+            if candidate:
+                return candidate
+        return self._choose_for_minimum(offers, pending)
+
+    def _choose_for_task(
+        self, offers: Sequence[_PoolOffer], request: PlacementRequest, pending: list[PlacementRequest]
+    ) -> _Candidate | None:
+        """Return the best machine that runs `request`, filled up with other pending tasks."""
+        request_first = sorted(pending, key=lambda other: other != request)
+        candidates = []
+        for pool, offer in offers:
+            if _hash_requirements(offer, request) in pool.history.unsatisfied:
+                continue  # an earlier machine of this size refused the task
+            candidate = self._pack(pool, offer, request_first)
+            if len(candidate.left) < len(pending):
+                candidates.append(candidate)
+        if not candidates:
+            return None
+
+        def count_placed(candidate: _Candidate) -> int:
+            return len(pending) - len(candidate.left)
+
+        most_placed = max(map(count_placed, candidates))
+        needed = max(pending.count(request), most_placed)
+        return min(candidates, key=lambda candidate: self._rank(candidate, count_placed(candidate), needed))
+
+    def _choose_for_minimum(self, offers: Sequence[_PoolOffer], pending: list[PlacementRequest]) -> _Candidate | None:
+        """Return the best empty machine of a pool that is below its minimum."""
+        candidates = []
+        for pool, offer in offers:
+            if self._count_missing(pool) > 0:
+                candidates.append(self._pack(pool, offer, []))
+        if not candidates:
+            return None
+        best = min(candidates, key=lambda candidate: self._rank(candidate, 1, self._count_missing(candidate.pool)))
+        return _Candidate(best.pool, best.machine, best.node, pending)
 
     def explain_refusal(self, pool: PoolView, pending: list[PlacementRequest]) -> None:
         """Explain why a pool buys nothing for its minimum and for each kind of pending task."""
-        offers = sorted(pool.spec.offers, key=lambda offer: (-offer.memory_bytes, -offer.cpus))
+        largest_first = sorted(pool.spec.offers, key=lambda offer: (-offer.memory_bytes, -offer.cpus))
+        if not largest_first:
+            return
         problem = None if pool.spec.is_dry_run else ProblemKind.DEMAND_UNMET
-        if self._count_missing(pool) > 0 and offers:
-            why = self._find_obstacle(pool, offers[-1])
-            self._run.explain(pool, f"the pool is below its minimum of {pool.spec.min_count}: {why}", problem=problem)
-        for request in _distinct(pending) if offers else ():
+        if self._count_missing(pool) > 0:
+            cause = self._find_obstacle(pool, largest_first[-1])
+            self._run.explain(pool, f"the pool is below its minimum of {pool.spec.min_count}: {cause}", problem=problem)
+
+        for request in _distinct(pending):
             subject = f"no machine for {pending.count(request)} pending of {request.service}"
-            refusals = [self._find_refusal(pool, offer, request) for offer in offers]
-            if all(refusals):
-                why = f"a new {name_offer(offers[0])} would not do: {refusals[0]}"
-                self._run.explain(pool, f"{subject}: {why}", service=request.service)
+            refusals = [self._find_refusal(pool, offer, request) for offer in largest_first]
+            suitable_offers = [offer for offer, refusal in zip(largest_first, refusals, strict=True) if not refusal]
+            if not suitable_offers:
+                cause = f"a new {name_offer(largest_first[0])} would not do: {refusals[0]}"
+                self._run.explain(pool, f"{subject}: {cause}", service=request.service)
                 continue
-            offer = next(offer for offer, refusal in zip(offers[::-1], refusals[::-1], strict=True) if not refusal)
-            earlier = pool.history.unsatisfied.get(_hash_requirements(offer, request))
-            why = f"{earlier}: fix that and save the pool again" if earlier else self._find_obstacle(pool, offer)
-            self._run.explain(pool, f"{subject}: {why}", problem=problem, service=request.service)
+
+            # The pool could run the task, so it is a problem that it buys nothing.
+            smallest_offer = suitable_offers[-1]
+            earlier_refusal = pool.history.unsatisfied.get(_hash_requirements(smallest_offer, request))
+            if earlier_refusal:
+                cause = f"{earlier_refusal}: fix that and save the pool again"
+            else:
+                cause = self._find_obstacle(pool, smallest_offer)
+            self._run.explain(pool, f"{subject}: {cause}", problem=problem, service=request.service)
 
     def _count_missing(self, pool: PoolView) -> int:
-        return count_missing(self._run, pool) - sum(machine.pool == pool.spec.name for machine in self.imagined)
+        imagined_count = sum(machine.pool == pool.spec.name for machine in self.imagined)
+        return count_missing(self._run, pool) - imagined_count
 
     def _count_room(self, pool: PoolView, offer: MachineOffer) -> int:
         """Return how many more machines of an offer the caps allow. Every server that may exist counts."""
@@ -160,25 +234,41 @@ class _Planner:
             used += [stored.value.offer] * (1 + pool.count_duplicates(stored.value))
         for machine_id, servers in pool.log.latest.servers.items():
             if machine_id not in self._run.inputs.state.machines and machine_id in pool.history.retired:
-                used += [max(spec.offers, key=lambda offer: offer.hourly_cost or 0.0)] * len(servers)
+                # The record with the offer of this stray is gone, so assume the worst.
+                dearest_offer = max(spec.offers, key=lambda offer: offer.hourly_cost or 0.0)
+                used += [dearest_offer] * len(servers)
+
         room = spec.max_count - len(used)
         if spec.max_hourly_cost is None:
             return room
-        budget, cost = spec.max_hourly_cost + COST_ROUNDING - sum_costs(used), sum_costs([offer])
-        return 0 if budget < cost else min(room, int(budget / cost)) if cost else room
+        budget = spec.max_hourly_cost + COST_ROUNDING - sum_costs(used)
+        cost = sum_costs([offer])
+        if budget < cost:
+            return 0
+        if not cost:
+            return room
+        return min(room, int(budget / cost))
 
     def _find_obstacle(self, pool: PoolView, offer: MachineOffer) -> str:
-        spec, failure = pool.spec, pool.history.failure
+        spec = pool.spec
+        failure = pool.history.failure
         if self._count_room(pool, offer) <= 0:
             cost = "" if spec.max_hourly_cost is None else f" or {spec.max_hourly_cost:g} an hour"
             return f"the pool is at its cap of {spec.max_count} machines{cost}"
-        own = pool.history.offer_failures.get(name_offer(offer))
-        for last, backoff in ((failure, POOL_BACKOFF), (own, OFFER_BACKOFF)):
-            if last and not self._run.is_due(last.at + (delay_s := backoff.delay_s(last.count))):
-                return f"waiting {delay_s:g} s after a failure: {last.reason}"
+
+        offer_failure = pool.history.offer_failures.get(name_offer(offer))
+        for last_failure, backoff in ((failure, POOL_BACKOFF), (offer_failure, OFFER_BACKOFF)):
+            if not last_failure:
+                continue
+            delay_s = backoff.delay_s(last_failure.count)
+            if not self._run.is_due(last_failure.at + delay_s):
+                return f"waiting {delay_s:g} s after a failure: {last_failure.reason}"
+
         if failure and pool.select(*ON_THE_WAY):
             return "after a failure, one machine must join before the next is created"
-        return "earlier creates are unconfirmed" if len(pool.select(ON_THE_WAY[0])) >= CREATES_RUNNING_MAX else ""
+        if len(pool.select(MachineState.REQUESTED)) >= CREATES_RUNNING_MAX:
+            return "earlier creates are unconfirmed"
+        return ""
 
     def _find_refusal(self, pool: PoolView, offer: MachineOffer, request: PlacementRequest) -> str:
         node = self._pack(pool, offer, []).node
@@ -195,13 +285,17 @@ class _Planner:
             reason=f"for the pool's minimum of {pool.spec.min_count}",
         )
         node = _build_node(pool, machine, self._demand)
-        ledger, left, placed = ClusterCapacity([*self._nodes, node]), list[PlacementRequest](), Counter[ServiceId]()
+        ledger = ClusterCapacity([*self._nodes, node])
+        left = list[PlacementRequest]()
+        placed = Counter[ServiceId]()
         for request in requests:
+            # An equal task was just refused, or the first task, for which the machine would be bought.
             is_hopeless = left and (request == left[-1] or not placed)
             if is_hopeless or isinstance(ledger.place_on(node.id, request), Unplaceable):
                 left.append(request)
             else:
                 placed[request.service] += 1
+
         if placed:
             reason = "for " + ", ".join(f"{count} pending of {service}" for service, count in placed.most_common(3))
             machine = machine.model_copy(update={"reason": reason, "bought_for": tuple(placed)})
@@ -209,7 +303,8 @@ class _Planner:
 
     def _rank(self, candidate: _Candidate, placed: int, needed: int) -> tuple[float, ...]:
         """Rank a machine that takes `placed` tasks; lower is better. Ties go to the emptiest location."""
-        pool, offer = candidate.pool, candidate.machine.offer
+        pool = candidate.pool
+        offer = candidate.machine.offer
         shortfall = max(needed - placed * self._count_room(pool, offer), 0)
         cost = inf if offer.hourly_cost is None else round(offer.hourly_cost / placed, 9)
         neighbours = sum(stored.value.offer.location == offer.location for stored in pool.machines)
@@ -217,7 +312,10 @@ class _Planner:
 
 
 def _distinct(requests: Sequence[PlacementRequest]) -> Iterator[PlacementRequest]:
-    return (request for index, request in enumerate(requests) if not index or request != requests[index - 1])
+    """Yield the first of each run of equal requests."""
+    for index, request in enumerate(requests):
+        if index == 0 or request != requests[index - 1]:
+            yield request
 
 
 def _hash_requirements(offer: MachineOffer, request: PlacementRequest) -> str:
