@@ -8,12 +8,14 @@ from swarmlet.features.images.services import ImageServices
 from swarmlet.features.kubernetes.core import export_to_kubernetes, render_export_yaml
 from swarmlet.features.kubernetes.core.facts import ClusterFacts
 from swarmlet.features.kubernetes.schema import INSPECTION_TIMEOUT_S, ExportView
-from swarmlet.model.bundles import BundleIndex
+from swarmlet.model.bundles import BundleIndex, Listing
 from swarmlet.model.ids import StackName
 from swarmlet.model.image_facts import ImageFacts
 from swarmlet.model.kubernetes import ExportOptions
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS
-from swarmlet.model.spec import StackSpec
+from swarmlet.model.service.container import FileMount
+from swarmlet.model.spec import StackSpec, TaskTemplate
+from swarmlet.model.state import ClusterState
 from swarmlet.workloads.controllers.stacks.commands import services_of_stack
 from swarmlet.workloads.encryption.templates import decrypt_spec
 
@@ -24,34 +26,72 @@ async def export_stack(
     """Export a stack on a voter. The result has the names of mounted files, but never their contents."""
     state = snapshot.state.copy()  # the live state keeps changing
     deadline = asyncio.get_running_loop().time() + INSPECTION_TIMEOUT_S
-    own = services_of_stack(state, stack)
-    specs = [decrypt_spec(state, agent.vault, id_, stored.value.spec) for id_, stored in own.items()]
+    own_services = services_of_stack(state, stack)
+    specs = [decrypt_spec(state, agent.vault, id_, stored.value.spec) for id_, stored in own_services.items()]
     templates = [spec.template for spec in specs]
-    with_files = {t.image for t in templates if t.user or t.options.group_add or t.mounts or t.files}
-    images: dict[str, ImageFacts] = {}
-    for image in sorted({template.image for template in templates}):
-        images[image] = await inspect_image(
-            agent.get(ImageServices), image, needs_files=image in with_files, deadline=deadline
-        )
-    files, values = [file for template in templates for file in template.files], state.tables[SECRET_VALUES].objects
-    indexes = {f.value: agent.vault.load_envelope(state, values[f.value].value).decrypt() for f in files if f.path}
-    read_listing = agent.get(ImageServices).bundles.read_listing
-    listings = {value: await read_listing(BundleIndex.model_validate_json(index)) for value, index in indexes.items()}
-    current = {stored.value.current for stored in state.tables[SECRETS].objects.values()}
-    mounted = {mount.source for template in templates for mount in template.mounts}
-    volumes = {name: v.value for name, v in state.volumes.items() if v.value.stack == stack or name in mounted}
-    reports = {name: snapshot.observed.copy_report(volume.node, volume.id) for name, volume in volumes.items()}
+    images = await _inspect_images(agent, templates, deadline)
+
+    files = list[FileMount]()
+    mounted_sources = set[str]()
+    for template in templates:
+        files += template.files
+        mounted_sources.update(mount.source for mount in template.mounts)
+    listings = await _read_bundle_listings(agent, state, files)
+    current_values = {stored.value.current for stored in state.tables[SECRETS].objects.values()}
+
+    volumes = {}
+    used_bytes = {}
+    for name, stored_volume in state.volumes.items():
+        volume = stored_volume.value
+        if volume.stack == stack or name in mounted_sources:
+            volumes[name] = volume
+            report = snapshot.observed.copy_report(volume.node, volume.id)
+            if report:
+                used_bytes[name] = report.used_bytes or 0
 
     def export() -> ExportView:
         facts = ClusterFacts(
             images=images,
-            other_services={id_: stored.value.spec for id_, stored in state.services.items() if id_ not in own},
+            other_services={
+                id_: stored.value.spec for id_, stored in state.services.items() if id_ not in own_services
+            },
             volumes=volumes,
-            used_bytes={name: report.used_bytes or 0 for name, report in reports.items() if report},
+            used_bytes=used_bytes,
             bundles={value: (listing, {}) for value, listing in listings.items()},
-            superseded_values=frozenset(file.value for file in files) - current,
+            superseded_values=frozenset(file.value for file in files) - current_values,
         )
-        exported = export_to_kubernetes(StackSpec(name=stack, services={s.name: s for s in specs}), options, facts)
+        stack_spec = StackSpec(name=stack, services={spec.name: spec for spec in specs})
+        exported = export_to_kubernetes(stack_spec, options, facts)
         return ExportView.from_sources(exported, stack=stack, text=render_export_yaml(exported))
 
     return await asyncio.to_thread(export)
+
+
+async def _inspect_images(agent: AgentContext, templates: list[TaskTemplate], deadline: float) -> dict[str, ImageFacts]:
+    # Reading an image's layers is skipped unless the service sets a user or a group, or mounts something.
+    images_with_files = set()
+    for template in templates:
+        if template.user or template.options.group_add or template.mounts or template.files:
+            images_with_files.add(template.image)
+
+    image_services = agent.get(ImageServices)
+    facts = {}
+    for image in sorted({template.image for template in templates}):
+        needs_files = image in images_with_files
+        facts[image] = await inspect_image(image_services, image, needs_files=needs_files, deadline=deadline)
+    return facts
+
+
+async def _read_bundle_listings(agent: AgentContext, state: ClusterState, files: list[FileMount]) -> dict[str, Listing]:
+    """Return the listing of each mounted bundle, keyed by the secret value that holds its index."""
+    secret_values = state.tables[SECRET_VALUES].objects
+    indexes = {}
+    for file in files:
+        if file.path:
+            indexes[file.value] = agent.vault.load_envelope(state, secret_values[file.value].value).decrypt()
+
+    bundles = agent.get(ImageServices).bundles
+    listings = {}
+    for value, index in indexes.items():
+        listings[value] = await bundles.read_listing(BundleIndex.model_validate_json(index))
+    return listings

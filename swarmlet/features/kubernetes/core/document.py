@@ -14,7 +14,9 @@ from msgspec import Struct, field
 
 from swarmlet.model.kubernetes import ExportedFile, ExportedImage, ExportedVolume, ExportNote, NoteSeverity
 
-BREAKS, OPENS, DIFFERS = NoteSeverity.BREAKS, NoteSeverity.OPENS, NoteSeverity.DIFFERS
+BREAKS = NoteSeverity.BREAKS
+OPENS = NoteSeverity.OPENS
+DIFFERS = NoteSeverity.DIFFERS
 Document = dict[str, Any]
 """A Kubernetes manifest, or a part of one, ready for serialization."""
 
@@ -51,11 +53,14 @@ def merge_notes(collected: Iterable[ExportNotes]) -> tuple[ExportNote, ...]:
     for notes in collected:
         for note in notes.found:
             services.setdefault(note, []).append(notes.service)
-    merged = (
-        ExportNote(severity=severity, services=tuple(sorted(filter(None, names))), key=key, message=message)
-        for (severity, key, message), names in services.items()
-    )
-    return tuple(sorted(merged, key=lambda note: (list(NoteSeverity).index(note.severity), note.key)))
+
+    merged = []
+    for (severity, key, message), names in services.items():
+        service_names = sorted(filter(None, names))  # a note about the whole stack has no service
+        merged.append(ExportNote(severity=severity, services=tuple(service_names), key=key, message=message))
+    severities = list(NoteSeverity)
+    merged.sort(key=lambda note: (severities.index(note.severity), note.key))
+    return tuple(merged)
 
 
 def omit_empty(**fields: Any) -> Document:
@@ -92,23 +97,36 @@ def render_export_yaml(exported: KubernetesExport) -> str:
 
 
 def _lines(exported: KubernetesExport) -> Iterator[str]:
-    sections = {
-        level.title(): [str(note) for note in exported.notes if note.severity is level] for level in NoteSeverity
-    }
-    sections["Copy before you apply"] = [
-        *(f"image {image.source} to {image.target}" for image in exported.images if image.source != image.target),
-        *(
-            f"{f.source_kind} {f'{f.source} {f.path}'.strip()} to {f.kind} {f.name}, key {f.key}"
-            for f in exported.files
-        ),
-        *(f"volume {v.volume} to claim {v.claim}, directory {v.sub_path}" for v in exported.volumes if v.claim),
-    ]
-    for title, entries in sections.items():
-        yield f"# {title}:\n" if entries else ""
-        yield from (f"#   {line}\n" for entry in entries for line in entry.splitlines())
+    for severity in NoteSeverity:
+        notes = [str(note) for note in exported.notes if note.severity is severity]
+        yield from _render_comment_section(severity.title(), notes)
+    yield from _render_comment_section("Copy before you apply", _list_required_copies(exported))
+
     for document in exported.documents:
         yield "---\n"
         yield yaml.dump(document, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120)
+
+
+def _render_comment_section(title: str, entries: list[str]) -> Iterator[str]:
+    if entries:
+        yield f"# {title}:\n"
+    for entry in entries:
+        for line in entry.splitlines():
+            yield f"#   {line}\n"
+
+
+def _list_required_copies(exported: KubernetesExport) -> list[str]:
+    copies = []
+    for image in exported.images:
+        if image.source != image.target:
+            copies.append(f"image {image.source} to {image.target}")
+    for file in exported.files:
+        source = f"{file.source} {file.path}".strip()
+        copies.append(f"{file.source_kind} {source} to {file.kind} {file.name}, key {file.key}")
+    for volume in exported.volumes:
+        if volume.claim:
+            copies.append(f"volume {volume.volume} to claim {volume.claim}, directory {volume.sub_path}")
+    return copies
 
 
 class _Dumper(yaml.SafeDumper):

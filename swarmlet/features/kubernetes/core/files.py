@@ -1,6 +1,7 @@
 """Export configs, secrets and configuration directories as ConfigMaps and Secrets."""
 
 import base64
+import stat
 from typing import Literal, NamedTuple
 
 from swarmlet.features.kubernetes.core.document import BREAKS, Document, omit_empty
@@ -29,14 +30,26 @@ class _File(NamedTuple):
 
 def build_file_mounts(member: PodMember, storage: PodVolumes) -> list[Document]:
     """Return the `volumeMounts` of a container's files, adding the backing volumes and manifests to `storage`."""
-    mounted, mounts = member.spec.template.files, list[Document]()
+    mounted_files = member.spec.template.files
+    mounts = list[Document]()
+
+    # Single files share one ConfigMap and one Secret.
     for is_secret, kind in ((False, "configs"), (True, "secrets")):
-        if files := [file for file in mounted if file.secret is is_secret and not file.is_directory]:
-            keys = config_map_keys(file.target for file in files)
-            entries = {_describe_file(member, file)._replace(path=keys[file.target]): file for file in files}
-            volume, prefix = _add_volume(member, storage, kind, kind, entries)
-            mounts += [{"name": volume, "mountPath": path, "subPath": prefix + key} for path, key in keys.items()]
-    for index, file in enumerate(file for file in mounted if file.is_directory):
+        files = [file for file in mounted_files if file.secret is is_secret and not file.is_directory]
+        if not files:
+            continue
+        keys = config_map_keys(file.target for file in files)
+        entries = {}
+        for file in files:
+            entry = _describe_file(member, file)._replace(path=keys[file.target])
+            entries[entry] = file
+        volume, prefix = _add_volume(member, storage, kind, kind, entries)
+        for path, key in keys.items():
+            mounts.append({"name": volume, "mountPath": path, "subPath": prefix + key})
+
+    # Each directory gets a ConfigMap of its own.
+    directories = [file for file in mounted_files if file.is_directory]
+    for index, file in enumerate(directories):
         entries = dict.fromkeys(_list_bundle(member, file), file)
         member.notes.add_if(not entries, "volumes", f"found no files in {file.path}", BREAKS)
         volume, prefix = _add_volume(member, storage, f"files-{index}", "volumes", entries)
@@ -46,7 +59,8 @@ def build_file_mounts(member: PodMember, storage: PodVolumes) -> list[Document]:
 
 def _describe_file(member: PodMember, file: FileMount) -> _File:
     declared = _File("", file.content, len(file.content), file.mode, file.uid, file.gid)
-    return next(iter(_list_bundle(member, file)), declared) if file.path else declared
+    bundled_files = _list_bundle(member, file) if file.path else []
+    return bundled_files[0] if bundled_files else declared
 
 
 def _list_bundle(member: PodMember, file: FileMount) -> list[_File]:
@@ -54,7 +68,9 @@ def _list_bundle(member: PodMember, file: FileMount) -> list[_File]:
     has_links = any(entry.signature.startswith(LINK) for entry in listing.entries)
     member.notes.add_if(has_links, "volumes", f"the symbolic links in {file.path} are left out", BREAKS)
     files = []
-    for entry in (entry for entry in listing.entries if entry.signature.startswith(FILE)):
+    for entry in listing.entries:
+        if not entry.signature.startswith(FILE):
+            continue
         uid, gid = entry.resolve_owner(listing.owner or (0, 0))
         files.append(_File(entry.path, contents.get(entry.path, b""), entry.size_bytes, entry.mode, uid, gid))
     return files
@@ -64,37 +80,62 @@ def _add_volume(
     member: PodMember, storage: PodVolumes, suffix: str, compose_key: str, entries: dict[_File, FileMount]
 ) -> tuple[str, str]:
     """Add an object with these files, and return the name of the volume to mount and the files' prefix in it."""
-    name, notes = member.names.name_with_suffix(suffix), member.notes
+    name = member.names.name_with_suffix(suffix)
     keys = config_map_keys(entry.path for entry in entries)
     kind: Literal["Secret", "ConfigMap"] = "Secret" if suffix == "secrets" else "ConfigMap"
+
+    # Content that the spec lacks is listed in `storage.files`, to be copied separately.
     contents = {}
     for entry, file in entries.items():
+        key = keys[entry.path]
         if file.value or file.is_external:
-            key, path = keys[entry.path], entry.path if file.is_directory else SINGLE_FILE if file.path else ""
+            path = _find_path_in_bundle(entry, file)
             missing = ExportedFile(source_kind=file.kind, source=file.source, path=path, kind=kind, name=name, key=key)
             storage.files.append(missing)
         else:
-            contents[keys[entry.path]] = entry.content
+            contents[key] = entry.content
+    _note_unusable_files(member, compose_key, entries)
+    metadata = member.names.metadata(name)
+    storage.documents.append(omit_empty(apiVersion="v1", kind=kind, metadata=metadata, **_encode(kind, contents)))
+
+    items = [{"key": keys[entry.path], "path": entry.path, "mode": entry.mode & FILE_MODE_MAX} for entry in entries]
+    if kind == "Secret":
+        source = {"secret": omit_empty(secretName=name, items=items)}
+    else:
+        source = {"configMap": omit_empty(name=name, items=items)}
+    volume = storage.add_volume(member, suffix, source)
+    if not any(map(_needs_copy, entries)):
+        return volume, ""
+
+    # An init container copies the files into memory, where it can set their owners and modes.
+    owned_volume = storage.add_volume(member, f"{suffix}-owned", {"emptyDir": {"medium": "Memory"}})
+    arguments = []
+    for entry in entries:
+        arguments += [entry.path, f"{entry.uid}:{entry.gid}", f"{entry.mode:o}"]
+    storage.add_script(member, INSTALL_SCRIPT, arguments, {SOURCE: volume, TARGET: owned_volume})
+    return owned_volume, f"{DATA_DIRECTORY}/"
+
+
+def _find_path_in_bundle(entry: _File, file: FileMount) -> str:
+    """Return a file's path within the bundle that stores it; empty if its value is no bundle."""
+    if file.is_directory:
+        return entry.path
+    return SINGLE_FILE if file.path else ""
+
+
+def _note_unusable_files(member: PodMember, compose_key: str, entries: dict[_File, FileMount]) -> None:
+    notes = member.notes
+    for file in entries.values():
         message = f"it mounts an earlier value of {file.source}, but only the current one can be copied: deploy again"
         notes.add_if(file.value in member.facts.superseded_values, compose_key, message, BREAKS)
     total = sum(entry.size_bytes for entry in entries)
     notes.add_if(total > OBJECT_BYTES_MAX, compose_key, f"{total} bytes exceed an object's limit of 1 MiB", BREAKS)
-    metadata = member.names.metadata(name)
-    storage.documents.append(omit_empty(apiVersion="v1", kind=kind, metadata=metadata, **_encode(kind, contents)))
-    items = [{"key": keys[entry.path], "path": entry.path, "mode": entry.mode & FILE_MODE_MAX} for entry in entries]
-    field, reference = ("secret", "secretName") if kind == "Secret" else ("configMap", "name")
-    volume = storage.add_volume(member, suffix, {field: {reference: name, **omit_empty(items=items)}})
-    if not any(map(_needs_copy, entries)):
-        return volume, ""
-    copy = storage.add_volume(member, f"{suffix}-owned", {"emptyDir": {"medium": "Memory"}})
-    arguments = [text for entry in entries for text in (entry.path, f"{entry.uid}:{entry.gid}", f"{entry.mode:o}")]
-    storage.add_script(member, INSTALL_SCRIPT, arguments, {SOURCE: volume, TARGET: copy})
-    return copy, f"{DATA_DIRECTORY}/"
 
 
 def _needs_copy(entry: _File) -> bool:
     """Return whether access to a file depends on an owner or a special mode bit, which Kubernetes cannot set."""
-    is_private = (entry.mode >> 6 | entry.mode >> 3) & ~entry.mode & 0o5
+    owner_or_group_bits = entry.mode >> 6 | entry.mode >> 3
+    is_private = owner_or_group_bits & ~entry.mode & (stat.S_IROTH | stat.S_IXOTH)
     return bool((entry.uid or entry.gid) and is_private) or entry.mode > FILE_MODE_MAX
 
 
@@ -103,5 +144,12 @@ def _encode(kind: str, files: dict[str, bytes]) -> Document:
     binary = {key: base64.b64encode(content).decode() for key, content in files.items()}
     if kind == "Secret":
         return {"type": "Opaque", "data": binary}
-    texts = {key: text for key, raw in files.items() if (text := raw.decode(errors="ignore")).encode() == raw}
-    return {"data": texts, "binaryData": {key: value for key, value in binary.items() if key not in texts}}
+
+    # A ConfigMap's `data` takes only UTF-8.
+    texts = {}
+    for key, content in files.items():
+        text = content.decode(errors="ignore")
+        if text.encode() == content:
+            texts[key] = text
+            del binary[key]
+    return {"data": texts, "binaryData": binary}

@@ -13,18 +13,28 @@ from swarmlet.model.spec import Mount, MountKind, ServiceSpec
 
 def apply_image_settings(stack: str, spec: ServiceSpec, facts: ClusterFacts) -> ServiceSpec:
     """Return the spec with its image's HEALTHCHECK, and with a mount for each VOLUME whose data swarmlet keeps."""
-    template, image = spec.template, facts.images.get(spec.template.image, UNINSPECTED)
+    template = spec.template
+    image = facts.images.get(spec.template.image, UNINSPECTED)
     check = template.health_check or template.image_health_check.apply_overrides(image.health_check)
-    registered = [volume.target for volume in facts.volumes.values() if volume.service == f"{stack}.{spec.name}"]
-    targets = set(map(normpath, (*image.volumes, *registered))) if spec.pin_to_data and not spec.job else set()
-    targets -= {normpath(mount.target) for mounts in (template.mounts, template.files) for mount in mounts}
-    mounts = (*template.mounts, *(Mount(kind=MountKind.VOLUME, target=target) for target in sorted(targets)))
-    return spec.model_copy(update={"template": template.model_copy(update={"health_check": check, "mounts": mounts})})
+
+    targets = set[str]()
+    if spec.pin_to_data and not spec.job:
+        targets.update(map(normpath, image.volumes))
+        for volume in facts.volumes.values():
+            if volume.service == f"{stack}.{spec.name}":
+                targets.add(normpath(volume.target))
+    targets -= {normpath(mount.target) for mount in template.mounts}
+    targets -= {normpath(file.target) for file in template.files}
+    anonymous_mounts = [Mount(kind=MountKind.VOLUME, target=target) for target in sorted(targets)]
+
+    template = template.model_copy(update={"health_check": check, "mounts": (*template.mounts, *anonymous_mounts)})
+    return spec.model_copy(update={"template": template})
 
 
 def name_target_image(member: PodMember) -> str:
     """Return the reference by which Kubernetes pulls a service's image."""
-    source, registry = member.spec.template.image, member.options.registry.rstrip("/")
+    source = member.spec.template.image
+    registry = member.options.registry.rstrip("/")
     if not registry or (image := ImageReference.parse(source)) is None:
         return source
     # Nodes cache tags, so different content must never get the same one.
@@ -34,7 +44,9 @@ def name_target_image(member: PodMember) -> str:
 
 def note_image(member: PodMember) -> None:
     """Add notes if a service's image is unknown, out of Kubernetes' reach, or no longer verified."""
-    notes, target, problem = member.notes, name_target_image(member), member.image.problem
+    notes = member.notes
+    target = name_target_image(member)
+    problem = member.image.problem
     message = f"not inspected, so its HEALTHCHECK, VOLUMEs and file owners may be missing: {problem}"
     notes.add_if(problem, "image", message, BREAKS)
     is_local = is_pushed(target) or target.startswith("localhost/")

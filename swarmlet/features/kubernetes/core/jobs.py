@@ -35,7 +35,9 @@ _WEEKDAYS = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 
 def build_job_manifest(member: PodMember, policy: JobPolicy, pod: Document) -> Document:
     """Build the Job manifest for a job, or the CronJob manifest if it has a schedule."""
-    spec, names, notes = member.spec, member.names, member.notes
+    spec = member.spec
+    names = member.names
+    notes = member.notes
     is_global = spec.mode is ServiceMode.GLOBAL
     notes.add_if(
         is_global, "deploy.mode", "a global job has no Kubernetes equivalent: it runs once, on any node", BREAKS
@@ -46,6 +48,7 @@ def build_job_manifest(member: PodMember, policy: JobPolicy, pod: Document) -> D
     )
     slots = "SWARMLET_SLOT is JOB_COMPLETION_INDEX in Kubernetes, which starts at 0"
     notes.add_if(policy.completions > 1, f"{_KEY}.completions", slots)
+
     completions = 1 if is_global else policy.completions
     job = omit_empty(
         completionMode="Indexed",
@@ -84,11 +87,17 @@ def _runs_once(group: PodGroup) -> bool:
 
 def build_run_to_completion_job(group: PodGroup, pod: Document) -> Document:
     """Build a Job manifest for services that run to completion without being declared as jobs."""
-    first, retries = group.primary_member, _retries(group)
-    replicas = first.spec.replicas
-    indexed = {"completionMode": "Indexed", "backoffLimitPerIndex": retries}
-    limits = indexed if replicas > 1 else {"backoffLimit": retries}
-    return _build_job(first, "restart", {"completions": replicas, "parallelism": replicas, **limits, "template": pod})
+    primary = group.primary_member
+    retries = _retries(group)
+    replicas = primary.spec.replicas
+    job: Document = {"completions": replicas, "parallelism": replicas}
+    if replicas > 1:
+        job["completionMode"] = "Indexed"
+        job["backoffLimitPerIndex"] = retries
+    else:
+        job["backoffLimit"] = retries
+    job["template"] = pod
+    return _build_job(primary, "restart", job)
 
 
 def _build_job(member: PodMember, key: str, job: Document) -> Document:
@@ -124,11 +133,13 @@ def convert_cron_schedule(schedule: str, notes: ExportNotes) -> str:
             BREAKS,
         )
         return " ".join([*rest, day, month, weekday])
-    meets_both = day.startswith("*") or weekday.startswith("*")
-    differs = meets_both is not (_is_wildcard(day) or _is_wildcard(weekday))
+
+    swarmlet_requires_both = day.startswith("*") or weekday.startswith("*")
+    kubernetes_requires_both = _is_wildcard(day) or _is_wildcard(weekday)
     message = f"days must match both {day!r} and {weekday!r} in swarmlet, but only one of them in Kubernetes"
-    notes.add_if(differs, SCHEDULE_KEY, message)
-    return " ".join([*rest, day, month, ",".join(_weekdays(term) for term in weekday.split(","))])
+    notes.add_if(swarmlet_requires_both != kubernetes_requires_both, SCHEDULE_KEY, message)
+    converted_weekday = ",".join(map(_weekdays, weekday.split(",")))
+    return " ".join([*rest, day, month, converted_weekday])
 
 
 def _is_wildcard(field: str) -> bool:
@@ -143,11 +154,18 @@ def _weekdays(term: str) -> str:
         return term
     first, _, last = span.partition("-")
     start = _number(first)
-    end = _number(last) if last else _SUNDAY_AS_SEVEN if step else start
+    if last:
+        end = _number(last)
+    elif step:
+        end = _SUNDAY_AS_SEVEN  # a term such as `1/2` runs to the end of the week
+    else:
+        end = start
+
     days = range(start, end + 1, int(step or 1))
     if _SUNDAY_AS_SEVEN not in days and not (last and end == _SUNDAY_AS_SEVEN):
         return term
-    return ",".join(str(day) for day in sorted({day % _SUNDAY_AS_SEVEN for day in days}))
+    days_from_zero = {day % _SUNDAY_AS_SEVEN for day in days}
+    return ",".join(map(str, sorted(days_from_zero)))
 
 
 def _number(day: str) -> int:

@@ -7,6 +7,7 @@
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 
 from swarmlet.features.kubernetes.core.document import (
     BREAKS,
@@ -53,21 +54,30 @@ from swarmlet.model.spec import CrashLoopAction, MountKind, ServiceSpec, StackSp
 
 def export_to_kubernetes(stack: StackSpec, options: ExportOptions, facts: ClusterFacts) -> KubernetesExport:
     """Convert a stack to Kubernetes manifests."""
-    pods = _group_by_pod(apply_image_settings(stack.name, spec, facts) for _, spec in sorted(stack.services.items()))
-    specs, names = [spec for pod in pods for spec in pod], _assign_names(stack.name, pods)
-    documents = [build_priority_class(priority) for priority in sorted({spec.priority for spec in specs} - {0})]
-    awaited = {name for spec in specs for name in init_dependencies(spec)}
-    members = [PodMember(s, names[s.name], ExportNotes(s.name), s.name in awaited, options, facts) for s in specs]
-    routes, files, volumes = select_routes(members), list[ExportedFile](), list[ExportedVolume]()
+    completed_specs = (apply_image_settings(stack.name, spec, facts) for _, spec in sorted(stack.services.items()))
+    pods = _group_by_pod(completed_specs)
+    specs = list(chain.from_iterable(pods))
+    members = _build_members(stack.name, specs, options, facts)
+    routes = select_routes(members)
+
+    priorities = {spec.priority for spec in specs} - {0}
+    documents = [build_priority_class(priority) for priority in sorted(priorities)]
+    files = list[ExportedFile]()
+    volumes = list[ExportedVolume]()
     for pod in pods:
-        storage = PodVolumes(build_pod_group([member for member in members if member.spec in pod]), members)
+        pod_members = [member for member in members if member.spec in pod]
+        storage = PodVolumes(build_pod_group(pod_members), members)
         documents += _pod_group_manifests(storage, routes)
         files += storage.files
         volumes += storage.data
+
+    # Data that no claim receives is listed too, so that it is not left behind unnoticed.
     stack_notes = ExportNotes("")
-    for name in sorted(facts.volumes.keys() - {volume.volume for volume in volumes}):
+    claimed_volumes = {volume.volume for volume in volumes}
+    for name in sorted(facts.volumes.keys() - claimed_volumes):
         volumes.append(ExportedVolume(volume=name, claim="", sub_path=""))
         stack_notes.add("volumes", f"no claim takes the data of {name}: copy it yourself if it is needed", BREAKS)
+
     images = (ExportedImage(source=member.spec.template.image, target=name_target_image(member)) for member in members)
     return KubernetesExport(
         documents=_deduplicate_claims(documents),
@@ -78,72 +88,117 @@ def export_to_kubernetes(stack: StackSpec, options: ExportOptions, facts: Cluste
     )
 
 
+def _build_members(
+    stack: str, specs: Sequence[ServiceSpec], options: ExportOptions, facts: ClusterFacts
+) -> list[PodMember]:
+    names = _assign_names(stack, specs)
+    awaited = set[str]()
+    for spec in specs:
+        awaited.update(init_dependencies(spec))
+
+    members = []
+    for spec in specs:
+        is_awaited = spec.name in awaited
+        members.append(PodMember(spec, names[spec.name], ExportNotes(spec.name), is_awaited, options, facts))
+    return members
+
+
 def _group_by_pod(specs: Iterable[ServiceSpec]) -> list[list[ServiceSpec]]:
     """Group services by pod, highest priority first. All members of a pod get that priority."""
     pods: dict[str, list[ServiceSpec]] = {}
     for spec in specs:
-        pods.setdefault(f"pod {spec.template.pod}" if spec.template.pod else spec.name, []).append(spec)
+        key = f"pod {spec.template.pod}" if spec.template.pod else spec.name
+        pods.setdefault(key, []).append(spec)
+
     for name, members in pods.items():
         members.sort(key=lambda spec: (-spec.priority, spec.name))
         pods[name] = [spec.model_copy(update={"priority": members[0].priority}) for spec in members]
     return list(pods.values())
 
 
-def _assign_names(stack: str, specs_by_pod: list[list[ServiceSpec]]) -> Mapping[str, KubernetesNames]:
+def _assign_names(stack: str, specs: Sequence[ServiceSpec]) -> Mapping[str, KubernetesNames]:
     """Assign Kubernetes object names to each service, keyed by its Compose name."""
-    specs = [spec for pod_specs in specs_by_pod for spec in pod_specs]
-    services = unique_dns_labels(sorted(spec.name for spec in specs))
-    pods = unique_dns_labels(
-        sorted({f"{spec.template.pod}-pod" for spec in specs if spec.template.pod}), taken=services.values()
-    )
-    pod_names = {spec.name: pods[f"{spec.template.pod}-pod"] if spec.template.pod else "" for spec in specs}
-    mounted = {name_volume(stack, s, m) for s in specs for m in s.template.mounts if m.kind is MountKind.VOLUME}
-    taken = frozenset([*services.values(), *pod_names.values(), *collect_aliases(specs)])
-    return {
-        spec.name: KubernetesNames(
+    # Services are named before pods, because other services connect to them by name.
+    service_labels = unique_dns_labels(sorted(spec.name for spec in specs))
+    shared_pods = {f"{spec.template.pod}-pod" for spec in specs if spec.template.pod}
+    pod_labels = unique_dns_labels(sorted(shared_pods), taken=service_labels.values())
+
+    shared_pod_names = {}
+    pod_names = {}
+    mounted_volumes = set()
+    for spec in specs:
+        shared_pod_name = pod_labels[f"{spec.template.pod}-pod"] if spec.template.pod else ""
+        shared_pod_names[spec.name] = shared_pod_name
+        pod_names[spec.name] = shared_pod_name or service_labels[spec.name]
+        for mount in spec.template.mounts:
+            if mount.kind is MountKind.VOLUME:
+                mounted_volumes.add(name_volume(stack, spec, mount))
+
+    taken = frozenset([*service_labels.values(), *shared_pod_names.values(), *collect_aliases(specs)])
+    claim_names = unique_dns_labels(sorted(mounted_volumes))
+    names = {}
+    for spec in specs:
+        names[spec.name] = KubernetesNames(
             stack=stack,
-            name=services[spec.name],
-            pod=pod_names[spec.name],
-            pods={name: pod or services[name] for name, pod in pod_names.items()},
+            name=service_labels[spec.name],
+            pod=shared_pod_names[spec.name],
+            pods=pod_names,
             taken=taken,
-            volumes=unique_dns_labels(sorted(mounted)),
+            volumes=claim_names,
         )
-        for spec in specs
-    }
+    return names
 
 
 def _pod_group_manifests(storage: PodVolumes, routes: Mapping[str, Sequence[HttpRoute]]) -> list[Document]:
-    group, stack = storage.group, storage.stack
-    mounts = [[*build_volume_mounts(member, storage), *build_file_mounts(member, storage)] for member in group.members]
-    kind, pods = select_workload_kind(storage), []
+    group = storage.group
+    stack = storage.stack
+
+    # The mounts come first: they fill `storage`, on which the kind of workload depends.
+    mounts = []
+    for member in group.members:
+        mounts.append(build_volume_mounts(member, storage) + build_file_mounts(member, storage))
+    kind = select_workload_kind(storage)
+
+    pods = []
     documents = [*storage.documents, *build_network_policies(group, stack, routes)]
     for member, member_mounts in zip(group.members, mounts, strict=True):
         _note_unsupported_settings(member, group)
         pods.append(build_pod_template(member, group, member_mounts, kind))
         if member.spec.job is None:
             documents += build_name_services(member, stack, is_stateful=kind == "StatefulSet")
-            documents += [*build_published_services(member), *build_ingress(member, routes[member.spec.name])]
+            documents += build_published_services(member)
+            documents += build_ingress(member, routes[member.spec.name])
+
     note_pod_wide_settings(group)
     pod = merge_pod_templates(pods)
-    inits = [*storage.init_containers.values(), *pod["spec"].get("initContainers", ())]
-    pod["spec"] |= omit_empty(initContainers=inits, volumes=list(storage.volumes.values()))
-    losses = ((member, key, loss) for member in group.members for key, loss in list_lost_protections(member))
-    accepted = [member.accept_loss(key, "its workload", loss) for member, key, loss in losses]
-    if not all(accepted):
+    init_containers = [*storage.init_containers.values(), *pod["spec"].get("initContainers", ())]
+    pod["spec"] |= omit_empty(initContainers=init_containers, volumes=list(storage.volumes.values()))
+
+    # Each lost protection gets its note, even after one of them has ruled out the workload.
+    is_exported = True
+    for member in group.members:
+        for key, loss in list_lost_protections(member):
+            is_exported &= member.accept_loss(key, "its workload", loss)
+    if not is_exported:
         return documents
+
     workload = build_workload_manifest(storage, pod, kind)
     return [*documents, workload, *build_autoscaler_manifests(group, kind), *build_disruption_budgets(group)]
 
 
 def _note_unsupported_settings(member: PodMember, group: PodGroup) -> None:
-    spec, notes = member.spec, member.notes
+    spec = member.spec
+    notes = member.notes
     note_image(member)
     note_service_discovery(member)
-    others = spec.depends_on.keys() - {init.spec.name for init in group.init_members}
-    notes.add_if(others, "depends_on", "pods start in any order: its program must wait, or exit and be restarted")
-    notes.add_if(others and group.is_job, "depends_on", "a Job that starts too early may fail for good", BREAKS)
+
+    # Init containers are the only dependencies that Kubernetes waits for.
+    unawaited = spec.depends_on.keys() - {init.spec.name for init in group.init_members}
+    notes.add_if(unawaited, "depends_on", "pods start in any order: its program must wait, or exit and be restarted")
+    notes.add_if(unawaited and group.is_job, "depends_on", "a Job that starts too early may fail for good", BREAKS)
     notes.add_if(spec.restarts_with, "depends_on", "pods are not restarted with those they depend on")
     notes.add_if(spec.optional_dependencies, "depends_on", "`required: false` has no effect")
+
     notes.add_if(spec.idle_s, "x-swarmlet.scale_to_zero", "it runs all the time")
     has_action = spec.template.restart.on_crash_loop is not CrashLoopAction.PARK
     notes.add_if(has_action, "x-swarmlet.on_crash_loop", "its pods are restarted indefinitely, without an alert")

@@ -71,7 +71,8 @@ def unique_dns_labels(
     names: dict[str, str] = {}
     used = set(taken)
     for text in texts:
-        name, suffix = to_dns_label(text, length_max), text
+        name = to_dns_label(text, length_max)
+        suffix = text
         while name in used:
             suffix = short_hash(suffix)
             name = f"{name[: length_max - 7].rstrip('-')}-{suffix}"

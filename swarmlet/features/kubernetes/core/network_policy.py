@@ -6,6 +6,7 @@ In a NetworkPolicy an empty list of peers or ports means all of them, so a rule 
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import ip_network
+from itertools import product
 
 from swarmlet.features.kubernetes.core.document import BREAKS, OPENS, Document, omit_empty
 from swarmlet.features.kubernetes.core.names import NAME_LABEL, STACK_LABEL
@@ -27,72 +28,119 @@ def build_network_policies(
     group: PodGroup, stack: Sequence[PodMember], routes: Mapping[str, Sequence[HttpRoute]]
 ) -> list[Document]:
     """Return a list with the pod's NetworkPolicy, or an empty list if it uses the node's network."""
-    first, ingress, egress = group.primary_member, list[Document](), list[Document]()
-    network = first.spec.template.options.network
+    primary = group.primary_member
+    network = primary.spec.template.options.network
     if network is NetworkMode.HOST:
         message = "NetworkPolicies see it as its node: allow the nodes' addresses in those of the services it calls"
-        first.notes.add_if(len(stack) > 1, "network_mode", message, BREAKS)
+        primary.notes.add_if(len(stack) > 1, "network_mode", message, BREAKS)
         return []
-    first.notes.add("networks", "isolation depends on a network plugin that enforces NetworkPolicies", OPENS)
-    for member in group.members if network is not NetworkMode.NONE else ():
+    primary.notes.add("networks", "isolation depends on a network plugin that enforces NetworkPolicies", OPENS)
+
+    # A pod without a network gets no rules, which denies all traffic.
+    connected_members = () if network is NetworkMode.NONE else group.members
+    ingress = list[Document]()
+    egress = list[Document]()
+    for member in connected_members:
         _note_other_stacks(member)
         ingress += _allow_callers(member, stack)
-        published = member.spec.template.ports if member.spec.allow_from is None and not member.spec.job else ()
-        public = {(port.target, port.protocol) for port in published if port.host_address in ALL_INTERFACES}
-        public |= {(route.port, "tcp") for route in routes[member.spec.name]}
-        ingress += [{"ports": _ports(public)}] if public else []
+        public_ports = _list_public_ports(member.spec, routes[member.spec.name])
+        if public_ports:
+            ingress.append({"ports": _ports(public_ports)})
         egress += [rule for rule in _allow_egress(member) if rule not in egress]
-    rules = {"policyTypes": ["Ingress", "Egress"], "ingress": ingress, "egress": egress}
-    selector = {"matchLabels": first.names.pod_selector()}
-    return [first.names.build_manifest("networking.k8s.io/v1 NetworkPolicy", podSelector=selector, **rules)]
+
+    policy = primary.names.build_manifest(
+        "networking.k8s.io/v1 NetworkPolicy",
+        podSelector={"matchLabels": primary.names.pod_selector()},
+        policyTypes=["Ingress", "Egress"],
+        ingress=ingress,
+        egress=egress,
+    )
+    return [policy]
+
+
+def _list_public_ports(spec: ServiceSpec, routes: Sequence[HttpRoute]) -> set[tuple[int, str]]:
+    """Return the (container port, protocol) pairs that are open to every client."""
+    ports = {(route.port, "tcp") for route in routes}
+    if spec.allow_from is None and not spec.job:
+        for port in spec.template.ports:
+            if port.host_address in ALL_INTERFACES:
+                ports.add((port.target, port.protocol))
+    return ports
 
 
 def _allow_callers(member: PodMember, stack: Sequence[PodMember]) -> Iterator[Document]:
-    spec, name, sources = member.spec, member.names.stack, member.spec.allow_from
-    networks = _networks(name, spec)
+    """Yield an ingress rule for each source in `allow_from`, or by default for each of the service's networks."""
+    sources = member.spec.allow_from
     if sources is None:
+        networks = _networks(member.names.stack, member.spec)
         sources = tuple(AllowedSource(network=network) for network in sorted(networks))
-    neighbours = [other.spec for other in stack if networks & _networks(name, other.spec)]
+
     for source in sources:
-        ports = omit_empty(ports=_ports((port, protocol) for port in source.ports for protocol in ("tcp", "udp")))
-        callers = [
-            s for s in neighbours if source.service == f"{name}.{s.name}" or source.network in _networks(name, s)
-        ]
+        ports = omit_empty(ports=_ports(product(source.ports, ("tcp", "udp"))))
         if source.addresses:
             message = "address ranges need a load balancer that preserves client addresses, and may match pod IPs"
             member.notes.add(_ALLOW_FROM, message, OPENS)
             yield {"from": [{"ipBlock": {"cidr": source.addresses}}], **ports}
-        elif pods := sorted({member.names.pods[caller.name] for caller in callers}):
+        elif pods := _list_caller_pods(member, source, stack):
             expression = {"key": NAME_LABEL, "operator": "In", "values": pods}
-            selector = {"matchLabels": {STACK_LABEL: to_dns_label(name)}, "matchExpressions": [expression]}
+            selector = {
+                "matchLabels": {STACK_LABEL: to_dns_label(member.names.stack)},
+                "matchExpressions": [expression],
+            }
             yield {"from": [{"podSelector": selector}], **ports}
         else:
             message = f"{source.service or source.network} is outside its stack or networks: extend the NetworkPolicy"
             member.notes.add(_ALLOW_FROM, message, BREAKS)
 
 
+def _list_caller_pods(member: PodMember, source: AllowedSource, stack: Sequence[PodMember]) -> list[str]:
+    """Return the names of the stack's pods that match a source and share a network with the service."""
+    stack_name = member.names.stack
+    own_networks = _networks(stack_name, member.spec)
+    pods = set()
+    for caller in stack:
+        caller_networks = _networks(stack_name, caller.spec)
+        is_allowed = source.service == f"{stack_name}.{caller.spec.name}" or source.network in caller_networks
+        if is_allowed and own_networks & caller_networks:
+            pods.add(member.names.pods[caller.spec.name])
+    return sorted(pods)
+
+
 def _allow_egress(member: PodMember) -> list[Document]:
-    spec, notes = member.spec, member.notes
+    spec = member.spec
+    notes = member.notes
     if spec.isolated:
         notes.add("networks", "the cluster's DNS server resolves external names for internal networks too", OPENS)
-        own = {"podSelector": {"matchLabels": {STACK_LABEL: to_dns_label(member.names.stack)}}}
-        return [{"to": [own]}, {"to": [_ALL_PODS], "ports": _ports(_DNS)}]
+        own_stack = {"podSelector": {"matchLabels": {STACK_LABEL: to_dns_label(member.names.stack)}}}
+        return [{"to": [own_stack]}, {"to": [_ALL_PODS], "ports": _ports(_DNS)}]
+
     key = "x-swarmlet.allow_to_nodes" if spec.allow_to_nodes else "networks"
     notes.add(key, "pods can reach all ports of nodes, and all pods that have no NetworkPolicy", OPENS)
-    named = (line.partition(":")[2] for line in spec.template.options.extra_hosts)
-    metadata = [{"ipBlock": {"cidr": str(ip_network(address))}} for address in named if is_metadata_address(address)]
-    outside = [
-        {"ipBlock": {"cidr": cidr, "except": [other for other in METADATA_NETWORKS if (":" in other) == (":" in cidr)]}}
-        for cidr in ("0.0.0.0/0", "::/0")
-    ]
-    return [{"to": [_ALL_PODS, *outside, *metadata]}, {"ports": _ports(_DNS)}]
+
+    # Every address is allowed except for cloud metadata, unless `extra_hosts` names it.
+    peers = [_ALL_PODS]
+    for cidr in ("0.0.0.0/0", "::/0"):
+        is_ipv6 = ":" in cidr
+        metadata_networks = [network for network in METADATA_NETWORKS if (":" in network) == is_ipv6]
+        peers.append({"ipBlock": {"cidr": cidr, "except": metadata_networks}})
+    for line in spec.template.options.extra_hosts:
+        address = line.partition(":")[2]
+        if is_metadata_address(address):
+            peers.append({"ipBlock": {"cidr": str(ip_network(address))}})
+    return [{"to": peers}, {"ports": _ports(_DNS)}]
 
 
 def _note_other_stacks(member: PodMember) -> None:
-    stack, others = member.names.stack, member.facts.other_services
-    joined = {network for id_, spec in (others or {}).items() for network in _networks(id_.partition(".")[0], spec)}
+    stack = member.names.stack
+    other_services = member.facts.other_services
+    foreign_networks = set[str]()
+    for service_id, spec in (other_services or {}).items():
+        other_stack = service_id.partition(".")[0]
+        foreign_networks |= _networks(other_stack, spec)
+
     for network in sorted(_networks(stack, member.spec)):
-        is_shared = not network.startswith(f"{stack}_") if others is None else network in joined
+        # If the other stacks are unknown, only the name can tell whether they may use a network.
+        is_shared = not network.startswith(f"{stack}_") if other_services is None else network in foreign_networks
         message = f"{network} no longer connects it to other stacks: move them too, and extend the NetworkPolicies"
         member.notes.add_if(is_shared, "networks", message, BREAKS)
 

@@ -24,39 +24,34 @@ _TOLERATIONS = "x-swarmlet.tolerations"
 
 def build_scheduling_fields(member: PodMember) -> Document:
     """Return the scheduling fields of a service's pod spec."""
-    placement, selector, notes = member.spec.placement, member.names.pod_selector(), member.notes
+    placement = member.spec.placement
+    selector = member.names.pod_selector()
+    notes = member.notes
     packs = placement.strategy is model.PlacementStrategy.BINPACK
     notes.add_if(packs, "x-swarmlet.placement.strategy", "is a setting of the whole scheduler")
     message = "Kubernetes waits 5 minutes for an unreachable node, unless a toleration says otherwise"
     notes.add_if(member.spec.replace_after_s is not None, "x-swarmlet.replace_after", message)
-    required = [
-        _expression(constraint, notes) for constraint in (*placement.constraints, *_platform(placement.platform, notes))
-    ]
-    notes.add_if(placement.constraints, _CONSTRAINTS, "pods stay pending until nodes have these names or labels")
-    preferred = []
-    for preference in placement.preferences:
-        desired = preference.constraint.model_copy(update={"equal": preference.constraint.equal is not preference.anti})
-        preferred.append(
-            {"weight": preference.weight, "preference": {"matchExpressions": [_expression(desired, notes)]}}
-        )
-    nodes = {"nodeSelectorTerms": [{"matchExpressions": required}]} if required else None
+    node_affinity = _node_affinity(member)
+
     limit = placement.per_node_max
     notes.add_if(limit > 1, "deploy.placement.max_replicas_per_node", "only 1 is supported: omitted")
     one_per_node = [{"labelSelector": {"matchLabels": selector}, "topologyKey": HOSTNAME_LABEL}] if limit == 1 else []
     affinity = omit_empty(
-        nodeAffinity=_affinity_rules(nodes, preferred),
+        nodeAffinity=node_affinity,
         podAffinity=_pod_affinity(member, [], anti=False),
         podAntiAffinity=_pod_affinity(member, one_per_node, anti=True),
     )
-    spread = [
-        {
-            "maxSkew": 1,
-            "topologyKey": kubernetes_node_label(label),
-            "whenUnsatisfiable": "ScheduleAnyway",
-            "labelSelector": {"matchLabels": selector},
-        }
-        for label in placement.spread
-    ]
+
+    spread = []
+    for label in placement.spread:
+        spread.append(
+            {
+                "maxSkew": 1,
+                "topologyKey": kubernetes_node_label(label),
+                "whenUnsatisfiable": "ScheduleAnyway",
+                "labelSelector": {"matchLabels": selector},
+            }
+        )
     return omit_empty(
         affinity=affinity,
         topologySpreadConstraints=spread,
@@ -67,7 +62,9 @@ def build_scheduling_fields(member: PodMember) -> Document:
 
 def priority_class_name(priority: int) -> str | None:
     """Return the PriorityClass name for a priority, or None for the default priority 0."""
-    return f"swarmlet-{'minus-' if priority < 0 else ''}{abs(priority)}" if priority else None
+    if not priority:
+        return None
+    return f"swarmlet-minus-{-priority}" if priority < 0 else f"swarmlet-{priority}"
 
 
 def build_priority_class(priority: int) -> Document:
@@ -79,6 +76,24 @@ def build_priority_class(priority: int) -> Document:
 def kubernetes_node_label(attribute: str) -> str:
     """Return the Kubernetes node label for a node attribute, using well-known labels such as the zone's."""
     return _LABELS.get(attribute) or attribute.removeprefix(model.LABEL_PREFIX)
+
+
+def _node_affinity(member: PodMember) -> Document:
+    placement = member.spec.placement
+    notes = member.notes
+    constraints = (*placement.constraints, *_platform(placement.platform, notes))
+    expressions = [_expression(constraint, notes) for constraint in constraints]
+    notes.add_if(placement.constraints, _CONSTRAINTS, "pods stay pending until nodes have these names or labels")
+    required = {"nodeSelectorTerms": [{"matchExpressions": expressions}]} if expressions else None
+
+    preferred = []
+    for preference in placement.preferences:
+        constraint = preference.constraint
+        if preference.anti:  # Kubernetes has no anti-affinity for nodes
+            constraint = constraint.model_copy(update={"equal": not constraint.equal})
+        term = {"matchExpressions": [_expression(constraint, notes)]}
+        preferred.append({"weight": preference.weight, "preference": term})
+    return _affinity_rules(required, preferred)
 
 
 def _affinity_rules(required: object, preferred: list[Document]) -> Document:
@@ -106,12 +121,11 @@ def _expression(constraint: model.Constraint, notes: ExportNotes) -> Document:
         f"node.id is mapped to {HOSTNAME_LABEL}: write the node's name",
         BREAKS,
     )
-    key, operator = kubernetes_node_label(constraint.attribute), "In" if constraint.equal else "NotIn"
-    value = (
-        model.normalize_architecture(constraint.value)
-        if constraint.attribute == model.ARCHITECTURE
-        else constraint.value
-    )
+    key = kubernetes_node_label(constraint.attribute)
+    operator = "In" if constraint.equal else "NotIn"
+    value = constraint.value
+    if constraint.attribute == model.ARCHITECTURE:
+        value = model.normalize_architecture(value)
     notes.add_if(
         not is_valid_label(key, value), _CONSTRAINTS, f"{key}={value} is not a valid Kubernetes node label", BREAKS
     )
@@ -119,7 +133,8 @@ def _expression(constraint: model.Constraint, notes: ExportNotes) -> Document:
 
 
 def _pod_affinity(member: PodMember, required: list[Document], *, anti: bool) -> Document:
-    names, preferred = member.names, []
+    names = member.names
+    preferred = []
     for affinity in member.spec.placement.affinities:
         if affinity.anti is not anti:
             continue
@@ -138,7 +153,8 @@ def _pod_affinity(member: PodMember, required: list[Document], *, anti: bool) ->
 
 def _toleration(toleration: model.Toleration, notes: ExportNotes) -> Document:
     """Convert a toleration. In Kubernetes, a toleration without a key must match every value."""
-    key, effect = toleration.key, toleration.effect
+    key = toleration.key
+    effect = toleration.effect
     value = toleration.value if key else None
     message = f"the value {toleration.value!r} is not supported without a key: taints with any value are tolerated"
     notes.add_if(value != toleration.value, _TOLERATIONS, message)

@@ -55,28 +55,19 @@ _TASK_FIELDS = {
 
 def build_pod_template(member: PodMember, group: PodGroup, mounts: list[Document], kind: str) -> Document:
     """Build a pod template with only this member's container and no volumes, for a workload of the given kind."""
-    names, notes, template = member.names, member.notes, member.spec.template
-    options, is_init = template.options, member in group.init_members
+    names = member.names
+    notes = member.notes
+    template = member.spec.template
+    options = template.options
+    is_init = member in group.init_members
     container = _build_container(member, mounts, kind, is_init=is_init)
     labels, annotations = _metadata(template, notes)
     # A changed config or secret changes the revision, which replaces the pods as it does in swarmlet.
     annotations[REVISION_ANNOTATION] = template.revision()
-    is_lost = options.hostname and ("{{" in options.hostname or kind == "StatefulSet")
-    notes.add_if(is_lost, "hostname", "becomes the pod's name: check whether its data or peers depend on it", BREAKS)
-    keeps_default = kind == "StatefulSet" and names.pod in ("", names.name)
-    notes.add_if(
-        template.writes_data and not (options.hostname or keeps_default or group.is_job or group.runs_to_completion),
-        "hostname",
-        "becomes the pod's name, which differs from the replica's: check whether its data depends on it",
-    )
-    hostname = to_dns_label(options.hostname) if options.hostname and not is_lost else None
-    notes.add_if(
-        hostname not in (None, options.hostname),
-        "hostname",
-        f"becomes {hostname}, since Kubernetes requires a single DNS label",
-    )
+    hostname = _select_hostname(member, group, kind)
+    container_field = "initContainers" if is_init else "containers"
     spec = omit_empty(
-        **{"initContainers" if is_init else "containers": [container]},
+        **{container_field: [container]},
         restartPolicy=pod_restart_policy(group),
         automountServiceAccountToken=False,
         # Injected variables such as DB_PORT=tcp://… would collide with variables that programs expect.
@@ -92,10 +83,35 @@ def build_pod_template(member: PodMember, group: PodGroup, mounts: list[Document
     return {"metadata": {"labels": {**labels, **names.pod_selector()}, "annotations": annotations}, "spec": spec}
 
 
+def _select_hostname(member: PodMember, group: PodGroup, kind: str) -> str | None:
+    """Return the pod's `hostname`, or None for the pod's name, and add notes if it differs from swarmlet's."""
+    names = member.names
+    notes = member.notes
+    template = member.spec.template
+    requested = template.options.hostname
+    if not requested:
+        keeps_default = kind == "StatefulSet" and names.pod in ("", names.name)
+        is_affected = template.writes_data and not (keeps_default or group.is_job or group.runs_to_completion)
+        message = "becomes the pod's name, which differs from the replica's: check whether its data depends on it"
+        notes.add_if(is_affected, "hostname", message)
+        return None
+
+    # Kubernetes has no placeholders in host names, and a StatefulSet replaces them.
+    if "{{" in requested or kind == "StatefulSet":
+        notes.add("hostname", "becomes the pod's name: check whether its data or peers depend on it", BREAKS)
+        return None
+
+    hostname = to_dns_label(requested)
+    notes.add_if(hostname != requested, "hostname", f"becomes {hostname}, since Kubernetes requires a single DNS label")
+    return hostname
+
+
 def select_pull_policy(member: PodMember) -> str:
     """Return the `imagePullPolicy` of a service. A copy in the target registry is on no node at first."""
     policy = member.spec.template.pull_policy
-    return _PULL[PullPolicy.MISSING if member.options.registry and policy is PullPolicy.NEVER else policy]
+    if member.options.registry and policy is PullPolicy.NEVER:
+        policy = PullPolicy.MISSING
+    return _PULL[policy]
 
 
 def build_field_variable(name: str, path: str) -> Document:
@@ -105,15 +121,26 @@ def build_field_variable(name: str, path: str) -> Document:
 
 def _metadata(template: TaskTemplate, notes: ExportNotes) -> tuple[dict[str, str], dict[str, str]]:
     """Return (labels, annotations). Labels that are invalid in Kubernetes become annotations where possible."""
-    labels = {key: value for key, value in template.labels.items() if is_valid_label(key, value)}
-    rest = {**template.options.annotations, **{k: v for k, v in template.labels.items() if k not in labels}}
-    annotations = {key: value for key, value in rest.items() if is_valid_label_key(key)}
-    moved = [key for key in template.labels if key in annotations]
-    notes.add_if(
-        moved, "labels", f"exported as annotations, since label values must be short names: {', '.join(moved)}"
-    )
-    lost = [key for key in rest if key not in annotations]
-    notes.add_if(lost, "labels", f"not valid label or annotation names, omitted: {', '.join(lost)}")
+    labels = {}
+    candidates = dict(template.options.annotations)
+    for key, value in template.labels.items():
+        if is_valid_label(key, value):
+            labels[key] = value
+        else:
+            candidates[key] = value
+
+    annotations = {}
+    omitted_keys = []
+    for key, value in candidates.items():
+        if is_valid_label_key(key):
+            annotations[key] = value
+        else:
+            omitted_keys.append(key)
+
+    moved_keys = [key for key in template.labels if key in annotations]
+    message = f"exported as annotations, since label values must be short names: {', '.join(moved_keys)}"
+    notes.add_if(moved_keys, "labels", message)
+    notes.add_if(omitted_keys, "labels", f"not valid label or annotation names, omitted: {', '.join(omitted_keys)}")
     return labels, annotations
 
 
@@ -130,20 +157,24 @@ def _aliases(options: ContainerOptions, notes: ExportNotes) -> list[Document]:
 
 def _dns(options: ContainerOptions, notes: ExportNotes) -> Document:
     notes.add_if(options.dns, "dns", "these name servers are queried in addition to the cluster DNS, not instead of it")
-    split_options = (option.partition(":") for option in options.dns_options)
-    resolver_options = [omit_empty(name=name, value=value or None) for name, _, value in split_options]
+    resolver_options = []
+    for option in options.dns_options:
+        name, _, value = option.partition(":")
+        resolver_options.append(omit_empty(name=name, value=value or None))
     return omit_empty(nameservers=list(options.dns), searches=list(options.dns_search), options=resolver_options)
 
 
 def _environment(member: PodMember, kind: str) -> list[Document]:
     """Return the variables that identify a task, and then the service's own, whose placeholders refer to them."""
-    spec, notes = member.spec, member.notes
+    spec = member.spec
+    notes = member.notes
     variables = [build_field_variable(name, path) for name, path in _TASK_FIELDS.items()]
     variables.append({"name": "SWARMLET_SERVICE", "value": f"{member.names.stack}.{spec.name}"})
     if kind == "StatefulSet":
         variables.append(build_field_variable("SWARMLET_SLOT", "metadata.labels['apps.kubernetes.io/pod-index']"))
     else:
         notes.add_if(uses_slot(spec.template), "environment", f"the pods of a {kind} have no slot number", BREAKS)
+
     references = {variable["name"]: f"$({variable['name']})" for variable in variables}
     for name, value in spec.template.environment.items():
         if not _VARIABLE.fullmatch(name):  # some versions after 1.30 accept more
@@ -160,10 +191,16 @@ def uses_slot(template: TaskTemplate) -> bool:
 
 
 def _build_container(member: PodMember, mounts: list[Document], kind: str, *, is_init: bool) -> Document:
-    template, notes, options = member.spec.template, member.notes, member.spec.template.options
+    template = member.spec.template
+    notes = member.notes
+    options = member.spec.template.options
     _note_unsupported_options(template, notes)
     notes.add_if(is_init and (template.health_check or template.readiness), "healthcheck", "init containers have none")
     drain_s = 0 if is_init else ceil_seconds(template.drain_s)
+    ports = []
+    for port, protocol in list_declared_ports(member.spec):
+        ports.append(omit_empty(containerPort=port, protocol=None if protocol == "tcp" else protocol.upper()))
+
     return omit_empty(
         name=member.names.name,
         image=name_target_image(member),
@@ -172,10 +209,7 @@ def _build_container(member: PodMember, mounts: list[Document], kind: str, *, is
         workingDir=template.working_dir or None,
         env=_environment(member, kind),
         lifecycle={"preStop": {"sleep": {"seconds": drain_s}}} if drain_s else None,
-        ports=[
-            {"containerPort": port} if protocol == "tcp" else {"containerPort": port, "protocol": protocol.upper()}
-            for port, protocol in list_declared_ports(member.spec)
-        ],
+        ports=ports,
         resources=_resources(template, notes),
         volumeMounts=mounts,
         **({} if is_init else _probes(template, notes)),
@@ -187,20 +221,24 @@ def _build_container(member: PodMember, mounts: list[Document], kind: str, *, is
 
 def _program(template: TaskTemplate, notes: ExportNotes) -> Document:
     """Map `entrypoint` to Kubernetes' `command` and `command` to `args`. Each replaces the image's default."""
-    entrypoint, command = template.entrypoint, template.command
+    entrypoint = template.entrypoint
+    command = template.command
     unclear = "can't be cleared without {}: the image's default applies"
     if entrypoint == ():
         notes.add_if(not command, "entrypoint", unclear.format("a command"), BREAKS)
-        entrypoint, command = command, None
+        entrypoint = command
+        command = None
     notes.add_if(command == () and not entrypoint, "command", unclear.format("an entrypoint"), BREAKS)
     return {"command": list(map(escape_dollars, entrypoint or ())), "args": list(map(escape_dollars, command or ()))}
 
 
 def _resources(template: TaskTemplate, notes: ExportNotes) -> Document:
-    limits, requests = _resource_quantities(template.limits), _resource_quantities(template.reservations)
+    limits = _resource_quantities(template.limits)
+    requests = _resource_quantities(template.reservations)
     requests = dict.fromkeys(limits, "0") | requests  # Kubernetes would reserve the whole limit
+
     for kind, count in template.reservations.devices.items():
-        resource = GPU_RESOURCE if kind == GPU else kind if "/" in kind else f"swarmlet/{kind}"
+        resource = _name_device_resource(kind)
         limits[resource] = "1" if count == ALL_DEVICES else str(count)
         notes.add_if(
             count == ALL_DEVICES, _DEVICES, f"requesting all of a node's {kind} is not supported: 1 is requested"
@@ -208,6 +246,7 @@ def _resources(template: TaskTemplate, notes: ExportNotes) -> Document:
         has_ids = kind in template.reservations.device_ids
         notes.add_if(has_ids, _DEVICES, f"device_ids are omitted: the device plugin chooses the {kind}")
         notes.add(_DEVICES, f"{kind} is {resource}, which needs its device plugin")
+
     message = "is a setting of the kubelet, for all pods alike"
     notes.add_if(template.limits.pids, "deploy.resources.limits.pids", message, OPENS)
     message = "the default limits on processes and memory are lost: set podPidsLimit and a LimitRange"
@@ -215,9 +254,20 @@ def _resources(template: TaskTemplate, notes: ExportNotes) -> Document:
     return omit_empty(limits=limits, requests=requests)
 
 
+def _name_device_resource(kind: str) -> str:
+    if kind == GPU:
+        return GPU_RESOURCE
+    return kind if "/" in kind else f"swarmlet/{kind}"
+
+
 def _resource_quantities(resources: Resources) -> Document:
-    cpus = format_milli_quantity(math.ceil(round(resources.cpus * 1000, 3))) if resources.cpus else None
-    return omit_empty(cpu=cpus, memory=format_byte_quantity(resources.memory_bytes) if resources.memory_bytes else None)
+    quantities = {}
+    if resources.cpus:
+        millicpus = math.ceil(round(resources.cpus * 1000, 3))  # without `round`, float errors would be rounded up
+        quantities["cpu"] = format_milli_quantity(millicpus)
+    if resources.memory_bytes:
+        quantities["memory"] = format_byte_quantity(resources.memory_bytes)
+    return quantities
 
 
 def _note_unsupported_options(template: TaskTemplate, notes: ExportNotes) -> None:
@@ -235,7 +285,8 @@ def _note_unsupported_options(template: TaskTemplate, notes: ExportNotes) -> Non
 
 
 def _probes(template: TaskTemplate, notes: ExportNotes) -> Document:
-    health, readiness = template.health_check, template.readiness
+    health = template.health_check
+    readiness = template.readiness
     for key, check in (("healthcheck", health), ("x-swarmlet.readiness", readiness)):
         in_fractions = check and (check.interval_s % 1 or check.timeout_s % 1)
         notes.add_if(in_fractions, key, "probes are timed in whole seconds: rounded up")

@@ -88,26 +88,32 @@ class PodGroup(Struct, frozen=True):
 
 def build_pod_group(members: Sequence[PodMember]) -> PodGroup:
     """Split a pod's members, sorted by descending priority, into init containers and regular containers."""
-    member_names = {member.spec.name for member in members}
-    awaited = {name for member in members for name in init_dependencies(member.spec)}
-    if any(not member.runs_to_completion for member in members):
+    awaited = set[str]()
+    for member in members:
+        awaited.update(init_dependencies(member.spec))
+    if not all(member.runs_to_completion for member in members):
         awaited |= {member.spec.name for member in members if member.is_awaited}
     candidates = [member for member in members if member.runs_to_completion and member.spec.name in awaited]
-    inits: list[PodMember] = []
-    while ready := [
-        member
-        for member in candidates
-        if not member.spec.depends_on.keys() & member_names - {init.spec.name for init in inits}
-    ]:
-        inits.append(ready[0])
+
+    # Init containers run in order and before all others, so each can depend only on earlier ones.
+    unfinished_names = {member.spec.name for member in members}
+    init_members: list[PodMember] = []
+    while ready := [member for member in candidates if unfinished_names.isdisjoint(member.spec.depends_on)]:
+        init_members.append(ready[0])
         candidates.remove(ready[0])
-    return PodGroup(tuple(inits), tuple(member for member in members if member not in inits))
+        unfinished_names.remove(ready[0].spec.name)
+
+    regular_members = [member for member in members if member not in init_members]
+    return PodGroup(tuple(init_members), tuple(regular_members))
 
 
 def note_pod_wide_settings(group: PodGroup) -> None:
     """Add notes for settings that are per container in swarmlet but pod-wide in Kubernetes."""
-    hostname = next((name for member in group.members if (name := member.spec.template.options.hostname)), "")
-    for member in group.members if len(group.members) > 1 else ():
+    if len(group.members) <= 1:
+        return
+    hostnames = [member.spec.template.options.hostname for member in group.members]
+    hostname = next(filter(None, hostnames), "")
+    for member in group.members:
         options = member.spec.template.options
         member_hostname = options.hostname
         member.notes.add_if(
@@ -131,28 +137,38 @@ def merge_pod_templates(pods: Sequence[Document]) -> Document:
     result: Document = reduce(_deep_merge, pods)
     revisions = [pod["metadata"]["annotations"][REVISION_ANNOTATION] for pod in pods]
     result["metadata"]["annotations"][REVISION_ANNOTATION] = ".".join(revisions)
+
+    # `_deep_merge` joins lists, which is wrong for tolerations, node requirements and sysctls.
     spec = result["spec"]
-    tolerated = [pod["spec"].get("tolerations", []) for pod in pods]
-    common = [toleration for toleration in tolerated[0] if all(toleration in others for others in tolerated)]
+    common = pods[0]["spec"].get("tolerations", [])
+    for pod in pods[1:]:
+        tolerated = pod["spec"].get("tolerations", [])
+        common = [toleration for toleration in common if toleration in tolerated]
     spec.pop("tolerations", None)
     if common:
         spec["tolerations"] = common
+
     nodes = spec.get("affinity", {}).get("nodeAffinity", {})
     if required := nodes.get("requiredDuringSchedulingIgnoredDuringExecution"):
         # Kubernetes combines separate terms with OR, so put all expressions into one term.
-        expressions = [expression for term in required["nodeSelectorTerms"] for expression in term["matchExpressions"]]
+        expressions = []
+        for term in required["nodeSelectorTerms"]:
+            expressions += term["matchExpressions"]
         required["nodeSelectorTerms"] = [{"matchExpressions": expressions}]
+
     if sysctls := spec.get("securityContext", {}).get("sysctls"):
-        spec["securityContext"]["sysctls"] = list({sysctl["name"]: sysctl for sysctl in reversed(sysctls)}.values())[
-            ::-1
-        ]
+        # In reverse, so that the first member's value wins.
+        sysctls_by_name = {sysctl["name"]: sysctl for sysctl in reversed(sysctls)}
+        spec["securityContext"]["sysctls"] = list(reversed(sysctls_by_name.values()))
     return result
 
 
 def _deep_merge(first: Any, second: Any) -> Any:
     if isinstance(first, dict) and isinstance(second, dict):
-        both = {key: _deep_merge(first[key], second[key]) for key in first.keys() & second.keys()}
-        return {**first, **second, **both}
+        merged = dict(first)
+        for key, value in second.items():
+            merged[key] = _deep_merge(first[key], value) if key in first else value
+        return merged
     if isinstance(first, list) and isinstance(second, list):
         return [*first, *(item for item in second if item not in first)]
     if isinstance(first, int | float) and isinstance(second, int | float):

@@ -14,7 +14,9 @@ from swarmlet.features.kubernetes.core.pod import build_field_variable, select_p
 from swarmlet.features.kubernetes.core.pod_groups import PodMember
 
 DATA_DIRECTORY = "data"
-SOURCE, TARGET, TOOLS = "/.swarmlet/source", "/.swarmlet/target", "/.swarmlet/tools"
+SOURCE = "/.swarmlet/source"
+TARGET = "/.swarmlet/target"
+TOOLS = "/.swarmlet/tools"
 TOOLS_VOLUME = "swarmlet-tools"
 TOOLS_IMAGE = "docker.io/library/busybox:1.37-musl"
 """Statically linked, so that it runs in images without a shell."""
@@ -46,13 +48,17 @@ def build_script_containers(
     member: PodMember, script: str, arguments: Iterable[str], volumes: dict[str, str]
 ) -> list[Document]:
     """Build the init containers that run a script as root in a service's image. `volumes` has names by mount path."""
-    containers, programs = [], "/bin"
+    containers = []
+    programs = "/bin"
     if not member.image.programs >= PROGRAMS:
         member.notes.add("image", f"is not known to have a shell, so its init containers also pull {TOOLS_IMAGE}")
         install = f"cp /bin/busybox {TOOLS} && {TOOLS}/busybox --install -s {TOOLS}"
         containers.append(_container(TOOLS_VOLUME, TOOLS_IMAGE, ["sh", "-c", install], {TOOLS: TOOLS_VOLUME}))
-        programs, volumes = TOOLS, {**volumes, TOOLS: TOOLS_VOLUME}
-    name, command = member.names.name_with_suffix(f"init-{volumes[TARGET]}"), ["sh", "-c", script, "sh", *arguments]
+        programs = TOOLS
+        volumes = {**volumes, TOOLS: TOOLS_VOLUME}
+
+    name = member.names.name_with_suffix(f"init-{volumes[TARGET]}")
+    command = ["sh", "-c", script, "sh", *arguments]
     settings = {
         "imagePullPolicy": select_pull_policy(member),
         "workingDir": TARGET,

@@ -35,8 +35,10 @@ def list_lost_protections(member: PodMember) -> Iterator[tuple[str, str]]:
 
 def container_security_context(member: PodMember) -> Document:
     """Build a container's `securityContext`, including the restrictions that nodes apply by default."""
-    template, notes = member.spec.template, member.notes
-    security, is_privileged = template.options.security, template.options.privileged
+    template = member.spec.template
+    notes = member.notes
+    security = template.options.security
+    is_privileged = template.options.privileged
     message = "no-new-privileges is omitted: Kubernetes rejects it together with `privileged`"
     notes.add_if(security.no_new_privileges and is_privileged, "security_opt", message, OPENS)
     uid, gid = member.image.resolve_user(template.user)
@@ -58,8 +60,8 @@ def _capabilities(template: TaskTemplate) -> Document:
     if "ALL" in template.cap_add:
         return omit_empty(add=["ALL"], drop=list(template.cap_drop))
     # The defaults are written out, because those of Kubernetes' runtimes differ.
-    kept = () if "ALL" in template.cap_drop else DEFAULT_CAPABILITIES.difference(template.cap_drop)
-    return omit_empty(add=sorted({*kept, *template.cap_add}), drop=["ALL"])
+    defaults = () if "ALL" in template.cap_drop else DEFAULT_CAPABILITIES.difference(template.cap_drop)
+    return omit_empty(add=sorted({*defaults, *template.cap_add}), drop=["ALL"])
 
 
 def _profile(name: str) -> Document | None:
@@ -98,16 +100,24 @@ def _proc(security: SecurityOptions, notes: ExportNotes) -> str | None:
 
 def pod_security_context(member: PodMember) -> Document:
     """Build a pod's `securityContext`, with its supplemental groups and sysctls."""
-    options, notes = member.spec.template.options, member.notes
-    groups = [str(member.image.groups.get(group, group)) for group in options.group_add]
-    numbers = [int(group) for group in groups if group.isdecimal()]
-    named = [group for group in groups if not group.isdecimal()]
-    notes.add_if(named, "group_add", f"omitted, since their IDs are unknown: {', '.join(named)}", BREAKS)
+    options = member.spec.template.options
+    notes = member.notes
+    group_ids = []
+    unknown_groups = []
+    for group in options.group_add:
+        resolved = str(member.image.groups.get(group, group))
+        if resolved.isdecimal():
+            group_ids.append(int(resolved))
+        else:
+            unknown_groups.append(resolved)
+    message = f"omitted, since their IDs are unknown: {', '.join(unknown_groups)}"
+    notes.add_if(unknown_groups, "group_add", message, BREAKS)
+
     low_ports = {} if options.network is NetworkMode.HOST else {"net.ipv4.ip_unprivileged_port_start": "0"}
     unsafe = "those that Kubernetes considers unsafe must be allowed by each kubelet"
     notes.add_if(options.sysctls, "sysctls", unsafe)
     sysctls = [{"name": name, "value": value} for name, value in sorted((low_ports | options.sysctls).items())]
-    return omit_empty(supplementalGroups=numbers, sysctls=sysctls)
+    return omit_empty(supplementalGroups=group_ids, sysctls=sysctls)
 
 
 def host_namespace_fields(options: ContainerOptions, notes: ExportNotes) -> Document:

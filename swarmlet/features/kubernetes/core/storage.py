@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterable, Sequence
 from posixpath import normpath
+from typing import NamedTuple
 
 from msgspec import Struct, field
 
@@ -24,12 +25,18 @@ from swarmlet.model.volumes import VolumeOptions
 
 CLAIM_KIND = "PersistentVolumeClaim"
 SHARED_MEMORY = "/dev/shm"  # nosec B108 # a path in a manifest
-BIDIRECTIONAL, HOST_TO_CONTAINER = "Bidirectional", "HostToContainer"
+BIDIRECTIONAL = "Bidirectional"
+HOST_TO_CONTAINER = "HostToContainer"
 PROPAGATION = {
     **dict.fromkeys(("rshared", "shared"), BIDIRECTIONAL),
     **dict.fromkeys(("rslave", "slave"), HOST_TO_CONTAINER),
     **dict.fromkeys(("rprivate", "private"), "None"),
 }
+
+
+class _VolumeUse(NamedTuple):
+    user: PodMember
+    mount: Mount
 
 
 class PodVolumes(Struct):
@@ -57,9 +64,11 @@ class PodVolumes(Struct):
 
     def add_volume(self, member: PodMember, name: str, source: Document) -> str:
         """Add a volume to the pod and return its name, which starts with the member's name if there are several."""
-        name = f"{member.names.name}-{name}"[-63:].lstrip("-") if len(self.group.members) > 1 else name
+        if len(self.group.members) > 1:
+            name = f"{member.names.name}-{name}"[-63:].lstrip("-")
         claim = source.get("persistentVolumeClaim")
-        volume = self.volumes.setdefault(f"claim {claim['claimName']}" if claim else name, {"name": name, **source})
+        key = f"claim {claim['claimName']}" if claim else name
+        volume = self.volumes.setdefault(key, {"name": name, **source})
         return str(volume["name"])
 
     def add_mount(self, member: PodMember, name: str, source: Document, path: str) -> Document:
@@ -81,8 +90,10 @@ def name_volume(stack: str, spec: ServiceSpec, mount: Mount) -> str:
 
 def build_volume_mounts(member: PodMember, storage: PodVolumes) -> list[Document]:
     """Return a container's `volumeMounts`, adding the backing volumes and manifests to `storage`."""
-    template, notes = member.spec.template, member.notes
+    template = member.spec.template
+    notes = member.notes
     mounts = [_mount(member, storage, mount, f"volume-{index}") for index, mount in enumerate(template.mounts)]
+
     for index, device in enumerate(template.options.devices):
         if device.is_cdi:
             notes.add("devices", f"{device.source} is omitted: use a device plugin and a reservation", BREAKS)
@@ -95,6 +106,7 @@ def build_volume_mounts(member: PodMember, storage: PodVolumes) -> list[Document
             f"{device.source} is mounted, but is only accessible with `privileged` or a device plugin",
             BREAKS,
         )
+
     if memory_bytes := template.options.shm_size_bytes:
         if SHARED_MEMORY in {mount.target for mount in template.mounts}:
             notes.add("shm_size", f"is the size of the mount at {SHARED_MEMORY}")
@@ -111,29 +123,49 @@ def _mount(member: PodMember, storage: PodVolumes, mount: Mount, name: str) -> D
             "volumes", f"mounts below {mount.target} reach the node only from a privileged container", BREAKS
         )
         propagation = HOST_TO_CONTAINER
+
     if mount.kind is MountKind.VOLUME and not mount.driver_options:
-        volume, path = _add_managed_volume(member, storage, mount, name), DATA_DIRECTORY
-        seeder, seeded = _list_mounts(member, storage, mount)[0]
-        uid, gid = seeder.image.resolve_user(seeder.spec.template.user or seeder.image.user)
-        has_files = seeded.copies_from_image and normpath(seeded.target) not in seeder.image.missing_volumes
-        source = seeded.target if has_files else ""
-        storage.add_script(seeder, SEED_SCRIPT, [source, f"{uid or 0}:{gid or 0}"], {TARGET: volume})
+        volume = _add_managed_volume(member, storage, mount, name)
+        _add_seed_script(member, storage, mount, volume)
+        sub_path = DATA_DIRECTORY
     else:
-        volume, path = storage.add_volume(member, name, _unmanaged_source(member, storage, mount)), None
-    more = omit_empty(subPath=path, readOnly=mount.read_only or None, mountPropagation=propagation)
-    return {"name": volume, "mountPath": mount.target, **more}
+        volume = storage.add_volume(member, name, _unmanaged_source(member, storage, mount))
+        sub_path = None
+    settings = omit_empty(subPath=sub_path, readOnly=mount.read_only or None, mountPropagation=propagation)
+    return {"name": volume, "mountPath": mount.target, **settings}
 
 
-def _list_mounts(member: PodMember, storage: PodVolumes, mount: Mount) -> list[tuple[PodMember, Mount]]:
+def _add_seed_script(member: PodMember, storage: PodVolumes, mount: Mount, volume: str) -> None:
+    """Add the init container that gives a new volume the image's files, or else an empty directory with an owner."""
+    seeder, seed_mount = _list_mounts(member, storage, mount)[0]
+    uid, gid = seeder.image.resolve_user(seeder.spec.template.user or seeder.image.user)
+    has_files = seed_mount.copies_from_image and normpath(seed_mount.target) not in seeder.image.missing_volumes
+    source = seed_mount.target if has_files else ""
+    storage.add_script(seeder, SEED_SCRIPT, [source, f"{uid or 0}:{gid or 0}"], {TARGET: volume})
+
+
+def _list_mounts(member: PodMember, storage: PodVolumes, mount: Mount) -> list[_VolumeUse]:
     """Return all mounts of a volume. Pods start in any order, so they all seed it from the first mount's image."""
-    found = [(user, m) for user in storage.stack for m in user.spec.template.mounts if m.source == mount.source != ""]
-    users = {user.spec.name for user, _ in found}
-    found.sort(key=lambda pair: (pair[1].read_only, not users.isdisjoint(pair[0].spec.depends_on)))
-    return found or [(member, mount)]
+    if not mount.source:
+        return [_VolumeUse(member, mount)]
+    uses = []
+    for user in storage.stack:
+        for user_mount in user.spec.template.mounts:
+            if user_mount.source == mount.source:
+                uses.append(_VolumeUse(user, user_mount))
+
+    user_names = {use.user.spec.name for use in uses}
+
+    def rank(use: _VolumeUse) -> tuple[bool, bool]:
+        waits_for_other_user = not user_names.isdisjoint(use.user.spec.depends_on)
+        return use.mount.read_only, waits_for_other_user
+
+    return sorted(uses, key=rank) or [_VolumeUse(member, mount)]
 
 
 def _unmanaged_source(member: PodMember, storage: PodVolumes, mount: Mount) -> Document:
-    spec, notes = member.spec, member.notes
+    spec = member.spec
+    notes = member.notes
     if path := host_path_of(mount, 1):
         has_data = mount.has_node_local_data and spec.pin_to_data and spec.mode is not ServiceMode.GLOBAL
         message = f"pods are not pinned to the node that has the data in {path}: use a named volume"
@@ -143,11 +175,13 @@ def _unmanaged_source(member: PodMember, storage: PodVolumes, mount: Mount) -> D
         # Otherwise the runtime creates the directory, and a database starts empty.
         must_exist = has_data and (mount.may_create_source_directory or mount.driver_options)
         return {"hostPath": omit_empty(path=path, type="Directory" if must_exist else None)}
+
     if mount.volume_class is None:
         has_options = mount.mode or mount.options or mount.driver_options
         notes.add_if(has_options, "tmpfs", f"mode and options of {mount.target} are not supported", OPENS)
         size = format_byte_quantity(mount.size_bytes) if mount.size_bytes else None
         return {"emptyDir": omit_empty(medium="Memory", sizeLimit=size)}
+
     name = member.names.volumes[mount.source]
     notes.add("volumes", f"create the PersistentVolume {name} from the driver_opts of {mount.source}", BREAKS)
     claim = _build_claim(member, name, mount.source, is_shared=mount.is_shared)
@@ -158,24 +192,33 @@ def _unmanaged_source(member: PodMember, storage: PodVolumes, mount: Mount) -> D
 
 def _add_managed_volume(member: PodMember, storage: PodVolumes, mount: Mount, name: str) -> str:
     """Add a volume whose data swarmlet stores, and return its name in the pod."""
-    spec, names, notes = member.spec, member.names, member.notes
-    volume, mounts = name_volume(names.stack, spec, mount), _list_mounts(member, storage, mount)
-    claim, is_global = names.volumes[volume], spec.mode is ServiceMode.GLOBAL
+    spec = member.spec
+    names = member.names
+    notes = member.notes
+    volume = name_volume(names.stack, spec, mount)
+    uses = _list_mounts(member, storage, mount)
+    claim = names.volumes[volume]
+    is_global = spec.mode is ServiceMode.GLOBAL
     if not mount.source and (storage.group.is_job or not spec.pin_to_data):
         return storage.add_volume(member, name, {"emptyDir": {}})
     _note_volume(member, mount, volume)
-    is_shared = any(user.names.pod_selector() != names.pod_selector() for user, _ in mounts)
+
+    # The kind of storage depends on whether other pods mount the volume, and on whether each replica has its own.
+    is_shared = any(use.user.names.pod_selector() != names.pod_selector() for use in uses)
     is_per_replica = not mount.source or bool(SLOT_PLACEHOLDER.search(volume))
     if spec.volume_mode is VolumeMode.PER_REPLICA:
-        is_per_replica |= any(user.spec.volume_mode is spec.volume_mode and not m.read_only for user, m in mounts)
+        writers = [use.user for use in uses if not use.mount.read_only]
+        is_per_replica |= any(writer.spec.volume_mode is VolumeMode.PER_REPLICA for writer in writers)
     is_split = is_shared and (is_per_replica or is_global)
     notes.add_if(is_split, "volumes", f"its copies of {volume} are no longer shared with other services", BREAKS)
+
     if is_global:
         path = f"/var/lib/{names.stack}/{claim}"
         notes.add("volumes", f"{volume} is a path on each node, {path}: a claim would be shared by all nodes")
         return storage.add_volume(member, name, {"hostPath": {"path": path, "type": "DirectoryOrCreate"}})
     if is_per_replica and not storage.group.is_job:
         return _add_claim_template(member, storage, volume)
+
     notes.add_if(is_per_replica, "x-swarmlet.volume_mode", f"all pods of a Job share one claim for {volume}", BREAKS)
     is_shared = is_shared or _has_several_pods(spec)
     notes.add_if(is_shared, "volumes", f"pods share {claim}, which needs a storage class for ReadWriteMany", BREAKS)
@@ -184,7 +227,8 @@ def _add_managed_volume(member: PodMember, storage: PodVolumes, mount: Mount, na
 
 
 def _note_volume(member: PodMember, mount: Mount, volume: str) -> None:
-    notes, options = member.notes, member.spec.volume_options.get(volume, VolumeOptions())
+    notes = member.notes
+    options = member.spec.volume_options.get(volume, VolumeOptions())
     message = f"{volume} is replicated only if its storage class does that"
     notes.add_if(options.replicas > 1 or mount.needs_lease, "volumes.x-swarmlet.replicas", message, OPENS)
     notes.add_if(options.btrfs, "volumes.x-swarmlet.btrfs", f"{volume} no longer has points in time", OPENS)
@@ -200,11 +244,16 @@ def _add_claim_template(member: PodMember, storage: PodVolumes, volume: str) -> 
     name = f"{to_dns_label(volume)[:17].rstrip('-')}-{short_hash(volume)}"
     workload = storage.group.primary_member.names.name
     storage.claim_templates[name] = _build_claim(member, name, SLOT_PLACEHOLDER.sub("1", volume), is_shared=False)
-    for slot in sorted({*range(1, member.spec.replicas + 1), *(v.slot or 1 for v in member.facts.volumes.values())}):
-        copy, has_placeholder = SLOT_PLACEHOLDER.subn(str(slot), volume)
-        copy = copy if has_placeholder or slot == 1 else f"{volume}~{slot}"
-        if slot <= member.spec.replicas or copy in member.facts.volumes:
-            _add_claim(member, storage, f"{name}-{workload}-{slot}", copy, is_shared=False)
+
+    # Slots beyond the replica count get a claim only if they still have data.
+    slots = set(range(1, member.spec.replicas + 1))
+    slots.update(existing.slot or 1 for existing in member.facts.volumes.values())
+    for slot in sorted(slots):
+        slot_volume, has_placeholder = SLOT_PLACEHOLDER.subn(str(slot), volume)
+        if not has_placeholder and slot != 1:
+            slot_volume = f"{volume}~{slot}"
+        if slot <= member.spec.replicas or slot_volume in member.facts.volumes:
+            _add_claim(member, storage, f"{name}-{workload}-{slot}", slot_volume, is_shared=False)
     return name
 
 
@@ -231,6 +280,5 @@ def _has_several_pods(spec: ServiceSpec) -> bool:
     job = spec.job
     if job is None:
         return spec.replicas > 1 or spec.autoscale is not None
-    return job.max_parallel_tasks(job.completions) > 1 or (
-        bool(job.schedule) and job.concurrency is ConcurrencyPolicy.ALLOW
-    )
+    may_overlap = bool(job.schedule) and job.concurrency is ConcurrencyPolicy.ALLOW
+    return job.max_parallel_tasks(job.completions) > 1 or may_overlap

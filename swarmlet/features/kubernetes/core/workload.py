@@ -29,9 +29,13 @@ KUBERNETES_HPA_TOLERANCE = 0.1
 
 def select_workload_kind(storage: PodVolumes) -> str:
     """Return the kind of controller for a pod whose volumes have been collected. `Job` includes CronJobs."""
-    group, templates = storage.group, [member.spec.template for member in storage.group.members]
-    if group.is_job or group.primary_member.spec.mode is ServiceMode.GLOBAL:
-        return "Job" if group.is_job else "DaemonSet"
+    group = storage.group
+    if group.is_job:
+        return "Job"
+    if group.primary_member.spec.mode is ServiceMode.GLOBAL:
+        return "DaemonSet"
+
+    templates = [member.spec.template for member in group.members]
     if storage.claim_templates or any(template.exclusive or uses_slot(template) for template in templates):
         return "StatefulSet"
     # A StatefulSet replaces the host name, by which programs such as RabbitMQ find their data.
@@ -41,20 +45,24 @@ def select_workload_kind(storage: PodVolumes) -> str:
 
 def build_workload_manifest(storage: PodVolumes, pod: Document, kind: str) -> Document:
     """Build the Deployment, DaemonSet, StatefulSet or Job manifest that runs a pod template."""
-    group, first = storage.group, storage.group.primary_member
-    spec, names, update = first.spec, first.names, first.spec.rollout.update
+    group = storage.group
+    primary = storage.group.primary_member
+    spec = primary.spec
+    names = primary.names
+    update = primary.spec.rollout.update
     if spec.job is not None:
-        return build_job_manifest(first, spec.job, pod)
+        return build_job_manifest(primary, spec.job, pod)
     if group.runs_to_completion:
         return build_run_to_completion_job(group, pod)
     _note_restarts(group)
+
     kind_fields: Document
     if kind == "DaemonSet":
         at_once = "34%" if update.parallelism is None else update.parallelism or "100%"
         kind_fields = {"updateStrategy": _rolling(update, at_once)}
     elif kind == "StatefulSet":
         message = "a StatefulSet updates one pod at a time, and replaces those of a lost node only once it is deleted"
-        first.notes.add("deploy", message)
+        primary.notes.add("deploy", message)
         kind_fields = {
             "replicas": None if spec.autoscale else spec.replicas,
             "serviceName": group.rest[0].names.name,
@@ -63,8 +71,9 @@ def build_workload_manifest(storage: PodVolumes, pod: Document, kind: str) -> Do
             "volumeClaimTemplates": list(storage.claim_templates.values()),
         }
     else:
-        kind_fields = _deployment(first, storage.has_single_writer)
-    _note_rollout(first)
+        kind_fields = _deployment(primary, storage.has_single_writer)
+
+    _note_rollout(primary)
     return names.build_manifest(
         f"apps/v1 {kind}",
         **kind_fields,
@@ -75,18 +84,19 @@ def build_workload_manifest(storage: PodVolumes, pod: Document, kind: str) -> Do
     )
 
 
-def _deployment(first: PodMember, one_claim: bool) -> Document:
-    spec, rollout = first.spec, first.spec.rollout
+def _deployment(primary: PodMember, has_single_writer: bool) -> Document:
+    spec = primary.spec
+    rollout = primary.spec.rollout
     message = "needs a Deployment, where a deleted pod and its replacement may briefly write to the same volume"
-    first.notes.add_if(one_claim, "hostname", message, OPENS)
+    primary.notes.add_if(has_single_writer, "hostname", message, OPENS)
     at_once = rollout.update.max_parallel_updates(max(spec.replicas, 1))
+    # Kubernetes requires a deadline above `minReadySeconds`.
+    deadline_s = max(ceil_seconds(rollout.deadline_s, 1), ceil_seconds(rollout.update.batch_monitor_s) + 1)
     return {
         # Omit `replicas` when autoscaling, so that `kubectl apply` does not reset the autoscaler's count.
         "replicas": None if spec.autoscale else spec.replicas,
-        "strategy": {"type": "Recreate"} if one_claim else _rolling(rollout.update, at_once),
-        "progressDeadlineSeconds": max(
-            ceil_seconds(rollout.deadline_s, 1), ceil_seconds(rollout.update.batch_monitor_s) + 1
-        ),
+        "strategy": {"type": "Recreate"} if has_single_writer else _rolling(rollout.update, at_once),
+        "progressDeadlineSeconds": deadline_s,
     }
 
 
@@ -110,9 +120,12 @@ def _note_restarts(group: PodGroup) -> None:
         member.notes.add_if(restart.attempts_max, "deploy.restart_policy.max_attempts", "restarts are unlimited")
 
 
-def _note_rollout(first: PodMember) -> None:
-    policy, update, notes = first.spec.rollout, first.spec.rollout.update, first.notes
-    key, rolls_back = "deploy.update_config", update.failure_action is FailureAction.ROLLBACK
+def _note_rollout(primary: PodMember) -> None:
+    policy = primary.spec.rollout
+    update = primary.spec.rollout.update
+    notes = primary.notes
+    key = "deploy.update_config"
+    rolls_back = update.failure_action is FailureAction.ROLLBACK
     notes.add_if(
         update.delay_s, f"{key}.delay", "has no Kubernetes equivalent: `monitor` is the nearest (minReadySeconds)"
     )
@@ -132,18 +145,22 @@ def _note_rollout(first: PodMember) -> None:
 
 def build_autoscaler_manifests(group: PodGroup, kind: str) -> list[Document]:
     """Return a list with the HorizontalPodAutoscaler manifest, or an empty list if the pod is not autoscaled."""
-    spec, names, notes = group.primary_member.spec, group.primary_member.names, group.primary_member.notes
+    spec = group.primary_member.spec
+    names = group.primary_member.names
+    notes = group.primary_member.notes
     scaling = spec.autoscale
     if scaling is None or spec.mode is ServiceMode.GLOBAL:
         return []
     if group.is_job:
         notes.add(_AUTOSCALE, "a Job cannot be autoscaled")
         return []
+
     for metric in scaling.metrics:
         message = f"let Prometheus scrape :{metric.port}{metric.path} through the NetworkPolicy, and install an adapter"
         notes.add(f"{_AUTOSCALE}.metrics", message, BREAKS)
     is_other = scaling.tolerance != KUBERNETES_HPA_TOLERANCE
     notes.add_if(is_other, f"{_AUTOSCALE}.tolerance", "is a setting of the controller manager, 0.1")
+
     autoscaler = names.build_manifest(
         "autoscaling/v2 HorizontalPodAutoscaler",
         scaleTargetRef={"apiVersion": "apps/v1", "kind": kind, "name": names.name},
@@ -171,12 +188,11 @@ def _pods_metric(metric: PrometheusMetric) -> Document:
 
 
 def _rules(rules: ScalingRules) -> Document:
-    policies = [
-        {"type": kind, "value": value, "periodSeconds": ceil_seconds(policy.period_s, 1)}
-        for policy in rules.policies
-        for kind, value in (("Percent", policy.percent), ("Pods", policy.tasks))
-        if value
-    ]
+    policies = []
+    for policy in rules.policies:
+        for kind, value in (("Percent", policy.percent), ("Pods", policy.tasks)):
+            if value:
+                policies.append({"type": kind, "value": value, "periodSeconds": ceil_seconds(policy.period_s, 1)})
     window_s = ceil_seconds(rules.stabilization_s)
     return {"stabilizationWindowSeconds": window_s, "selectPolicy": _SELECT[rules.select], "policies": policies}
 
@@ -187,10 +203,11 @@ def build_disruption_budgets(group: PodGroup) -> list[Document]:
     A budget would only block drains for a single replica, and the pods of a Job serve no traffic and are replaced
     anyway.
     """
-    spec, names = group.primary_member.spec, group.primary_member.names
+    spec = group.primary_member.spec
+    names = group.primary_member.names
     if group.is_job or spec.mode is ServiceMode.GLOBAL or (spec.replicas < 2 and spec.autoscale is None):
         return []
     budget = spec.max_unavailable
-    most = f"{budget.percent}%" if budget.percent else budget.count
+    limit = f"{budget.percent}%" if budget.percent else budget.count
     selector = {"matchLabels": names.pod_selector()}
-    return [names.build_manifest("policy/v1 PodDisruptionBudget", maxUnavailable=most, selector=selector)]
+    return [names.build_manifest("policy/v1 PodDisruptionBudget", maxUnavailable=limit, selector=selector)]

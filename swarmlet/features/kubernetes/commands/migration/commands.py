@@ -77,14 +77,16 @@ def migrate(
         raise typer.BadParameter("--registry must not be empty")
     classes = {"storage_class": storage_class, "ingress_class": ingress_class, "certificate_issuer": certificate_issuer}
     export = build_validated_request(ExportOptions, registry=registry, allow_unprotected=allow_unprotected, **classes)
-    client, kubectl = connect(), Kubectl(kubeconfig, namespace)
+    client = connect()
+    kubectl = Kubectl(kubeconfig, namespace)
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:  # nohup ignores SIGHUP
             signal.signal(number, signal.default_int_handler)
     announce_inspection(stack)
     try:
         migration = Migration(client, kubectl, stack, MigrationOptions(export, skip_volume or (), copy_image, timeout))
-        place, steps = f"namespace {kubectl.namespace} at {kubectl.server}", list(describe_plan(migration.plan))
+        place = f"namespace {kubectl.namespace} at {kubectl.server}"
+        steps = list(describe_plan(migration.plan))
         result = MigrationResult(stack=stack, server=kubectl.server, namespace=kubectl.namespace, steps=steps)
         if migration.plan.record.is_complete:
             print_result(result, f"{stack}: already migrated to {place}; nothing was changed")

@@ -40,14 +40,14 @@ def copy_image(client: ApiClient, image: ExportedImage, progress: ProgressPrinte
             return
         remedy = f"push it to {image.target} yourself, and repeat this command"
         raise ActionFailed("NoImage", f"only the nodes have the image {image.source}: {remedy}") from None
+
     repository = Repository(client, details.repository)
     manifest = _drop_missing_platforms(repository.read_manifest(details.digest), details)
     if _read_remote_manifest(image.target) == manifest:
         return
+
     received = ByteCounter(progress, f"{image.target}: read")
-    parts = [part for part in details.manifests if part.digest in (details.digest, *details.manifests[0].children)]
-    files = {f"{part.digest}.manifest.json": Descriptor("", part.digest, part.size_bytes) for part in parts}
-    files |= {blob.digest: Descriptor("", blob.digest, blob.size_bytes) for part in parts for blob in part.blobs}
+    files = _list_image_files(details)
     # Unlike an OCI layout, skopeo's own format can hold Docker's manifests unchanged.
     with tempfile.TemporaryDirectory(prefix="swarmlet-image-") as directory:
         Path(directory, "manifest.json").write_bytes(manifest)
@@ -57,6 +57,16 @@ def copy_image(client: ApiClient, image: ExportedImage, progress: ProgressPrinte
         progress.update(f"{image.target}: pushing")
         argv = [*_skopeo(), "copy", "--all", f"dir:{directory}", f"docker://{image.target}"]
         run_program(argv, f"push {image.target} (check --registry and 'skopeo login')", None, TRANSFER_TIMEOUT_S)
+
+
+def _list_image_files(details: ImageDetails) -> dict[str, Descriptor]:
+    """Return the manifests and blobs of an image, keyed by their file names with a `sha256:` prefix."""
+    parts = [part for part in details.manifests if part.digest in (details.digest, *details.manifests[0].children)]
+    files = {f"{part.digest}.manifest.json": Descriptor("", part.digest, part.size_bytes) for part in parts}
+    for part in parts:
+        for blob in part.blobs:
+            files[blob.digest] = Descriptor("", blob.digest, blob.size_bytes)
+    return files
 
 
 def _skopeo() -> list[str]:
@@ -73,6 +83,10 @@ def _read_remote_manifest(name: str) -> bytes:
 
 def _drop_missing_platforms(manifest: bytes, details: ImageDetails) -> bytes:
     """Reduce an index to the platforms that the cluster has fetched, since a registry refuses an incomplete one."""
-    fields, present = json.loads(manifest), {part.digest for part in details.manifests}
-    kept = [child for child in fields.get("manifests", ()) if child["digest"] in present]
-    return manifest if kept == fields.get("manifests", []) else json.dumps(fields | {"manifests": kept}).encode()
+    index = json.loads(manifest)
+    present_digests = {part.digest for part in details.manifests}
+    platforms = index.get("manifests", [])
+    present_platforms = [platform for platform in platforms if platform["digest"] in present_digests]
+    if present_platforms == platforms:
+        return manifest
+    return json.dumps(index | {"manifests": present_platforms}).encode()

@@ -13,8 +13,10 @@ from swarmlet.cli.output import heartbeat
 from swarmlet.errors import ActionFailed
 from swarmlet.features.kubernetes.commands.migration.core.objects import Object
 
-REQUEST_TIMEOUT_S, TRANSFER_TIMEOUT_S = 120.0, 3600.0
-ERROR_LINES_MAX, ERROR_BYTES_MAX = 5, 65_536
+REQUEST_TIMEOUT_S = 120.0
+TRANSFER_TIMEOUT_S = 3600.0
+ERROR_LINES_MAX = 5
+ERROR_BYTES_MAX = 65_536
 Write = Callable[[bytes], None]
 
 
@@ -46,9 +48,12 @@ def run_program(
 def _communicate(
     process: subprocess.Popen[bytes], feed: Callable[[Write], None] | None, timeout_s: float
 ) -> tuple[bytes, bytes]:
-    stdin, stdout, stderr = process.stdin, process.stdout, process.stderr
+    stdin = process.stdin
+    stdout = process.stdout
+    stderr = process.stderr
     assert stdin and stdout and stderr
-    received, unfinished = {stdout: bytearray(), stderr: bytearray()}, [stdout, stderr]
+    received = {stdout: bytearray(), stderr: bytearray()}
+    unfinished = [stdout, stderr]
     os.set_blocking(stdin.fileno(), False)
 
     def exchange(pending: memoryview) -> memoryview:

@@ -13,7 +13,8 @@ from swarmlet.features.kubernetes.commands.migration.core.objects import OWNER_L
 from swarmlet.features.kubernetes.commands.migration.core.plan import Record
 from swarmlet.features.kubernetes.commands.migration.programs import REQUEST_TIMEOUT_S, Kubectl
 
-POLL_S, REASONS_MAX = 2.0, 4
+POLL_S = 2.0
+REASONS_MAX = 4
 EXPLAIN_INTERVAL_S = 60.0
 """How often a wait prints why objects are not ready, since the stack may be down until the timeout."""
 
@@ -24,13 +25,15 @@ class RecordStore:
     def __init__(self, kubectl: Kubectl, stack: str) -> None:
         # Not every stack's name is a valid name in Kubernetes.
         name = f"swarmlet-migration-{hashlib.sha256(stack.encode()).hexdigest()[:10]}"
-        self._kubectl, self._stack, self._metadata = kubectl, stack, {"name": name}
+        self._kubectl = kubectl
+        self._stack = stack
+        self._metadata = {"name": name}
 
     def read(self) -> Record | None:
         """Return the record, or None if no migration has begun."""
-        for found in self._kubectl.get("configmap", self._metadata["name"]):
-            self._metadata["resourceVersion"] = found["metadata"]["resourceVersion"]
-            return Record.model_validate_json(found["data"]["record"])
+        for config_map in self._kubectl.get("configmap", self._metadata["name"]):
+            self._metadata["resourceVersion"] = config_map["metadata"]["resourceVersion"]
+            return Record.model_validate_json(config_map["data"]["record"])
         return None
 
     def write(self, record: Record) -> None:
@@ -60,13 +63,15 @@ def wait_until_ready(
     last_unready = last_explained = last_advanced = time.monotonic()
     fewest_waiting = len(names)
     while names:
-        found = {name_of(document): document for document in kubectl.get(*names)}
-        if waiting := [name for name in names if name not in found or not readiness.is_ready(found[name])]:
+        existing = {name_of(document): document for document in kubectl.get(*names)}
+        waiting = [name for name in names if name not in existing or not readiness.is_ready(existing[name])]
+        if waiting:
             last_unready = time.monotonic()
             progress.update(f"waiting for {', '.join(waiting)}")
-            unready = [found[name] for name in waiting if name in found]
+            unready = [existing[name] for name in waiting if name in existing]
             if len(waiting) < fewest_waiting:
-                fewest_waiting, last_advanced = len(waiting), last_unready
+                fewest_waiting = len(waiting)
+                last_advanced = last_unready
             if last_unready - last_advanced >= timeout_s:
                 summary = f"not ready after {timeout_s:g} s: {', '.join(waiting)}"
                 raise ActionFailed("NotReady", "\n".join((summary, *_explain(kubectl, unready))))
@@ -81,14 +86,26 @@ def wait_until_ready(
 
 
 def _explain(kubectl: Kubectl, waiting: Sequence[Object]) -> Iterator[str]:
-    objects, events = kubectl.get("replicasets,pods,pvc"), kubectl.get("events", "--field-selector=type=Warning")
+    objects = kubectl.get("replicasets,pods,pvc")
+    events = kubectl.get("events", "--field-selector=type=Warning")
     for workload in waiting:
         related = list(readiness.find_dependents(workload, objects))
         reasons = list(dict.fromkeys(readiness.explain(related, events)))[:REASONS_MAX]
-        containers = ((pod, container) for pod in related for container in readiness.list_containers(pod))
         # The rollback deletes the pods, and their logs with them.
-        for pod, container in [pair for pair in containers if readiness.exit_code_of(pair[1])][:1]:
-            with suppress(ActionFailed):
+        reasons += _read_failure_log(kubectl, related)
+        for reason in reasons:
+            yield f"{name_of(workload)}: {reason}"
+
+
+def _read_failure_log(kubectl: Kubectl, pods: Sequence[Object]) -> list[str]:
+    """Return the end of the log of the first container that has failed, if it can be read."""
+    for pod in pods:
+        for container in readiness.list_containers(pod):
+            if not readiness.exit_code_of(container):
+                continue
+            try:
                 log = kubectl.run("read a log", "logs", name_of(pod), container["name"], "--tail=5")
-                reasons += [f"log: {line}" for line in log.splitlines()]
-        yield from (f"{name_of(workload)}: {reason}" for reason in reasons)
+            except ActionFailed:
+                return []
+            return [f"log: {line}" for line in log.splitlines()]
+    return []

@@ -27,7 +27,8 @@ from swarmlet.features.volumes.endpoints import DOWNLOAD_SNAPSHOT, GET_VOLUME, R
 from swarmlet.features.volumes.schema import VolumeSnapshotRequest
 from swarmlet.model.quantities import format_size
 
-SNAPSHOT_PREFIX, WORK_DIRECTORY = "stack-migrate-", ".swarmlet-migration"
+SNAPSHOT_PREFIX = "stack-migrate-"
+WORK_DIRECTORY = ".swarmlet-migration"
 STALL_TIMEOUT_S = 600.0
 ENTER = f'cd "$1"; data=$2 stamp=$3 work={WORK_DIRECTORY}\n'
 END_MARKER = "end-of-script"
@@ -65,13 +66,17 @@ class VolumeCopier:
     def __init__(self, kubectl: Kubectl, pod: str, copy: VolumeCopy, lock: Lock, record: Record) -> None:
         """Examine the claim. Raises `ActionFailed` if it has foreign data."""
         self._exec = [*kubectl.argv, "exec", "--stdin", pod, f"--container={COPY_CONTAINER}", "--"]
-        self._copy, self._stamp, self._snapshot = copy, stamp_of(copy.volume, lock), SNAPSHOT_PREFIX + lock.run
+        self._copy = copy
+        self._stamp = stamp_of(copy.volume, lock)
+        self._snapshot = SNAPSHOT_PREFIX + lock.run
         self._action = choose_copy_action(copy.claim, self._run(READ_STAMP), self._stamp, record)
 
     def copy(self, client: ApiClient, progress: ProgressPrinter) -> None:
         """Bring the claim up to date. The volume must be locked. Raises `SwarmletError`."""
-        name, claim = self._copy.volume.name, self._copy.claim
-        if (operation := client.latest.call(GET_VOLUME, name).operation) and not operation.is_finished:
+        name = self._copy.volume.name
+        claim = self._copy.claim
+        operation = client.latest.call(GET_VOLUME, name).operation
+        if operation and not operation.is_finished:
             wait_for_operation(client, operation, progress)
         for snapshot in client.latest.call(GET_VOLUME, name).snapshots:
             if snapshot.name.startswith(SNAPSHOT_PREFIX):  # left by a command that was killed
@@ -79,6 +84,7 @@ class VolumeCopier:
         if self._action is CopyAction.KEEP:
             progress.update(f"{name}: already copied")
             return
+
         started = client.call(TAKE_SNAPSHOT, name, body=VolumeSnapshotRequest(name=self._snapshot))
         try:
             self._run(CLEAR[self._action] + PREPARE)
@@ -86,14 +92,17 @@ class VolumeCopier:
                 print(f"note: claim {claim} keeps the files of the last attempt in {WORK_DIRECTORY}/", file=sys.stderr)
             wait_for_operation(client, started, progress)
             for verb, script in PASSES.items():
-                self._stream(client, script, sent := ByteCounter(progress, f"{name}: {verb}"))
+                sent = ByteCounter(progress, f"{name}: {verb}")
+                self._stream(client, script, sent)
                 progress.update(f"{name}: {verb} all {format_size(sent.total_bytes)}")
             self._run(FINISH)
         finally:
             discard_snapshot(client, name, started)
 
     def _stream(self, client: ApiClient, script: str, sent: ByteCounter) -> None:
-        name, hasher, digest = self._copy.volume.name, hashlib.sha256(), None
+        name = self._copy.volume.name
+        hasher = hashlib.sha256()
+        digest = None
 
         def feed(write: Write) -> None:
             nonlocal digest
@@ -106,7 +115,8 @@ class VolumeCopier:
                 session.communicate((), forward)
             digest = hasher.hexdigest()
 
-        if self._run(script, feed).partition(" ")[0] != digest:
+        received_digest = self._run(script, feed).partition(" ")[0]
+        if received_digest != digest:
             raise ActionFailed("CopyFailed", f"cannot copy volume {name}: the stream was cut or damaged on the way")
 
     def _run(self, script: str, feed: Callable[[Write], None] | None = None) -> str:

@@ -43,7 +43,7 @@ from swarmlet.features.secrets.endpoints import CONFIGS, SECRETS
 from swarmlet.features.volumes.endpoints import LIST_VOLUMES, SET_VOLUME_LOCK
 from swarmlet.features.volumes.schema import VolumeLockRequest
 from swarmlet.model.frozen import FieldOf
-from swarmlet.model.kubernetes import ExportOptions
+from swarmlet.model.kubernetes import ExportedFile, ExportOptions
 
 STABLE_S = 10.0
 """A container without a probe is ready until it crashes, so the workloads must stay ready for this long."""
@@ -63,8 +63,13 @@ class Migration:
 
     def __init__(self, client: ApiClient, kubectl: Kubectl, stack: str, options: MigrationOptions) -> None:
         """Examine both clusters without changing them. Raises `SwarmletError` with the reasons not to go on."""
-        self._client, self._kubectl, self._stack, self._options = client, kubectl, stack, options
-        self._store, self._run, self._progress = RecordStore(kubectl, stack), secrets.token_hex(4), ProgressPrinter()
+        self._client = client
+        self._kubectl = kubectl
+        self._stack = stack
+        self._options = options
+        self._store = RecordStore(kubectl, stack)
+        self._run = secrets.token_hex(4)
+        self._progress = ProgressPrinter()
         self.plan = self._make_plan()
         self._record = self.plan.record
         self._documents = [objects.mark_owner(document, self._record.id) for document in self.plan.export.documents]
@@ -78,9 +83,11 @@ class Migration:
         self._progress = ProgressPrinter()
         if not self._record.is_committed:
             lock = choose_lock(self.plan, self._run)
-            kept = (name for name in self._record.claims if f"{CLAIM.lower()}/{name}" in self.plan.existing)
-            claims = sorted({*kept, *(copy.claim for copy in self.plan.copies)})
-            self._save(run=self._run, claims=claims)
+            claims = {copy.claim for copy in self.plan.copies}
+            for name in self._record.claims:
+                if f"{CLAIM.lower()}/{name}" in self.plan.existing:  # it may have the copy of an earlier attempt
+                    claims.add(name)
+            self._save(run=self._run, claims=sorted(claims))
             try:
                 self._start_and_commit(lock)
             except BaseException:
@@ -91,28 +98,43 @@ class Migration:
             self._save(is_complete=True)
 
     def _make_plan(self) -> Plan:
-        kubectl, source, namespace = self._kubectl, self._client.latest, self._kubectl.namespace
+        kubectl = self._kubectl
+        source = self._client.latest
+        namespace = self._kubectl.namespace
         kubectl.run(f"reach Kubernetes at {kubectl.server}", "get", "--raw=/api", "--request-timeout=20s")
         if not kubectl.get("namespace", namespace):
             raise ActionFailed("NoNamespace", f"no such namespace: run 'kubectl create namespace {namespace}'")
+
         export = source.call(EXPORT_KUBERNETES, self._stack, query=ExportQuery(**dict(self._options.export)))
         if not export.documents:
             raise ActionFailed("CannotMigrate", f"the export is empty: see 'swarmlet stack export {self._stack}'")
         record = self._store.read() or Record(id=secrets.token_hex(6))
         volumes = {volume.name: volume for volume in source.call(LIST_VOLUMES, query=StackQuery(stack=self._stack))}
-        existing = {name_of(found): found for found in kubectl.get(*map(name_of, export.documents))}
-        # All namespaces share these, and their names give their values.
-        shared = [name for name, found in existing.items() if found["kind"] == "PriorityClass"]
-        export.documents = [document for document in export.documents if name_of(document) not in shared]
-        existing = {name: found for name, found in existing.items() if name not in shared}
+
+        # All namespaces share PriorityClasses, and their names give their values, so existing ones are left alone.
+        existing = {}
+        shared_names = set()
+        for document in kubectl.get(*map(name_of, export.documents)):
+            if document["kind"] == "PriorityClass":
+                shared_names.add(name_of(document))
+            else:
+                existing[name_of(document)] = document
+        export.documents = [document for document in export.documents if name_of(document) not in shared_names]
+
         plan = Plan(export, volumes, self._options.skipped_volumes, record, existing)
         has_claims = any(document["kind"] == CLAIM for document in export.documents)
-        if problems := list(find_problems(plan, kubectl.get("storageclasses") if has_claims else [])):
+        storage_classes = kubectl.get("storageclasses") if has_claims else []
+        problems = list(find_problems(plan, storage_classes))
+        if problems:
             raise ActionFailed("CannotMigrate", "\n".join(problems))
         return plan
 
     def _start_and_commit(self, lock: Lock) -> None:
-        plan, kubectl, timeout_s = self.plan, self._kubectl, self._options.timeout_s
+        plan = self.plan
+        kubectl = self._kubectl
+        timeout_s = self._options.timeout_s
+
+        # Prepare what needs no downtime.
         if plan.present_lock:
             self._set_lock(str(lock), plan.present_lock)
         for image in plan.export.images:
@@ -120,19 +142,22 @@ class Migration:
         self._save()  # fails if another command has taken over meanwhile, whose workloads may be serving clients
         delete_workloads(kubectl, self._record.id, timeout_s)
         self._apply_prerequisites()
+
         if plan.volumes:
             self._copy_volumes(lock)
-        self._save(started=sorted({*self._record.started, *(stamp_of(copy.volume, lock) for copy in plan.copies)}))
+
+        # The stamps are recorded before a workload can write to the copies, so that a later attempt keeps its files.
+        stamps = {stamp_of(copy.volume, lock) for copy in plan.copies}
+        self._save(started=sorted(stamps.union(self._record.started)))
         workloads = [document for document in self._documents if document["kind"] in WORKLOAD_KINDS]
         self._apply(workloads)
         wait_until_ready(kubectl, workloads, self._progress, timeout_s, STABLE_S)
+
         source = self._client.latest
-        export = retry(
-            lambda: source.call(EXPORT_KUBERNETES, self._stack, query=ExportQuery(**dict(self._options.export)))
-        )
-        if not is_source_unchanged(
-            plan, lock, export, retry(lambda: source.call(LIST_VOLUMES, query=StackQuery(stack=self._stack)))
-        ):
+        export_query = ExportQuery(**dict(self._options.export))
+        export = retry(lambda: source.call(EXPORT_KUBERNETES, self._stack, query=export_query))
+        volumes = retry(lambda: source.call(LIST_VOLUMES, query=StackQuery(stack=self._stack)))
+        if not is_source_unchanged(plan, lock, export, volumes):
             raise ActionFailed("SourceChanged", "another command has changed the stack or its volumes: repeat this one")
         self._save(is_committed=True)
 
@@ -147,36 +172,56 @@ class Migration:
 
     def _apply_prerequisites(self) -> None:
         """Apply all that runs nothing and admits no client."""
-        files, apis = self.plan.export.files, {api.kind: api for api in (SECRETS, CONFIGS)}
-        sources = {(file.source_kind, file.source) for file in files}
-        revealed = {(kind, name): reveal_secret(self._client, apis[kind], name) for kind, name in sources}
-        bundled = {file.source: revealed[file.source_kind, file.source] for file in files if file.path}
-        bundles = {source: download_bundle(self._client, index) for source, index in bundled.items()}
-        values = {
-            file: bundles[file.source][file.path] if file.path else revealed[file.source_kind, file.source]
-            for file in files
-        }
+        contents = self._read_file_contents()
+
         # A claim cannot be changed, and one without storage may have asked for the wrong class.
         claims = self._kubectl.get("pvc", f"--selector={objects.OWNER_LABEL}={self._record.id}")
-        bound = {name_of(claim) for claim in claims if objects.is_bound(claim)}
-        self._kubectl.send("delete the unbound claims", (c for c in claims if name_of(c) not in bound), "delete")
-        self._apply(
-            objects.fill_files(document, values)
-            for document in self._documents
-            if not (
-                document["kind"] in WORKLOAD_KINDS or objects.is_entry_point(document) or name_of(document) in bound
-            )
-        )
+        bound_names = {name_of(claim) for claim in claims if objects.is_bound(claim)}
+        unbound_claims = [claim for claim in claims if name_of(claim) not in bound_names]
+        self._kubectl.send("delete the unbound claims", unbound_claims, "delete")
+
+        prerequisites = []
+        for document in self._documents:
+            comes_later = document["kind"] in WORKLOAD_KINDS or objects.is_entry_point(document)
+            if not comes_later and name_of(document) not in bound_names:
+                prerequisites.append(objects.fill_files(document, contents))
+        self._apply(prerequisites)
+
+    def _read_file_contents(self) -> dict[ExportedFile, bytes]:
+        """Fetch the mounted secrets and configs from the source, each only once."""
+        files = self.plan.export.files
+        apis = {api.kind: api for api in (SECRETS, CONFIGS)}
+        sources = {(file.source_kind, file.source) for file in files}
+        values = {(kind, name): reveal_secret(self._client, apis[kind], name) for kind, name in sources}
+
+        # For a file with a path, the value is the index of the bundle that contains it.
+        indexes = {file.source: values[file.source_kind, file.source] for file in files if file.path}
+        bundles = {source: download_bundle(self._client, index) for source, index in indexes.items()}
+        contents = {}
+        for file in files:
+            contents[file] = bundles[file.source][file.path] if file.path else values[file.source_kind, file.source]
+        return contents
 
     def _copy_volumes(self, lock: Lock) -> None:
-        kubectl, pods = self._kubectl, self._build_copiers()
-        pod_of = {claim: name_of(pod) for pod in pods for claim in objects.claims_of(pod["spec"])}
-        for other in kubectl.get("pods"):
-            if used := objects.claims_of(other["spec"]) & pod_of.keys():
-                raise ActionFailed("ClaimInUse", f"{name_of(other)} uses the claim {min(used)}: delete that pod")
+        kubectl = self._kubectl
+        pods = self._build_copiers()
+        pod_by_claim = {}
+        for pod in pods:
+            for claim in objects.claims_of(pod["spec"]):
+                pod_by_claim[claim] = name_of(pod)
+        for other_pod in kubectl.get("pods"):
+            used_claims = objects.claims_of(other_pod["spec"]) & pod_by_claim.keys()
+            if used_claims:
+                message = f"{name_of(other_pod)} uses the claim {min(used_claims)}: delete that pod"
+                raise ActionFailed("ClaimInUse", message)
+
+        # The pods start and the claims are examined before the lock, so that a failure there causes no downtime.
         kubectl.apply(pods)
         wait_until_ready(kubectl, pods, self._progress, self._options.timeout_s)
-        copiers = [VolumeCopier(kubectl, pod_of[copy.claim], copy, lock, self._record) for copy in self.plan.copies]
+        copiers = []
+        for copy in self.plan.copies:
+            copiers.append(VolumeCopier(kubectl, pod_by_claim[copy.claim], copy, lock, self._record))
+
         self._set_lock(str(lock), str(lock) if self.plan.present_lock else "")
         self._progress.update(f"{self._stack}: the volumes are locked")
         for copier in copiers:

@@ -7,11 +7,13 @@ from typing import Any
 from swarmlet.model.kubernetes import ExportedFile
 
 Object = dict[str, Any]
-OWNER_LABEL, COPIER_LABEL = "swarmlet.io/migration", "swarmlet.io/copier"
+OWNER_LABEL = "swarmlet.io/migration"
+COPIER_LABEL = "swarmlet.io/copier"
 CLAIM = "PersistentVolumeClaim"
 WORKLOAD_KINDS = ("Deployment", "StatefulSet", "DaemonSet", "Job")
 DEFERRED_KINDS = ("Ingress", "CronJob", "HorizontalPodAutoscaler")
-COPY_CONTAINER, CLAIMS_PATH = "copy", "/claims"
+COPY_CONTAINER = "copy"
+CLAIMS_PATH = "/claims"
 UNPRIVILEGED = {
     "runAsUser": 65534,
     "runAsGroup": 65534,
@@ -55,8 +57,11 @@ def fill_files(document: Object, values: Mapping[ExportedFile, bytes]) -> Object
 
 def claims_of(pod: Object) -> set[str]:
     """Return the names of the claims in a pod's spec."""
-    volumes = pod.get("volumes", ())
-    return {volume["persistentVolumeClaim"]["claimName"] for volume in volumes if "persistentVolumeClaim" in volume}
+    claims = set()
+    for volume in pod.get("volumes", ()):
+        if "persistentVolumeClaim" in volume:
+            claims.add(volume["persistentVolumeClaim"]["claimName"])
+    return claims
 
 
 def build_copiers(documents: Sequence[Object], claims: Collection[str], image: str, run: str) -> list[Object]:
@@ -65,52 +70,73 @@ def build_copiers(documents: Sequence[Object], claims: Collection[str], image: s
     A claim's first pod decides its node or zone. So claims that a workload mounts together share a pod, which is placed
     like that workload. It also pulls the workload's images, so that a failed pull shows before the downtime.
     """
-    pods, groups = list(list_pods(documents)), [{claim} for claim in claims]
-    for _, mounted in pods:
-        joined = {claim for group in groups if group & mounted for claim in group}
-        groups = [group for group in groups if not group & mounted] + ([joined] if joined else [])
-    return [
-        _build_copier(f"swarmlet-copy-{run}-{index}", sorted(group), [pod for pod, own in pods if own & group], image)
-        for index, group in enumerate(groups)
-    ]
+    pods = list(list_pods(documents))
+
+    # Each pod merges the groups from which it mounts a claim.
+    groups = [{claim} for claim in claims]
+    for _, mounted_claims in pods:
+        merged_group = set[str]()
+        other_groups = []
+        for group in groups:
+            if group & mounted_claims:
+                merged_group |= group
+            else:
+                other_groups.append(group)
+        groups = [*other_groups, merged_group] if merged_group else other_groups
+
+    copiers = []
+    for index, group in enumerate(groups):
+        users = [pod for pod, mounted_claims in pods if mounted_claims & group]
+        copiers.append(_build_copier(f"swarmlet-copy-{run}-{index}", sorted(group), users, image))
+    return copiers
 
 
 def list_pods(documents: Sequence[Object]) -> Iterator[tuple[Object, set[str]]]:
     """Yield the spec and the claims of each distinct pod."""
     for document in documents:
-        if document["kind"] in (*WORKLOAD_KINDS, "CronJob"):
-            spec = document["spec"].get("jobTemplate", document)["spec"]
-            pod, templates = spec["template"]["spec"], spec.get("volumeClaimTemplates", ())
-            prefixes = [f"{template['metadata']['name']}-{document['metadata']['name']}" for template in templates]
-            # A StatefulSet that was scaled down has more claims than replicas.
-            first = spec.get("ordinals", {}).get("start", 0)
-            for ordinal in range(first, first + (len(documents) if templates else 1)):
-                yield pod, claims_of(pod) | {f"{prefix}-{ordinal}" for prefix in prefixes}
+        if document["kind"] not in (*WORKLOAD_KINDS, "CronJob"):
+            continue
+        spec = document["spec"].get("jobTemplate", document)["spec"]
+        pod = spec["template"]["spec"]
+        templates = spec.get("volumeClaimTemplates", ())
+        prefixes = [f"{template['metadata']['name']}-{document['metadata']['name']}" for template in templates]
+
+        # A StatefulSet that was scaled down has more claims than replicas, but each claim is one of the documents.
+        first_ordinal = spec.get("ordinals", {}).get("start", 0)
+        ordinal_count = len(documents) if templates else 1
+        for ordinal in range(first_ordinal, first_ordinal + ordinal_count):
+            yield pod, claims_of(pod) | {f"{prefix}-{ordinal}" for prefix in prefixes}
 
 
 def _build_copier(name: str, claims: Sequence[str], users: Sequence[Object], image: str) -> Object:
-    volumes = {f"claim-{index}": claim for index, claim in enumerate(claims)}
-    copy = {
+    volumes = []
+    mounts = []
+    for index, claim in enumerate(claims):
+        volume_name = f"claim-{index}"
+        volumes.append({"name": volume_name, "persistentVolumeClaim": {"claimName": claim}})
+        mounts.append({"name": volume_name, "mountPath": f"{CLAIMS_PATH}/{claim}"})
+    copy_container = {
         "name": COPY_CONTAINER,
         "image": image,
         "command": ["sleep", "infinity"],
         "securityContext": {"runAsUser": 0, "allowPrivilegeEscalation": False},
-        "volumeMounts": [{"name": key, "mountPath": f"{CLAIMS_PATH}/{claim}"} for key, claim in volumes.items()],
+        "volumeMounts": mounts,
     }
-    images = sorted(
-        {container["image"] for pod in users for container in pod["containers"] + pod.get("initContainers", [])}
-    )
-    pulls = [
-        {"name": f"pull-{index}", "image": pulled, "command": ["true"], "securityContext": UNPRIVILEGED}
-        for index, pulled in enumerate(images)
-    ]
+
+    # The copier is placed like the pods that will use its claims, and away from other copiers.
+    affinity = {}
+    node_selector = {}
+    for pod in users:
+        node_selector.update(pod.get("nodeSelector", {}))
+        if "nodeAffinity" in pod.get("affinity", {}):
+            affinity["nodeAffinity"] = pod["affinity"]["nodeAffinity"]
     apart = {"labelSelector": {"matchLabels": {COPIER_LABEL: "true"}}, "topologyKey": "kubernetes.io/hostname"}
     spread = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": apart}]}
-    affinity = {key: value for pod in users for key, value in pod.get("affinity", {}).items() if key == "nodeAffinity"}
+
     spec = {
-        "containers": [copy, *pulls],
-        "volumes": [{"name": key, "persistentVolumeClaim": {"claimName": claim}} for key, claim in volumes.items()],
-        "nodeSelector": {key: value for pod in users for key, value in pod.get("nodeSelector", {}).items()},
+        "containers": [copy_container, *_build_pull_containers(users)],
+        "volumes": volumes,
+        "nodeSelector": node_selector,
         "tolerations": users[0].get("tolerations", []) if users else [],
         "affinity": affinity | {"podAntiAffinity": spread},
         "restartPolicy": "Never",
@@ -123,3 +149,15 @@ def _build_copier(name: str, claims: Sequence[str], users: Sequence[Object], ima
         "metadata": {"name": name, "labels": {COPIER_LABEL: "true"}},
         "spec": spec,
     }
+
+
+def _build_pull_containers(pods: Sequence[Object]) -> list[Object]:
+    """Return a container for each image of the pods, which does nothing once its image is pulled."""
+    images = set()
+    for pod in pods:
+        for container in pod["containers"] + pod.get("initContainers", []):
+            images.add(container["image"])
+    return [
+        {"name": f"pull-{index}", "image": image, "command": ["true"], "securityContext": UNPRIVILEGED}
+        for index, image in enumerate(sorted(images))
+    ]

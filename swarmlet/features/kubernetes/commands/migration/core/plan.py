@@ -92,19 +92,24 @@ class Plan(NamedTuple):
     @property
     def copies(self) -> list[VolumeCopy]:
         """The volumes to copy, provided that there are no problems."""
-        requested = (entry for entry in self.export.volumes if entry.volume not in self.skipped)
-        return [VolumeCopy(self.volumes[entry.volume], entry.claim, entry.sub_path) for entry in requested]
+        copies = []
+        for entry in self.export.volumes:
+            if entry.volume not in self.skipped:
+                copies.append(VolumeCopy(self.volumes[entry.volume], entry.claim, entry.sub_path))
+        return copies
 
 
 def find_problems(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str]:
     """Yield the reasons why the migration must not go on, each with its remedy."""
-    stack, is_own_lock = plan.export.stack, plan.present_lock.startswith(f"{plan.record.id}-")
+    stack = plan.export.stack
+    is_own_lock = plan.present_lock.startswith(f"{plan.record.id}-")
     if plan.present_lock and not is_own_lock:
         yield (
             f"a migration to another cluster or namespace has locked {stack}, and may have newer data: "
             f"continue there, or run 'swarmlet stack unlock {stack}'"
         )
     if plan.record.is_committed:
+        # Only the entry points are left to apply.
         if plan.record.started and not is_own_lock:
             yield (
                 f"{stack} was migrated to this namespace and then unlocked, so both sides may have new data: "
@@ -113,26 +118,42 @@ def find_problems(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str
         if not plan.record.is_complete:
             yield from find_foreign_objects(filter(is_entry_point, plan.existing.values()), plan.record)
         return
+
     yield from find_foreign_objects(plan.existing.values(), plan.record)
-    for name in sorted(set(plan.skipped) - {entry.volume for entry in plan.export.volumes}):
-        yield f"--skip-volume {name}: the stack uses no such volume: see 'swarmlet volume ls {stack}'"
-    mounted = {claim for _, claims in list_pods(plan.export.documents) for claim in claims}
-    for entry in plan.export.volumes:
-        why = _find_obstacle(plan.volumes.get(entry.volume), is_mounted=entry.claim in mounted)
-        if why and entry.volume not in plan.skipped:
-            yield f"volume {entry.volume} {why}: to migrate without its data, pass --skip-volume {entry.volume}"
-    refreshed = {entry.claim for entry in plan.export.volumes if entry.volume not in plan.skipped}
-    for name in sorted({f"{CLAIM.lower()}/{claim}" for claim in {*plan.record.claims} - refreshed} & {*plan.existing}):
-        yield f"{name} may have an outdated copy from an earlier attempt: delete it"
+    yield from _check_volumes(plan)
     yield from dict.fromkeys(_check_storage(plan, storage_classes))
+
+
+def _check_volumes(plan: Plan) -> Iterator[str]:
+    exported_names = {entry.volume for entry in plan.export.volumes}
+    for name in sorted(set(plan.skipped) - exported_names):
+        yield f"--skip-volume {name}: the stack uses no such volume: see 'swarmlet volume ls {plan.export.stack}'"
+
+    mounted_claims = set[str]()
+    for _, claims in list_pods(plan.export.documents):
+        mounted_claims |= claims
+    refreshed_claims = set()
+    for entry in plan.export.volumes:
+        if entry.volume in plan.skipped:
+            continue
+        refreshed_claims.add(entry.claim)
+        obstacle = _find_obstacle(plan.volumes.get(entry.volume), is_mounted=entry.claim in mounted_claims)
+        if obstacle:
+            yield f"volume {entry.volume} {obstacle}: to migrate without its data, pass --skip-volume {entry.volume}"
+
+    # A workload would start on whatever an earlier attempt has left in a claim that this one does not fill.
+    for claim in sorted(set(plan.record.claims) - refreshed_claims):
+        name = f"{CLAIM.lower()}/{claim}"
+        if name in plan.existing:
+            yield f"{name} may have an outdated copy from an earlier attempt: delete it"
 
 
 def find_foreign_objects(existing: Iterable[Object], record: Record) -> Iterator[str]:
     """Yield a problem for each object that the migration must not overwrite."""
     remedy = "delete it" if record.is_committed else "delete it, or pass another --namespace"
-    for found in existing:
-        if found["metadata"].get("labels", {}).get(OWNER_LABEL) != record.id:
-            yield f"{name_of(found)} exists and is not from this migration: {remedy}"
+    for document in existing:
+        if document["metadata"].get("labels", {}).get(OWNER_LABEL) != record.id:
+            yield f"{name_of(document)} exists and is not from this migration: {remedy}"
 
 
 def _find_obstacle(volume: VolumeView | None, *, is_mounted: bool) -> str:
@@ -146,23 +167,31 @@ def _find_obstacle(volume: VolumeView | None, *, is_mounted: bool) -> str:
 
 
 def _check_storage(plan: Plan, storage_classes: Sequence[Object]) -> Iterator[str]:
-    classes = {found["metadata"]["name"]: found["metadata"].get("annotations", {}) for found in storage_classes}
+    classes = {}
+    for storage_class in storage_classes:
+        metadata = storage_class["metadata"]
+        classes[metadata["name"]] = metadata.get("annotations", {})
     has_default = any(annotations.get(DEFAULT_CLASS_ANNOTATION) == "true" for annotations in classes.values())
     remedy = f"pass --storage-class with one of: {', '.join(classes)}" if classes else "install a storage provisioner"
-    for claim in (document for document in plan.export.documents if document["kind"] == CLAIM):
-        requested, found = claim["spec"].get("storageClassName"), plan.existing.get(name_of(claim))
+
+    for claim in plan.export.documents:
+        if claim["kind"] != CLAIM:
+            continue
+        requested = claim["spec"].get("storageClassName")
+        existing = plan.existing.get(name_of(claim))
         if requested is None and not has_default:
             yield f"Kubernetes has no default storage class: {remedy}"
         elif requested and requested not in classes:
             yield f"Kubernetes has no storage class '{requested}': {remedy}"
-        elif requested and found and is_bound(found) and found["spec"].get("storageClassName") != requested:
+        elif requested and existing and is_bound(existing) and existing["spec"].get("storageClassName") != requested:
             yield f"{name_of(claim)} already has another storage class: delete it, or keep that class"
 
 
 def choose_lock(plan: Plan, run: str) -> Lock:
     """Return a run's lock. It continues the present one if that covers every volume to copy."""
     is_held = plan.present_lock and all(copy.volume.lock for copy in plan.copies)
-    return Lock(plan.record.id, plan.present_lock.split("-")[1] if is_held else run, run)
+    since = plan.present_lock.split("-")[1] if is_held else run
+    return Lock(plan.record.id, since, run)
 
 
 def stamp_of(volume: VolumeView, lock: Lock) -> str:
@@ -190,17 +219,28 @@ def describe_plan(plan: Plan) -> Iterator[str]:
     """Yield the lines that the user confirms."""
     export = plan.export
     if plan.record.is_committed:
-        left = () if plan.record.is_complete else filter(is_entry_point, export.documents)
-        yield from (f"apply {name_of(document)}" for document in left)
+        if not plan.record.is_complete:
+            for document in filter(is_entry_point, export.documents):
+                yield f"apply {name_of(document)}"
         return
-    yield from (f"copy image {image.source.partition('@')[0]} to {image.target}" for image in export.images)
+
+    for image in export.images:
+        source_without_digest = image.source.partition("@")[0]
+        yield f"copy image {source_without_digest} to {image.target}"
     yield from dict.fromkeys(f"copy {file.source_kind} {file.source}" for file in export.files)
-    users = {user for volume in plan.volumes.values() for user in volume.used_by if user.startswith(f"{export.stack}.")}
+
+    users = set[str]()
+    for volume in plan.volumes.values():
+        users.update(user for user in volume.used_by if user.startswith(f"{export.stack}."))
     if users:
         yield f"lock the volumes and stop {', '.join(sorted(users))}: the downtime begins here"
     for volume, claim, _ in plan.copies:
         size = f" ({format_size(volume.used_bytes)})" if volume.used_bytes else ""
         yield f"copy volume {volume.name}{size} to claim {claim}"
-    yield from (f"leave the data of volume {name} behind" for name in plan.skipped)
-    yield from (f"apply {name_of(document)}" for document in export.documents)
-    yield from (f"{note.severity}: {note}" for note in export.notes)
+    for name in plan.skipped:
+        yield f"leave the data of volume {name} behind"
+
+    for document in export.documents:
+        yield f"apply {name_of(document)}"
+    for note in export.notes:
+        yield f"{note.severity}: {note}"

@@ -23,10 +23,13 @@ def is_ready(found: Object) -> bool:
         return "running" in states.get(COPY_CONTAINER, ()) and reasons <= {"CreateContainerError", "RunContainerError"}
     if found["kind"] == "Job":
         return "completionTime" in status
+
     if found["kind"] == "DaemonSet":
-        desired, counts = status.get("desiredNumberScheduled"), ("numberReady", "updatedNumberScheduled")
+        desired = status.get("desiredNumberScheduled")
+        counts = ("numberReady", "updatedNumberScheduled")
     else:
-        desired, counts = found["spec"]["replicas"], ("readyReplicas", "updatedReplicas")
+        desired = found["spec"]["replicas"]
+        counts = ("readyReplicas", "updatedReplicas")
     is_observed = status.get("observedGeneration") == found["metadata"]["generation"]
     return is_observed and all(status.get(count, 0) == desired for count in counts)
 
@@ -34,11 +37,12 @@ def is_ready(found: Object) -> bool:
 def find_dependents(owner: Object, objects: Sequence[Object]) -> Iterator[Object]:
     """Yield an object, its ReplicaSets, its pods and their claims."""
     yield owner
-    for found in objects:
-        if any(ref["uid"] == owner["metadata"]["uid"] for ref in found["metadata"].get("ownerReferences", ())):
-            yield from find_dependents(found, objects)
-        elif found["kind"] == CLAIM and found["metadata"]["name"] in claims_of(owner["spec"]):
-            yield found
+    for candidate in objects:
+        owner_references = candidate["metadata"].get("ownerReferences", ())
+        if any(reference["uid"] == owner["metadata"]["uid"] for reference in owner_references):
+            yield from find_dependents(candidate, objects)
+        elif candidate["kind"] == CLAIM and candidate["metadata"]["name"] in claims_of(owner["spec"]):
+            yield candidate
 
 
 def list_containers(pod: Object) -> list[Object]:
@@ -55,14 +59,16 @@ def exit_code_of(container: Object) -> int:
 
 def explain(related: Sequence[Object], events: Sequence[Object]) -> Iterator[str]:
     """Yield the reasons why a workload is not ready, given its `find_dependents` and the namespace's warnings."""
-    for found in related:
-        for container in list_containers(found):
+    for document in related:
+        for container in list_containers(document):
             waiting = container["state"].get("waiting", {})
             if code := exit_code_of(container):
                 yield f"container {container['name']} exited with status {code}"
             elif waiting and waiting.get("reason") not in STARTING_REASONS:
                 yield f"container {container['name']}: {waiting.get('reason')}: {waiting.get('message', '')}"
-        if found["kind"] == CLAIM and found["status"].get("phase") != "Bound":
-            yield f"{name_of(found)} has no storage"
-        own = [event for event in events if event["involvedObject"].get("uid") == found["metadata"]["uid"]]
-        yield from (event.get("message", "").strip() for event in own[-2:])
+        if document["kind"] == CLAIM and document["status"].get("phase") != "Bound":
+            yield f"{name_of(document)} has no storage"
+
+        own_events = [event for event in events if event["involvedObject"].get("uid") == document["metadata"]["uid"]]
+        for event in own_events[-2:]:
+            yield event.get("message", "").strip()
