@@ -80,8 +80,13 @@ def list_pools() -> None:
         empty="there are no node pools: add one with 'swarmlet machine pool set'",
         machines=lambda pool: len(pool.machines),
         mode=_describe_mode,
-        problem=lambda pool: " ".join(sorted({decision.problem for decision in pool.decisions if decision.problem})),
+        problem=_describe_problems,
     )
+
+
+def _describe_problems(pool: "NodePoolView") -> str:
+    problems = {decision.problem for decision in pool.decisions if decision.problem}
+    return " ".join(sorted(problems))
 
 
 def _describe_mode(pool: "NodePoolView") -> str:

@@ -139,6 +139,7 @@ class Autoscaler:
             for stored in pool.machines:
                 if stored.value.state is MachineState.DRAINING:
                     draining.append((pool, stored))
+
         is_short = has_unplaceable_tasks(reconcile_input) or any(count_missing(run, pool) > 0 for pool in run.pools)
         if not (is_short or retirees or draining):
             self._plan = _Plan()

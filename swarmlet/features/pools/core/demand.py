@@ -43,7 +43,11 @@ class Demand(Struct, frozen=True):
 
     def copy_nodes(self, without: NodeId | None = None) -> list[SchedulerNode]:
         """Return node accounts that a simulation may modify."""
-        return [replace(node).copy_reservations_from(node) for id_, node in self.nodes.items() if id_ != without]
+        copies = []
+        for node_id, node in self.nodes.items():
+            if node_id != without:
+                copies.append(replace(node).copy_reservations_from(node))
+        return copies
 
     def add_global_tasks(self, node: SchedulerNode) -> SchedulerNode:
         """Book the global services on an empty node, even those that it is too small for, and return it."""
@@ -85,7 +89,11 @@ def has_unplaceable_tasks(inputs: ReconcileInput) -> bool:
 def place_all(nodes: Iterable[SchedulerNode], requests: Iterable[PlacementRequest]) -> list[PlacementRequest]:
     """Book tasks on nodes with the scheduler, and return the tasks that do not fit."""
     ledger = ClusterCapacity(nodes)
-    return [request for request in requests if ledger.try_place(request) is None]
+    unplaced = []
+    for request in requests:
+        if ledger.try_place(request) is None:
+            unplaced.append(request)
+    return unplaced
 
 
 def sort_requests(requests: Iterable[PlacementRequest]) -> list[PlacementRequest]:

@@ -1,6 +1,6 @@
 """The conditions for removing a node: it is no voter, it holds no only copy, and the cluster is not partitioned."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Any
 
@@ -22,12 +22,18 @@ DATA_GUARDS_MAX = 5_000
 
 def describe_outage(inputs: ReconcileInput) -> str:
     """Return a message if so many nodes are unreachable that the cause is probably the network, not the nodes."""
-    nodes = [id_ for id_, stored in inputs.state.nodes.items() if stored.value.drain is None]
-    unreachable = sum(inputs.observed.liveness(node) is not Liveness.ALIVE for node in nodes)
-    if unreachable <= max(1, len(nodes) * UNREACHABLE_SHARE_MAX):
+    node_count = 0
+    unreachable = 0
+    for node_id, stored in inputs.state.nodes.items():
+        if stored.value.drain is None:
+            node_count += 1
+            if inputs.observed.liveness(node_id) is not Liveness.ALIVE:
+                unreachable += 1
+
+    if unreachable <= max(1, node_count * UNREACHABLE_SHARE_MAX):
         return ""
     return (
-        f"nothing is deleted while {unreachable} of {len(nodes)} nodes are unreachable: restore them, "
+        f"nothing is deleted while {unreachable} of {node_count} nodes are unreachable: restore them, "
         "or give them up with 'swarmlet node rm'"
     )
 
@@ -71,7 +77,13 @@ def _find_only_copies(inputs: ReconcileInput, node: NodeId) -> Iterator[str]:
 
     for stored_blob in state.image_blobs.values():
         blob = stored_blob.value
-        if blob.copies > 1 and node in blob.holders:
-            others = (holder for holder in blob.holders if holder != node and not is_draining(state, holder))
-            if not any(is_available(inputs, holder) for holder in others):
-                yield "it holds the only available copy of a pushed image: push the image again, or remove it"
+        if blob.copies > 1 and node in blob.holders and not _has_other_holder(inputs, blob.holders, node):
+            yield "it holds the only available copy of a pushed image: push the image again, or remove it"
+
+
+def _has_other_holder(inputs: ReconcileInput, holders: Iterable[NodeId], node: NodeId) -> bool:
+    """Return whether a holder other than `node` is available and not about to leave."""
+    for holder in holders:
+        if holder != node and not is_draining(inputs.state, holder) and is_available(inputs, holder):
+            return True
+    return False

@@ -206,7 +206,9 @@ def _is_needed(demand: Demand, node: NodeId) -> bool:
         if request.service in pending_services:
             return True
 
-    reopened = [replace(member, cordoned=False) if member.id == node else member for member in demand.copy_nodes()]
+    reopened = []
+    for member in demand.copy_nodes():
+        reopened.append(replace(member, cordoned=False) if member.id == node else member)
     unplaced_without_drain = place_all(reopened, demand.pending)
     unplaced_with_drain = place_all(demand.copy_nodes(), demand.pending)
     return len(unplaced_without_drain) < len(unplaced_with_drain)

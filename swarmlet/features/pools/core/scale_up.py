@@ -206,8 +206,14 @@ class _Planner:
 
         for request in _distinct(pending):
             subject = f"no machine for {pending.count(request)} pending of {request.service}"
-            refusals = [self._find_refusal(pool, offer, request) for offer in largest_first]
-            suitable_offers = [offer for offer, refusal in zip(largest_first, refusals, strict=True) if not refusal]
+            refusals = []
+            suitable_offers = []
+            for offer in largest_first:
+                refusal = self._find_refusal(pool, offer, request)
+                if refusal:
+                    refusals.append(refusal)
+                else:
+                    suitable_offers.append(offer)
             if not suitable_offers:
                 cause = f"a new {name_offer(largest_first[0])} would not do: {refusals[0]}"
                 self._run.explain(pool, f"{subject}: {cause}", service=request.service)
