@@ -98,7 +98,9 @@ def _add_volume(
     metadata = member.names.metadata(name)
     storage.documents.append(omit_empty(apiVersion="v1", kind=kind, metadata=metadata, **_encode(kind, contents)))
 
-    items = [{"key": keys[entry.path], "path": entry.path, "mode": entry.mode & FILE_MODE_MAX} for entry in entries]
+    items = []
+    for entry in entries:
+        items.append({"key": keys[entry.path], "path": entry.path, "mode": entry.mode & FILE_MODE_MAX})
     if kind == "Secret":
         source = {"secret": omit_empty(secretName=name, items=items)}
     else:

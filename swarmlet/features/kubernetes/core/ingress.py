@@ -43,10 +43,12 @@ def select_routes(stack: Sequence[PodMember]) -> dict[str, list[HttpRoute]]:
             if _list_settings(spec, route, middlewares) - _UNPROTECTIVE.keys():
                 protected_routes.append(route)
 
-    selected_routes = {}
+    selected_routes: dict[str, list[HttpRoute]] = {}
     for member in stack:
-        routes = [route for route in member.spec.ingress if _check_route(member, route, middlewares, protected_routes)]
-        selected_routes[member.spec.name] = routes
+        selected_routes[member.spec.name] = []
+        for route in member.spec.ingress:
+            if _check_route(member, route, middlewares, protected_routes):
+                selected_routes[member.spec.name].append(route)
     return selected_routes
 
 

@@ -54,7 +54,9 @@ from swarmlet.model.spec import CrashLoopAction, MountKind, ServiceSpec, StackSp
 
 def export_to_kubernetes(stack: StackSpec, options: ExportOptions, facts: ClusterFacts) -> KubernetesExport:
     """Convert a stack to Kubernetes manifests."""
-    completed_specs = (apply_image_settings(stack.name, spec, facts) for _, spec in sorted(stack.services.items()))
+    completed_specs = []
+    for _, spec in sorted(stack.services.items()):
+        completed_specs.append(apply_image_settings(stack.name, spec, facts))
     pods = _group_by_pod(completed_specs)
     specs = list(chain.from_iterable(pods))
     members = _build_members(stack.name, specs, options, facts)
@@ -78,7 +80,9 @@ def export_to_kubernetes(stack: StackSpec, options: ExportOptions, facts: Cluste
         volumes.append(ExportedVolume(volume=name, claim="", sub_path=""))
         stack_notes.add("volumes", f"no claim takes the data of {name}: copy it yourself if it is needed", BREAKS)
 
-    images = (ExportedImage(source=member.spec.template.image, target=name_target_image(member)) for member in members)
+    images = []
+    for member in members:
+        images.append(ExportedImage(source=member.spec.template.image, target=name_target_image(member)))
     return KubernetesExport(
         documents=_deduplicate_claims(documents),
         notes=merge_notes([stack_notes, *(member.notes for member in members)]),

@@ -92,7 +92,9 @@ def build_volume_mounts(member: PodMember, storage: PodVolumes) -> list[Document
     """Return a container's `volumeMounts`, adding the backing volumes and manifests to `storage`."""
     template = member.spec.template
     notes = member.notes
-    mounts = [_mount(member, storage, mount, f"volume-{index}") for index, mount in enumerate(template.mounts)]
+    mounts = []
+    for index, mount in enumerate(template.mounts):
+        mounts.append(_mount(member, storage, mount, f"volume-{index}"))
 
     for index, device in enumerate(template.options.devices):
         if device.is_cdi:
@@ -207,8 +209,9 @@ def _add_managed_volume(member: PodMember, storage: PodVolumes, mount: Mount, na
     is_shared = any(use.user.names.pod_selector() != names.pod_selector() for use in uses)
     is_per_replica = not mount.source or bool(SLOT_PLACEHOLDER.search(volume))
     if spec.volume_mode is VolumeMode.PER_REPLICA:
-        writers = [use.user for use in uses if not use.mount.read_only]
-        is_per_replica |= any(writer.spec.volume_mode is VolumeMode.PER_REPLICA for writer in writers)
+        for use in uses:
+            if use.user.spec.volume_mode is VolumeMode.PER_REPLICA and not use.mount.read_only:
+                is_per_replica = True
     is_split = is_shared and (is_per_replica or is_global)
     notes.add_if(is_split, "volumes", f"its copies of {volume} are no longer shared with other services", BREAKS)
 

@@ -61,8 +61,12 @@ def copy_image(client: ApiClient, image: ExportedImage, progress: ProgressPrinte
 
 def _list_image_files(details: ImageDetails) -> dict[str, Descriptor]:
     """Return the manifests and blobs of an image, keyed by their file names with a `sha256:` prefix."""
-    parts = [part for part in details.manifests if part.digest in (details.digest, *details.manifests[0].children)]
-    files = {f"{part.digest}.manifest.json": Descriptor("", part.digest, part.size_bytes) for part in parts}
+    files = {}
+    parts = []
+    for part in details.manifests:
+        if part.digest == details.digest or part.digest in details.manifests[0].children:
+            parts.append(part)
+            files[f"{part.digest}.manifest.json"] = Descriptor("", part.digest, part.size_bytes)
     for part in parts:
         for blob in part.blobs:
             files[blob.digest] = Descriptor("", blob.digest, blob.size_bytes)

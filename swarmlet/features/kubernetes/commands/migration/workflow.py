@@ -192,11 +192,16 @@ class Migration:
         files = self.plan.export.files
         apis = {api.kind: api for api in (SECRETS, CONFIGS)}
         sources = {(file.source_kind, file.source) for file in files}
-        values = {(kind, name): reveal_secret(self._client, apis[kind], name) for kind, name in sources}
+        values = {}
+        for kind, name in sources:
+            values[kind, name] = reveal_secret(self._client, apis[kind], name)
 
         # For a file with a path, the value is the index of the bundle that contains it.
         indexes = {file.source: values[file.source_kind, file.source] for file in files if file.path}
-        bundles = {source: download_bundle(self._client, index) for source, index in indexes.items()}
+        bundles = {}
+        for source, index in indexes.items():
+            bundles[source] = download_bundle(self._client, index)
+
         contents = {}
         for file in files:
             contents[file] = bundles[file.source][file.path] if file.path else values[file.source_kind, file.source]

@@ -17,10 +17,7 @@ def is_ready(found: Object) -> bool:
     """Return whether a workload is rolled out, a Job has completed, or a copier runs and has pulled its images."""
     status = found.get("status", {})
     if found["kind"] == "Pod":
-        states = {container["name"]: container["state"] for container in status.get("containerStatuses", ())}
-        # An image need not have the command `true`.
-        reasons = {state["waiting"].get("reason") for state in states.values() if "waiting" in state}
-        return "running" in states.get(COPY_CONTAINER, ()) and reasons <= {"CreateContainerError", "RunContainerError"}
+        return _is_copier_ready(status)
     if found["kind"] == "Job":
         return "completionTime" in status
 
@@ -32,6 +29,18 @@ def is_ready(found: Object) -> bool:
         counts = ("readyReplicas", "updatedReplicas")
     is_observed = status.get("observedGeneration") == found["metadata"]["generation"]
     return is_observed and all(status.get(count, 0) == desired for count in counts)
+
+
+def _is_copier_ready(status: Object) -> bool:
+    is_copying = False
+    for container in status.get("containerStatuses", ()):
+        state = container["state"]
+        # These errors come after the pull: an image need not have the command `true`.
+        if "waiting" in state and state["waiting"].get("reason") not in ("CreateContainerError", "RunContainerError"):
+            return False
+        if container["name"] == COPY_CONTAINER:
+            is_copying = "running" in state
+    return is_copying
 
 
 def find_dependents(owner: Object, objects: Sequence[Object]) -> Iterator[Object]:
