@@ -68,7 +68,7 @@ async def export_stack(
 
 
 async def _inspect_images(agent: AgentContext, templates: list[TaskTemplate], deadline: float) -> dict[str, ImageFacts]:
-    # Reading an image's layers is skipped unless the service sets a user or a group, or mounts something.
+    # An image without a VOLUME needs its layers read only if a service sets a user or group, or mounts something.
     images_with_files = set()
     for template in templates:
         if template.user or template.options.group_add or template.mounts or template.files:

@@ -48,7 +48,7 @@ def advance_pool(run: Pass, pool: PoolView) -> None:
         else:
             _replace_if_dead(run, pool, stored)
         awaits_listing |= machine.state in ON_THE_WAY and not _is_creating(pool, machine)
-        # Duplicates count once two listings agree on them, so another listing settles a disagreement.
+        # A machine is replaced for duplicates only once two listings agree, so another listing settles a dispute.
         awaits_listing |= bool(pool.count_duplicates(machine)) != bool(pool.describe_duplicates(machine))
 
     strays = _delete_strays(run, pool)
@@ -224,7 +224,7 @@ def _advance_deletion(run: Pass, pool: PoolView, stored: Versioned[Machine]) -> 
         remaining_servers.add(recorded_server)
     _delete_servers(run, pool, remaining_servers)
 
-    # One listing confirms a successful delete. Without one, it takes several listings in a row.
+    # After a successful delete, one listing confirms that the server is gone. Otherwise it takes several.
     if call is not None and is_deleted:
         is_gone = not listed_servers and log.latest.started_at >= call.ended_at
     elif not recorded_server.id or (call is not None and isinstance(call.error, ProviderRefused)):

@@ -12,6 +12,7 @@ from swarmlet.features.machines.providers.interface import Server
 BUSY_POLL_S = 30.0
 """The interval between listings while a machine waits for one."""
 IDLE_POLL_S = 900.0
+"""The interval between listings while no machine waits for one."""
 CALL_BACKOFF = Backoff(BUSY_POLL_S, IDLE_POLL_S)
 LISTINGS_KEPT = 5
 """How many listings in a row must lack a server to prove, without a successful delete, that it does not exist."""

@@ -295,7 +295,7 @@ class _Planner:
         left = list[PlacementRequest]()
         placed = Counter[ServiceId]()
         for request in requests:
-            # An equal task was just refused, or the first task, for which the machine would be bought.
+            # Skip a task if an equal one was just refused, and all tasks if the first one was refused.
             is_hopeless = left and (request == left[-1] or not placed)
             if is_hopeless or isinstance(ledger.place_on(node.id, request), Unplaceable):
                 left.append(request)
