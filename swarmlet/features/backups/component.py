@@ -34,7 +34,9 @@ if TYPE_CHECKING:
 
 LEADERSHIP_SETTLE_S = 3.0
 """A new leader may not have heard from the other nodes yet."""
-PAUSE_S, REFUSAL_PAUSE_S, INTERVAL_S = 0.2, 5.0, 60.0
+PAUSE_S = 0.2
+REFUSAL_PAUSE_S = 5.0
+INTERVAL_S = 60.0
 """Gossip alone starts no round."""
 
 
@@ -42,9 +44,13 @@ class BackupsComponent(AgentComponent):
     """Schedules backups while this node leads, backs up its volumes, and stores other nodes' backups."""
 
     def __init__(self, agent: AgentContext) -> None:
-        cluster, volumes = agent.get(ClusterComponent), agent.get(VolumesComponent)
-        self._agent, self._cluster, self._store = agent, cluster, volumes.store
-        self._refresh, self._is_active = volumes.copies.refresh, False
+        cluster = agent.get(ClusterComponent)
+        volumes = agent.get(VolumesComponent)
+        self._agent = agent
+        self._cluster = cluster
+        self._store = volumes.store
+        self._refresh = volumes.copies.refresh
+        self._is_active = False
         serve = cluster.network.serve  # the lambdas load the handlers only at the first call
         serve(GRANT_RPC, lambda caller, request: self._controller.grant(caller, request))  # noqa: PLW0108
         serve(RESULT_RPC, lambda caller, result: self._controller.record_result(caller, result))  # noqa: PLW0108
@@ -127,7 +133,8 @@ class BackupsComponent(AgentComponent):
         from swarmlet.features.backups.database_commands import DatabaseCommands
         from swarmlet.features.backups.worker import BackupWorker
 
-        cluster, get = self._cluster, self._agent.get
+        cluster = self._cluster
+        get = self._agent.get
         containers = DatabaseCommands(
             cluster.node_id,
             lambda: cluster.state,

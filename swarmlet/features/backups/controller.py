@@ -69,16 +69,23 @@ class BackupController:
         audit: AuditLog,
         images: Distributor,
     ) -> None:
-        self._cluster, self._consensus, self._membership = cluster, consensus, membership
-        self._network, self._vault, self._audit, self._images = network, vault, audit, images
+        self._cluster = cluster
+        self._consensus = consensus
+        self._membership = membership
+        self._network = network
+        self._vault = vault
+        self._audit = audit
+        self._images = images
         self._clocks = clocks
         self._outbound = outbound
 
     async def grant(self, caller: NodeId, request: GrantRequest) -> Grant:
         """Give a node the secrets for the run or restore that the committed state assigns to it."""
         await self._consensus.read_barrier()
-        state, name = self._state, request.volume[:256]
-        stored, identity = records_of(state).get(name), state.identities.get(caller)
+        state = self._state
+        name = request.volume[:256]
+        stored = records_of(state).get(name)
+        identity = state.identities.get(caller)
         run = find_assigned_run(stored.value, caller) if stored else None
         work = (stored.value, run) if stored and run else find_assigned_restore(state, name, caller)
         principal = f"node:{identity.value.name if identity else caller}"
@@ -104,7 +111,9 @@ class BackupController:
         return ReconcileInput(self._state, self._membership.observed(), self._clocks.now(), voters=voters)
 
     def _decrypt_database(self, volume: Volume, record: VolumeBackups) -> Database:
-        state, vault, operation = self._state, self._vault, self._state.operation_of(volume)
+        state = self._state
+        vault = self._vault
+        operation = self._state.operation_of(volume)
         policies = operation.restore_from.policies if operation and operation.restore_from else {}
         stored = policies.get(volume.name) or policy_of(volume)
         policy = decrypt_texts(stored, volume.stack, partial(decrypt_text, state, vault))
@@ -113,12 +122,11 @@ class BackupController:
         # A volume that is restored beside its original has no service of its own.
         mounted = require_volume(state, record.name) if volume.stack == record.stack else volume
         service, target = require_writer(state, mounted, policy)
-        template, files = decrypt_spec(state, vault, service.id, service.spec).template, []
+        template = decrypt_spec(state, vault, service.id, service.spec).template
+        files = []
         for file in template.files:
-            value, secret = (
-                state.tables[SECRET_VALUES].objects.get(file.value),
-                state.tables[SECRETS].objects.get(file.secret_id),
-            )
+            value = state.tables[SECRET_VALUES].objects.get(file.value)
+            secret = state.tables[SECRETS].objects.get(file.secret_id)
             if value is None or secret is None or not secret.value.is_mountable_by(service.stack):
                 raise BackupFailed(f"the {file.kind} {file.source} was removed, or the stack's access was revoked")
             content = b64encode(vault.load_envelope(state, value.value).decrypt()).decode()
@@ -155,7 +163,8 @@ class BackupController:
         for stored in list(repositories_of(self._state).values()):
             repository = stored.value
             if repository.state_outdated_at and term.now() >= repository.state_failed_at + RETRY_DELAY_S:
-                began, fields = term.now(), dict[str, object]()
+                began = term.now()
+                fields = dict[str, object]()
                 try:
                     await self._save_state(repository)
                 except SwarmletError as error:
@@ -169,14 +178,13 @@ class BackupController:
         return StepResult()
 
     async def _save_state(self, repository: BackupRepository) -> None:
-        consensus, state = self._consensus, self._state
+        consensus = self._consensus
+        state = self._state
         if consensus.machine.is_diverged or not self._vault.is_ready(state):
             raise BackupFailed("the leader's state or keys are not complete")
-        access, view, stacks = (
-            decrypt_access(state, self._vault, repository),
-            consensus.store.view(),
-            sorted(stack for stack in state.stacks if not state.is_copy(stack)),
-        )
+        access = decrypt_access(state, self._vault, repository)
+        view = consensus.store.view()
+        stacks = sorted(stack for stack in state.stacks if not state.is_copy(stack))
         head = BackupHeader(
             cluster=self._cluster,
             node=state.local_node_name,
@@ -191,11 +199,13 @@ class BackupController:
             if not has_backups(state, repository.name):
                 return  # the last one was removed
             raise BackupFailed("no node that stores its backups is available")
-        files, failure = select_files(state), ""
+        files = select_files(state)
+        failure = ""
         for node in nodes:
             opening = open_repository(self._network, self._outbound, repository.name, access, STATE_PATH, node)
             async with opening as restic:
-                images_id, missing = "", list[str]()
+                images_id = ""
+                missing = list[str]()
                 try:
                     if files:
                         images_id, missing = await save_images(restic, self._cluster, self._images, files)

@@ -28,9 +28,13 @@ from swarmlet.node.runtime.interface import ContainerSpec
 from swarmlet.node.runtime.secret_files import SecretFiles, secrets_tmpfs_dir
 from swarmlet.node.tasks.private_values import TaskOutputFilter
 
-READY_TIMEOUT_S, READY_POLL_S = 120.0, 0.5
+READY_TIMEOUT_S = 120.0
+READY_POLL_S = 0.5
 LOAD_TIMEOUT_S = 12 * 3600.0
-ERROR_BYTES_MAX, ERROR_LINES_MAX, ERROR_CHARS_MAX, QUEUED_FRAMES_MAX = 8192, 8, 400, 4
+ERROR_BYTES_MAX = 8192
+ERROR_LINES_MAX = 8
+ERROR_CHARS_MAX = 400
+QUEUED_FRAMES_MAX = 4
 INIT_SCRIPTS = "/docker-entrypoint-initdb.d"
 """Database images run these on an empty volume. Their results are already in the dump."""
 
@@ -47,7 +51,10 @@ class DatabaseCommands:
         bundles: BundleCache,
         stager: HostPathStager,
     ) -> None:
-        self._node, self._state, self._tasks, self._sessions = node, state, tasks, sessions
+        self._node = node
+        self._state = state
+        self._tasks = tasks
+        self._sessions = sessions
         self._bundles = bundles
         self._stager = stager
         self._files = SecretFiles(secrets_tmpfs_dir(NodeId(f"{node}-restores"), False), False)
@@ -68,12 +75,14 @@ class DatabaseCommands:
 
     async def load_directory(self, database: Database, directory: Path, command: Command, produce: Producer) -> None:
         """Start a temporary container on a directory, run a command in it with the given input, and stop it."""
-        engine, template = await self._sessions.require_engine(), _isolate(database)
+        engine = await self._sessions.require_engine()
+        template = _isolate(database)
         owner = TaskId(secrets.token_hex(8))
         request = ExecRequest(command=command.argv, environment=command.environment, stdin=True)
         redact = TaskOutputFilter(template.environment, [file.content for file in template.files if file.secret])
         mounts = {database.target: str(directory)}
-        indexes, pins = {file.value: file.content for file in template.files if file.path}, ExitStack()
+        indexes = {file.value: file.content for file in template.files if file.path}
+        pins = ExitStack()
         try:
             pins.enter_context(self._bundles.pin(indexes.keys()))
             for file in (file for file in template.files if not file.path):
@@ -105,7 +114,8 @@ class DatabaseCommands:
 
 def _isolate(database: Database) -> TaskTemplate:
     """Return the service's template without a network, and with no way to write to its real data."""
-    template, target = database.template, database.target
+    template = database.template
+    target = database.target
     harmless = (
         mount
         for mount in template.mounts
@@ -127,7 +137,9 @@ class _Streams:
     """The channel of one command: its input comes from a producer, and its output goes to a writer."""
 
     def __init__(self, write: Write, redact: Callable[[str], str]) -> None:
-        self._write, self._redact, self._errors = write, redact, b""
+        self._write = write
+        self._redact = redact
+        self._errors = b""
         self._input = asyncio.Queue[bytes](QUEUED_FRAMES_MAX)
 
     async def run(

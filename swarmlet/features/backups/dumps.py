@@ -188,7 +188,8 @@ async def dump(
 ) -> None:
     """Run a dump and write its output. Podman can drop the end of an output, so a marker must follow the dump."""
     script = database.policy.dump if run.method is BackupMethod.HOOK else FUNCTIONS + CHECKS + SCRIPTS[run.method][0]
-    marker, tail = secrets.token_hex(16), b""
+    marker = secrets.token_hex(16)
+    tail = b""
 
     async def write_all_but_tail(chunk: bytes) -> None:
         nonlocal tail

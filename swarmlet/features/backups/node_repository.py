@@ -34,7 +34,8 @@ from swarmlet.features.volumes.storage.space import check_space
 from swarmlet.model.backups import NODES_URL
 from swarmlet.model.ids import NodeId
 
-CHUNK_BYTES, FILE_BYTES_MAX = 1 << 20, 1 << 30
+CHUNK_BYTES = 1 << 20
+FILE_BYTES_MAX = 1 << 30
 ABANDONED_AFTER_S = 3600.0
 TYPES = ("data", "index", "keys", "locks", "snapshots")
 _NAME = r"[A-Za-z0-9][A-Za-z0-9_.~-]*"
@@ -47,7 +48,8 @@ class RepositoryServer:
     """Stores the repositories that other nodes send to this one."""
 
     def __init__(self, directory: Path, consensus: Consensus) -> None:
-        self._directory, self._consensus = directory, consensus
+        self._directory = directory
+        self._consensus = consensus
 
     async def serve(self, caller: NodeId, call: FileCall) -> FileResult:
         """Authorize and carry out one call."""
@@ -139,7 +141,9 @@ def _remove_abandoned(directory: Path) -> None:
 
 class _Bridge:
     def __init__(self, network: PeerNetwork, node: NodeId, repository: str, path: str) -> None:
-        self._network, self._node, self._location = network, node, (repository, path)
+        self._network = network
+        self._node = node
+        self._location = (repository, path)
         self.token = secrets.token_hex(16)
         self.last_error = ""
 

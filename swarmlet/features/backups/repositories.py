@@ -29,11 +29,14 @@ from swarmlet.model.backups import Backup, RepositoryAccess, Retention, VolumeBa
 from swarmlet.model.ids import NodeId
 from swarmlet.outbound.rules import OutboundRules
 
-STATE_FILE, DUMP_FILE = "cluster.backup", "dump"
+STATE_FILE = "cluster.backup"
+DUMP_FILE = "dump"
 RECORD = "record"
 SEQUENCE = "sequence"
 """The tag that orders saved states. By time, a state from a leader whose clock was ahead would stay the newest."""
-IMAGES_FILE, NEEDS_IMAGES, HOLDS_IMAGES = "images", "images", "holds"
+IMAGES_FILE = "images"
+NEEDS_IMAGES = "images"
+HOLDS_IMAGES = "holds"
 """A state has the tag `images=ID`, and the complete snapshot of its image files `holds=ID`."""
 
 
@@ -104,7 +107,8 @@ async def save_images(
     restic: Restic, cluster: str, distributor: Distributor, files: Mapping[str, str]
 ) -> tuple[str, list[str]]:
     """Store the image files of a state unless an earlier one had the same. Return their id and the missing digests."""
-    images_id, missing = hashlib.sha256(" ".join(sorted(files)).encode()).hexdigest()[:32], list[str]()
+    images_id = hashlib.sha256(" ".join(sorted(files)).encode()).hexdigest()[:32]
+    missing = list[str]()
 
     async def produce(write: Write) -> None:
         async with aclosing(stream_files(distributor, files, missing)) as chunks:

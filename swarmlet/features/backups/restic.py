@@ -40,16 +40,20 @@ from swarmlet.outbound.sockets import check_before_proxy
 from swarmlet.outbound.ssh import pin_ssh_server
 
 COMPLETE = "complete"
-QUICK_TIMEOUT_S, LONG_TIMEOUT_S = 300.0, 12 * 3600.0
+QUICK_TIMEOUT_S = 300.0
+LONG_TIMEOUT_S = 12 * 3600.0
 STALL_TIMEOUT_S = 900.0
-CHUNK_BYTES, ERROR_BYTES_MAX, LISTING_BYTES_MAX = 256 << 10, 4096, 16 << 20
+CHUNK_BYTES = 256 << 10
+ERROR_BYTES_MAX = 4096
+LISTING_BYTES_MAX = 16 << 20
 LOCKS_INSPECTED_MAX = 20
 RETRY_NOTICE = "returned error, retrying after"
 MISSING_REPOSITORY = "Is there a repository at the following location?"
 SSH_OPTIONS = (
     "-F /dev/null -o BatchMode=yes -o StrictHostKeyChecking=yes -o IdentitiesOnly=yes -o ServerAliveInterval=15"
 )
-SSH_LOG, SSH_LOG_LINES = "ssh.log", 2
+SSH_LOG = "ssh.log"
+SSH_LOG_LINES = 2
 PRIVATE_TMP = "/dev/shm"  # nosec B108 # in memory, and only used through mkdtemp
 RESTIC_UID = 65_522
 """Neither Debian nor systemd assigns this number to an account (https://systemd.io/UIDS-GIDS)."""
@@ -99,7 +103,8 @@ class Restic:
         self.environment = {name: value for name, value in variables.items() if value}
         self.files = {name: content.rstrip() + "\n" for name, content in files.items() if content}
         self.helper_options = ("--cacert=/run/ca",) if access.ca else ()
-        self._access, self._directory = access, directory
+        self._access = access
+        self._directory = directory
         self._guard = guard
         self._host_key_alias = host_key_alias
 
@@ -132,10 +137,14 @@ class Restic:
 
     async def store_stream(self, name: str, host: str, produce: Producer) -> tuple[str, int]:
         """Store a stream as one file, and return the snapshot's id and the size. It is not marked as complete."""
-        loop, size_bytes, snapshot, stored_bytes = asyncio.get_running_loop(), 0, "", 0
+        loop = asyncio.get_running_loop()
+        size_bytes = 0
+        snapshot = ""
+        stored_bytes = 0
         arguments = ("backup", "--json", "--quiet", "--stdin", f"--stdin-filename={name}", f"--host={host}")
         async with self._start(arguments, STALL_TIMEOUT_S) as (process, deadline):
-            stdin, stdout = process.stdin, process.stdout
+            stdin = process.stdin
+            stdout = process.stdout
 
             async def write(chunk: bytes) -> None:
                 nonlocal size_bytes
@@ -242,7 +251,8 @@ class Restic:
         return ["choom", "-n", "1000", "--", "prlimit", f"--data={memory_bytes}", *setpriv]
 
     def _options(self) -> list[str]:
-        access, directory = self._access, self._directory
+        access = self._access
+        directory = self._directory
         options = ["--no-cache", *([f"--cacert={directory}/ca"] if access.ca else [])]
         if access.url.startswith("sftp://"):
             keys = f"-i {directory}/ssh_key -o UserKnownHostsFile={directory}/known_hosts"

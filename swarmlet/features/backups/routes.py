@@ -92,7 +92,8 @@ def list_volume_backups(snapshot: ClusterSnapshot, _call: Call) -> list[VolumeBa
 @routes.view(endpoints.GET_VOLUME_BACKUPS)
 def get_volume_backups(snapshot: ClusterSnapshot, call: Call) -> VolumeBackupsView:
     """List a volume's backups."""
-    state, name = snapshot.state, call.path["volume"]
+    state = snapshot.state
+    name = call.path["volume"]
     if name in state.volumes or name not in records_of(state):
         volume = require_volume(state, name)
         record = record_of(state, volume) or VolumeBackups(name=name, stack=volume.stack, created_at=0)
@@ -105,7 +106,8 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
     stored = snapshot.state.volumes.get(record.name)
     volume = stored.value if stored and stored.value.stack == record.stack else None
     own = [problem for problem in problems if problem.is_about(record.stack, record.name)]
-    usage, newest = snapshot.volume_relations.usage, volume and record.newest_of(volume.id)
+    usage = snapshot.volume_relations.usage
+    newest = volume and record.newest_of(volume.id)
     members = find_members(snapshot.state, volume, usage) if volume else []
     uncovered = list_uncovered_data(snapshot.state, usage, volume) if volume else []
     uncovered += (member.name for member in (find_left_out(snapshot.state, newest, members) if newest else ()))
@@ -148,7 +150,8 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
 async def request_backup(call: Call[BackupRunRequest]) -> WriteReply:
     """Back up a volume and its placement group as soon as possible. Their services may be frozen briefly."""
     await call.catch_up()
-    name, request = call.path["volume"], call.body
+    name = call.path["volume"]
+    request = call.body
 
     def build(state: ClusterState) -> Transaction:
         return build_backup_request(state, name, BackupRequest(**dict(request)), call.now())
@@ -160,7 +163,8 @@ async def request_backup(call: Call[BackupRunRequest]) -> WriteReply:
 async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply:
     """Start to restore a backup: into a new volume, or in place of its group's content, which is kept as snapshots."""
     await call.catch_up()
-    name, request = call.path["volume"], call.body
+    name = call.path["volume"]
+    request = call.body
     started: dict[str, str] = {}
 
     def build(state: ClusterState) -> Transaction:
@@ -188,7 +192,8 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
 async def request_test(call: Call[BackupTestRequest]) -> WriteReply:
     """Restore a backup into an isolated copy of its stack, and start the services that use it there."""
     await call.catch_up()
-    name, chosen = call.path["volume"], call.body
+    name = call.path["volume"]
+    chosen = call.body
 
     def build(state: ClusterState) -> Transaction:
         return build_test_request(call.agent.take_snapshot().reconcile_input, name, chosen.backup)
@@ -212,7 +217,8 @@ async def download_backup(call: Call[BackupDownloadRequest]) -> web.Response:
     """Stream a backup's dump, one of its files, or one of its directories as a tar archive."""
     from swarmlet.features.backups.repositories import DUMP_FILE, open_volume_repository
 
-    agent, name = call.agent, call.path["volume"]
+    agent = call.agent
+    name = call.path["volume"]
     await call.catch_up()
     state = call.state
     chosen = call.body
@@ -249,7 +255,8 @@ def list_repositories(snapshot: ClusterSnapshot, _call: Call) -> list[Repository
 @routes.handle(endpoints.SET_REPOSITORY)
 async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
     """Add a repository, or change its location or credentials. The responding voter tries them first."""
-    agent, name = call.agent, call.path["repository"]
+    agent = call.agent
+    name = call.path["repository"]
     requested = call.body.access
     if not re.fullmatch(REPOSITORY_NAME_PATTERN, name):
         raise web.HTTPBadRequest(text="a repository's name has only lower-case letters, digits, - and _")
@@ -321,7 +328,8 @@ async def take_over_repository(call: Call) -> WriteReply:
 @routes.handle(endpoints.EXPORT_REPOSITORY_PASSWORD)
 async def export_password(call: Call) -> PasswordView:
     """Return a repository's main password, and record that it is known outside the cluster."""
-    agent, name = call.agent, call.path["repository"]
+    agent = call.agent
+    name = call.path["repository"]
 
     def build(state: ClusterState) -> Transaction:
         step = require_repository(state, name).build_update(is_password_exported=True)

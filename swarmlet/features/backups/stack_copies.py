@@ -99,11 +99,15 @@ class StackCopier:
 
     def __init__(self, inputs: ReconcileInput, vault: Vault, key: StateKey | None, context: AdmissionContext) -> None:
         """Without a key (dry run), private fields stay plaintext."""
-        self._inputs, self._vault, self._key, self._context = inputs, vault, key, context
+        self._inputs = inputs
+        self._vault = vault
+        self._key = key
+        self._context = context
 
     def build_test(self, stored: Versioned[RestoreTestRun]) -> Transaction:
         """Begin a test restore, with the services that its stack has now."""
-        state, test = self._inputs.state, stored.value
+        state = self._inputs.state
+        test = stored.value
         if not (tested := find_set(state, test.stack, test.set_id)):
             raise BackupFailed("the backup was removed")
         if empty := next(
@@ -128,7 +132,8 @@ class StackCopier:
 
     def build_copy(self, source: SourceCluster, request: CopyRequest, required: Collection[str] = ()) -> Transaction:
         """Deploy a copy. The backups of the `required` volumes are restored even if no service of it mounts them."""
-        state, name = self._inputs.state, request.name
+        state = self._inputs.state
+        name = request.name
         if name in state.stacks or any(stored.value.stack == name for stored in state.volumes.values()):
             raise refuse(name, f"stack {name} or its volumes exist: choose another name, or remove them")
         isolation = source.build_isolation(request)
@@ -161,8 +166,10 @@ class StackCopier:
     def _build_deploy(
         self, source: SourceCluster, request: CopyRequest, copies: Mapping[str, ServiceSpec]
     ) -> Transaction:
-        state, now = self._inputs.state, self._inputs.now
-        writes, services = SecretWrites(state, self._vault, now), {}
+        state = self._inputs.state
+        now = self._inputs.now
+        writes = SecretWrites(state, self._vault, now)
+        services = {}
 
         def store(kind: SecretKind, name: str, value: str) -> str:
             return value and writes.set(Secret(kind=kind, name=name), source.load_envelope(value))
@@ -187,7 +194,8 @@ class StackCopier:
         deploy: Transaction,
     ) -> Iterator[Transaction]:
         """Yield one operation for each placement group of the copy. `limited` has its volumes with a size limit."""
-        inputs, volumes = self._inputs, dict[str, tuple[str, Volume]]()
+        inputs = self._inputs
+        volumes = dict[str, tuple[str, Volume]]()
         for original, copy in mapping.items():
             is_backup = original in request.backups
             if is_backup:
@@ -214,21 +222,21 @@ class StackCopier:
                 restore_from = self._describe_snapshots(request, members)
                 node = restore_from.node
             else:
-                restore_from, node = (
-                    self._describe_source(source, request, members),
-                    self._choose_node(after, group, members),
-                )
+                restore_from = self._describe_source(source, request, members)
+                node = self._choose_node(after, group, members)
             created = [volume.model_copy(update={"node": node}) for volume in members.values()]
             fields = {"target": node, "restore_from": restore_from}
             yield start_operation(inputs.state, OperationKind.RESTORE, created, inputs.now, **fields).transaction
 
     def _choose_node(self, after: ReconcileInput, group: PlacementGroup, members: Mapping[str, Volume]) -> NodeId:
         """Choose the node with the fewest volumes, unless the original's has files or images that others may lack."""
-        state, original = after.state, after.state.volumes.get(next(iter(members)))
+        state = after.state
+        original = after.state.volumes.get(next(iter(members)))
         templates = [state.services[service].value.spec.template for service in group.services]
         has_host_files = any(mount.kind is MountKind.BIND for template in templates for mount in template.mounts)
         is_tied = has_host_files or any("@" not in template.image for template in templates)
-        refusals, home = find_refusals(after, group), original.value.node if original else NO_NODE
+        refusals = find_refusals(after, group)
+        home = original.value.node if original else NO_NODE
         # The copy may lack the services whose constraints keep the data from a node.
         owners = VolumeUsage(state).group_of(volumes=members)
         excluded = (node for node in refusals if not may_hold_data(after, owners, node))

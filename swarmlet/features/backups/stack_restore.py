@@ -95,16 +95,20 @@ class _RestoringDeployment(Deployment):
 
 async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestoreReply:
     """Restore the stack that the request's path names. Raises `AdmissionError` or `BackupFailed`."""
-    agent, stack = call.agent, StackName(call.path["stack"])
+    agent = call.agent
+    stack = StackName(call.path["stack"])
     await call.catch_up()
     found = await _fetch_saved_stack(call, stack, request)
     if request.name:
         return await _restore_copy(call, found, stack, StackName(request.name))
-    saved, volumes, specs = found.cluster, found.volumes, found.cluster.decrypt_services(stack)
+    saved = found.cluster
+    volumes = found.volumes
+    specs = found.cluster.decrypt_services(stack)
     files = {file.secret_id: file for spec in specs.values() for file in spec.template.files if not file.path}
 
     def build_imports(state: ClusterState) -> Transaction:
-        now, step = call.now(), Transaction((), (), reason=f"prepare the restore of stack {stack}")
+        now = call.now()
+        step = Transaction((), (), reason=f"prepare the restore of stack {stack}")
         writes = SecretWrites(state, agent.vault, now)
         for id_, file in files.items():
             if file.is_external and id_ not in state.tables[SECRETS].objects:
@@ -184,12 +188,14 @@ def _find_data_time(saved: SavedStack) -> float | None:
 
 async def _fetch_saved_stack(call: Call, stack: StackName, request: StackRestoreRequest) -> SavedStack:
     """Load the newest saved state that has a stack, and restore the stack's images from it."""
-    agent, network = call.agent, call.request.app[NETWORK]
+    agent = call.agent
+    network = call.request.app[NETWORK]
     inputs = agent.take_snapshot().reconcile_input
     repository = require_repository(inputs.state, request.repository or choose_repository(inputs.state, stack)).value
     access = decrypt_access(inputs.state, agent.vault, repository)
     open_on = partial(open_repository, network, agent.outbound, repository.name, access, STATE_PATH)
-    found, failure = [], BackupFailed(f"no available node has backups of repository {repository.name}")
+    found = []
+    failure = BackupFailed(f"no available node has backups of repository {repository.name}")
     # A disk from another cluster holds backups that this one does not know yet.
     nodes = find_state_nodes(inputs, repository) or [node.id for node in agent.take_snapshot().nodes_up()]
     for node in nodes:
@@ -224,8 +230,10 @@ async def _restore_images(
     call: Call, saved: ClusterState, stack: StackName, fetch: Callable[[Write], Awaitable[None]]
 ) -> None:
     """Bring back the services' images that no upstream has, with their artifacts and the tags that are free."""
-    agent, backed_up = call.agent, select_files(saved)
-    state, store = agent.consensus.replica.state, agent.get(ImageServices).store
+    agent = call.agent
+    backed_up = select_files(saved)
+    state = agent.consensus.replica.state
+    store = agent.get(ImageServices).store
     named = (find_image(saved, stored.value.spec.template.image) for stored in services_of_stack(saved, stack).values())
     bundles = (value.bundle for value in _find_bundles(saved, stack).values())
     artifacts = (find_manifest(saved, bundle.repository, bundle.manifest) for bundle in bundles if bundle)

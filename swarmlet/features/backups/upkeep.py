@@ -20,7 +20,9 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Versioned, build_write, merge_all
 from swarmlet.outbound.rules import OutboundRules
 
-CHECK_INTERVAL_S, CHECK_INTERVAL_MAX_S, CHECK_INTERVAL_BYTES = 900.0, 24 * 3600.0, 5 << 30
+CHECK_INTERVAL_S = 900.0
+CHECK_INTERVAL_MAX_S = 24 * 3600.0
+CHECK_INTERVAL_BYTES = 5 << 30
 """A stack's backups are checked this often, or less often in proportion to their size beyond that."""
 RECHECK_S = 60.0
 """The time until the first check of a new leader, and until the next one after a failure."""
@@ -31,7 +33,9 @@ class RepositoryUpkeep:
     """Checks and prunes the restic repositories of volumes. It lasts for one term."""
 
     def __init__(self, term: Term, network: PeerNetwork, outbound: OutboundRules, vault: Vault) -> None:
-        self._term, self._network, self._vault = term, network, vault
+        self._term = term
+        self._network = network
+        self._vault = vault
         self._outbound = outbound
         self._check_at: dict[StackName, float] = {}
         self._prune_at: dict[str, float] = {}
@@ -78,7 +82,8 @@ class RepositoryUpkeep:
 
     async def _check(self, records: Sequence[Versioned[VolumeBackups]]) -> bool:
         """Record what the repositories of a stack lack, and return whether all could be read."""
-        listings, errors = {}, dict[str, str]()
+        listings = {}
+        errors = dict[str, str]()
         for record in (stored.value for stored in records):
             for location in {location_of(record, backup) for backup in record.backups if self._is_writable(backup)}:
                 try:
@@ -102,7 +107,8 @@ class RepositoryUpkeep:
         return bool(record.discarded) and is_idle and self._prune_at.get(record.name, 0.0) <= self._term.now()
 
     async def _prune(self, stored: Versioned[VolumeBackups]) -> None:
-        record, error = stored.value, ""
+        record = stored.value
+        error = ""
         if not await self._term.commit(stored.build_update(is_pruning=True)):
             return
         deleted = {backup for backup in record.discarded if not self._is_writable(backup)}
@@ -112,17 +118,16 @@ class RepositoryUpkeep:
                 await self._forget(record, location, backups)
                 deleted.update(backups)
             except SwarmletError as failure:
-                error, self._prune_at[record.name] = (
-                    str(failure)[:ERROR_CHARACTERS_MAX],
-                    self._term.now() + PRUNE_RETRY_S,
-                )
+                error = str(failure)[:ERROR_CHARACTERS_MAX]
+                self._prune_at[record.name] = self._term.now() + PRUNE_RETRY_S
         if current := records_of(self._state).get(record.name):  # after a conflict, the next step repeats this
             left = tuple(backup for backup in current.value.discarded if backup not in deleted)
             await self._term.commit(current.build_update(is_pruning=False, discarded=left, prune_error=error))
 
     async def _forget(self, record: VolumeBackups, location: Location, backups: Sequence[Backup]) -> None:
         """Delete backups, and the snapshots that interrupted runs of their volumes have left."""
-        sets, volumes = {f"set={backup.set_id}" for backup in backups}, {backup.volume_id for backup in backups}
+        sets = {f"set={backup.set_id}" for backup in backups}
+        volumes = {backup.volume_id for backup in backups}
         # If the repository was only out of reach, a later check finds these backups, and they expire again.
         with suppress(RepositoryNotFound):
             async with self._open(record, location) as restic:

@@ -44,7 +44,8 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import VolumeOperation, VolumeRef
 from swarmlet.outbound.rules import OutboundRules
 
-RETRY_PAUSE_S, GRANT_ATTEMPTS = 2.0, 5
+RETRY_PAUSE_S = 2.0
+GRANT_ATTEMPTS = 5
 FAILED_RESTORES_MAX = 64
 LOADED_SIZE_FACTOR = 2
 """A low estimate of a database's size with its indexes and logs, relative to its dump."""
@@ -74,8 +75,12 @@ class BackupWorker:
         refresh: Callable[[VolumeId], None],
     ) -> None:
         """`refresh` is called after a volume's snapshot has been deleted."""
-        self._consensus, self._network, self._store, self._containers = consensus, network, store, containers
-        self._refresh, self._failed_restores = refresh, deque[str](maxlen=FAILED_RESTORES_MAX)
+        self._consensus = consensus
+        self._network = network
+        self._store = store
+        self._containers = containers
+        self._refresh = refresh
+        self._failed_restores = deque[str](maxlen=FAILED_RESTORES_MAX)
         self._outbound = outbound
         self.counters = Counter[str]()
 
@@ -160,7 +165,9 @@ class BackupWorker:
             await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _back_up(self, parts: Parts) -> RunResult:
-        stored_parts, backups, listed = [], {}, {}
+        stored_parts = []
+        backups = {}
+        listed = {}
         async with AsyncExitStack() as sessions:
             for record, run in ((stored.value, run) for stored, run in parts):
                 opened = self._open(record.name, record, run.repository, run.repository_node)
@@ -172,12 +179,14 @@ class BackupWorker:
                 found = await list_backups(restic, backup.repository, backup.node)
                 if not (own := [other for other in found if other.set_id == backup.set_id]):
                     raise BackupFailed("the repository does not list the new backup")
-                backups[name], listed[name] = own[-1], tuple(other.id for other in found)
+                backups[name] = own[-1]
+                listed[name] = tuple(other.id for other in found)
         return RunResult(run=parts[0][1].id, backups=backups, listed=listed)
 
     async def _store_part(self, session: Session, name: str, run: BackupRun, set_size: int) -> tuple[str, Backup]:
         """Store one volume of a set, and return its incomplete restic snapshot and its record."""
-        (restic, grant), notes = session, {}
+        (restic, grant) = session
+        notes = {}
         await restic.prepare()
         if grant.database:
             snapshot, manifest = await self._store_dump(restic, run, grant.database)
@@ -206,7 +215,8 @@ class BackupWorker:
         return url == NODES_URL
 
     async def _store_dump(self, restic: Restic, run: BackupRun, database: Database) -> tuple[str, Manifest]:
-        in_task, stream = partial(self._containers.read_from_task, run.service, run.volume_id), _StreamManifest()
+        in_task = partial(self._containers.read_from_task, run.service, run.volume_id)
+        stream = _StreamManifest()
         snapshot, _ = await restic.store_stream(
             DUMP_FILE, run.volume_id, lambda write: dumps.dump(in_task, run, database, stream.tap(write))
         )
@@ -244,7 +254,8 @@ class BackupWorker:
     async def _load_dump(
         self, restic: Restic, backup: Backup, database: Database, ref: VolumeRef, operation: str
     ) -> None:
-        command, stream = dumps.build_load_command(backup.method, database), _StreamManifest()
+        command = dumps.build_load_command(backup.method, database)
+        stream = _StreamManifest()
 
         async def produce(write: dumps.Write) -> None:
             await restic.read_stream(backup.id, DUMP_FILE, stream.tap(write))
@@ -277,7 +288,8 @@ class _StreamManifest:
     """Computes the manifest of a dump while it passes."""
 
     def __init__(self) -> None:
-        self._digest, self._size_bytes = hashlib.sha256(), 0
+        self._digest = hashlib.sha256()
+        self._size_bytes = 0
 
     @property
     def manifest(self) -> Manifest:

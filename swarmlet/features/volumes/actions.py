@@ -51,7 +51,8 @@ class ActionRunner:
     """Runs actions on this node's copies. Every action can be cancelled and repeated."""
 
     def __init__(self, store: VolumeStore, calls: VolumeCalls) -> None:
-        self._store, self._calls = store, calls
+        self._store = store
+        self._calls = calls
         self._bulk_transfers = asyncio.Semaphore(BULK_TRANSFERS_MAX)
         self._stack_transfers: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._origin_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -61,7 +62,10 @@ class ActionRunner:
 
     async def run(self, action: Action, assignment: Assignment, progress: Progress) -> None:
         """Run an action on a volume that the cluster knows. Raises `SwarmletError`."""
-        store, volume, operation, origin = self._store, assignment.volume, assignment.operation, assignment.origin
+        store = self._store
+        volume = assignment.volume
+        operation = assignment.operation
+        origin = assignment.origin
         assert volume is not None
         match action.kind:
             case ActionKind.ACTIVATE:
@@ -93,7 +97,8 @@ class ActionRunner:
             yield
 
     async def _transfer(self, action: Action, assignment: Assignment, progress: Progress) -> None:
-        volume, operation = assignment.volume, assignment.operation
+        volume = assignment.volume
+        operation = assignment.operation
         assert volume is not None
         match action.kind:
             case ActionKind.REPLICATE:
@@ -124,7 +129,8 @@ class ActionRunner:
 
     async def _replicate(self, assignment: Assignment, progress: Progress) -> None:
         """Fetch the snapshots that the primary takes of a whole group at one instant."""
-        group, ids = find_replicated_group(assignment), _ids_of(assignment.group)
+        group = find_replicated_group(assignment)
+        ids = _ids_of(assignment.group)
         copies = {member.id: await self._store.find_copy(member.id) for member in group}
         # A volume without a replica comes last, so that the others have a common snapshot while it is filled.
         first, *others = sorted(group, key=lambda member: not _is_replica(copies[member.id]))
@@ -163,7 +169,8 @@ class ActionRunner:
         await run_with_background(copy, self._store.watch_space(class_after(operation, volume)))
 
     async def _fill(self, volume: Volume, operation: VolumeOperation, progress: Progress) -> None:
-        store, source = self._store, operation.restore_from
+        store = self._store
+        source = operation.restore_from
         assert source is not None
         await self._begin(volume, operation)
         if source.kind is RestoreSourceKind.EMPTY:
@@ -174,13 +181,15 @@ class ActionRunner:
             )
 
     async def _restore(self, volume: Volume, operation: VolumeOperation, progress: Progress) -> None:
-        store, source = self._store, operation.restore_from
+        store = self._store
+        source = operation.restore_from
         assert source is not None
         if source.kind is RestoreSourceKind.BACKUP:
             await self.restore_backup(operation, operation.next_ref(volume.ref), progress)
             await store.finish_incoming(volume.id, operation.id)
         elif source.node == operation.target:
-            snapshot, origin = source.names[volume.name], source.origins.get(volume.name)
+            snapshot = source.names[volume.name]
+            origin = source.origins.get(volume.name)
             if snapshot.startswith(CLONE_SNAPSHOT_PREFIX):
                 await self._snapshot_origins(list(source.origins.values()), snapshot, progress)
             await store.copy_to_incoming(volume.ref, operation.id, snapshot=snapshot, origin=origin, progress=progress)

@@ -34,7 +34,9 @@ class BundleCache:
     """Unpacks the bundles that tasks mount read-only, and removes the unused ones."""
 
     def __init__(self, folder: Path, reader: BundleReader, bytes_max: int = NODE_BYTES_MAX) -> None:
-        self._folder, self._reader, self._bytes_max = folder, reader, bytes_max
+        self._folder = folder
+        self._reader = reader
+        self._bytes_max = bytes_max
         self._boot = BOOT_ID.read_text()[:8]
         self._lock = asyncio.Lock()
         """Makes the check for space and the unpacking one step."""
@@ -131,7 +133,8 @@ def _create_mount_points(source: Path, directory: FileMount, template: TaskTempl
     is_directory = {mount.target: not FILE_NAME_PATTERN.search(mount.target) for mount in template.mounts}
     is_directory |= {file.target: file.is_directory for file in template.files}
     for target in is_directory:
-        names, path = relpath(target, directory.target).split("/"), source
+        names = relpath(target, directory.target).split("/")
+        path = source
         while directory.is_directory and names and names[0] not in (".", ".."):
             path /= names.pop(0)
             if strict_paths.is_symlink(path) or strict_paths.is_file(path):  # a link must not be followed on the host

@@ -49,7 +49,8 @@ class VolumeCalls:
     """Calls on the copies of any node, including this one."""
 
     def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
-        self._consensus, self._network = consensus, network
+        self._consensus = consensus
+        self._network = network
 
     async def upload(self, operation: VolumeOperation, chunks: AsyncIterable[bytes]) -> None:
         """Send a tar archive, plain or gzipped, into a committed restore from an upload. Only voters may call this.

@@ -29,7 +29,9 @@ class VolumeController:
     def __init__(
         self, consensus: Consensus, membership: Memberlist, leases: Callable[[float], ExclusiveTaskLeases]
     ) -> None:
-        self._consensus, self._membership, self._leases = consensus, membership, leases
+        self._consensus = consensus
+        self._membership = membership
+        self._leases = leases
         self.settings = ControllerSettings()
 
     def build_duty(self) -> LeaderDuty:
@@ -62,16 +64,20 @@ class _Passes:
     """The passes of one term."""
 
     def __init__(self, build_input: Callable[[], ReconcileInput]) -> None:
-        self._build_input, self._maintained_at = build_input, -inf
+        self._build_input = build_input
+        self._maintained_at = -inf
         self._maintenance = Decisions()
 
     async def step(self) -> StepResult:
-        inputs, urgent, routine = self._build_input(), Decisions(), Decisions()
+        inputs = self._build_input()
+        urgent = Decisions()
+        routine = Decisions()
         advance_operations(inputs, urgent)
         start_failovers(inputs, urgent)
         if time.monotonic() - self._maintained_at >= MAINTENANCE_INTERVAL_S:
             maintain_volumes(inputs, routine)
-            self._maintenance, self._maintained_at = routine, time.monotonic()
+            self._maintenance = routine
+            self._maintained_at = time.monotonic()
         else:
             urgent.wake_at.append(inputs.now + MAINTENANCE_INTERVAL_S)
         return StepResult(

@@ -29,7 +29,8 @@ UNMOUNT_POLL_S = 1.0
 """A fallback: the end of a container normally arrives as an event."""
 PROGRESS_INTERVAL_S = 1.0
 FIRST_START_POLL_S = 1.0
-MEASURE_INTERVAL_S, MEASURE_SHARE = 60.0, 0.002
+MEASURE_INTERVAL_S = 60.0
+MEASURE_SHARE = 0.002
 """A copy is measured at most this often, and for at most this share of the time."""
 USAGE_TOLERANCE = 0.05
 EXPORT_KEPT_S = 600.0
@@ -57,12 +58,16 @@ class CopyWorker:
     """Keeps this node's copy of one volume in line with its assignment."""
 
     def __init__(self, id_: VolumeId, assignment: Assignment, context: WorkerContext) -> None:
-        self._id, self._context, self._planner = id_, context, CopyPlanner()
-        self._assignment, self._is_mounted = assignment, True
+        self._id = id_
+        self._context = context
+        self._planner = CopyPlanner()
+        self._assignment = assignment
+        self._is_mounted = True
         self._woken = ChangeSignal()
         self._writing = asyncio.Lock()
         """Held by the running action or upload."""
-        self._progress, self._progress_published_at = ("", 0, 0), 0.0
+        self._progress = ("", 0, 0)
+        self._progress_published_at = 0.0
         self._usage: Usage | None = None
         self._needs_measuring = asyncio.Event()
         self._promotable: SyncSnapshot | None = None
@@ -75,7 +80,8 @@ class CopyWorker:
         is_waiting = assignment.is_deleted or (assignment.operation is not None and assignment.operation.blocks_tasks)
         is_mounted = not is_waiting or self._context.is_mounted(self._id)
         if (assignment, is_mounted) != (self._assignment, self._is_mounted):
-            self._assignment, self._is_mounted = assignment, is_mounted
+            self._assignment = assignment
+            self._is_mounted = is_mounted
             self._woken.notify()
 
     def refresh(self) -> None:
@@ -124,7 +130,8 @@ class CopyWorker:
                     changed.clear()
             async with self._writing:
                 counted = count_bytes(chunks, partial(self._record_progress, operation))
-                store, volume = self._context.store, self._assignment.volume
+                store = self._context.store
+                volume = self._assignment.volume
                 guards = [store.watch_space(volume.volume_class)] if volume else []
                 await run_with_background(store.import_tar(self._id, operation, counted), *guards)
 
@@ -144,7 +151,8 @@ class CopyWorker:
                 self.assign(self._assignment)
                 woken.clear()
                 # The disk is read after the state, or a volume that was just provisioned would seem to be missing.
-                assignment, is_mounted = self._assignment, self._is_mounted
+                assignment = self._assignment
+                is_mounted = self._is_mounted
                 self._set_copy(await self._context.store.find_copy(self._id))
                 group = [member.id for member in assignment.group]
                 is_replica = self.copy is not None and self.copy.role is CopyRole.REPLICA
@@ -185,12 +193,14 @@ class CopyWorker:
         return CopyFacts(assignment, self.copy, is_mounted, self._promotable, self._have_writers_started)
 
     def _is_replica(self, action: Action) -> bool:
-        assignment, volume = self._assignment, self._assignment.volume
+        assignment = self._assignment
+        volume = self._assignment.volume
         is_assigned = volume is not None and volume.epoch == action.epoch and assignment.node in volume.replica_nodes
         return is_assigned and assignment.operation is None
 
     async def _run_action(self, action: Action, assignment: Assignment) -> None:
-        context, kind = self._context, action.kind.name.lower()
+        context = self._context
+        kind = action.kind.name.lower()
         name = assignment.volume.name if assignment.volume else self._id
         async with self._writing:
             started_at = _now()

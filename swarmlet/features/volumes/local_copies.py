@@ -26,14 +26,16 @@ class LocalCopies:
     """Runs a worker for each volume that this node has or should have. Without any, it only watches the state."""
 
     def __init__(self, consensus: Consensus, membership: Memberlist, store: VolumeStore, runner: ActionRunner) -> None:
-        self._consensus, self._membership = consensus, membership
+        self._consensus = consensus
+        self._membership = membership
         self.context = WorkerContext(
             store, runner, lambda id_, new: membership.publish(VOLUME_KEY_PREFIX + id_, new), self.refresh
         )
         self.workers: dict[VolumeId, CopyWorker] = {}
         self.is_current = asyncio.Event()
         """Set once this node has caught up with the leader. Until then its state may be of any age."""
-        self._group, self._loops = asyncio.TaskGroup(), LoopSupervisor()
+        self._group = asyncio.TaskGroup()
+        self._loops = LoopSupervisor()
         self._needs_update = ChangeSignal()
         self._assignments: dict[VolumeId, Assignment] = {}
         self._idle: dict[VolumeId, Assignment] = {}
@@ -61,7 +63,8 @@ class LocalCopies:
 
     async def _list_copies(self) -> None:
         try:
-            self._on_disk, self._listing_error = list(await self.context.store.list_copies()), ""
+            self._on_disk = list(await self.context.store.list_copies())
+            self._listing_error = ""
         except SwarmletError as error:
             self._listing_error = str(error)
 
@@ -81,7 +84,8 @@ class LocalCopies:
         # A volume that is not provisioned may get its copy from a task at any time, and be deleted right afterwards.
         unprovisioned = (id_ for id_, idle in self._idle.items() if idle.volume and not idle.volume.is_provisioned)
         known = (*self._on_disk, *self.workers, *unprovisioned)
-        self._assignments, self._on_disk = self._index[2].find(self._membership.observed(), known), []
+        self._assignments = self._index[2].find(self._membership.observed(), known)
+        self._on_disk = []
         self._idle = {id_: idle for id_, idle in self._idle.items() if self._assignments.get(id_) == idle}
         for id_, assignment in self._assignments.items():
             if id_ in self.workers:

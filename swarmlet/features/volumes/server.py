@@ -30,7 +30,9 @@ class VolumeServer:
     """Serves this node's copies to other nodes."""
 
     def __init__(self, consensus: Consensus, network: PeerNetwork, copies: LocalCopies) -> None:
-        self._consensus, self._copies, self._store = consensus, copies, copies.context.store
+        self._consensus = consensus
+        self._copies = copies
+        self._store = copies.context.store
         network.serve(calls.FETCH_DATA, self._send_data)
         network.serve(calls.FETCH_REPLICA, self._send_replica)
         network.serve(calls.FETCH_SNAPSHOT, self._send_snapshot)
@@ -47,7 +49,8 @@ class VolumeServer:
 
     async def _accept_fetch(self, caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
         await self._catch_up(request)
-        state, node = self._consensus.replica.state, self._consensus.node_id
+        state = self._consensus.replica.state
+        node = self._consensus.node_id
         refs = (request.ref, *request.group)
         if not all(may_fetch_data(state, node, caller, ref, is_final=request.is_final) for ref in refs):
             raise _refusal(request, caller)
@@ -64,7 +67,8 @@ class VolumeServer:
         await self._store.send_replica(request.ref, channel, caller, name)
 
     async def _take_sync_snapshots(self, caller: NodeId, request: VolumeRequest) -> str:
-        state, refs = self._consensus.replica.state, (request.ref, *request.group)
+        state = self._consensus.replica.state
+        refs = (request.ref, *request.group)
         volumes = {ref: state.volumes[ref.name].value for ref in refs if ref.name in state.volumes}
         # A move may copy a database that is still initializing, since it ends with a copy of the stopped one.
         is_move = any((found := state.operation_of(volume)) and found.target == caller for volume in volumes.values())
@@ -76,7 +80,8 @@ class VolumeServer:
 
     async def _send_snapshot(self, caller: NodeId, request: VolumeRequest) -> AsyncGenerator[bytes, None]:
         await self._catch_up(request)
-        state, node = self._consensus.replica.state, self._consensus.node_id
+        state = self._consensus.replica.state
+        node = self._consensus.node_id
         if not may_fetch_snapshot(state, node, caller, request.ref, request.name):
             raise _refusal(request, caller)
         async with aclosing(self._export(caller, request)) as chunks:
@@ -100,7 +105,8 @@ class VolumeServer:
         await self._catch_up(request)
         self._copies.update()
         stored = self._consensus.replica.state.volume_operations.get(request.name)
-        source, worker = stored and stored.value.restore_from, self._copies.workers.get(request.ref.id)
+        source = stored and stored.value.restore_from
+        worker = self._copies.workers.get(request.ref.id)
         if not (source and source.kind is RestoreSourceKind.UPLOAD and worker):
             raise TransferFailed(f"operation {request.name} is not waiting for an upload on this node")
         await channel.accept()

@@ -46,7 +46,9 @@ class SnapshotKeeper:
     """Takes and expires the automatic snapshots of this node's copies."""
 
     def __init__(self, consensus: Consensus, copies: LocalCopies) -> None:
-        self._consensus, self._copies, self._store = consensus, copies, copies.context.store
+        self._consensus = consensus
+        self._copies = copies
+        self._store = copies.context.store
         self._errors: dict[tuple[VolumeId, str], tuple[float, str]] = {}
         """The monotonic time and the message of each failure, by volume and purpose."""
         self._dropped_at: dict[VolumeId, float] = {}
@@ -101,7 +103,8 @@ class SnapshotKeeper:
             self._errors.pop(key, None)
 
     async def _expire(self, worker: CopyWorker, volume: Volume) -> None:
-        copy, counters = worker.copy, self._copies.context.counters
+        copy = worker.copy
+        counters = self._copies.context.counters
         if copy is None or copy.role is CopyRole.MISSING:
             return
         # Host clock: this node's disk records the times of its snapshots.
@@ -116,7 +119,8 @@ class SnapshotKeeper:
             if is_due and (dropped := select_for_space(copy.snapshots, *space)):
                 log.warning("snapshots_dropped_for_space", volume=volume.name, snapshots=dropped)
                 counters["snapshots_dropped"] += len(dropped)
-                self._dropped_at[volume.id], names = time.monotonic(), names + dropped
+                self._dropped_at[volume.id] = time.monotonic()
+                names = names + dropped
         for name in set(names).difference(self._list_snapshots_in_use() if names else ()):
             await self._store.delete_snapshot(volume.id, name)
             worker.refresh()
@@ -136,7 +140,8 @@ class SnapshotKeeper:
 
     async def _take_point(self, volume: Volume) -> None:
         """Take a point in time of the volume's group, if the volume has none that is recent."""
-        options, worker = volume.options, self._copies.workers.get(volume.id)
+        options = volume.options
+        worker = self._copies.workers.get(volume.id)
         self._incomplete_groups.pop(volume.name, None)
         is_wanted = options.volume_class is VolumeClass.BTRFS and options.keep_snapshots_s
         if not (is_wanted and worker and worker.copy) or worker.assignment.is_initializing:

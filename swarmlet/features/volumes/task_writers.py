@@ -24,8 +24,10 @@ from swarmlet.node.runtime.interface import ContainerId, ContainerState, ExecRes
 from swarmlet.node.tasks import events
 from swarmlet.node.tasks.runner import TaskRunner
 
-FLUSH_TIMEOUT_S, CHECK_TIMEOUT_S = 900.0, 10.0
-SETTLE_TIMEOUT_S, SETTLE_POLL_S = 10.0, 0.1
+FLUSH_TIMEOUT_S = 900.0
+CHECK_TIMEOUT_S = 10.0
+SETTLE_TIMEOUT_S = 10.0
+SETTLE_POLL_S = 0.1
 FIRST_START_MAX_S = 900.0
 """A database that has been ready for this long has started, even if it listens where the check does not look."""
 PROCESSES_READ_MAX = 64
@@ -42,14 +44,18 @@ class VolumeWriters:
         freezer: Freezer,
         decrypt_template: Callable[[Task], Awaitable[TaskTemplate]],
     ) -> None:
-        self._tasks, self._runtime, self._freezer, self._decrypt_template = tasks, runtime, freezer, decrypt_template
+        self._tasks = tasks
+        self._runtime = runtime
+        self._freezer = freezer
+        self._decrypt_template = decrypt_template
         self._locks: WeakValueDictionary[TaskId, asyncio.Lock] = WeakValueDictionary()
 
     async def flush(self, volumes: Collection[VolumeId]) -> str:
         """Have known databases write their memory to disk. Return why the volumes may still lack data, if they may."""
         warnings = []
         for runner in await self._wait_until_settled(volumes):
-            task, container = runner.task_state.task, _running_container(runner)
+            task = runner.task_state.task
+            container = _running_container(runner)
             if task and container and not task.run and (cause := await self._flush(task, container)):
                 cause = " ".join(self._tasks.redact(cause, task).split())[-WARNING_CHARACTERS_MAX:]
                 warnings.append(f"it may lack data of {task.service} ({escape_unprintable(cause)})")
@@ -82,9 +88,11 @@ class VolumeWriters:
 
     async def have_started(self, volume: VolumeId) -> bool:
         """Return whether a volume has writers, and all have finished their start."""
-        statuses, is_served = self._tasks.statuses(), False
+        statuses = self._tasks.statuses()
+        is_served = False
         for runner in self._tasks.find_writers([volume]) or ():
-            task, container = runner.task_state.task, _running_container(runner)
+            task = runner.task_state.task
+            container = _running_container(runner)
             status = statuses.get(runner.task_state.task_id)
             if task is None or task.run or not task.may_start or (status and status.phase is Phase.EXITED):
                 continue

@@ -24,14 +24,18 @@ DEGRADING_KINDS = (FaultKind.DISK_FULL, FaultKind.UNDER_REPLICATED, FaultKind.CA
 
 def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Sequence[Volume]) -> list[schema.VolumeView]:
     """Describe volumes, without naming the services that the principal may not read."""
-    inputs, usage = snapshot.reconcile_input, snapshot.volume_relations.usage
-    latest, with_tasks = health.find_latest_operations(snapshot.state), defaultdict[str, set[str]](set)
+    inputs = snapshot.reconcile_input
+    usage = snapshot.volume_relations.usage
+    latest = health.find_latest_operations(snapshot.state)
+    with_tasks = defaultdict[str, set[str]](set)
     for task in (stored.value for stored in snapshot.state.tasks.values()):
         for ref in task.volumes.values():
             with_tasks[ref.name].add(task.service)
-    backup_problems, views = list(find_problems(snapshot.state, snapshot.now)), []
+    backup_problems = list(find_problems(snapshot.state, snapshot.now))
+    views = []
     for volume in volumes:
-        operation, loss = latest.get(volume.id), volume.last_loss
+        operation = latest.get(volume.id)
+        loss = volume.last_loss
         faults = health.find_faults(inputs, volume, operation, usage)
         users = with_tasks[volume.name] | {service.id for service in usage.services_of(volume)}
         record = record_of(snapshot.state, volume)
@@ -79,7 +83,8 @@ def operation_view(snapshot: ClusterSnapshot, operation: VolumeOperation) -> sch
 
 def volume_problems(snapshot: ClusterSnapshot, principal: Principal) -> list[str]:
     """List the faults of the volumes that a principal may read."""
-    inputs, latest = snapshot.reconcile_input, health.find_latest_operations(snapshot.state)
+    inputs = snapshot.reconcile_input
+    latest = health.find_latest_operations(snapshot.state)
     volumes = (stored.value for _, stored in sorted(snapshot.state.volumes.items()))
     readable = (
         volume for volume in volumes if principal.can_read(volume.stack) and not inputs.state.is_copy(volume.stack)

@@ -209,7 +209,8 @@ def download_backup(
     path: Annotated[str, typer.Option(show_default=False, help="Only this file or directory of the volume.")] = "",
 ) -> None:
     """Write a backup to a local file: a dump or a single file as it is, and a directory as a tar archive."""
-    client, received = connect(), ByteCounter(ProgressPrinter(), f"{volume}: received")
+    client = connect()
+    received = ByteCounter(ProgressPrinter(), f"{volume}: received")
     request = BackupDownloadRequest(
         backup=_find_backup(client.latest.call(GET_VOLUME_BACKUPS, volume), backup).id, path=path
     )

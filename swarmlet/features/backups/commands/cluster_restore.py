@@ -79,7 +79,8 @@ def restore_from_repository(
 
     Returns the state's header, and for each volume with data its backup, if it has one.
     """
-    is_remote, directory = access.url.startswith(("s3:", "sftp:")), Path(access.url).resolve()
+    is_remote = access.url.startswith(("s3:", "sftp:"))
+    directory = Path(access.url).resolve()
     if directory.parent.name == REPOSITORIES_DIR and directory.parent.parent != config.volumes.dir.resolve():
         expected = config.volumes.dir.resolve() / REPOSITORIES_DIR
         raise RecoveryRefused(f"a repository from a node must be in this node's {expected}: copy it there")
@@ -98,7 +99,8 @@ def restore_from_repository(
             fetch_state(restic, snapshot := await find_state(restic, snapshot_id=state_id)) as file,
         ):
             head, store = load_backup(file)
-            state, vault = build_state_from_store(store), load_vault_from_header(head) or Vault()
+            state = build_state_from_store(store)
+            vault = load_vault_from_header(head) or Vault()
             state.use_text_keys(partial(StateKeyring.load, vault))
             name = find_repository_by_password(state, vault, access, directory.name).name
             if is_from_node and name != directory.name:

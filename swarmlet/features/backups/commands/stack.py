@@ -46,7 +46,8 @@ def restore(
     request = build_validated_request(StackRestoreRequest, repository=repository, state=state, name=name)
     if not name:
         confirm_data_loss([], f"Replace the stack {stack} and the content of its volumes with their backups?", yes)
-    client, progress = connect(), ProgressPrinter()
+    client = connect()
+    progress = ProgressPrinter()
     reply = retry_after_remedies(client, name or stack, lambda: client.call(RESTORE_STACK, stack, body=request))
     stack = name or stack
     for warning in reply.warnings:

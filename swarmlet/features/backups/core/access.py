@@ -49,7 +49,8 @@ def may_access(state: ClusterState, node: NodeId, repository: str, path: str, *,
     if state.role_of(node) is NodeRole.VOTER:
         return True  # it can decrypt the main password anyway
     for record in (found.value for found in records_of(state).values() if volume_path(found.value) == path):
-        run, restores = find_assigned_run(record, node), () if writes else find_restores(state, record)
+        run = find_assigned_run(record, node)
+        restores = () if writes else find_restores(state, record)
         restored = {backup.repository for operation, backup in restores if operation.target == node}
         if (run and run.repository == repository) or repository in restored:
             return True

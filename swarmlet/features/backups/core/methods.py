@@ -83,7 +83,8 @@ def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume]
 
     A dump is only a candidate: its script checks that it covers every file of the volume.
     """
-    policy, writers = policy_of(volume), find_writers(state, volume)
+    policy = policy_of(volume)
+    writers = find_writers(state, volume)
     is_running = any(task.may_start for task in tasks_using(state, [volume.name]))
     if policy.method is BackupMethod.FILES or (writers and not is_running):
         return BackupMethod.FILES  # a stopped database cannot be dumped, but its files are complete

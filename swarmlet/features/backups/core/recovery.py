@@ -54,7 +54,9 @@ def plan_cluster_restore(
             chosen[found.value.name] = None
     broken = _find_broken_sets(records)
     for record in records:
-        name, stored, volume = record.name, records_of(state)[record.name], state.volumes.get(record.name)
+        name = record.name
+        stored = records_of(state)[record.name]
+        volume = state.volumes.get(record.name)
         is_here = volume_path(record) in local_paths
         holder = next((backup.node for backup in reversed(record.backups) if backup.repository == repository), "")
         backups = tuple(
@@ -123,7 +125,8 @@ def find_stack_volumes(
     saved: ClusterState, stack: StackName, records: Sequence[VolumeBackups]
 ) -> Iterator[tuple[Volume, list[Backup]]]:
     """Yield a saved stack's volumes that need their data, each with its own backups among those of the records."""
-    by_volume, broken = {record.volume_name: record for record in records}, _find_broken_sets(records)
+    by_volume = {record.volume_name: record for record in records}
+    broken = _find_broken_sets(records)
     for name, stored in sorted(saved.volumes.items()):
         if (
             stored.value.stack == stack
@@ -162,7 +165,8 @@ def build_volume_import(state: ClusterState, volume: Volume, backups: list[Backu
 
 def build_backups_import(state: ClusterState, volume: Volume, backups: list[Backup], now: float) -> Transaction:
     """Add the backups of a saved volume to the known ones. Raises `AdmissionError`."""
-    name, existing = volume.name, state.volumes.get(volume.name)
+    name = volume.name
+    existing = state.volumes.get(volume.name)
     if existing and existing.value.stack != volume.stack:
         raise refuse(name, f"volume {name} now belongs to stack {existing.value.stack}: remove it first")
     if not backups:
@@ -175,7 +179,8 @@ def build_backups_import(state: ClusterState, volume: Volume, backups: list[Back
 
 def build_pending_restore(state: ClusterState, name: str, backup: Backup) -> Transaction:
     """Have the leader restore a backup as soon as it can. Until then no task runs on any volume of its stack."""
-    stored, volume = records_of(state)[name], require_volume(state, name)
+    stored = records_of(state)[name]
+    volume = require_volume(state, name)
     pending = {
         "pending_restore": backup.id,
         "pending_epoch": volume.epoch,

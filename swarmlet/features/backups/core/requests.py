@@ -67,7 +67,8 @@ def build_backup_request(state: ClusterState, name: str, request: BackupRequest,
 
 def require_backup(state: ClusterState, name: str, backup_id: str) -> tuple[VolumeBackups, Backup]:
     """Return a backup of a volume, which may have been removed, with its record. `backup_id` may be `latest`."""
-    stored, volume = records_of(state).get(name), state.volumes.get(name)
+    stored = records_of(state).get(name)
+    volume = state.volumes.get(name)
     record = record_of(state, volume.value) if volume else stored.value if stored else None
     if record is None or not record.backups:
         raise refuse(name, f"volume {name} has no backups: see 'swarmlet volume backup ls'", RefusalKind.UNKNOWN)
@@ -145,15 +146,18 @@ def build_restore_as(inputs: ReconcileInput, name: str, backup_id: str, new_name
     state = inputs.state
     record, backup = require_backup(state, name, backup_id)
     check_readable(inputs, name, backup)
-    original, policies = state.volumes.get(name), {}
+    original = state.volumes.get(name)
+    policies = {}
     if backup.method.is_dump:
         if original is None or _is_unused(state, original):
             raise refuse(name, f"backup {backup.id} is a dump, which needs its service: use 'volume backup download'")
         policies = {new_name: policy_of(original.value)}
-    volume, group = new_volume(inputs, new_name, record.stack), VolumeUsage(state).group_of(volumes=(name,))
+    volume = new_volume(inputs, new_name, record.stack)
+    group = VolumeUsage(state).group_of(volumes=(name,))
     allowed = (other for other in state.nodes if is_available(inputs, other) and may_hold_data(inputs, group, other))
     refusals = dict.fromkeys(state.nodes, "is not available, or excluded by constraints") | dict.fromkeys(allowed, "")
-    names, records = {new_name: backup.id}, {new_name: record.name}
+    names = {new_name: backup.id}
+    records = {new_name: record.name}
     source = RestoreSource(kind=RestoreSourceKind.BACKUP, names=names, records=records, policies=policies)
     return build_restore(inputs, [volume], source, node=choose_node(inputs, [volume], refusals, node))
 

@@ -31,10 +31,12 @@ from swarmlet.model.volumes import OperationKind, OperationStep, Volume
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.stacks.commands import build_stack_removal, services_of_stack
 
-TESTS_MAX, SLOT_HELD_S = 2, 300.0
+TESTS_MAX = 2
+SLOT_HELD_S = 300.0
 """Tests at once, one for each stack. A step that has lasted longer no longer keeps other stacks waiting."""
 RESTORE_TIMEOUT_S = 24 * 3600.0
-START_TIMEOUT_S, PULL_TIMEOUT_S = 600.0, 3600.0
+START_TIMEOUT_S = 600.0
+PULL_TIMEOUT_S = 3600.0
 """The first is added to the start period of a service's health check."""
 
 
@@ -86,13 +88,16 @@ def advance_test(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> I
 
 def build_test_result(inputs: ReconcileInput, stored: Versioned[RestoreTestRun], error: str) -> Transaction:
     """End a test, and record its result with each volume of the set."""
-    state, test, error = inputs.state, stored.value, escape_unprintable(error)[:ERROR_CHARACTERS_MAX]
+    state = inputs.state
+    test = stored.value
+    error = escape_unprintable(error)[:ERROR_CHARACTERS_MAX]
     steps = [stored.build_update(step=RestoreTestStep.ENDED, step_since=inputs.now)]
     repositories: set[str] = set()
     for name, backup in find_set(state, test.stack, test.set_id).items():
         has_started = bool(test.services) and not error
         result = RestoreTest(backup=backup.id, finished_at=inputs.now, error=error, has_started_services=has_started)
-        record, tested = records_of(state)[name], backup.model_copy(update={"test": result})
+        record = records_of(state)[name]
+        tested = backup.model_copy(update={"test": result})
         fields: dict[str, object] = {"backups": tuple(tested if b == backup else b for b in record.value.backups)}
         is_automatic = name in state.volumes and policy_of(state.volumes[name].value).method is BackupMethod.AUTO
         if error and is_automatic and backup.method.is_dump and test.step is not RestoreTestStep.PENDING:
@@ -114,7 +119,8 @@ def _has_ended(test: RestoreTestRun) -> bool:
 
 
 def _follow_restore(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
-    test, operations = stored.value, (found.value for found in inputs.state.volume_operations.values())
+    test = stored.value
+    operations = (found.value for found in inputs.state.volume_operations.values())
     restores = [found for found in operations if found.stack == test.name and found.kind is OperationKind.RESTORE]
     if failed := next((restore for restore in restores if restore.step is OperationStep.FAILED), None):
         yield build_test_result(inputs, stored, failed.error)
@@ -126,7 +132,8 @@ def _follow_restore(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -
 
 
 def _follow_start(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
-    state, test = inputs.state, stored.value
+    state = inputs.state
+    test = stored.value
     if not all(service in state.services for service in test.services):
         yield build_test_result(inputs, stored, "its copy of the stack was removed")
         return
@@ -188,7 +195,8 @@ def _describe_failure(inputs: ReconcileInput, service: ServiceId, status: TaskSt
 
 
 def _remove_copy(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
-    state, test = inputs.state, stored.value
+    state = inputs.state
+    test = stored.value
     if test.name in state.stacks:
         yield build_stack_removal(state, test.name)
     elif state.volumes_of_stack(test.name):

@@ -25,7 +25,8 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction, Versioned, merge_all
 from swarmlet.model.volume_claims import writes_to
 
-SHRINK_FACTOR, SHRINK_BYTES_MIN = 3, 16 << 10
+SHRINK_FACTOR = 3
+SHRINK_BYTES_MIN = 16 << 10
 """A backup is suspect if the previous one was this many times as large, unless that one was tiny too."""
 
 Parts = Sequence[tuple[Versioned[VolumeBackups], BackupRun]]
@@ -124,13 +125,15 @@ def _add_backup(
     empty: Mapping[VolumeId, ServiceId],
 ) -> VolumeBackups:
     """Return a record with its new backup, and without those that its repository no longer has."""
-    new, listed = backups[record.name], result.listed.get(record.name, ())
+    new = backups[record.name]
+    listed = result.listed.get(record.name, ())
     # The listing covers only the restic repository of this run, and says nothing about the others.
     beside = (old for old in record.backups if (old.repository, old.node) == (new.repository, new.node))
     vanished = {old.id for old in beside if old.id not in listed}
     # Skip suspect backups, or a second small one would clear the warning. A user's request confirms the size.
     earlier = (old for old in reversed(record.backups_of(new.volume_id)) if run.is_requested or not old.warning)
-    previous, warnings = next(earlier, None), [new.warning] if new.warning else []
+    previous = next(earlier, None)
+    warnings = [new.warning] if new.warning else []
     if new.volume_id in empty:
         warnings.append(f"it is empty, although {empty[new.volume_id]} runs: if that has written any data, check where")
     elif previous and previous.method is new.method and _has_shrunk(previous.size_bytes, new.size_bytes):

@@ -54,10 +54,12 @@ from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.isolation import isolate_object
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
-RETRIES, RETRY_DELAY_S = 3, 600.0
+RETRIES = 3
+RETRY_DELAY_S = 600.0
 """Few, because each attempt may copy the volumes."""
 RUN_TIMEOUT_S = 24 * 3600.0
-NODE_RUNS_MAX, SLOT_HELD_S = 2, 300.0
+NODE_RUNS_MAX = 2
+SLOT_HELD_S = 300.0
 """Runs at once on a node, one for each stack. A run that has lasted longer no longer keeps other stacks waiting."""
 CLOCK_SKEW_MAX_S = 3600.0
 """A recorded time further in the future came from a wrong clock, and must not postpone backups or tests."""
@@ -92,7 +94,9 @@ class _Pass:
     """One pass over all records."""
 
     def __init__(self, inputs: ReconcileInput) -> None:
-        self._inputs, self._state, self._now = inputs, inputs.state, inputs.now
+        self._inputs = inputs
+        self._state = inputs.state
+        self._now = inputs.now
         self._policies = {volume.name: policy for volume, policy in scheduled_volumes(self._state)}
         self._runs = find_runs(self._state)
         self._active = [(parts[0][0].value.stack, parts[0][1]) for parts in self._runs.values()]
@@ -100,7 +104,9 @@ class _Pass:
         self._wake_at = [run.started_at + RUN_TIMEOUT_S for _, run in self._active]
 
     def plan(self) -> BackupPlan:
-        inputs, steps, faults = self._inputs, list(self._create_records()), dict[str, Exception]()
+        inputs = self._inputs
+        steps = list(self._create_records())
+        faults = dict[str, Exception]()
         for _, test in sorted(tests_of(self._state).items()):
             with isolate_object(f"the test restore of {test.value.stack}", steps, faults):
                 steps += advance_test(inputs, test)
@@ -119,7 +125,8 @@ class _Pass:
 
     def _create_records(self) -> Iterator[Transaction]:
         for name in sorted(self._policies):
-            volume, current = self._state.volumes[name].value, records_of(self._state).get(name)
+            volume = self._state.volumes[name].value
+            current = records_of(self._state).get(name)
             if current is None or current.value.stack != volume.stack:
                 yield build_record_write(self._state, self._record_of(volume), f"schedule backups of volume {name}")
 
@@ -128,7 +135,8 @@ class _Pass:
         return record_of(self._state, volume) or new
 
     def _plan_record(self, stored: Versioned[VolumeBackups]) -> Transaction | None:
-        record, found = stored.value, self._state.volumes.get(stored.value.name)
+        record = stored.value
+        found = self._state.volumes.get(stored.value.name)
         # Another stack may have taken over the name, and must not get this record's backups or restores.
         volume = found.value if found and found.value.stack == record.stack else None
         if record.run:
@@ -175,7 +183,8 @@ class _Pass:
 
     def _lacks_protection(self, record: VolumeBackups, volume: Volume, policy: BackupPolicy) -> bool:
         """Return whether a backup should not wait for the schedule: after a deploy, or a move onto its backups."""
-        newest, members = record.newest_of(volume.id), find_members(self._state, volume, self._usage)
+        newest = record.newest_of(volume.id)
+        members = find_members(self._state, volume, self._usage)
         if newest is None:
             # If the volume was removed by mistake, its owner is about to restore the latest backup.
             return not record.backups and self._has_settled(members)
@@ -213,8 +222,11 @@ class _Pass:
         return len(young) < NODE_RUNS_MAX and all(owner != stack for owner, _ in on_node)
 
     def _start(self, members: Sequence[Volume], fields: dict[str, object]) -> Transaction:
-        state, volume, records = self._state, members[0], [self._record_of(member) for member in members]
-        request, repository = records[0].request or BackupRequest(), self._require_repository(records[0], members)
+        state = self._state
+        volume = members[0]
+        records = [self._record_of(member) for member in members]
+        request = records[0].request or BackupRequest()
+        repository = self._require_repository(records[0], members)
         has_dump_failed = request.avoids_dump or records[0].unusable_dumps_of == volume.id
         avoids_dump = has_dump_failed or choose_test_mode(members) is RestoreTestMode.NONE
         methods = [choose_method(state, member, members, avoids_dump=avoids_dump) for member in members]
@@ -234,7 +246,8 @@ class _Pass:
         steps = []
         if copied := [member.name for member, method in zip(members, methods, strict=True) if not method.is_dump]:
             snapshot = build_snapshot(self._inputs, copied, run.snapshot, is_temporary=True)
-            run, steps = run.model_copy(update={"operation": snapshot.operation.id}), [snapshot.transaction]
+            run = run.model_copy(update={"operation": snapshot.operation.id})
+            steps = [snapshot.transaction]
         for member, record, method in zip(members, records, methods, strict=True):
             changes = fields if member is volume else self._find_shared_attempt(record, member, run)
             part = record.model_copy(update={"run": self._build_part(run, member, method), **changes})
@@ -280,7 +293,8 @@ class _Pass:
         interval_s = policy_of(members[0]).test_interval_s
         for member, method in zip(members, methods, strict=True):
             record = self._record_of(member)
-            test, newest = record.last_test_of(member.id), record.newest_of(member.id)
+            test = record.last_test_of(member.id)
+            newest = record.newest_of(member.id)
             if method.is_dump and policy_of(member).method is BackupMethod.AUTO:
                 return True  # any change to a schema can make a dump unloadable, which only a load reveals
             if newest is None or (newest.repository, newest.method) != (repository, method):
@@ -317,7 +331,9 @@ class _Pass:
 
 
 def _supervise(inputs: ReconcileInput, parts: Parts) -> Transaction | None:
-    state, now, run = inputs.state, inputs.now, parts[0][1]
+    state = inputs.state
+    now = inputs.now
+    run = parts[0][1]
     for stored, part in parts:
         volume = state.volumes.get(stored.value.name)
         if volume is None or (volume.value.id, volume.value.epoch) != (part.volume_id, part.epoch):
@@ -341,7 +357,8 @@ def _continue_restore(
     inputs: ReconcileInput, stored: Versioned[VolumeBackups], volume: Volume | None
 ) -> Transaction | None:
     """Follow a restore to its end, or start a pending one. It waits only while the volume has no data to serve."""
-    state, record = inputs.state, stored.value
+    state = inputs.state
+    record = stored.value
 
     def end(error: str, **fields: object) -> Transaction:
         return stored.build_update(pending_restore="", restore_operation="", restore_error=error, **fields)
@@ -350,7 +367,8 @@ def _continue_restore(
         found = state.volume_operations.get(record.restore_operation)
         if found is None or found.value.step is OperationStep.FAILED:
             return end(found.value.error if found else "")
-        source, ref = found.value.restore_from, next(ref for ref in found.value.volumes if ref.name == record.name)
+        source = found.value.restore_from
+        ref = next(ref for ref in found.value.volumes if ref.name == record.name)
         backup = record.find(source.names[ref.name]) if source else None
         heirs = record.heirs_after_restore(backup, ref.id) if backup else record.heirs
         return end("", heirs=heirs, restored_at=inputs.now) if found.value.is_finished else None

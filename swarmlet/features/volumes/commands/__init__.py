@@ -152,7 +152,8 @@ def remove(
     if not DRY_RUN.get():
         for volume in volumes:  # a refusal comes before the question, and before any volume is deleted
             client.plan(REMOVE_VOLUME, volume.name, query=VolumeRemovalQuery(id=volume.id, force=force))
-    count, losses = format_count(len(volumes), "volume"), [describe_removal(volume) for volume in volumes]
+    count = format_count(len(volumes), "volume")
+    losses = [describe_removal(volume) for volume in volumes]
     if force and (users := sorted({user for volume in volumes for user in volume.used_by})):
         losses.append(f"{', '.join(users)} will start WITHOUT THIS DATA")
     confirm_data_loss(losses, f"Permanently remove {count}?", yes)

@@ -46,7 +46,8 @@ class ByteCounter:
     """Counts the bytes of a transfer and shows them as progress."""
 
     def __init__(self, progress: ProgressPrinter, label: str) -> None:
-        self._progress, self._label = progress, label
+        self._progress = progress
+        self._label = label
         self.total_bytes = 0
 
     def count(self, chunk: bytes) -> bytes:
@@ -63,7 +64,8 @@ def wait_for_operation(
 
     There is no timeout, because the leader fails an operation that stalls.
     """
-    names, seen = ", ".join(operation.volumes), operation
+    names = ", ".join(operation.volumes)
+    seen = operation
     for seen in poll_until_timeout(lambda: client.latest.call(GET_VOLUME_OPERATION, operation.id), None, progress):
         if seen.is_finished:
             break
@@ -75,7 +77,8 @@ def wait_for_operation(
 
 def wait_for_conversion(client: ApiClient, name: str, timeout_s: float | None, progress: ProgressPrinter) -> None:
     """Wait until the leader has copied a plain volume to btrfs. Raises `ActionFailed` if that fails or stalls."""
-    cause, poll = "", partial(client.latest.call, GET_VOLUME, name)
+    cause = ""
+    poll = partial(client.latest.call, GET_VOLUME, name)
     for volume in poll_until_timeout(poll, timeout_s, progress, STALL_TIMEOUT_S):
         if volume.volume_class != "local":
             return
@@ -90,7 +93,8 @@ def wait_for_conversion(client: ApiClient, name: str, timeout_s: float | None, p
 
 def finish_operation(client: ApiClient, operation: VolumeOperationView, outcome: str, *, detach: bool = False) -> None:
     """Wait for an operation unless `detach` is set, and print its outcome."""
-    names, progress = ", ".join(operation.volumes), ProgressPrinter()
+    names = ", ".join(operation.volumes)
+    progress = ProgressPrinter()
     if detach:
         print_result(operation, f"{names}: {operation.kind} started; see 'swarmlet volume ls'")
     else:
@@ -136,7 +140,8 @@ def remove_volumes(
     client: ApiClient, volumes: Sequence[VolumeView], *, prune: bool = False, force: bool = False
 ) -> list[VolumeOperationView]:
     """Remove the volumes that the user has confirmed, and wait until the available nodes have deleted them."""
-    progress, finished = ProgressPrinter(), []
+    progress = ProgressPrinter()
+    finished = []
     for volume in volumes:
         started = client.call(
             REMOVE_VOLUME, volume.name, query=VolumeRemovalQuery(id=volume.id, prune=prune, force=force)

@@ -46,7 +46,8 @@ def read_source(source: str) -> Generator[bytes, None, None]:
 
 def _read_archive(archive: IO[bytes]) -> Iterator[bytes]:
     # Unlike a buffered read, this holds no lock that would keep the interpreter from exiting after an error.
-    read, head = partial(os.read, archive.fileno(), CHUNK_BYTES), b""
+    read = partial(os.read, archive.fileno(), CHUNK_BYTES)
+    head = b""
     while len(head) < max(map(len, DECOMPRESSORS)) and (chunk := read()):
         head += chunk
     chunks = chain([head], iter(read, b""))

@@ -88,12 +88,14 @@ def import_volume(
             raise ActionFailed("VolumeExists", f"volume {volume} exists: pass --replace to replace its content")
         confirm_data_loss([describe_replacement(existing)], f"Import {source} into it?", yes)
     request.replace = existing is not None  # a volume that appears in the meantime was not confirmed
-    chunks, progress = read_source(source), ProgressPrinter()
+    chunks = read_source(source)
+    progress = ProgressPrinter()
     # The node gives up on a silent upload, and a source such as 'volume export' may take long to begin.
     first = b"" if DRY_RUN.get() else next(chunks, b"")
     if not (first or DRY_RUN.get()):
         raise ActionFailed("SourceFailed", "the source is empty, so nothing was imported: expected a tar archive")
-    started, sent = client.call(START_VOLUME_IMPORT, body=request), ByteCounter(progress, f"{volume}: sent")
+    started = client.call(START_VOLUME_IMPORT, body=request)
+    sent = ByteCounter(progress, f"{volume}: sent")
     with heartbeat(f"sending {volume}"):
         _upload(client, started, map(sent.count, chain([first], chunks)))
     done = wait_for_operation(client, started, progress)
@@ -145,7 +147,8 @@ def export_volume(
     The content is read from a temporary snapshot, for which the services of a local volume are frozen briefly. The
     file appears only once it is complete.
     """
-    client, progress = connect(), ProgressPrinter()
+    client = connect()
+    progress = ProgressPrinter()
     if DRY_RUN.get():
         _ = client.call(START_VOLUME_EXPORT, volume) if snapshot is None else client.call(GET_VOLUME, volume)
         print("dry run: exporting a snapshot changes nothing")

@@ -49,7 +49,8 @@ class Assignments:
     """One node's assignments in a committed state. Build it once per revision."""
 
     def __init__(self, state: ClusterState, node: NodeId) -> None:
-        self._state, self._node = state, node
+        self._state = state
+        self._node = node
         self._origins = find_origins(state)
         operations = (stored.value for stored in state.volume_operations.values())
         self._deleted = {ref.id for operation in operations for ref in deleted_volumes(operation)}
@@ -70,7 +71,8 @@ class Assignments:
     def _find_groups(self) -> dict[VolumeId, tuple[Volume, ...]]:
         received = {volume.name: volume for volume in map(self._volumes.__getitem__, self._expected)}
         received = {name: volume for name, volume in received.items() if self._is_received_as_replica(volume)}
-        usage, groups = VolumeUsage(self._state) if len(received) > 1 else None, dict[VolumeId, tuple[Volume, ...]]()
+        usage = VolumeUsage(self._state) if len(received) > 1 else None
+        groups = dict[VolumeId, tuple[Volume, ...]]()
         for name, volume in received.items():
             if volume.id not in groups:
                 names = usage.group_of(volumes=(name,)).volumes if usage else (name,)
@@ -92,7 +94,8 @@ class Assignments:
         volume = self._volumes.get(id_)
         if volume is None:
             return Assignment(self._node, is_deleted=id_ in self._deleted)
-        operation, report = self._operation_of(volume), observed.copy_report(volume.node, id_)
+        operation = self._operation_of(volume)
+        report = observed.copy_report(volume.node, id_)
         peer = operation.restore_from.node if operation and operation.restore_from else volume.node
         is_intact = report is not None and report.role is CopyRole.PRIMARY and report.epoch == volume.epoch
         return Assignment(

@@ -72,7 +72,8 @@ def is_missing(inputs: ReconcileInput, volume: Volume) -> bool:
 
 def zone_of(inputs: ReconcileInput, node: NodeId) -> str:
     """Return a node's failure domain; empty if it has none."""
-    stored, seen = inputs.state.nodes.get(node), inputs.observed.nodes.get(node)
+    stored = inputs.state.nodes.get(node)
+    seen = inputs.observed.nodes.get(node)
     declared = seen.facts.zone if seen and seen.facts else ""
     return stored.value.labels.get(ZONE_LABEL, declared) if stored else declared
 
@@ -85,7 +86,8 @@ def volumes_beside(state: ClusterState, group: PlacementGroup, node: NodeId) -> 
 
 def find_refusals(inputs: ReconcileInput, group: PlacementGroup) -> dict[NodeId, str]:
     """Return why each node could not run all replicas of a group. The reason is empty for a node that could."""
-    state, members = inputs.state, {(replica.service, replica.slot) for replica in group.replicas}
+    state = inputs.state
+    members = {(replica.service, replica.slot) for replica in group.replicas}
     accounts = {node: _build_account(inputs, node) for node in state.nodes}
     for task in (stored.value for stored in state.tasks.values()):
         if task.may_start and task.node in accounts and (task.service, task.slot) not in members:
@@ -118,7 +120,8 @@ def rank_targets(inputs: ReconcileInput, nodes: Iterable[NodeId], volumes: Seque
 
 
 def _build_account(inputs: ReconcileInput, node: NodeId) -> SchedulerNode:
-    state, seen = inputs.state, inputs.observed.nodes.get(node)
+    state = inputs.state
+    seen = inputs.observed.nodes.get(node)
     level = state.active_feature_level
     return build_scheduler_node(state.nodes[node].value, seen, inputs.voters, inputs.now, level)
 

@@ -95,7 +95,9 @@ class CopyPlanner:
         self._given_up = ("", "")
         """An operation that this node cannot complete, and why."""
         self._failed: Action | None = None
-        self._failures, self._error, self._retry_at = 0, "", 0.0
+        self._failures = 0
+        self._error = ""
+        self._retry_at = 0.0
         self._fetched: tuple[int, float] | None = None
         """The epoch of the newest replica, and when it was requested. The primary took it after that."""
         self._replica_age: tuple[str, float | None] = ("", None)
@@ -103,7 +105,9 @@ class CopyPlanner:
 
     def plan(self, facts: CopyFacts) -> Action | None:
         """Return what the copy needs next. Start it at `due_at`."""
-        assignment, copy, volume = facts.assignment, facts.copy, facts.assignment.volume
+        assignment = facts.assignment
+        copy = facts.copy
+        volume = facts.assignment.volume
         if volume is None:
             # An unknown volume is not a deleted one: the cluster state may have been restored from a backup.
             return Action(ActionKind.DELETE) if assignment.is_deleted and copy and not facts.is_mounted else None
@@ -134,7 +138,9 @@ class CopyPlanner:
 
     def record_success(self, action: Action, started_at: float) -> None:
         """Record that an action has completed."""
-        self._failed, self._failures, self._error = None, 0, ""
+        self._failed = None
+        self._failures = 0
+        self._error = ""
         if action.kind is ActionKind.REPLICATE:
             self._fetched = action.epoch, started_at
         elif action.kind is ActionKind.DISCARD_SYNC_SNAPSHOTS:
@@ -149,7 +155,8 @@ class CopyPlanner:
         self._failures = self._failures + 1 if action == self._failed else 1
         if action.kind in (ActionKind.COPY, ActionKind.FILL) and not assignment.is_peer_alive:
             self._failures = min(self._failures, ATTEMPTS_MAX // 2)  # the leader decides when a node is lost
-        self._failed, self._error = action, error
+        self._failed = action
+        self._error = error
         self._retry_at = now + RETRY_BACKOFF.delay_s(self._failures)
         is_hopeless = self._failures >= ATTEMPTS_MAX or is_permanent or any(text in error for text in DISK_FULL)
         if is_hopeless and assignment.operation and action.kind is not ActionKind.REPLICATE:
@@ -161,8 +168,11 @@ class CopyPlanner:
 
     def report(self, facts: CopyFacts, now: float) -> CopyReport | None:
         """Return the report on the copy, without sizes; None if there is nothing to report."""
-        assignment, volume, operation = facts.assignment, facts.assignment.volume, facts.assignment.operation
-        copy, role = facts.copy, _find_role(facts.assignment, facts.copy)
+        assignment = facts.assignment
+        volume = facts.assignment.volume
+        operation = facts.assignment.operation
+        copy = facts.copy
+        role = _find_role(facts.assignment, facts.copy)
         if role is None:
             return None
         is_failing = self._failures >= ATTEMPTS_MAX and self._failed == self.plan(facts)
@@ -211,8 +221,10 @@ class CopyPlanner:
         return Action(ActionKind.COPY, volume.epoch, operation.id) if needs_pass else None
 
     def _find_completed_step(self, facts: CopyFacts, operation: VolumeOperation) -> OperationStep | None:
-        assignment, copy = facts.assignment, facts.copy
-        is_target, is_restore = operation.target == assignment.node, operation.kind is OperationKind.RESTORE
+        assignment = facts.assignment
+        copy = facts.copy
+        is_target = operation.target == assignment.node
+        is_restore = operation.kind is OperationKind.RESTORE
         is_staged = is_target and assignment.volume is not None and _is_staged(operation, assignment.volume, copy)
         if operation.step is OperationStep.FINALIZING:
             return OperationStep.FINALIZING if is_staged else None
@@ -232,7 +244,8 @@ class CopyPlanner:
         """
         # Measure only once: the primary is fenced, so the time that passes from now on loses no writes.
         if self._replica_age[0] != operation.id:
-            volume, age_s = facts.assignment.volume, None
+            volume = facts.assignment.volume
+            age_s = None
             if self._fetched and volume and self._fetched[0] == volume.epoch:
                 age_s = now - self._fetched[1]
             self._replica_age = operation.id, age_s
@@ -267,7 +280,8 @@ def _plan_role(assignment: Assignment, volume: Volume, copy: Copy) -> Action | N
 
 
 def _plan_activation(assignment: Assignment, volume: Volume, copy: Copy) -> Action | None:
-    origin, incoming = assignment.origin, copy.incoming
+    origin = assignment.origin
+    incoming = copy.incoming
     if origin is None or volume.node != assignment.node or copy.epoch >= volume.epoch:
         return None
     if incoming and incoming.operation == origin.id and incoming.is_complete:
@@ -278,7 +292,9 @@ def _plan_activation(assignment: Assignment, volume: Volume, copy: Copy) -> Acti
 
 def _plan_cleanup(assignment: Assignment, volume: Volume, copy: Copy) -> Action | None:
     """Remove the remains of finished operations and of earlier roles."""
-    operation, origin, incoming = assignment.operation, assignment.origin, copy.incoming
+    operation = assignment.operation
+    origin = assignment.origin
+    incoming = copy.incoming
     if copy.epoch > volume.epoch:
         return None  # the cluster state was restored from an older backup, so only an operator can judge this copy
     if incoming and incoming.operation not in (CREATE, operation and operation.id):

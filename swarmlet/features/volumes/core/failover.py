@@ -34,7 +34,8 @@ def start_failovers(inputs: ReconcileInput, decisions: Decisions) -> None:
     lost = sorted(volume.name for volume in replicated if _needs_failover(inputs, volume))
     if not lost:
         return
-    usage, seen = VolumeUsage(state), set[str]()
+    usage = VolumeUsage(state)
+    seen = set[str]()
     for name in lost:
         if name in seen:
             continue
@@ -73,7 +74,8 @@ def _start_failover(
     inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence[Volume], decisions: Decisions
 ) -> str:
     """Start the failover of a group, or return why it has to wait."""
-    state, first = inputs.state, volumes[0]
+    state = inputs.state
+    first = volumes[0]
     next_step = f"bring {node_name(state, first.node)} back, or see 'swarmlet volume inspect {first.name}'"
     for volume in volumes:
         # The services need all these volumes on one node, so the group fails over as a whole or not at all.

@@ -10,7 +10,8 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 
 def forecast_operations(inputs: ReconcileInput) -> list[Transaction]:
     """Return the transactions of one simulated pass. An operation that stops tasks takes two passes."""
-    state, decisions = inputs.state, Decisions()
+    state = inputs.state
+    decisions = Decisions()
     maintain_volumes(inputs, decisions)
     for fault in decisions.faults.values():  # a plan that lacks a volume would mislead
         raise fault

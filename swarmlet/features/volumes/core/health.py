@@ -33,8 +33,10 @@ from swarmlet.workloads.admission.refusals import format_name_list
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 
-NEARLY_FULL_SHARE, NEARLY_FULL_BYTES = 0.1, 5 << 30
-FULL_SHARE, FULL_BYTES = 0.02, 256 << 20
+NEARLY_FULL_SHARE = 0.1
+NEARLY_FULL_BYTES = 5 << 30
+FULL_SHARE = 0.02
+FULL_BYTES = 256 << 20
 """A disk is (nearly) full if its free space is below both the share and the size."""
 LOSS_SHOWN_S = 24 * 3600.0
 
@@ -142,7 +144,8 @@ def describe_progress(inputs: ReconcileInput, operation: VolumeOperation) -> str
 
 def find_drain_obstacle(inputs: ReconcileInput, usage: VolumeUsage, volume: Volume) -> str:
     """Return why a drain cannot move a volume off its node; empty if it can, or is doing so."""
-    state, group = inputs.state, usage.group_of(volumes=(volume.name,))
+    state = inputs.state
+    group = usage.group_of(volumes=(volume.name,))
     if reason := immovable_reason(state, group):
         return reason
     if state.operation_of(volume):
@@ -167,7 +170,9 @@ def describe_drain_progress(inputs: ReconcileInput, volume: Volume) -> str:
 def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault]:
     if not volume.is_provisioned or volume.volume_class is VolumeClass.NETWORK:
         return
-    name, node, is_member = volume.name, node_name(inputs.state, volume.node), volume.node in inputs.state.nodes
+    name = volume.name
+    node = node_name(inputs.state, volume.node)
+    is_member = volume.node in inputs.state.nodes
     if volume.is_awaiting_restore and (absence_s(inputs, volume.node) is not None or is_missing(inputs, volume)):
         advice = f"see 'swarmlet volume backup ls {name}'"
         yield VolumeFault(FaultKind.DATA_MISSING, f"volume {name} has no data until its backup is restored", advice)
@@ -187,7 +192,8 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
 
 
 def _check_disks(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault]:
-    limit, used = volume.options.size_bytes, find_used_bytes(inputs, volume) or 0
+    limit = volume.options.size_bytes
+    used = find_used_bytes(inputs, volume) or 0
     if limit - used < NEARLY_FULL_SHARE * limit and limit:
         yield VolumeFault(
             FaultKind.DISK_FULL if limit - used < FULL_SHARE * limit else FaultKind.DISK_NEARLY_FULL,
@@ -198,7 +204,8 @@ def _check_disks(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault
         report = live_report(inputs, node, volume)
         if report is None or report.free_bytes is None or not report.capacity_bytes:
             continue
-        free, capacity = report.free_bytes, report.capacity_bytes
+        free = report.free_bytes
+        capacity = report.capacity_bytes
         if free < min(NEARLY_FULL_SHARE * capacity, NEARLY_FULL_BYTES):
             is_full = node == volume.node and free < min(FULL_SHARE * capacity, FULL_BYTES)
             yield VolumeFault(
@@ -214,9 +221,11 @@ def _check_replicas(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFa
     if not volume.is_provisioned or options.replicas == 1:
         return
     lag_limit_s = options.max_lag_s * 4 / 3 + options.sync_interval_s  # reports trail by a third of `max_lag_s`
-    copies, reasons = 1, []
+    copies = 1
+    reasons = []
     for node in volume.replica_nodes:
-        report, name = live_report(inputs, node, volume), node_name(inputs.state, node)
+        report = live_report(inputs, node, volume)
+        name = node_name(inputs.state, node)
         is_up = absence_s(inputs, node) is None
         if report and report.error:
             reasons.append(f"on {name}: {escape_unprintable(report.error)}")
@@ -238,7 +247,8 @@ def _check_failover(inputs: ReconcileInput, volume: Volume, usage: VolumeUsage) 
     """Yield a fault if a replicated volume's services could not follow it to any of its replicas."""
     if not volume.is_provisioned or volume.options.replicas == 1:
         return
-    state, group = inputs.state, usage.group_of(volumes=(volume.name,))
+    state = inputs.state
+    group = usage.group_of(volumes=(volume.name,))
     summary = f"volume {volume.name} cannot fail over"
     for member in volumes_beside(state, group, volume.node):
         if member.options.replicas == 1:

@@ -31,7 +31,8 @@ REBUILD_AFTER_S = 60.0
 """How long a replica's node may be away before another node gets a full copy."""
 FAILING_REPLICAS_MAX = 2
 """If this many replicas fail, the cause is probably the primary, and further nodes would fail too."""
-FINISHED_KEPT_S, FINISHED_KEPT_MAX = 3600.0, 200
+FINISHED_KEPT_S = 3600.0
+FINISHED_KEPT_MAX = 200
 DELETIONS_KEPT_MAX = 2000
 """Beyond this, a node that returns keeps its copies of the oldest deleted volumes, and reports them."""
 REPORTING_S = 600.0
@@ -61,7 +62,9 @@ def _record_first_starts(inputs: ReconcileInput, decisions: Decisions) -> None:
 
 def _find_settled_groups(inputs: ReconcileInput) -> Iterator[tuple[PlacementGroup, list[Volume]]]:
     """Yield the groups that may need work, have no operation, and whose primary is intact."""
-    state, usage, seen = inputs.state, None, set[str]()
+    state = inputs.state
+    usage = None
+    seen = set[str]()
     for name, stored in sorted(state.volumes.items()):
         volume = stored.value
         is_replicated = volume.options.replicas > 1 or volume.replica_nodes
@@ -89,18 +92,21 @@ def _is_draining(inputs: ReconcileInput, node: NodeId) -> bool:
 
 def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence[Volume], decisions: Decisions) -> bool:
     """Start the move that a drain or a conversion needs, and return whether there was one."""
-    state, source = inputs.state, volumes[0].node
+    state = inputs.state
+    source = volumes[0].node
     is_leaving = _is_draining(inputs, source) and not immovable_reason(state, group)
     if not is_leaving:
         volumes = list(filter(_needs_conversion, volumes))
     if not volumes:
         return False
-    name, failures = volumes[0].name, find_failures(state, OperationKind.MOVE, volumes[0])
+    name = volumes[0].name
+    failures = find_failures(state, OperationKind.MOVE, volumes[0])
     goal = f"leave {node_name(state, source)}" if is_leaving else "be converted to btrfs"
     if failures and inputs.now < failures[-1].step_since + MOVE_BACKOFF.delay_s(len(failures)):
         decisions.problems.append(f"volume {name} could not {goal}, which will be retried: {failures[-1].error}")
         return False
-    target, reason = source, "it needs btrfs"
+    target = source
+    reason = "it needs btrfs"
     if is_leaving:
         suitable = (node for node, why in find_refusals(inputs, group).items() if not why and node != source)
         attempts = Counter(failure.target for failure in failures)
@@ -108,7 +114,8 @@ def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence
         if not ranked:
             decisions.problems.append(f"volume {name} cannot {goal}: no other node can run its services")
             return False
-        target, reason = ranked[0], f"{node_name(state, source)} is draining"
+        target = ranked[0]
+        reason = f"{node_name(state, source)} is draining"
     started = start_operation(state, OperationKind.MOVE, volumes, inputs.now, target=target, reason=reason)
     decisions.transactions.append(started.transaction)
     return True
@@ -138,7 +145,8 @@ def _assign_replicas(
 
 
 def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence[Volume]) -> list[NodeId]:
-    state, primary = inputs.state, volumes[0].node
+    state = inputs.state
+    primary = volumes[0].node
     count = max(volume.options.replicas for volume in volumes) - 1
     assigned = list(dict.fromkeys(node for volume in volumes for node in volume.replica_nodes))
     failing = [node for node in assigned if any(_has_error(inputs, node, volume) for volume in volumes)]
@@ -194,7 +202,8 @@ def _is_current(inputs: ReconcileInput, node: NodeId, volume: Volume) -> bool:
 
 def _prune_operations(inputs: ReconcileInput, decisions: Decisions) -> None:
     """Delete old operations, except those that a node may still need when it returns."""
-    state, now = inputs.state, inputs.now
+    state = inputs.state
+    now = inputs.now
     origins = {operation.id for operation in find_origins(state).values()}
     finished = [stored for stored in state.volume_operations.values() if stored.value.is_finished]
     have_all_reported = all(

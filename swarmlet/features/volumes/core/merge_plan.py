@@ -32,7 +32,8 @@ class MergePlanner:
             if entry.is_database:
                 self._databases.add(entry.path)
         if is_last:
-            self._last, self._last_owner = {entry.path: entry for entry in listing.entries}, listing.owner
+            self._last = {entry.path: entry for entry in listing.entries}
+            self._last_owner = listing.owner
 
     def plan_first(self, listing: Listing, *, is_unused: bool) -> list[Step]:
         """Return the steps that fill a new or empty directory. `is_unused` means that no program can write to it."""
@@ -78,7 +79,8 @@ class MergePlanner:
         if (last := self._last.get(entry.path)) is None:
             return []
         is_changed = (last.mode != entry.mode, last.uid != entry.uid, last.gid != entry.gid)
-        before, after = _resolve_access(last, self._last_owner), _resolve_access(entry, owner)
+        before = _resolve_access(last, self._last_owner)
+        after = _resolve_access(entry, owner)
         return [(index, before[index], after[index]) for index in range(3) if is_changed[index] and after[index] >= 0]
 
 

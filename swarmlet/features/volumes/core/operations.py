@@ -87,7 +87,8 @@ def build_failure(
     A volume that the operation was creating is removed, unless services have been deployed that wait for its data.
     They would start on a new, empty volume, so it stays as a volume whose data is missing.
     """
-    error, source = error[:ERROR_CHARACTERS_MAX], operation.restore_from
+    error = error[:ERROR_CHARACTERS_MAX]
+    source = operation.restore_from
     transaction = state.volume_operations[operation.id].build_update(
         f"volume {describe_operation(operation)} failed: {error}",
         step=OperationStep.FAILED,

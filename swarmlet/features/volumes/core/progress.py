@@ -84,8 +84,11 @@ class _Progress:
     """One unfinished operation, as one pass sees it."""
 
     def __init__(self, inputs: ReconcileInput, operation: VolumeOperation, decisions: Decisions) -> None:
-        self._inputs, self._operation, self._decisions = inputs, operation, decisions
-        self._state, self._now = inputs.state, inputs.now
+        self._inputs = inputs
+        self._operation = operation
+        self._decisions = decisions
+        self._state = inputs.state
+        self._now = inputs.now
         self._volumes = volumes_of(inputs.state, operation)
         self.has_failed = False
         # A clock jump restarts the timeouts, which it would otherwise expire at once.
@@ -137,7 +140,8 @@ class _Progress:
         return None
 
     def _decide_failover(self) -> Transaction | None:
-        inputs, operation = self._inputs, self._operation
+        inputs = self._inputs
+        operation = self._operation
         # At every step up to the commit, because the primary has writes that the replica lacks.
         for volume in self._volumes:
             report = live_report(inputs, operation.source, volume)
@@ -175,7 +179,8 @@ class _Progress:
         return ""
 
     def _find_loss(self, volume: Volume, report: CopyReport, age_s: float | None) -> DataLoss | None:
-        fenced_at, adopted_epoch = self._operation.step_since, self._operation.adopted.get(volume.name)
+        fenced_at = self._operation.step_since
+        adopted_epoch = self._operation.adopted.get(volume.name)
         if adopted_epoch is not None and adopted_epoch >= volume.epoch:
             return None  # the primary's own disk
         if adopted_epoch is not None:
@@ -219,7 +224,9 @@ class _Progress:
 
     def _find_obstacle(self) -> str:
         """Return why an operation that is waiting will not complete; empty if it still may."""
-        inputs, operation, source = self._inputs, self._operation, self._operation.restore_from
+        inputs = self._inputs
+        operation = self._operation
+        source = self._operation.restore_from
         needs_source = operation.kind in (OperationKind.MOVE, OperationKind.SNAPSHOT)
         grace_s = BLOCKED_GRACE_S if operation.blocks_tasks else inputs.settings.agent_grace_s
         if is_lost(inputs, operation.target, grace_s):
@@ -231,7 +238,8 @@ class _Progress:
         return self._find_timeout() if self._elapsed_s >= RESPONSE_TIMEOUT_S else ""
 
     def _find_timeout(self) -> str:
-        operation, reports = self._operation, self._reports(self._operation.target)
+        operation = self._operation
+        reports = self._reports(self._operation.target)
         if operation.step is OperationStep.STOPPING:
             tasks = tasks_using(self._state, (ref.name for ref in operation.volumes))
             if self._elapsed_s < RESPONSE_TIMEOUT_S + max((task.template.stop_timeout_s for task in tasks), default=0):

@@ -215,10 +215,8 @@ def build_lock(state: ClusterState, stack: StackName, lock: str, expected: str |
     Unless `expected` is None, it must be their present lock. Repeating the request is harmless.
     """
     step = Transaction((), (), reason=f"{'lock' if lock else 'unlock'} the volumes of {stack}")
-    own, usage = (
-        [stored for _, stored in sorted(state.volumes.items()) if stored.value.stack == stack],
-        VolumeUsage(state),
-    )
+    own = [stored for _, stored in sorted(state.volumes.items()) if stored.value.stack == stack]
+    usage = VolumeUsage(state)
     present = max((stored.value.lock for stored in own), default="")
     if own and expected is not None and present not in (expected, lock):
         raise _refusal(own[0].value.name, "another command has locked or unlocked it: see 'swarmlet auth audit'")
@@ -298,7 +296,8 @@ def build_delete(inputs: ReconcileInput, name: str, *, is_prune: bool = False, f
 
 def build_cancel(inputs: ReconcileInput, operation_id: str, why: str = CANCELLED) -> Transaction:
     """Fail an unfinished operation, which leaves its volumes as they were."""
-    operations, key = inputs.state.volume_operations, VOLUME_OPERATIONS + operation_id
+    operations = inputs.state.volume_operations
+    key = VOLUME_OPERATIONS + operation_id
     if operation_id not in operations:
         unfinished = sorted(id_ for id_, stored in operations.items() if not stored.value.is_finished)
         raise not_found_error("operation", key, operation_id, unfinished)
@@ -398,7 +397,8 @@ def _require_data(inputs: ReconcileInput, volume: Volume) -> Volume:
     """Return the volume if an operation can read its data now."""
     _require_managed(_require_idle(inputs.state, volume))
     _require_sanitized(inputs.state, volume)
-    name, primary = volume.name, node_name(inputs.state, volume.node)
+    name = volume.name
+    primary = node_name(inputs.state, volume.node)
     if not volume.is_provisioned:
         raise _refusal(name, "it has no data yet, because no task has mounted it")
     if not is_available(inputs, volume.node) or is_missing(inputs, volume):

@@ -14,8 +14,11 @@ from swarmlet.model.volumes import (
     compute_reserve_bytes,
 )
 
-RECENT_POINTS, THINNING_FACTOR, OLD_POINTS = 15, 10, 24
-DEPLOY_SNAPSHOTS_MAX, DEPLOY_SNAPSHOT_KEPT_S = 10, 7 * 86_400.0
+RECENT_POINTS = 15
+THINNING_FACTOR = 10
+OLD_POINTS = 24
+DEPLOY_SNAPSHOTS_MAX = 10
+DEPLOY_SNAPSHOT_KEPT_S = 7 * 86_400.0
 SHORT_OF_SPACE_RESERVES = 2
 """Snapshots begin to go while the disk still has this many times its reserve."""
 
@@ -33,9 +36,11 @@ def select_expired(snapshots: Sequence[SnapshotInfo], options: VolumeOptions, no
     deploys = _select(snapshots, DEPLOY_SNAPSHOT_PREFIX)
     expired = deploys[:-DEPLOY_SNAPSHOTS_MAX]
     expired += [info for info in deploys[-DEPLOY_SNAPSHOTS_MAX:] if now - info.created_at > DEPLOY_SNAPSHOT_KEPT_S]
-    interval_s, periods = options.snapshot_interval_s, set[tuple[float, float]]()
+    interval_s = options.snapshot_interval_s
+    periods = set[tuple[float, float]]()
     for info in list_points(snapshots):
-        age_s, period_s = now - info.created_at, interval_s * THINNING_FACTOR
+        age_s = now - info.created_at
+        period_s = interval_s * THINNING_FACTOR
         if age_s > period_s * (RECENT_POINTS - 3):
             period_s = max(period_s, options.keep_snapshots_s / OLD_POINTS)
         # The oldest point of a period stays, so that a point which is kept now is not replaced by a later one.
@@ -51,7 +56,8 @@ def select_for_space(snapshots: Sequence[SnapshotInfo], free_bytes: int, capacit
 
     The oldest go first, since they hold most. The snapshot of the last deploy goes last, and only from a full disk.
     """
-    deploys, reserve_bytes = _select(snapshots, DEPLOY_SNAPSHOT_PREFIX), compute_reserve_bytes(capacity_bytes)
+    deploys = _select(snapshots, DEPLOY_SNAPSHOT_PREFIX)
+    reserve_bytes = compute_reserve_bytes(capacity_bytes)
     others = sorted([*list_points(snapshots), *deploys[:-1]], key=lambda info: info.created_at)
     names = [info.name for info in (*others, *deploys[-1:])]
     if free_bytes < reserve_bytes:

@@ -63,7 +63,8 @@ class HostPathProber:
     """Reads the state of host paths, with a deadline."""
 
     def __init__(self, read: Callable[[str], PathState] = read_path_state, timeout_s: float = PROBE_TIMEOUT_S) -> None:
-        self._read, self._timeout_s = read, timeout_s
+        self._read = read
+        self._timeout_s = timeout_s
         self._pending: dict[str, asyncio.Future[PathState]] = {}
 
     async def probe(self, path: str) -> PathState:

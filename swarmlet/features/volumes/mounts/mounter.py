@@ -53,7 +53,8 @@ if TYPE_CHECKING:
 PROVISIONING_STEPS_MAX = 3
 """Register the image's volumes, create the copies, and one more in case another task has interfered."""
 DELIVERY_TIMEOUT_S = 300.0
-CLEANUP_PAUSE_S, CLEANUP_RETRY_S = 1.0, 30.0
+CLEANUP_PAUSE_S = 1.0
+CLEANUP_RETRY_S = 30.0
 
 log = structlog.get_logger()
 
@@ -72,8 +73,13 @@ class VolumeMounter:
         seeds: SeedMerger,
         stager: HostPathStager,
     ) -> None:
-        self._node_name, self._state, self._node_loop = node_name, state, node_loop
-        self._store, self._runtime, self._leader, self._seeds = store, runtime, leader, seeds
+        self._node_name = node_name
+        self._state = state
+        self._node_loop = node_loop
+        self._store = store
+        self._runtime = runtime
+        self._leader = leader
+        self._seeds = seeds
         self._merged: dict[VolumeId, tuple[int, Delivery]] = {}
         """The last merge into each volume since the agent started, with the volume's epoch."""
         self._stager = stager
@@ -125,7 +131,8 @@ class VolumeMounter:
 
     async def remove_disposable_volumes(self, changed: ChangeSignal) -> None:
         """Delete the engine's disposable volumes once no service and no local task names them, until cancelled."""
-        node_loop, is_swept = self._node_loop(), False
+        node_loop = self._node_loop()
+        is_swept = False
         with subscribe_to_signals(changed, node_loop.tasks_released) as woken:
             while True:
                 woken.clear()
@@ -161,11 +168,14 @@ class VolumeMounter:
                 await woken.wait()
 
     def _find_outdated_seeds(self) -> list[tuple[Task, Mount]]:
-        state, statuses, outdated = self._state(), self._node_loop().statuses(), []
+        state = self._state()
+        statuses = self._node_loop().statuses()
+        outdated = []
         for task in self._node_loop().local_tasks():
             is_running = task.may_start and task.id in statuses and statuses[task.id].phase is Phase.RUNNING
             for mount in (mount for mount in task.template.mounts if mount.seed_value and is_running):
-                ref, seed = task.volumes.get(mount.target), find_desired_seed(state, mount.seed)
+                ref = task.volumes.get(mount.target)
+                seed = find_desired_seed(state, mount.seed)
                 delivery = state.volumes[ref.name].value.delivery if ref and ref.name in state.volumes else None
                 if seed and delivery and seed.id == mount.seed_value != delivery.value:
                     outdated.append((task, mount))

@@ -30,7 +30,10 @@ class SeedMerger:
         reader: BundleReader,
         value_keys: Callable[[TaskId], Awaitable[Mapping[str, bytes]]],
     ) -> None:
-        self._state, self._store, self._reader, self._value_keys = state, store, reader, value_keys
+        self._state = state
+        self._store = store
+        self._reader = reader
+        self._value_keys = value_keys
 
     async def merge(
         self, task: Task, volume: Volume, seed: SecretValue, give_to_user: Callable[[Path], Awaitable[None]]
@@ -40,7 +43,8 @@ class SeedMerger:
         Args:
             give_to_user: Called for a new volume if the directory came from a system without owners.
         """
-        keys, state = await self._value_keys(task.id), self._state()
+        keys = await self._value_keys(task.id)
+        state = self._state()
         versions = list_bundle_versions(state, seed.secret.partition("/")[2])
         indexes = {
             id_: BundleIndex.model_validate_json(SecretEnvelope(value.text, keys[id_]).decrypt())
@@ -49,7 +53,9 @@ class SeedMerger:
         }
         if seed.id not in indexes:
             raise StorageError("the files that were sent for it are not available: deploy the stack again")
-        listing, planner, last = await self._reader.read_listing(indexes[seed.id]), MergePlanner(), volume.delivery
+        listing = await self._reader.read_listing(indexes[seed.id])
+        planner = MergePlanner()
+        last = volume.delivery
         directory = await self._store.mount_path(volume.ref)
         if last is None and (not volume.is_provisioned or await asyncio.to_thread(_is_empty, directory)):
             if listing.owner is None and not volume.is_provisioned:

@@ -65,7 +65,8 @@ def describe_problems(state: ClusterState, now: float) -> list[str]:
 
 
 def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume) -> Iterator[str]:
-    holder, newest = record.backups[-1].node if record.backups else NO_NODE, record.newest_of(volume.id)
+    holder = record.backups[-1].node if record.backups else NO_NODE
+    newest = record.newest_of(volume.id)
     own = [backup for backup in record.backups if record.owner_of(backup) == volume.id]
     if holder and holder not in state.nodes:
         yield "its newest backup is gone: its node was removed"
@@ -95,7 +96,8 @@ def _find_overdue(state: ClusterState, now: float) -> Iterator[BackupProblem]:
 
 
 def _check_repository(repository: BackupRepository, now: float) -> Iterator[BackupProblem]:
-    name, listing = repository.name, "swarmlet volume backup repository ls"
+    name = repository.name
+    listing = "swarmlet volume backup repository ls"
     if repository.is_read_only:
         message = f"backup repository {name} is read-only, because another cluster may use it, so NO BACKUPS go there"
         yield BackupProblem(name, "", message, "swarmlet volume backup repository take-over --help")

@@ -93,7 +93,8 @@ def record_of(state: ClusterState, volume: Volume) -> VolumeBackups | None:
 
 def build_record_write(state: ClusterState, record: VolumeBackups, reason: str = "") -> Transaction:
     """Store a record under its volume's name, and archive the backups that another stack has under that name."""
-    records, name = records_of(state), record.volume_name
+    records = records_of(state)
+    name = record.volume_name
     former = records.get(name)
     step = build_write(record.model_copy(update={"name": name}), former, reason)
     if own := records.get(_archive_name(name, record.stack)):

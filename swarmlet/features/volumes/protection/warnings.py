@@ -20,7 +20,9 @@ def find_protection_warnings(
     before: ClusterState, after: ReconcileInput, stack: StackName, services: Mapping[str, ServiceSpec]
 ) -> list[str]:
     """Return the warnings for a deploy. `services` are its specs with their commands in plaintext."""
-    usage, warnings, unprotected = VolumeUsage(after.state), list[str](), []
+    usage = VolumeUsage(after.state)
+    warnings = list[str]()
+    unprotected = []
     for name, spec in services.items():
         id_ = service_id(stack, name)
         replica = next((replica for replica in usage.claims if replica.service == id_), Replica(id_, 1))
@@ -57,7 +59,8 @@ class _Group:
     """The data that a placement group writes, which need not exist yet, and its declared protection."""
 
     def __init__(self, inputs: ReconcileInput, usage: VolumeUsage, group: PlacementGroup) -> None:
-        self._inputs, self._group = inputs, group
+        self._inputs = inputs
+        self._group = group
         self._claims: dict[str, VolumeClaim] = {}
         self.options: dict[str, VolumeOptions] = {}
         for replica in group.replicas:
@@ -107,7 +110,8 @@ class _Group:
                 )
 
     def _check_repository(self, volume: str, name: str) -> str:
-        state, stored = self._inputs.state, repositories_of(self._inputs.state).get(name)
+        state = self._inputs.state
+        stored = repositories_of(self._inputs.state).get(name)
         url = stored.value.url if stored else NODES_URL
         set_command = f"'swarmlet volume backup repository set {name}'"
         if stored is None and name != DEFAULT_REPOSITORY:

@@ -39,7 +39,8 @@ routes = Routes()
 @routes.handle(endpoints.START_VOLUME_IMPORT)
 async def start_import(call: Call[VolumeImportRequest]) -> VolumeOperationView:
     """Start an operation that waits for an upload. Also requires the `deploy` permission."""
-    request, principal = call.body, call.principal
+    request = call.body
+    principal = call.principal
     await call.catch_up()
 
     def build(inputs: ReconcileInput) -> NewOperation:
@@ -76,7 +77,8 @@ async def upload_archive(call: Call) -> web.Response:
 @routes.handle(endpoints.START_VOLUME_EXPORT)
 async def start_export(call: Call) -> VolumeOperationView:
     """Take a snapshot to download within ten minutes and then delete. Also requires the `deploy` permission."""
-    name, snapshot = call.path["volume"], EXPORT_SNAPSHOT_PREFIX + secrets.token_hex(4)
+    name = call.path["volume"]
+    snapshot = EXPORT_SNAPSHOT_PREFIX + secrets.token_hex(4)
     return await start_operation(
         call, lambda inputs: builders.build_snapshot(inputs, [name], snapshot, is_temporary=True)
     )

@@ -64,7 +64,8 @@ routes = Routes()
 @routes.view(endpoints.LIST_VOLUMES, in_thread=True)
 def list_volumes(snapshot: ClusterSnapshot, call: Call[None, StackQuery]) -> list[schema.VolumeView]:
     """List the volumes, or those of one stack, which may have been removed."""
-    stack, principal = call.query.stack, call.principal
+    stack = call.query.stack
+    principal = call.principal
     volumes = (stored.value for _, stored in sorted(snapshot.state.volumes.items()))
     selected = [volume for volume in volumes if stack in (None, volume.stack)]
     return volume_views(snapshot, principal, selected)
@@ -102,14 +103,16 @@ async def remove_volume(call: Call[None, VolumeRemovalQuery]) -> VolumeOperation
 @routes.handle(endpoints.MOVE_VOLUME)
 async def move_volume(call: Call[VolumeNodeRequest]) -> VolumeOperationView:
     """Move a volume to another node, with the volumes and services that must stay beside it."""
-    name, node = call.path["volume"], call.body.node
+    name = call.path["volume"]
+    node = call.body.node
     return await start_operation(call, lambda inputs: builders.build_move(inputs, name, resolve_node(inputs, node)))
 
 
 @routes.handle(endpoints.PROMOTE_VOLUME)
 async def promote_volume(call: Call[VolumeNodeRequest]) -> VolumeOperationView:
     """Make another copy the primary of a lost volume. The dry run shows which writes that loses."""
-    name, node = call.path["volume"], call.body.node
+    name = call.path["volume"]
+    node = call.body.node
     return await start_operation(call, lambda inputs: builders.build_promote(inputs, name, resolve_node(inputs, node)))
 
 
@@ -144,10 +147,12 @@ async def take_snapshot(call: Call[VolumeSnapshotRequest]) -> VolumeOperationVie
 @routes.handle(endpoints.REMOVE_SNAPSHOT)
 async def remove_snapshot(call: Call) -> WriteReply:
     """Delete a snapshot, with those that the rest of the placement group took at the same instant."""
-    agent, name = call.agent, call.path["snapshot"]
+    agent = call.agent
+    name = call.path["snapshot"]
     volume, node = await locate_snapshot(call, name)
     inputs = agent.take_snapshot().reconcile_input
-    operation, names = inputs.state.operation_of(volume), builders.find_snapshot_set(inputs, volume, name, node)
+    operation = inputs.state.operation_of(volume)
+    names = builders.find_snapshot_set(inputs, volume, name, node)
     restored = operation.restore_from.names.get(volume.name) if operation and operation.restore_from else None
     if operation and name in (operation.snapshot, restored):
         raise web.HTTPConflict(text=f"a {operation.kind} is using it: see 'swarmlet volume inspect {volume.name}'")
@@ -161,7 +166,8 @@ async def remove_snapshot(call: Call) -> WriteReply:
 @routes.handle(endpoints.SET_VOLUME_LOCK)
 async def set_volume_lock(call: Call[VolumeLockRequest]) -> WriteReply:
     """Lock or unlock the volumes that only this stack uses. No task runs on a locked volume, even after a deploy."""
-    stack, request = StackName(call.path["stack"]), call.body
+    stack = StackName(call.path["stack"])
+    request = call.body
     return await call.commit(lambda state: builders.build_lock(state, stack, request.lock, request.expected))
 
 
@@ -174,10 +180,12 @@ def get_operation(snapshot: ClusterSnapshot, call: Call) -> VolumeOperationView:
 @routes.handle(endpoints.CANCEL_VOLUME_OPERATION)
 async def cancel_operation(call: Call) -> WriteReply:
     """Cancel an operation, which leaves its volumes as they were. A move or failover needs the `operate` permission."""
-    agent, principal = call.agent, call.principal
+    agent = call.agent
+    principal = call.principal
 
     def build(state: ClusterState) -> Transaction:
-        id_, why = call.path["operation"], f"{CANCELLED} by {principal.name}"
+        id_ = call.path["operation"]
+        why = f"{CANCELLED} by {principal.name}"
         transaction = builders.build_cancel(agent.take_snapshot().reconcile_input, id_, why)
         _authorize_operation(principal, state, operation_from_path(call, state))
         return transaction
@@ -187,7 +195,8 @@ async def cancel_operation(call: Call) -> WriteReply:
 
 async def start_operation(call: Call, build: Callable[[ReconcileInput], NewOperation]) -> VolumeOperationView:
     """Commit the operation that `build` derives from the cluster, and respond with it or with its plan."""
-    agent, started = call.agent, list[VolumeOperation]()
+    agent = call.agent
+    started = list[VolumeOperation]()
 
     def build_transaction(state: ClusterState) -> Transaction:
         new = build(agent.take_snapshot().reconcile_input)
@@ -206,14 +215,16 @@ def build_new_volume(
     source: RestoreSource | None = None,
 ) -> NewOperation:
     """Check that the caller may take a volume's name for its stack, and build the operation that creates it."""
-    name, principal = request.name, call.principal
+    name = request.name
+    principal = call.principal
     if not (match := CREATABLE_NAME.fullmatch(name)):
         raise web.HTTPUnprocessableEntity(text="only a deploy can create a volume with this name: deploy first")
     stack = StackName(match["stack"] or request.stack or _guess_stack(inputs.state, name))
     check_permission(principal, Permission.DEPLOY, stack)
     if not match["stack"] and not may_create_volume(inputs.state, principal, stack, name):
         raise web.HTTPForbidden(text=f"the name {name!r} may be another stack's: begin it with '{stack}_'")
-    node, options = resolve_node(inputs, request.node), VolumeOptions(replicas=request.replicas)
+    node = resolve_node(inputs, request.node)
+    options = VolumeOptions(replicas=request.replicas)
     return builders.build_create(inputs, name, stack, node=node, options=options, source=source)
 
 

@@ -12,13 +12,16 @@ END_OF_ARCHIVE = bytes(1024)
 
 async def extract(helper: HelperClient, tree: str, chunks: AsyncIterable[bytes], stall_timeout_s: float) -> None:
     """Extract a plain or gzipped archive into an empty tree, and sync it to disk."""
-    loop, source = asyncio.get_running_loop(), aiter(chunks)
+    loop = asyncio.get_running_loop()
+    source = aiter(chunks)
     try:
         async with asyncio.timeout(stall_timeout_s) as deadline:
             head = b""
             while len(head) < len(GZIP_MAGIC) and (chunk := await anext(source, None)) is not None:
                 head += chunk
-            is_gzip, tail, chunk = head.startswith(GZIP_MAGIC), b"", head
+            is_gzip = head.startswith(GZIP_MAGIC)
+            tail = b""
+            chunk = head
             async with helper.start("tar-extract", tree=tree, is_gzip=is_gzip) as job:
                 while chunk is not None:
                     tail = (tail + chunk[-len(END_OF_ARCHIVE) :])[-len(END_OF_ARCHIVE) :]

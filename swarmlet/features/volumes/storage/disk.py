@@ -37,7 +37,8 @@ from swarmlet.model.ids import VolumeId
 log = structlog.get_logger()
 T = TypeVar("T")
 MARKER_NAME = "marker.json"
-RESERVE_NAME, RESERVE_BYTES = "marker.reserve", 256 * 1024
+RESERVE_NAME = "marker.reserve"
+RESERVE_BYTES = 256 * 1024
 """Space that is released when the disk is full, so that a volume can still be moved away or deleted."""
 TREE_PATTERN = r"[0-9a-f]{12}"
 
@@ -53,7 +54,9 @@ class Disk:
     """Reads and changes the volumes directory."""
 
     def __init__(self, directory: Path, helper: HelperClient, pool_size_bytes: int) -> None:
-        self.directory, self.helper, self._pool_size_bytes = directory, helper, pool_size_bytes
+        self.directory = directory
+        self.helper = helper
+        self._pool_size_bytes = pool_size_bytes
         self._marker_lock = threading.Lock()  # a thread outlives a cancelled caller, so an asyncio lock would not do
         self._pool_lock = asyncio.Lock()
         self._pool_device: int | None = None
@@ -104,7 +107,8 @@ class Disk:
         `origin` is the volume of `source`, if that is another one.
         """
         await self.require_files(origin or volume, source)
-        source_name, name = self.locate(origin or volume, source), self.locate(volume, tree)
+        source_name = self.locate(origin or volume, source)
+        name = self.locate(volume, tree)
         await self.helper.run("snapshot", source=source_name, tree=name, is_writable=is_writable)
 
     async def measure(self, volume: VolumeId, tree: Tree) -> int:
@@ -228,7 +232,8 @@ class Disk:
             self._write(Marker(id=volume, trees=tuple(trees)))
 
     def _write(self, marker: Marker) -> None:
-        home, reserve = self._home(marker.id), self.directory / RESERVE_NAME
+        home = self._home(marker.id)
+        reserve = self.directory / RESERVE_NAME
         if not marker.trees:
             for name in ("data", f"{MARKER_NAME}.new", MARKER_NAME):
                 (home / name).unlink(missing_ok=True)
@@ -255,7 +260,8 @@ class Disk:
                 reserve.write_bytes(os.urandom(RESERVE_BYTES))
 
     def _link_data(self, marker: Marker) -> None:
-        link, data = self._home(marker.id) / "data", marker.find(TreeKind.DATA)
+        link = self._home(marker.id) / "data"
+        data = marker.find(TreeKind.DATA)
         target = data and Path(os.path.relpath(self.path_of(marker.id, data), link.parent))
         if target != (link.readlink() if strict_paths.is_symlink(link) else None):
             link.unlink(missing_ok=True)

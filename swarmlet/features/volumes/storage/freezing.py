@@ -11,7 +11,8 @@ from swarmlet.features.volumes.storage.errors import StorageError
 from swarmlet.features.volumes.storage.helper import FROZEN_NAME
 from swarmlet.features.volumes.storage.jobs import STOP_TIMEOUT_S, HelperClient, Job
 
-EXTENSION_S, EXTEND_EVERY_S = 5.0, 0.5
+EXTENSION_S = 5.0
+EXTEND_EVERY_S = 0.5
 """If the agent hangs, its containers are thawed after the first of these times."""
 
 Work = Callable[[], Awaitable[object]]
@@ -30,7 +31,8 @@ class Freezer:
     """Freezes containers through the helper."""
 
     def __init__(self, directory: Path, helper: HelperClient) -> None:
-        self._records, self._helper = directory / FROZEN_NAME, helper
+        self._records = directory / FROZEN_NAME
+        self._helper = helper
 
     async def run_frozen(self, cgroups: Sequence[str], work: Work, latest_end: Callable[[], float]) -> None:
         """Run work while cgroups are frozen. Raises `StorageError` if they were thawed before it had finished.

@@ -31,7 +31,10 @@ class Job:
     """A running operation of the helper, with its standard input and output."""
 
     def __init__(self, operation: str, control: socket.socket, stdin: socket.socket, stdout: socket.socket) -> None:
-        self._operation, self._control, self._stdin, self._stdout = operation, control, stdin, stdout
+        self._operation = operation
+        self._control = control
+        self._stdin = stdin
+        self._stdout = stdout
         self._loop = asyncio.get_running_loop()
 
     async def read(self) -> bytes:
@@ -78,7 +81,8 @@ class HelperClient:
     """Runs jobs in the helper of one volumes directory."""
 
     def __init__(self, directory: Path, launcher: Sequence[str] = ()) -> None:
-        self._directory, self._launcher = directory, launcher
+        self._directory = directory
+        self._launcher = launcher
         self._child: ChildProcess | None = None
         self._lifeline = ExitStack()
         self._connecting = asyncio.Lock()

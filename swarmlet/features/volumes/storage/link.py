@@ -18,7 +18,11 @@ from swarmlet.features.volumes.storage.jobs import Job
 
 T = TypeVar("T")
 M = TypeVar("M", bound=BaseModel)
-DATA, END, CONTROL, HEARTBEAT, ERROR = b"D", b"E", b"C", b"H", b"X"
+DATA = b"D"
+END = b"E"
+CONTROL = b"C"
+HEARTBEAT = b"H"
+ERROR = b"X"
 STALL_TIMEOUT_S = 60.0
 CLOSE_TIMEOUT_S = 5.0
 QUEUED_MESSAGES_MAX = 4
@@ -34,7 +38,8 @@ async def connect(bridge: Callable[[Channel], Awaitable[None]], work: Callable[[
         bridge: Connects the channel that it is given to the other side, until that side has finished.
         work: The local side.
     """
-    outbound, inbound = _Queue(), _Queue()
+    outbound = _Queue()
+    inbound = _Queue()
 
     async def run_bridge() -> None:
         await bridge(_MemoryChannel(outbound, inbound))
@@ -54,7 +59,8 @@ class Link:
     """One side of a transfer. Every wait for the other side ends after `stall_timeout_s` without progress."""
 
     def __init__(self, channel: Channel, stall_timeout_s: float) -> None:
-        self._channel, self.stall_timeout_s = channel, stall_timeout_s
+        self._channel = channel
+        self.stall_timeout_s = stall_timeout_s
 
     async def send(self, message: BaseModel) -> None:
         """Send a control message."""
@@ -172,7 +178,8 @@ class _Queue:
 
 class _MemoryChannel:
     def __init__(self, inbound: _Queue, outbound: _Queue) -> None:
-        self._inbound, self._outbound = inbound, outbound
+        self._inbound = inbound
+        self._outbound = outbound
 
     async def accept(self) -> None:
         pass

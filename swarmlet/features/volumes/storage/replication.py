@@ -60,7 +60,8 @@ class Replicator:
 
         `group` has the replica nodes of each volume. Snapshots that none of them needs are discarded.
         """
-        name, parts = secrets.token_hex(6), list[tuple[VolumeRef, Tree, Tree]]()
+        name = secrets.token_hex(6)
+        parts = list[tuple[VolumeRef, Tree, Tree]]()
 
         async def clone_all() -> None:
             await run_all(*(self._disk.clone(ref.id, data, tree) for ref, data, tree in parts))
@@ -110,7 +111,8 @@ class Replicator:
             fields = tree.model_dump(include={"name", "epoch", "sequence", "created_at"})
             await link.send(SyncOffer(**fields, parent=parent.name if parent else ""))
             if parent != tree:
-                location, parent_name = self._disk.locate(ref.id, tree), parent and self._disk.locate(ref.id, parent)
+                location = self._disk.locate(ref.id, tree)
+                parent_name = parent and self._disk.locate(ref.id, parent)
                 async with self._disk.helper.start("btrfs-send", tree=location, parent=parent_name) as job:
                     await link.pump(job, _count_bytes(progress))
             if not (await link.receive(Status)).is_complete:
@@ -150,7 +152,8 @@ class Replicator:
         self, ref: VolumeRef, link: Link, offer: SyncOffer, keep: str, progress: Progress
     ) -> None:
         tree = new_tree(TreeKind.SYNC, is_btrfs=True, **offer.model_dump(exclude={"parent"}))
-        name, pool = self._disk.locate(ref.id, tree), self._disk.directory_for(is_btrfs=True)
+        name = self._disk.locate(ref.id, tree)
+        pool = self._disk.directory_for(is_btrfs=True)
         await self._disk.call(check_space, pool)
         try:
             with self._disk.using(tree):

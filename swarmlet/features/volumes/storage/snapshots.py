@@ -24,7 +24,9 @@ from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S, Pr
 from swarmlet.features.volumes.storage.space import watch_space
 from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, VolumeRef
 
-FREEZE_LIMIT_MIN_S, FREEZE_LIMIT_MAX_S, FREEZE_LIMIT_FACTOR = 30.0, 600.0, 3
+FREEZE_LIMIT_MIN_S = 30.0
+FREEZE_LIMIT_MAX_S = 600.0
+FREEZE_LIMIT_FACTOR = 3
 """A freeze may last this many times as long as the last pass before it."""
 
 
@@ -49,7 +51,8 @@ class Snapshotter:
     """Takes the named snapshots of a node's volumes."""
 
     def __init__(self, disk: Disk, stall_timeout_s: float) -> None:
-        self._disk, self._stall_timeout_s = disk, stall_timeout_s
+        self._disk = disk
+        self._stall_timeout_s = stall_timeout_s
 
     async def take(
         self, refs: Sequence[VolumeRef], request: SnapshotRequest, freeze: Freeze, progress: Progress
@@ -136,7 +139,9 @@ class Snapshotter:
         self, parts: Sequence[_Part], freeze: Freeze, limit_s: float, count: Callable[[int], None]
     ) -> float:
         """Give every tree the content of one instant, and return for how long the writers were frozen."""
-        helper, locate, digests = self._disk.helper, self._disk.locate, dict[_Part, str]()
+        helper = self._disk.helper
+        locate = self._disk.locate
+        digests = dict[_Part, str]()
 
         async def capture(part: _Part, is_thorough: bool) -> None:
             if part.data.is_btrfs:
@@ -164,7 +169,8 @@ class Snapshotter:
 
     async def _run_rsync(self, part: _Part, count: Callable[[int], None], *, is_thorough: bool) -> None:
         async def run(tree: Tree, channel: Channel) -> None:
-            name, is_sender = self._disk.locate(part.ref.id, tree), tree is part.data
+            name = self._disk.locate(part.ref.id, tree)
+            is_sender = tree is part.data
             async with open_link(channel, self._stall_timeout_s) as link:
                 await run_rsync(
                     link, self._disk.helper, name, count if is_sender else _ignore, is_sender, is_thorough=is_thorough

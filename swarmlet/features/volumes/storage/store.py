@@ -105,7 +105,8 @@ class VolumeStore:
         await self._disk.tidy(volume)
         marker = await self._disk.read(volume)
         tree = _find_current(marker) or marker.find(TreeKind.INCOMING)
-        path, used_bytes = self.directory, 0
+        path = self.directory
+        used_bytes = 0
         if tree:
             with self._disk.using(tree):
                 path = await self._disk.require_files(volume, tree)
@@ -288,7 +289,8 @@ class VolumeStore:
         """Receive one pass into an incoming copy, and return whether it is now complete, verified and synced."""
         async with open_link(channel, self._stall_timeout_s) as link, self._fill_incoming(volume, operation) as tree:
             name = self._disk.locate(volume, tree) if tree else None
-            admit, complete = partial(self._admit, volume, tree), partial(self._complete, volume, tree)
+            admit = partial(self._admit, volume, tree)
+            complete = partial(self._complete, volume, tree)
             return await receive_tree(link, self.helper, name, admit, complete, progress)
 
     async def copy_to_incoming(
@@ -391,7 +393,8 @@ class VolumeStore:
         async with self._fill_incoming(volume, operation) as tree:
             if tree is None:
                 return
-            common, marker = await self.find_common_snapshot(volume, group), await self._disk.read(volume)
+            common = await self.find_common_snapshot(volume, group)
+            marker = await self._disk.read(volume)
             source = next((held for held in marker.sync_snapshots if common and held.name == common.name), None)
             if source is None or marker.role is not CopyRole.REPLICA:
                 raise CopyMissing(f"this node has no complete replica of volume {marker.name} and its group")
@@ -540,7 +543,8 @@ class VolumeStore:
         async def receive(channel: Channel) -> None:
             async with open_link(channel, self._stall_timeout_s) as link:
                 name = self._disk.locate(volume, tree)
-                admit, complete = partial(self._admit, volume, tree), partial(self._complete, volume, tree)
+                admit = partial(self._admit, volume, tree)
+                complete = partial(self._complete, volume, tree)
                 await receive_tree(link, self.helper, name, admit, complete, ignore_progress)
 
         await self._disk.create_files(volume, tree)

@@ -47,7 +47,8 @@ def _supervise(directory: Path, connection: socket.socket) -> None:
         os.setpgid(job, job)
     for descriptor in (*streams, errors_out):
         os.close(descriptor)
-    errors, watched = b"", [errors_in, connection.fileno()]
+    errors = b""
+    watched = [errors_in, connection.fileno()]
     # The pipe ends when the last process of the job has exited.
     while True:
         if errors_in not in select.select(watched, [], [])[0]:

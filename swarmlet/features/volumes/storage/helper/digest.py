@@ -32,7 +32,8 @@ def compute_digest(tree: Path, *, is_final: bool) -> str:
     if not is_final:
         _fill_cache(tree, cache)
         return ""
-    digest, first_links = hashlib.sha256(), dict[tuple[int, int], bytes]()
+    digest = hashlib.sha256()
+    first_links = dict[tuple[int, int], bytes]()
     for path, status in walk_tree(tree / "data", is_live=False):
         fields: list[object] = [path, status.st_mode]
         if os.geteuid() == 0:  # other users cannot preserve owners

@@ -27,10 +27,22 @@ from swarmlet.features.volumes.storage.helper.linux import (
 )
 
 DATA = "/data"
-CLONE_NEWNS, CLONE_NEWIPC, CLONE_NEWUSER, CLONE_NEWPID, CLONE_NEWNET = 1 << 17, 1 << 27, 1 << 28, 1 << 29, 1 << 30
-PR_CAPBSET_DROP, PR_SET_NO_NEW_PRIVS, SIGKILL = 24, 38, 9
-CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_FSETID = 0, 1, 3, 4
-CAP_SYS_CHROOT, CAP_SYS_ADMIN, CAP_MKNOD, CAP_SETFCAP = 18, 21, 27, 31
+CLONE_NEWNS = 1 << 17
+CLONE_NEWIPC = 1 << 27
+CLONE_NEWUSER = 1 << 28
+CLONE_NEWPID = 1 << 29
+CLONE_NEWNET = 1 << 30
+PR_CAPBSET_DROP = 24
+PR_SET_NO_NEW_PRIVS = 38
+SIGKILL = 9
+CAP_CHOWN = 0
+CAP_DAC_OVERRIDE = 1
+CAP_FOWNER = 3
+CAP_FSETID = 4
+CAP_SYS_CHROOT = 18
+CAP_SYS_ADMIN = 21
+CAP_MKNOD = 27
+CAP_SETFCAP = 31
 FILE_CAPABILITIES = (CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_FSETID, CAP_MKNOD, CAP_SETFCAP)
 PROGRAM_PATHS = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc/ld.so.cache")
 NETWORK_PATHS = (
@@ -44,7 +56,9 @@ NETWORK_PATHS = (
 DEVICES = ("/dev/null", "/dev/urandom")
 SANDBOX_UID = 65_123
 """In the range that systemd keeps for services without an account."""
-SANDBOX_MEMORY_BYTES, SANDBOX_DATA_MIB, SANDBOX_FILES_MAX = 1 << 30, 512, 200_000
+SANDBOX_MEMORY_BYTES = 1 << 30
+SANDBOX_DATA_MIB = 512
+SANDBOX_FILES_MAX = 200_000
 
 
 def enter_jail(
@@ -142,7 +156,8 @@ def _change_root(capabilities: Collection[int]) -> None:
 
 
 def _unshare(namespaces: int) -> None:
-    user, group = os.geteuid(), os.getegid()
+    user = os.geteuid()
+    group = os.getegid()
     try:
         call("unshare", namespaces | (CLONE_NEWUSER if user else 0))
         if user:

@@ -18,7 +18,10 @@ HOLE_BYTES_MIN = 1 << 20
 
 def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]:
     """Return the fields of a `model.backups.Manifest` for a tree that does not change."""
-    digest, file_count, size_bytes, is_sparse = hashlib.sha256(), 0, 0, False
+    digest = hashlib.sha256()
+    file_count = 0
+    size_bytes = 0
+    is_sparse = False
     prefix_length = len(os.fsencode(root)) + 1
 
     def is_included(path: bytes) -> bool:
@@ -32,7 +35,8 @@ def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]
             fields += [status.st_uid, status.st_gid]
         if stat.S_ISREG(status.st_mode):
             fields += [status.st_size, hash_file(path)]
-            file_count, size_bytes = file_count + 1, size_bytes + status.st_size
+            file_count = file_count + 1
+            size_bytes = size_bytes + status.st_size
             is_sparse |= status.st_size - status.st_blocks * 512 >= HOLE_BYTES_MIN
         elif stat.S_ISLNK(status.st_mode):
             fields.append(os.readlink(path))  # noqa: PTH115 - Path would normalize the target

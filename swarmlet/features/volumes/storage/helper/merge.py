@@ -18,7 +18,11 @@ from typing import BinaryIO, NamedTuple
 
 from swarmlet.features.volumes.storage.helper import Refused
 
-ABSENT, DIRECTORY, FILE, LINK, OTHER = "", "directory", "file:", "link:", "other"
+ABSENT = ""
+DIRECTORY = "directory"
+FILE = "file:"
+LINK = "link:"
+OTHER = "other"
 """The signatures of `model.bundles`, which the helper does not import."""
 INCOMING = ".swarmlet-incoming"
 BLOCK_BYTES = 1 << 20
@@ -52,7 +56,9 @@ class Merge:
     """One run of steps. Raises `OSError` or `Refused`."""
 
     def __init__(self, root: Path, contents: BinaryIO) -> None:
-        self._root, self._contents, self._offset = root, contents, 0
+        self._root = root
+        self._contents = contents
+        self._offset = 0
         self._counts = dict.fromkeys(("added", "updated", "deleted", "held_back"), 0)
         self._conflicts: list[str] = []
 
@@ -203,7 +209,8 @@ def _remove(parent: int, name: str) -> None:
 
 
 def _inherit(parent: int, access: Sequence[int]) -> list[int]:
-    (mode, uid, gid), directory = access, os.fstat(parent)
+    (mode, uid, gid) = access
+    directory = os.fstat(parent)
     return [mode, directory.st_uid if uid < 0 else uid, directory.st_gid if gid < 0 else gid]
 
 

@@ -216,7 +216,8 @@ def _create_subvolume(directory: Path, tree: str) -> None:
 
 
 def _take_snapshot(directory: Path, source: str, tree: str, is_writable: bool) -> None:
-    original, data = _resolve_data(directory, source, must_be_btrfs=True), _prepare_subvolume(directory, tree)
+    original = _resolve_data(directory, source, must_be_btrfs=True)
+    data = _prepare_subvolume(directory, tree)
     _empty_tree(data.parent)
     run("btrfs", "subvolume", "snapshot", *([] if is_writable else ["-r"]), original, data)  # commits to disk
     if nested := run("btrfs", "subvolume", "list", "-o", original):

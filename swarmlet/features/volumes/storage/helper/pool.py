@@ -20,7 +20,8 @@ HOST_RESERVE_BYTES = 64 << 20
 
 def mount_pool(directory: Path, size_bytes: int, may_create: bool) -> str:
     """Mount the pool and grow it to `size_bytes`. Return "mounted", or "absent" if there is none and none is wanted."""
-    pool, image = directory / POOL_NAME, directory / IMAGE_NAME
+    pool = directory / POOL_NAME
+    image = directory / IMAGE_NAME
     if strict_paths.is_symlink(pool) or strict_paths.is_symlink(image):
         raise Refused(f"{pool} and {image} must not be symbolic links")
     if os.geteuid() != 0 or Path("/proc/self/uid_map").read_text().split()[2] != str(2**32 - 1):

@@ -23,7 +23,8 @@ def run_in_sandbox(directory: Path, command: list[str], environment: dict[str, s
     """Replace this process with a system program or with `PYTHON`. `files` are created in `PRIVATE`."""
     if not all(re.fullmatch(NAME_PATTERN, name) for name in (command[0], *files)):
         raise Refused("the names of the program and its files may not be paths")
-    program, sops = sys.executable if command[0] == PYTHON else find_program(command[0]), shutil.which("sops")
+    program = sys.executable if command[0] == PYTHON else find_program(command[0])
+    sops = shutil.which("sops")
     own = [sys.prefix, sys.base_prefix, str(PACKAGE), *([sops] if sops else [])]
     enter_sandbox(directory, own if command[0] == PYTHON else ())
     os.chdir(DATA)
