@@ -87,13 +87,16 @@ class ActionRunner:
             case ActionKind.DISCARD_SYNC_SNAPSHOTS:
                 await store.discard_sync_snapshots(volume.id)
             case _:
-                async with self._claim_slot(volume.stack) if _is_bulk(action, volume, operation) else nullcontext():
+                is_bulk = _is_bulk(action, volume, operation)
+                async with self._claim_slot(volume.stack) if is_bulk else nullcontext():
                     await self._transfer(action, assignment, progress)
 
     @asynccontextmanager
     async def _claim_slot(self, stack: StackName) -> AsyncIterator[None]:
-        own = self._stack_transfers.setdefault(identify_original(stack), asyncio.Semaphore(STACK_BULK_TRANSFERS_MAX))
-        async with own, self._bulk_transfers:
+        stack_transfers = self._stack_transfers.setdefault(
+            identify_original(stack), asyncio.Semaphore(STACK_BULK_TRANSFERS_MAX)
+        )
+        async with stack_transfers, self._bulk_transfers:
             yield
 
     async def _transfer(self, action: Action, assignment: Assignment, progress: Progress) -> None:

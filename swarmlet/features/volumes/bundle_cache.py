@@ -50,7 +50,12 @@ class BundleCache:
             OSError: If this node has no room for one.
             BlobError: If one cannot be fetched now.
         """
-        sources = [(file, await self._unpack(file, indexes[file.value])) for file in template.files if file.path]
+        sources = []
+        for file in template.files:
+            if file.path:
+                source = await self._unpack(file, indexes[file.value])
+                sources.append((file, source))
+
         for file, source in sources:
             await asyncio.to_thread(_create_mount_points, source, file, template)
         return sources
@@ -65,6 +70,7 @@ class BundleCache:
                 await self._fill(home, index)
             except (InvalidBundle, Refused) as error:
                 raise ContainerFailed(f"cannot unpack {file.path}: {error}; deploy the stack again") from None
+
         source = home if file.is_directory else home / SINGLE_FILE
         # The engine would mount what a link points to on this host.
         if await asyncio.to_thread(strict_paths.is_symlink, source):
@@ -83,9 +89,10 @@ class BundleCache:
     async def remove_all_except(self, values: Collection[str]) -> None:
         """Remove the bundles that are neither named nor pinned."""
         async with self._lock:
-            kept = {(value, self._boot) for value in (*values, *self._pinned)}
+            needed_bundles = {(value, self._boot) for value in (*values, *self._pinned)}
             for path in await asyncio.to_thread(self._list):
-                if tuple(path.name.split("-")[:-1]) not in kept:
+                value_and_boot = tuple(path.name.split("-")[:-1])
+                if value_and_boot not in needed_bundles:
                     # A partly removed directory must not keep its name.
                     trash = await asyncio.to_thread(path.rename, self._folder / f"{secrets.token_hex(8)}-0")
                     await asyncio.to_thread(remove_tree, trash)
@@ -93,6 +100,7 @@ class BundleCache:
     async def _fill(self, home: Path, index: BundleIndex) -> None:
         steps = MergePlanner().plan_first(await self._reader.read_listing(index), is_unused=True)
         await asyncio.to_thread(self._check_space, index.disk_bytes)
+
         # Downloading first keeps a slow peer from holding the lock.
         with tempfile.TemporaryFile(dir=self._folder) as contents:
             async for content in self._reader.read_contents(index):
@@ -132,6 +140,7 @@ def _create_mount_points(source: Path, directory: FileMount, template: TaskTempl
     """Create the mount points inside a read-only directory, since the engine cannot."""
     is_directory = {mount.target: not FILE_NAME_PATTERN.search(mount.target) for mount in template.mounts}
     is_directory |= {file.target: file.is_directory for file in template.files}
+
     for target in is_directory:
         names = relpath(target, directory.target).split("/")
         path = source

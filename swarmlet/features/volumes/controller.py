@@ -74,12 +74,14 @@ class _Passes:
         routine = Decisions()
         advance_operations(inputs, urgent)
         start_failovers(inputs, urgent)
+
         if time.monotonic() - self._maintained_at >= MAINTENANCE_INTERVAL_S:
             maintain_volumes(inputs, routine)
             self._maintenance = routine
             self._maintained_at = time.monotonic()
         else:
             urgent.wake_at.append(inputs.now + MAINTENANCE_INTERVAL_S)
+
         return StepResult(
             urgent.transactions + routine.transactions,
             min(urgent.wake_at, default=inf),

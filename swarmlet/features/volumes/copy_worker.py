@@ -79,7 +79,7 @@ class CopyWorker:
         """Take the current assignment, and wake the worker if that or the use of the volume has changed."""
         is_waiting = assignment.is_deleted or (assignment.operation is not None and assignment.operation.blocks_tasks)
         is_mounted = not is_waiting or self._context.is_mounted(self._id)
-        if (assignment, is_mounted) != (self._assignment, self._is_mounted):
+        if assignment != self._assignment or is_mounted != self._is_mounted:
             self._assignment = assignment
             self._is_mounted = is_mounted
             self._woken.notify()
@@ -128,6 +128,7 @@ class CopyWorker:
                     if not await wait_for_event(changed, QUICK_JOB_TIMEOUT_S):
                         raise TransferFailed("the node did not become ready for the upload: see its agent's log")
                     changed.clear()
+
             async with self._writing:
                 counted = count_bytes(chunks, partial(self._record_progress, operation))
                 store = self._context.store
@@ -155,22 +156,29 @@ class CopyWorker:
                 is_mounted = self._is_mounted
                 self._set_copy(await self._context.store.find_copy(self._id))
                 group = [member.id for member in assignment.group]
-                is_replica = self.copy is not None and self.copy.role is CopyRole.REPLICA
-                self._promotable = (
-                    await self._context.store.find_common_snapshot(self._id, group) if is_replica else None
-                )
+                if self.copy is not None and self.copy.role is CopyRole.REPLICA:
+                    self._promotable = await self._context.store.find_common_snapshot(self._id, group)
+                else:
+                    self._promotable = None
                 facts = self._build_facts(assignment, is_mounted)
                 if woken.is_set():
-                    continue
+                    continue  # something has changed while the disk was read
+
                 self._publish(self._planner.report(facts, _now()))
                 action = self._planner.plan(facts)
                 if action is None and self.report is None:
                     return assignment
-                if action and (wait_s := self._planner.due_at(action, assignment) - _now()) <= 0:
-                    await self._run_unless_superseded(action, assignment, woken)
-                    continue
-                is_waiting = assignment.is_deleted or (assignment.operation and assignment.operation.blocks_tasks)
-                await wait_for_event(woken, wait_s if action else UNMOUNT_POLL_S if is_waiting else RECHECK_S)
+
+                if action:
+                    wait_s = self._planner.due_at(action, assignment) - _now()
+                    if wait_s <= 0:
+                        await self._run_unless_superseded(action, assignment, woken)
+                        continue
+                elif assignment.is_deleted or (assignment.operation and assignment.operation.blocks_tasks):
+                    wait_s = UNMOUNT_POLL_S
+                else:
+                    wait_s = RECHECK_S
+                await wait_for_event(woken, wait_s)
 
     async def _run_unless_superseded(self, action: Action, assignment: Assignment, woken: asyncio.Event) -> None:
         async with asyncio.TaskGroup() as group:
@@ -219,6 +227,7 @@ class CopyWorker:
                 return
             finally:
                 self._refresh_group(assignment)
+
         self._planner.record_success(action, started_at)
         context.counters["snapshots_replicated" if action.kind is ActionKind.REPLICATE else "actions"] += 1
         if action.kind is not ActionKind.REPLICATE:
@@ -226,10 +235,12 @@ class CopyWorker:
 
     def _refresh_group(self, assignment: Assignment) -> None:
         """Wake the workers of the volumes whose copies, or whose common snapshot, an action may have changed."""
-        operation = assignment.operation
-        origins = operation.restore_from.origins.values() if operation and operation.restore_from else ()
-        refs = (*operation.volumes, *origins) if operation else ()
-        for id_ in {*(member.id for member in assignment.group), *(ref.id for ref in refs)} - {self._id}:
+        affected_ids = {member.id for member in assignment.group}
+        if operation := assignment.operation:
+            affected_ids.update(ref.id for ref in operation.volumes)
+            if operation.restore_from:
+                affected_ids.update(ref.id for ref in operation.restore_from.origins.values())
+        for id_ in affected_ids - {self._id}:
             self._context.refresh(id_)
 
     async def _watch_first_start(self) -> None:
@@ -270,20 +281,23 @@ class CopyWorker:
 
     async def _expire_exports(self) -> None:
         """Delete the snapshots that killed exports have left. A download in progress keeps its files until it ends."""
-        seen = set[str]()
+        previous_names = set[str]()
         while True:
             await asyncio.sleep(EXPORT_KEPT_S)
-            operation = self._assignment.operation
-            names = {info.name for info in self.copy.snapshots} if self.copy and self._assignment.volume else set()
-            names = {name for name in names if name.startswith(EXPORT_SNAPSHOT_PREFIX)}
-            names -= {operation.snapshot} if operation else set()
-            for name in names & seen:
+            names = set[str]()
+            if self.copy and self._assignment.volume:
+                names = {info.name for info in self.copy.snapshots if info.name.startswith(EXPORT_SNAPSHOT_PREFIX)}
+            if operation := self._assignment.operation:
+                names.discard(operation.snapshot)
+
+            # A snapshot that the previous round saw too is at least `EXPORT_KEPT_S` old.
+            for name in names & previous_names:
                 try:
                     await self._context.store.delete_snapshot(self._id, name)
                 except SwarmletError as error:
                     log.warning("export_snapshot_not_removed", volume=self._id, error=str(error))
                 self.refresh()
-            seen = names
+            previous_names = names
 
     async def _measure(self) -> None:
         interval_s = MEASURE_INTERVAL_S

@@ -81,12 +81,14 @@ class LocalCopies:
             return
         if self._index is None or self._index[0] is not state or self._index[1] != state.revision:
             self._index = state, state.revision, Assignments(state, self._consensus.node_id)
+
         # A volume that is not provisioned may get its copy from a task at any time, and be deleted right afterwards.
         unprovisioned = (id_ for id_, idle in self._idle.items() if idle.volume and not idle.volume.is_provisioned)
         known = (*self._on_disk, *self.workers, *unprovisioned)
         self._assignments = self._index[2].find(self._membership.observed(), known)
         self._on_disk = []
         self._idle = {id_: idle for id_, idle in self._idle.items() if self._assignments.get(id_) == idle}
+
         for id_, assignment in self._assignments.items():
             if id_ in self.workers:
                 self.workers[id_].assign(assignment)
@@ -105,7 +107,7 @@ class LocalCopies:
         problems = self._loops.problems() + ([self._listing_error] if self._listing_error else [])
         for id_, worker in self.workers.items():
             assignment = self._assignments[id_]
-            name = assignment.volume.name if assignment.volume else worker.copy.name if worker.copy else id_
+            name = _name_volume(id_, assignment, worker)
             if worker.report and worker.report.error:
                 problems.append(f"volume {name}: {worker.report.error}")
             elif worker.copy and assignment.volume is None and not assignment.is_deleted:
@@ -126,3 +128,10 @@ class LocalCopies:
         self._idle[id_] = await self.workers[id_].run()
         del self.workers[id_]
         self._needs_update.notify()  # the assignment may have changed while the worker was ending
+
+
+def _name_volume(id_: VolumeId, assignment: Assignment, worker: CopyWorker) -> str:
+    """Return a volume's name in the cluster, else the one on disk, else its id."""
+    if assignment.volume:
+        return assignment.volume.name
+    return worker.copy.name if worker.copy else id_

@@ -70,10 +70,13 @@ class VolumeServer:
         state = self._consensus.replica.state
         refs = (request.ref, *request.group)
         volumes = {ref: state.volumes[ref.name].value for ref in refs if ref.name in state.volumes}
+
         # A move may copy a database that is still initializing, since it ends with a copy of the stopped one.
-        is_move = any((found := state.operation_of(volume)) and found.target == caller for volume in volumes.values())
+        operations = map(state.operation_of, volumes.values())
+        is_move = any(operation and operation.target == caller for operation in operations)
         if not is_move and find_initializing_volumes(state) & {ref.id for ref in refs}:
             raise TransferFailed(f"the services of volume {request.ref.name} have not finished their first start")
+
         group = {ref: {caller, *volume.replica_nodes} for ref, volume in volumes.items()}
         freeze = partial(self._copies.context.runner.writers.freeze, [ref.id for ref in refs])
         return await self._store.take_sync_snapshots(group, caller, freeze)

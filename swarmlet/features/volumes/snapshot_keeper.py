@@ -72,8 +72,13 @@ class SnapshotKeeper:
     def problems(self) -> list[str]:
         """Return the reasons for which volumes lack their points in time or their size limit."""
         workers = self._copies.workers
-        problems = [message for (id_, _), (_, message) in self._errors.items() if id_ in workers and message]
-        for id_, volume in ((id_, worker.assignment.volume) for id_, worker in workers.items()):
+        problems = []
+        for (id_, _purpose), (_failed_at, message) in self._errors.items():
+            if id_ in workers and message:
+                problems.append(message)
+
+        for id_, worker in workers.items():
+            volume = worker.assignment.volume
             if volume and time.monotonic() - self._dropped_at.get(id_, -inf) < DROP_SHOWN_S:
                 problems.append(f"volume {volume.name} has lost old snapshots to free space: raise volumes.pool_size")
             if volume and (other := self._incomplete_groups.get(volume.name)):
@@ -87,7 +92,8 @@ class SnapshotKeeper:
         if is_primary and volume.volume_class is VolumeClass.BTRFS and not volume.operation:
             steps |= {"limit its size": self._limit_size, "take a point in time": self._take_point}
         for purpose, step in steps.items():
-            if time.monotonic() - self._errors.get((volume.id, purpose), (-inf, ""))[0] >= RETRY_S:
+            failed_at, _message = self._errors.get((volume.id, purpose), (-inf, ""))
+            if time.monotonic() - failed_at >= RETRY_S:
                 await self._attempt(volume, purpose, step(volume))
 
     async def _attempt(self, volume: Volume, purpose: str, work: Awaitable[None]) -> None:
@@ -107,11 +113,13 @@ class SnapshotKeeper:
         counters = self._copies.context.counters
         if copy is None or copy.role is CopyRole.MISSING:
             return
+
         # Host clock: this node's disk records the times of its snapshots.
         names = select_expired(copy.snapshots, volume.options, time.time())
-        held = [*copy.partial_snapshots, *(info.name for info in copy.snapshots)]
-        names += [name for name in held if name.startswith(CLONE_SNAPSHOT_PREFIX)]
+        held_names = [*copy.partial_snapshots, *(info.name for info in copy.snapshots)]
+        names += [name for name in held_names if name.startswith(CLONE_SNAPSHOT_PREFIX)]
         names += [name for name in copy.partial_snapshots if name == POINT_SNAPSHOT_PREFIX]
+
         if copy.snapshots or copy.volume_class is VolumeClass.BTRFS:
             space = await self._store.read_space(copy.volume_class)
             worker.record_space(*space)
@@ -121,7 +129,9 @@ class SnapshotKeeper:
                 counters["snapshots_dropped"] += len(dropped)
                 self._dropped_at[volume.id] = time.monotonic()
                 names = names + dropped
-        for name in set(names).difference(self._list_snapshots_in_use() if names else ()):
+
+        in_use = self._list_snapshots_in_use() if names else ()
+        for name in set(names).difference(in_use):
             await self._store.delete_snapshot(volume.id, name)
             worker.refresh()
 
@@ -146,17 +156,20 @@ class SnapshotKeeper:
         is_wanted = options.volume_class is VolumeClass.BTRFS and options.keep_snapshots_s
         if not (is_wanted and worker and worker.copy) or worker.assignment.is_initializing:
             return
+
         if not _is_due(list_points(worker.copy.snapshots), options.snapshot_interval_s):
             return
         group = self._find_group(volume)
-        if plain := [member.name for member in group if member.options.volume_class is not VolumeClass.BTRFS]:
+        if plain_members := [member.name for member in group if member.options.volume_class is not VolumeClass.BTRFS]:
             if options.replicas == 1:  # a replicated volume already has a problem about that
-                self._incomplete_groups[volume.name] = plain[0]
+                self._incomplete_groups[volume.name] = plain_members[0]
             return
+
         copy = await self._store.find_copy(volume.id)  # the worker may not have seen the group's last point yet
         is_busy = any(member.operation or member.volume_class is not VolumeClass.BTRFS for member in group)
         if is_busy or copy is None or not _is_due(list_points(copy.snapshots), options.snapshot_interval_s):
             return
+
         freeze = partial(self._copies.context.runner.writers.freeze, [member.id for member in group])
         try:
             request = SnapshotRequest(POINT_SNAPSHOT_PREFIX)

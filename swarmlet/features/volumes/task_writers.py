@@ -67,10 +67,12 @@ class VolumeWriters:
             runners = await self._wait_until_settled(volumes)
             for runner in runners:  # the end of one freeze would also end another
                 await frozen.enter_async_context(self._locks.setdefault(runner.task_state.task_id, asyncio.Lock()))
-            runs = _list_runs(runners)
+
+            runs_before = _list_runs(runners)
             running = [runner for runner in runners if _running_container(runner)]
             if not all(map(_is_settled, runners)):
                 raise StorageError("a task of the volumes is starting")
+
             cgroups = [await self._require_cgroup(runner) for runner in running]
             tasks = filter(None, (runner.task_state.task for runner in running))
             leased = [task.id for task in tasks if task.template.needs_lease]
@@ -82,8 +84,9 @@ class VolumeWriters:
                 await self._freezer.run_frozen(cgroups, work, lambda: min([limit, *map(self._tasks.lease_end, leased)]))
             else:
                 await work()
-            after = self._tasks.find_writers(volumes) or []
-            if not _list_runs(after) <= runs or not all(map(_is_settled, after)):
+
+            runners_after = self._tasks.find_writers(volumes) or []
+            if not _list_runs(runners_after) <= runs_before or not all(map(_is_settled, runners_after)):
                 raise StorageError("a task of the volumes has started during the snapshot")
 
     async def have_started(self, volume: VolumeId) -> bool:
@@ -96,9 +99,9 @@ class VolumeWriters:
             status = statuses.get(runner.task_state.task_id)
             if task is None or task.run or not task.may_start or (status and status.phase is Phase.EXITED):
                 continue
-            if not (
-                container and status and status.ready and await self._has_database_started(runner, task, container)
-            ):
+            if not (container and status and status.ready):
+                return False
+            if not await self._has_database_started(runner, task, container):
                 return False
             is_served = True
         return is_served
@@ -171,8 +174,10 @@ def _list_programs(cgroup: Path) -> list[str]:
     with suppress(OSError):
         # With crun and systemd, the processes are one level below the container's cgroup.
         files = [cgroup / "cgroup.procs", *cgroup.glob("*/cgroup.procs")]
-        pids = sorted(int(pid) for file in files for pid in file.read_text().split())
-        for pid in pids[:PROCESSES_READ_MAX]:
+        pids = list[int]()
+        for file in files:
+            pids += map(int, file.read_text().split())
+        for pid in sorted(pids)[:PROCESSES_READ_MAX]:
             with suppress(OSError):
                 programs.append(Path(f"/proc/{pid}/comm").read_text(errors="replace").strip())
     return programs

@@ -27,22 +27,27 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
     inputs = snapshot.reconcile_input
     usage = snapshot.volume_relations.usage
     latest = health.find_latest_operations(snapshot.state)
-    with_tasks = defaultdict[str, set[str]](set)
-    for task in (stored.value for stored in snapshot.state.tasks.values()):
-        for ref in task.volumes.values():
-            with_tasks[ref.name].add(task.service)
     backup_problems = list(find_problems(snapshot.state, snapshot.now))
+    services_with_tasks = defaultdict[str, set[str]](set)
+    for stored in snapshot.state.tasks.values():
+        for ref in stored.value.volumes.values():
+            services_with_tasks[ref.name].add(stored.value.service)
+
     views = []
     for volume in volumes:
         operation = latest.get(volume.id)
         loss = volume.last_loss
         faults = health.find_faults(inputs, volume, operation, usage)
-        users = with_tasks[volume.name] | {service.id for service in usage.services_of(volume)}
+        users = services_with_tasks[volume.name] | {service.id for service in usage.services_of(volume)}
         record = record_of(snapshot.state, volume)
         backup = record.newest_of(volume.id) if record else None
-        of_backups = [str(problem) for problem in backup_problems if problem.is_about(volume.stack, volume.name)]
-        found = ((node.id, node.volumes.get(volume.id)) for node in snapshot.observed.nodes.values())
-        reports = {node: report for node, report in sorted(found) if report and node in snapshot.state.nodes}
+        own_backup_problems = [
+            str(problem) for problem in backup_problems if problem.is_about(volume.stack, volume.name)
+        ]
+        reports = _collect_reports(snapshot, volume)
+        points = set[int]()
+        for report in reports.values():
+            points.update(report.points)
         is_replicated = volume.volume_class is VolumeClass.BTRFS and volume.options.replicas > 1
         views.append(
             schema.VolumeView.from_sources(
@@ -52,7 +57,7 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
                 volume_class="replicated" if is_replicated else volume.volume_class,
                 replicas=volume.options.replicas,
                 size_limit_bytes=volume.options.size_bytes or None,
-                points_in_time=sorted({point for report in reports.values() for point in report.points}),
+                points_in_time=sorted(points),
                 used_bytes=health.find_used_bytes(inputs, volume),
                 used_by=sorted({user if principal.can_read(user) else HIDDEN_USER for user in users}),
                 is_prunable=is_prunable(volume, is_used=bool(users)),
@@ -61,7 +66,7 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
                 operation=operation and operation_view(snapshot, operation),
                 last_loss=loss and {**loss.model_dump(), "former_node": snapshot.node_name(loss.former_node)},
                 last_backup=backup and build_backup_view(snapshot, backup),
-                problems=[*map(str, faults), *of_backups],
+                problems=[*map(str, faults), *own_backup_problems],
             )
         )
     return views
@@ -85,15 +90,23 @@ def volume_problems(snapshot: ClusterSnapshot, principal: Principal) -> list[str
     """List the faults of the volumes that a principal may read."""
     inputs = snapshot.reconcile_input
     latest = health.find_latest_operations(snapshot.state)
-    volumes = (stored.value for _, stored in sorted(snapshot.state.volumes.items()))
-    readable = (
-        volume for volume in volumes if principal.can_read(volume.stack) and not inputs.state.is_copy(volume.stack)
-    )
     usage = snapshot.volume_relations.usage
-    faults = (
-        fault for volume in readable for fault in health.find_faults(inputs, volume, latest.get(volume.id), usage)
-    )
-    return list(dict.fromkeys(map(str, faults)))  # the volumes of a group share their operation
+    problems = list[str]()
+    for _, stored in sorted(snapshot.state.volumes.items()):
+        volume = stored.value
+        if principal.can_read(volume.stack) and not inputs.state.is_copy(volume.stack):
+            problems += map(str, health.find_faults(inputs, volume, latest.get(volume.id), usage))
+    return list(dict.fromkeys(problems))  # the volumes of a group share their operation
+
+
+def _collect_reports(snapshot: ClusterSnapshot, volume: Volume) -> dict[NodeId, CopyReport]:
+    """Return the reports of the cluster's members on a volume, in the order of their ids."""
+    reports = {}
+    for node in sorted(snapshot.observed.nodes.values(), key=lambda node: node.id):
+        report = node.volumes.get(volume.id)
+        if report and node.id in snapshot.state.nodes:
+            reports[node.id] = report
+    return reports
 
 
 def _summarize_state(volume: Volume, operation: VolumeOperation | None, faults: Sequence[VolumeFault]) -> str:
@@ -121,11 +134,12 @@ def _copy_view(snapshot: ClusterSnapshot, node: NodeId, report: CopyReport) -> s
 def _snapshot_views(
     snapshot: ClusterSnapshot, volume: Volume, reports: dict[NodeId, CopyReport]
 ) -> list[schema.VolumeSnapshotView]:
-    views = (
-        schema.VolumeSnapshotView.from_sources(info, volume=volume.name, node=snapshot.node_name(node))
-        for node, report in reports.items()
-        for info in report.snapshots
-    )
+    views = []
+    for node, report in reports.items():
+        for info in report.snapshots:
+            views.append(
+                schema.VolumeSnapshotView.from_sources(info, volume=volume.name, node=snapshot.node_name(node))
+            )
     return sorted(views, key=lambda view: view.created_at)
 
 

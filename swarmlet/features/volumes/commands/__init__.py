@@ -14,6 +14,7 @@ from swarmlet.cli.options import DRY_RUN, DryRunOption, YesOption, confirm
 from swarmlet.cli.output import format_age, format_count, format_time, print_document, print_result
 from swarmlet.cli.plan_output import format_volume_changes
 from swarmlet.cli.waiting import DetachOption
+from swarmlet.client import ApiClient
 from swarmlet.errors import ActionFailed
 from swarmlet.features.backups.commands import backup
 from swarmlet.features.backups.schema import BackupRestoreRequest
@@ -74,8 +75,11 @@ def list_volumes(
     """List volumes or their snapshots."""
     volumes = connect().call(LIST_VOLUMES, query=StackQuery(stack=stack))
     if snapshots:
+        all_snapshots = []
+        for volume in volumes:
+            all_snapshots += volume.snapshots
         show_table(
-            [snapshot for volume in volumes for snapshot in volume.snapshots],
+            all_snapshots,
             "volume *name node created=created_at | epoch",
             empty="there is no snapshot: run 'swarmlet volume snapshot VOLUME'",
             created=lambda snapshot: format_time(snapshot.created_at),
@@ -148,14 +152,20 @@ def remove(
         replies = [client.call(REMOVE_SNAPSHOT, name, snapshot) for name in names]
         print_result(replies, [f"{name}: snapshot {snapshot} removed" for name in names])
         return
+
     volumes = [client.latest.call(GET_VOLUME, name) for name in dict.fromkeys(names)]
     if not DRY_RUN.get():
         for volume in volumes:  # a refusal comes before the question, and before any volume is deleted
             client.plan(REMOVE_VOLUME, volume.name, query=VolumeRemovalQuery(id=volume.id, force=force))
+
     count = format_count(len(volumes), "volume")
-    losses = [describe_removal(volume) for volume in volumes]
-    if force and (users := sorted({user for volume in volumes for user in volume.used_by})):
-        losses.append(f"{', '.join(users)} will start WITHOUT THIS DATA")
+    losses = []
+    users = set[str]()
+    for volume in volumes:
+        losses.append(describe_removal(volume))
+        users.update(volume.used_by)
+    if force and users:
+        losses.append(f"{', '.join(sorted(users))} will start WITHOUT THIS DATA")
     confirm_data_loss(losses, f"Permanently remove {count}?", yes)
     print_result(remove_volumes(client, volumes, force=force), f"{count} removed")
 
@@ -167,9 +177,8 @@ def prune(stack: StackFilter = None, _dry_run: DryRunOption = False, yes: YesOpt
     Keeps the volumes of services that are scaled to 0, external volumes, host paths and network shares.
     """
     client = connect()
-    unused = [
-        volume for volume in client.latest.call(LIST_VOLUMES, query=StackQuery(stack=stack)) if volume.is_prunable
-    ]
+    volumes = client.latest.call(LIST_VOLUMES, query=StackQuery(stack=stack))
+    unused = [volume for volume in volumes if volume.is_prunable]
     count = format_count(len(unused), "unused volume")
     if unused:
         confirm_data_loss(map(describe_removal, unused), f"Permanently remove {count}?", yes)
@@ -236,21 +245,33 @@ def restore(
         raise typer.BadParameter("pass --snapshot or --backup, not both")
     if name and not backup_id:
         raise typer.BadParameter("--as needs --backup")
+
     client = connect()
     if backup_id:
         request = build_validated_request(BackupRestoreRequest, backup=backup_id, node=node, name=name)
         backup.restore_backup(client, volume, request, detach=detach, yes=yes)
         return
+
     current = client.latest.call(GET_VOLUME, volume)
     if not snapshot:
         known = ", ".join(snapshot.name for snapshot in current.snapshots) or "none"
         raise ActionFailed("NoSource", f"pass --backup ID or --snapshot NAME (the snapshots of {volume}: {known})")
-    set_id = next((found.set_id for found in current.snapshots if found.name == snapshot), "")
-    others = client.latest.call(LIST_VOLUMES, query=StackQuery(stack=current.stack)) if set_id else [current]
-    restored = [other for other in others if any(found.set_id == set_id for found in other.snapshots)] or [current]
+
+    restored = _find_restored_volumes(client, current, snapshot)
     confirm_data_loss(map(describe_replacement, restored), f"Restore the snapshot {snapshot}?", yes)
     started = client.call(RESTORE_VOLUME, volume, body=VolumeRestoreRequest(snapshot=snapshot, node=node))
     finish_operation(client, started, f"restored on {started.target}", detach=detach)
+
+
+def _find_restored_volumes(client: ApiClient, volume: VolumeView, snapshot: str) -> list[VolumeView]:
+    """Return the volumes that are restored with a volume's snapshot: those with a snapshot of the same set."""
+    set_id = next((taken.set_id for taken in volume.snapshots if taken.name == snapshot), "")
+    candidates = client.latest.call(LIST_VOLUMES, query=StackQuery(stack=volume.stack)) if set_id else [volume]
+    members = []
+    for candidate in candidates:
+        if any(taken.set_id == set_id for taken in candidate.snapshots):
+            members.append(candidate)
+    return members or [volume]
 
 
 @app.command()
@@ -267,11 +288,8 @@ def promote(
     """
     client = connect()
     if not DRY_RUN.get():
-        planned = [
-            other_volume
-            for other_volume in client.plan(PROMOTE_VOLUME, volume, body=VolumeNodeRequest(node=node)).volumes
-            if other_volume.action == "promote"
-        ]
+        plan = client.plan(PROMOTE_VOLUME, volume, body=VolumeNodeRequest(node=node))
+        planned = [change for change in plan.volumes if change.action == "promote"]
         confirm_data_loss(format_volume_changes(planned), "Promote this copy?", yes)
         node = node or planned[0].target  # the copy that was confirmed
     started = client.call(PROMOTE_VOLUME, volume, body=VolumeNodeRequest(node=node))

@@ -65,14 +65,14 @@ def wait_for_operation(
     There is no timeout, because the leader fails an operation that stalls.
     """
     names = ", ".join(operation.volumes)
-    seen = operation
-    for seen in poll_until_timeout(lambda: client.latest.call(GET_VOLUME_OPERATION, operation.id), None, progress):
-        if seen.is_finished:
+    latest = operation
+    for latest in poll_until_timeout(lambda: client.latest.call(GET_VOLUME_OPERATION, operation.id), None, progress):
+        if latest.is_finished:
             break
-        progress.update(f"{names}: {seen.progress}")
-    if seen.step == "failed":
-        raise ActionFailed("VolumeOperationFailed", f"the {seen.kind} of {names} failed: {seen.error}")
-    return seen
+        progress.update(f"{names}: {latest.progress}")
+    if latest.step == "failed":
+        raise ActionFailed("VolumeOperationFailed", f"the {latest.kind} of {names} failed: {latest.error}")
+    return latest
 
 
 def wait_for_conversion(client: ApiClient, name: str, timeout_s: float | None, progress: ProgressPrinter) -> None:
@@ -131,9 +131,15 @@ def describe_removal(volume: VolumeView) -> str:
     """Describe what removing a volume deletes."""
     if volume.volume_class not in MANAGED_CLASSES:
         return f"{describe_data(volume)} will be forgotten; its files will not be deleted"
-    counts = (("replica", sum(copy.role == "replica" for copy in volume.copies)), ("snapshot", len(volume.snapshots)))
-    extras = " and ".join(format_count(count, noun) for noun, count in counts if count)
-    return f"{describe_data(volume)} will be deleted" + (f", with {extras}" if extras else "")
+
+    replica_count = sum(copy.role == "replica" for copy in volume.copies)
+    extras = []
+    if replica_count:
+        extras.append(format_count(replica_count, "replica"))
+    if volume.snapshots:
+        extras.append(format_count(len(volume.snapshots), "snapshot"))
+    description = f"{describe_data(volume)} will be deleted"
+    return f"{description}, with {' and '.join(extras)}" if extras else description
 
 
 def remove_volumes(

@@ -51,20 +51,26 @@ def _read_archive(archive: IO[bytes]) -> Iterator[bytes]:
     while len(head) < max(map(len, DECOMPRESSORS)) and (chunk := read()):
         head += chunk
     chunks = chain([head], iter(read, b""))
-    program = next((name for magic, name in DECOMPRESSORS.items() if head.startswith(magic)), None)
-    return _run([program, "--decompress", "--stdout"], chunks) if program else chunks
+
+    for magic, program in DECOMPRESSORS.items():
+        if head.startswith(magic):
+            return _run([program, "--decompress", "--stdout"], chunks)
+    return chunks
 
 
 def _build_engine_command(engine: str, name: str) -> list[str]:
     """Return the command that archives an engine's volume, with the owners that its containers see."""
     (volume,) = json.loads(_query(engine, "volume", "inspect", "--", name))
-    if users := _query(engine, "ps", "--filter", f"volume={volume['Name']}", "--format", "{{.Names}}").split():
+    users = _query(engine, "ps", "--filter", f"volume={volume['Name']}", "--format", "{{.Names}}").split()
+    if users:
         message = f"{', '.join(users)} is using {name}, so a copy may be inconsistent: run '{engine} stop {users[0]}'"
         raise ActionFailed("SourceInUse", message)
+
     is_plain = volume["Driver"] == "local" and not volume.get("Options")
     # Lenient check: a directory that this user cannot see is read through a container instead.
     if engine == "podman" and is_plain and os.path.isdir(volume["Mountpoint"]):  # noqa: PTH112  (`is_dir` may raise)
-        return [*(("podman", "unshare") if os.geteuid() else ()), *GNU_TAR, "--directory", volume["Mountpoint"], "."]
+        launcher = ("podman", "unshare") if os.geteuid() else ()
+        return [*launcher, *GNU_TAR, "--directory", volume["Mountpoint"], "."]
     options = ("--rm", "--network=none", "--log-driver=none", f"--volume={volume['Name']}:/volume:ro")
     return [engine, "run", *options, TAR_IMAGE, *GNU_TAR, "--directory=/volume", "."]
 
@@ -72,12 +78,12 @@ def _build_engine_command(engine: str, name: str) -> list[str]:
 def _query(*command: str) -> str:
     _require_program(command[0])
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=ENGINE_TIMEOUT_S, check=False)  # nosec B603
+        process = subprocess.run(command, capture_output=True, text=True, timeout=ENGINE_TIMEOUT_S, check=False)  # nosec B603
     except subprocess.TimeoutExpired:
         raise ActionFailed("CommandFailed", f"'{' '.join(command)}' did not finish") from None
-    if done.returncode:
-        raise ActionFailed("CommandFailed", f"'{' '.join(command)}' failed: {done.stderr.strip()}")
-    return done.stdout
+    if process.returncode:
+        raise ActionFailed("CommandFailed", f"'{' '.join(command)}' failed: {process.stderr.strip()}")
+    return process.stdout
 
 
 def _run(command: Sequence[str], stdin: Iterator[bytes] | None = None) -> Iterator[bytes]:

@@ -88,16 +88,18 @@ def import_volume(
             raise ActionFailed("VolumeExists", f"volume {volume} exists: pass --replace to replace its content")
         confirm_data_loss([describe_replacement(existing)], f"Import {source} into it?", yes)
     request.replace = existing is not None  # a volume that appears in the meantime was not confirmed
+
     chunks = read_source(source)
     progress = ProgressPrinter()
     # The node gives up on a silent upload, and a source such as 'volume export' may take long to begin.
-    first = b"" if DRY_RUN.get() else next(chunks, b"")
-    if not (first or DRY_RUN.get()):
+    first_chunk = b"" if DRY_RUN.get() else next(chunks, b"")
+    if not (first_chunk or DRY_RUN.get()):
         raise ActionFailed("SourceFailed", "the source is empty, so nothing was imported: expected a tar archive")
+
     started = client.call(START_VOLUME_IMPORT, body=request)
     sent = ByteCounter(progress, f"{volume}: sent")
     with heartbeat(f"sending {volume}"):
-        _upload(client, started, map(sent.count, chain([first], chunks)))
+        _upload(client, started, map(sent.count, chain([first_chunk], chunks)))
     done = wait_for_operation(client, started, progress)
     size = format_size(sent.total_bytes)
     print_result(done, f"{volume}: imported {size} on {done.target} after {progress.elapsed_s:.1f} s")
@@ -153,6 +155,7 @@ def export_volume(
         _ = client.call(START_VOLUME_EXPORT, volume) if snapshot is None else client.call(GET_VOLUME, volume)
         print("dry run: exporting a snapshot changes nothing")
         return
+
     received = ByteCounter(progress, f"{volume}: received")
     with open_archive_output(file) as output, heartbeat(f"receiving {volume}"), ExitStack() as cleanup:
         if snapshot is None:

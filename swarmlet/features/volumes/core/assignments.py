@@ -52,15 +52,20 @@ class Assignments:
         self._state = state
         self._node = node
         self._origins = find_origins(state)
-        operations = (stored.value for stored in state.volume_operations.values())
-        self._deleted = {ref.id for operation in operations for ref in deleted_volumes(operation)}
-        volumes = (stored.value for stored in state.volumes.values() if stored.value.volume_class in MANAGED_CLASSES)
-        self._volumes = {volume.id: volume for volume in volumes}
-        self._expected = [
-            volume.id
-            for volume in self._volumes.values()
-            if node in (volume.node, *volume.replica_nodes) or self._operation_of(volume)
-        ]
+
+        self._deleted = set[VolumeId]()
+        for stored_operation in state.volume_operations.values():
+            self._deleted.update(ref.id for ref in deleted_volumes(stored_operation.value))
+
+        self._volumes = dict[VolumeId, Volume]()
+        for stored in state.volumes.values():
+            if stored.value.volume_class in MANAGED_CLASSES:
+                self._volumes[stored.value.id] = stored.value
+
+        self._expected = list[VolumeId]()
+        for volume in self._volumes.values():
+            if node in (volume.node, *volume.replica_nodes) or self._operation_of(volume):
+                self._expected.append(volume.id)
         self._initializing = find_initializing_volumes(state) if self._expected else set()
         self._groups = self._find_groups()
 
@@ -69,16 +74,23 @@ class Assignments:
         return {id_: self._assign(observed, id_) for id_ in dict.fromkeys((*self._expected, *on_disk))}
 
     def _find_groups(self) -> dict[VolumeId, tuple[Volume, ...]]:
-        received = {volume.name: volume for volume in map(self._volumes.__getitem__, self._expected)}
-        received = {name: volume for name, volume in received.items() if self._is_received_as_replica(volume)}
+        """Group the volumes that this node receives as replicas, by placement group and primary."""
+        received = dict[str, Volume]()
+        for id_ in self._expected:
+            volume = self._volumes[id_]
+            if self._is_received_as_replica(volume):
+                received[volume.name] = volume
+
         usage = VolumeUsage(self._state) if len(received) > 1 else None
         groups = dict[VolumeId, tuple[Volume, ...]]()
         for name, volume in received.items():
-            if volume.id not in groups:
-                names = usage.group_of(volumes=(name,)).volumes if usage else (name,)
-                members = (received[other] for other in names if other in received)
-                group = tuple(member for member in members if member.node == volume.node)
-                groups |= dict.fromkeys((member.id for member in group), group)
+            if volume.id in groups:
+                continue
+            names = usage.group_of(volumes=(name,)).volumes if usage else (name,)
+            members = [received[other] for other in names if other in received]
+            group = tuple(member for member in members if member.node == volume.node)
+            for member in group:
+                groups[member.id] = group
         return groups
 
     def _is_received_as_replica(self, volume: Volume) -> bool:
@@ -94,7 +106,9 @@ class Assignments:
         volume = self._volumes.get(id_)
         if volume is None:
             return Assignment(self._node, is_deleted=id_ in self._deleted)
+
         operation = self._operation_of(volume)
+        group = self._groups.get(id_, ())
         report = observed.copy_report(volume.node, id_)
         peer = operation.restore_from.node if operation and operation.restore_from else volume.node
         is_intact = report is not None and report.role is CopyRole.PRIMARY and report.epoch == volume.epoch
@@ -103,8 +117,8 @@ class Assignments:
             volume,
             operation,
             self._origins.get(id_),
-            group=self._groups.get(id_, ()),
-            is_initializing=any(member.id in self._initializing for member in (volume, *self._groups.get(id_, ()))),
+            group=group,
+            is_initializing=any(member.id in self._initializing for member in (volume, *group)),
             is_primary_active=is_intact and observed.liveness(volume.node) is Liveness.ALIVE,
             is_peer_alive=not peer or observed.liveness(peer) is Liveness.ALIVE,
         )
@@ -128,4 +142,4 @@ def may_fetch_snapshot(state: ClusterState, node: NodeId, caller: NodeId, ref: V
     if operation is None or operation.restore_from is None:
         return False
     source = operation.restore_from
-    return (operation.target, source.node, source.names.get(ref.name)) == (caller, node, snapshot)
+    return operation.target == caller and source.node == node and source.names.get(ref.name) == snapshot

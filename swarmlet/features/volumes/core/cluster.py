@@ -1,6 +1,7 @@
 """What the leader knows about the nodes that hold volumes, and which nodes could take a placement group."""
 
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from math import inf
 
 from msgspec.structs import replace
@@ -73,15 +74,15 @@ def is_missing(inputs: ReconcileInput, volume: Volume) -> bool:
 def zone_of(inputs: ReconcileInput, node: NodeId) -> str:
     """Return a node's failure domain; empty if it has none."""
     stored = inputs.state.nodes.get(node)
-    seen = inputs.observed.nodes.get(node)
-    declared = seen.facts.zone if seen and seen.facts else ""
-    return stored.value.labels.get(ZONE_LABEL, declared) if stored else declared
+    observed_node = inputs.observed.nodes.get(node)
+    declared_zone = observed_node.facts.zone if observed_node and observed_node.facts else ""
+    return stored.value.labels.get(ZONE_LABEL, declared_zone) if stored else declared_zone
 
 
 def volumes_beside(state: ClusterState, group: PlacementGroup, node: NodeId) -> list[Volume]:
     """Return the volumes of a group that have data on a node."""
-    stored = (state.volumes[name].value for name in group.volumes if name in state.volumes)
-    return [volume for volume in stored if volume.node == node and volume.is_provisioned]
+    volumes = [state.volumes[name].value for name in group.volumes if name in state.volumes]
+    return [volume for volume in volumes if volume.node == node and volume.is_provisioned]
 
 
 def find_refusals(inputs: ReconcileInput, group: PlacementGroup) -> dict[NodeId, str]:
@@ -89,11 +90,15 @@ def find_refusals(inputs: ReconcileInput, group: PlacementGroup) -> dict[NodeId,
     state = inputs.state
     members = {(replica.service, replica.slot) for replica in group.replicas}
     accounts = {node: _build_account(inputs, node) for node in state.nodes}
-    for task in (stored.value for stored in state.tasks.values()):
+
+    # Reserve the resources of all tasks but the group's own, which would move with it.
+    for stored in state.tasks.values():
+        task = stored.value
         if task.may_start and task.node in accounts and (task.service, task.slot) not in members:
             service = state.services.get(task.service)
             request = build_placement_request(task.service, task.template, service.value.spec if service else None)
             accounts[task.node].update_reservations(replace(request, allocated=task.devices))
+
     rules = PreparedRules.for_request(_build_request(state, group), ClusterTopology(accounts.values()), _RULES)
     return {node: rules.rejection_reason(account) or "" for node, account in accounts.items()}
 
@@ -101,12 +106,16 @@ def find_refusals(inputs: ReconcileInput, group: PlacementGroup) -> dict[NodeId,
 def may_hold_data(inputs: ReconcileInput, group: PlacementGroup, node: NodeId) -> bool:
     """Return whether the placement constraints of all a group's services allow a node to have a copy of its data."""
     state = inputs.state
-    constraints = [rule for id_ in group.services for rule in state.services[id_].value.spec.placement.constraints]
+    constraints = list(
+        chain.from_iterable(state.services[id_].value.spec.placement.constraints for id_ in group.services)
+    )
     if not constraints or node not in state.nodes:
         return node in state.nodes
+
     account = _build_account(inputs, node)
     request = PlacementRequest(service=ServiceId(""), placement=Placement(constraints=tuple(constraints)))
-    return not PreparedRules.for_request(request, ClusterTopology([account]), _DATA_RULES).rejection_reason(account)
+    rules = PreparedRules.for_request(request, ClusterTopology([account]), _DATA_RULES)
+    return not rules.rejection_reason(account)
 
 
 def rank_targets(inputs: ReconcileInput, nodes: Iterable[NodeId], volumes: Sequence[Volume]) -> list[NodeId]:
@@ -121,9 +130,9 @@ def rank_targets(inputs: ReconcileInput, nodes: Iterable[NodeId], volumes: Seque
 
 def _build_account(inputs: ReconcileInput, node: NodeId) -> SchedulerNode:
     state = inputs.state
-    seen = inputs.observed.nodes.get(node)
+    observed_node = inputs.observed.nodes.get(node)
     level = state.active_feature_level
-    return build_scheduler_node(state.nodes[node].value, seen, inputs.voters, inputs.now, level)
+    return build_scheduler_node(state.nodes[node].value, observed_node, inputs.voters, inputs.now, level)
 
 
 def _build_request(state: ClusterState, group: PlacementGroup) -> PlacementRequest:

@@ -111,15 +111,19 @@ class CopyPlanner:
         if volume is None:
             # An unknown volume is not a deleted one: the cluster state may have been restored from a backup.
             return Action(ActionKind.DELETE) if assignment.is_deleted and copy and not facts.is_mounted else None
+
         # The role comes first, so that sealing never waits behind a cleanup or a transfer.
-        action = _plan_role(assignment, volume, copy) if copy else None
-        action = action or (_plan_cleanup(assignment, volume, copy) if copy else None)
+        action = None
+        if copy:
+            action = _plan_role(assignment, volume, copy) or _plan_cleanup(assignment, volume, copy)
         if action is None and assignment.operation and self._given_up[0] != assignment.operation.id:
             action = self._plan_operation(assignment, volume, assignment.operation, copy)
+
         is_target = assignment.operation is not None and assignment.operation.target == assignment.node
         # The target of an operation must not change its replica after it has staged it.
         is_frozen = is_target and assignment.operation is not None and assignment.operation.blocks_tasks
-        if action is None and find_replicated_group(assignment)[:1] == [volume] and not is_frozen:
+        fetches_for_group = find_replicated_group(assignment)[:1] == [volume]
+        if action is None and fetches_for_group and not is_frozen:
             # After a failover, an entry point would take a half-initialized directory for a finished one.
             is_ready = assignment.is_primary_active and not assignment.is_initializing
             return Action(ActionKind.REPLICATE, volume.epoch) if is_ready else None
@@ -158,6 +162,7 @@ class CopyPlanner:
         self._failed = action
         self._error = error
         self._retry_at = now + RETRY_BACKOFF.delay_s(self._failures)
+
         is_hopeless = self._failures >= ATTEMPTS_MAX or is_permanent or any(text in error for text in DISK_FULL)
         if is_hopeless and assignment.operation and action.kind is not ActionKind.REPLICATE:
             self.give_up(assignment.operation.id, error)
@@ -169,37 +174,55 @@ class CopyPlanner:
     def report(self, facts: CopyFacts, now: float) -> CopyReport | None:
         """Return the report on the copy, without sizes; None if there is nothing to report."""
         assignment = facts.assignment
-        volume = facts.assignment.volume
-        operation = facts.assignment.operation
+        operation = assignment.operation
         copy = facts.copy
-        role = _find_role(facts.assignment, facts.copy)
+        role = _find_role(assignment, copy)
         if role is None:
             return None
-        is_failing = self._failures >= ATTEMPTS_MAX and self._failed == self.plan(facts)
-        error = (self._error if is_failing else "") or (copy.error if copy else "")
-        if role is CopyRole.MISSING and volume and not error:
-            error = f"this node has no data of volume {volume.name} at epoch {volume.epoch}"
+        error = self._find_error(facts, role)
+
         fields: dict[str, object] = {}
         if operation:
-            needs_data = role is CopyRole.MISSING and operation.kind in (OperationKind.MOVE, OperationKind.SNAPSHOT)
-            error = self._given_up[1] if self._given_up[0] == operation.id else error if needs_data else ""
             fields = {"operation": operation.id, "completed_step": self._find_completed_step(facts, operation)}
             if operation.kind is OperationKind.FAILOVER and operation.step is OperationStep.FINALIZING:
                 fields["replica_age_s"] = self._measure_replica_age(facts, operation, now)
+
         if copy:
-            named = (info for info in copy.snapshots if not info.name.startswith(POINT_SNAPSHOT_PREFIX))
+            named = [info for info in copy.snapshots if not info.name.startswith(POINT_SNAPSHOT_PREFIX)]
+            named.sort(key=lambda info: info.created_at)
             fields |= {
                 "epoch": copy.epoch,
                 "has_data": copy.has_data and copy.role is not CopyRole.MISSING,
-                "snapshots": tuple(sorted(named, key=lambda info: info.created_at)[-SNAPSHOTS_REPORTED_MAX:]),
+                "snapshots": tuple(named[-SNAPSHOTS_REPORTED_MAX:]),
                 "points": tuple(sorted(math.ceil(info.created_at) for info in list_points(copy.snapshots))),
                 "have_writers_started": facts.have_writers_started and assignment.is_initializing,
             }
+
         if role is CopyRole.REPLICA and (promotable := facts.promotable):
             fields |= {"epoch": promotable.epoch, "synced_at": self._throttle_synced_at(assignment, promotable)}
         elif role is CopyRole.REPLICA:
             role = CopyRole.STALE  # it does not fit the other replicas of its group
         return CopyReport.model_validate({"role": role, "error": error[:ERROR_CHARACTERS_MAX], **fields})
+
+    def _find_error(self, facts: CopyFacts, role: CopyRole) -> str:
+        """Return the error to report, or an empty string."""
+        volume = facts.assignment.volume
+        operation = facts.assignment.operation
+        is_failing = self._failures >= ATTEMPTS_MAX and self._failed == self.plan(facts)
+        error = self._error if is_failing else ""
+        if facts.copy and not error:
+            error = facts.copy.error
+        if role is CopyRole.MISSING and volume and not error:
+            error = f"this node has no data of volume {volume.name} at epoch {volume.epoch}"
+        if operation is None:
+            return error
+
+        # The leader fails an operation on any reported error, so only one that prevents it is reported.
+        given_up_operation, cause = self._given_up
+        if given_up_operation == operation.id:
+            return cause
+        needs_data = role is CopyRole.MISSING and operation.kind in (OperationKind.MOVE, OperationKind.SNAPSHOT)
+        return error if needs_data else ""
 
     def _plan_operation(
         self, assignment: Assignment, volume: Volume, operation: VolumeOperation, copy: Copy | None
@@ -208,13 +231,16 @@ class CopyPlanner:
             return None
         if operation.kind is OperationKind.FAILOVER:
             return Action(ActionKind.STAGE_REPLICA, volume.epoch, operation.id)
+
         if operation.restore_from:
             has_begun = copy is not None and copy.incoming is not None and copy.incoming.operation == operation.id
             awaits_upload = has_begun and operation.restore_from.kind is RestoreSourceKind.UPLOAD
             return None if awaits_upload else Action(ActionKind.FILL, volume.epoch, operation.id)
+
         if operation.kind is OperationKind.SNAPSHOT:
             is_due = operation.volumes[0].id == volume.id and operation.step is not OperationStep.STOPPING
             return Action(ActionKind.SNAPSHOT, volume.epoch, operation.id) if is_due else None
+
         if operation.step is OperationStep.FINALIZING:
             return Action(ActionKind.COPY, volume.epoch, operation.id, is_final=True)
         needs_pass = operation.step is OperationStep.PREPARING and self._prepared != operation.id
@@ -226,13 +252,15 @@ class CopyPlanner:
         is_target = operation.target == assignment.node
         is_restore = operation.kind is OperationKind.RESTORE
         is_staged = is_target and assignment.volume is not None and _is_staged(operation, assignment.volume, copy)
+
         if operation.step is OperationStep.FINALIZING:
             return OperationStep.FINALIZING if is_staged else None
         if operation.step is OperationStep.STOPPING and operation.source == assignment.node:
             # Without a pending change of role, the copy is sealed or missing, so no container can start on it.
             is_sealed = not (copy and assignment.volume and _plan_role(assignment, assignment.volume, copy))
             # Sealing does not end a container that is already running, so that is checked separately.
-            is_done = is_sealed and not facts.is_mounted and (is_staged or not (is_restore and is_target))
+            awaits_own_copy = is_restore and is_target and not is_staged
+            is_done = is_sealed and not facts.is_mounted and not awaits_own_copy
             return OperationStep.STOPPING if is_done else None
         return OperationStep.PREPARING if is_staged or self._prepared == operation.id else None
 
@@ -270,6 +298,7 @@ def _plan_role(assignment: Assignment, volume: Volume, copy: Copy) -> Action | N
     operation = assignment.operation
     if activation := _plan_activation(assignment, volume, copy):
         return activation
+
     is_current = volume.node == assignment.node and copy.epoch == volume.epoch
     is_blocked = operation is not None and operation.blocks_tasks
     if copy.role is CopyRole.PRIMARY and (copy.epoch < volume.epoch or (is_current and is_blocked)):
@@ -302,11 +331,13 @@ def _plan_cleanup(assignment: Assignment, volume: Volume, copy: Copy) -> Action 
         may_have_committed = incoming.is_complete and incoming.epoch == volume.epoch
         if assignment.is_primary_active or not may_have_committed:
             return Action(ActionKind.DISCARD_INCOMING, volume.epoch, incoming.operation)
+
     for name in copy.partial_snapshots:
         # These are taken outside the volume's operations, and `snapshot_keeper` removes their remains.
         is_foreign = name.startswith((POINT_SNAPSHOT_PREFIX, CLONE_SNAPSHOT_PREFIX))
         if not is_foreign and (operation is None or name != operation.snapshot):
             return Action(ActionKind.DISCARD_PARTIAL_SNAPSHOT, volume.epoch, name)
+
     if not assignment.is_primary_active or (operation and operation.kind is OperationKind.FAILOVER):
         return None  # an outdated copy may turn out to be the last one
     if copy.has_data and copy.epoch < volume.epoch:
@@ -314,6 +345,7 @@ def _plan_cleanup(assignment: Assignment, volume: Volume, copy: Copy) -> Action 
         # Only the source of the latest move is contained in the new copy. Other data may exist nowhere else.
         is_redundant = was_moved and copy.epoch == volume.epoch - 1
         return Action(ActionKind.DISCARD_MOVED_DATA if is_redundant else ActionKind.KEEP_DIVERGED_DATA, volume.epoch)
+
     replicates = assignment.node in volume.replica_nodes or (assignment.node == volume.node and volume.replica_nodes)
     if copy.sync_snapshots and not replicates and operation is None:
         return Action(ActionKind.DISCARD_SYNC_SNAPSHOTS, volume.epoch)

@@ -31,18 +31,19 @@ def start_failovers(inputs: ReconcileInput, decisions: Decisions) -> None:
     """Add a failover for each lost group that can have one, and a problem for each that cannot."""
     state = inputs.state
     replicated = (stored.value for stored in state.volumes.values() if stored.value.replica_nodes)
-    lost = sorted(volume.name for volume in replicated if _needs_failover(inputs, volume))
-    if not lost:
+    lost_names = sorted(volume.name for volume in replicated if _needs_failover(inputs, volume))
+    if not lost_names:
         return
+
     usage = VolumeUsage(state)
-    seen = set[str]()
-    for name in lost:
-        if name in seen:
+    handled_names = set[str]()
+    for name in lost_names:
+        if name in handled_names:
             continue
         with decisions.isolate(f"volume {name}"):
             group = usage.group_of(volumes=(name,))
             volumes = volumes_beside(state, group, state.volumes[name].value.node)
-            seen.update(volume.name for volume in volumes)
+            handled_names.update(volume.name for volume in volumes)
             if (due_at := _failover_due_at(inputs, volumes)) > inputs.now:
                 decisions.wake_at.append(due_at)
             elif running := next(filter(None, map(state.operation_of, volumes)), None):
@@ -77,25 +78,29 @@ def _start_failover(
     state = inputs.state
     first = volumes[0]
     next_step = f"bring {node_name(state, first.node)} back, or see 'swarmlet volume inspect {first.name}'"
+
     for volume in volumes:
         # The services need all these volumes on one node, so the group fails over as a whole or not at all.
         if not volume.replica_nodes or not _needs_failover(inputs, volume):
             return f"it must stay beside volume {volume.name}: {next_step}"
-    complete = [
-        node
-        for node in first.replica_nodes
-        if all(has_role(inputs, node, volume, CopyRole.REPLICA) for volume in volumes)
-    ]
+
+    complete = []
+    for node in first.replica_nodes:
+        if all(has_role(inputs, node, volume, CopyRole.REPLICA) for volume in volumes):
+            complete.append(node)
     if not complete:
         return f"no available node has a current replica: {next_step}"
+
     attempts = _find_attempts(inputs, first)
-    untried = [node for node in complete if all(attempt.target != node for attempt in attempts)]
+    tried = {attempt.target for attempt in attempts}
+    untried = [node for node in complete if node not in tried]
     if not untried:
         return attempts[-1].error
     refusals = find_refusals(inputs, group)
     suitable = [node for node in untried if not refusals[node]]
     if not suitable:
         return f"its services cannot run on {node_name(state, untried[0])}, which {refusals[untried[0]]}"
+
     target = max(suitable, key=lambda node: _synced_at(inputs, node, volumes))
     reason = f"{node_name(state, first.node)} was lost"
     started = start_operation(
@@ -116,4 +121,5 @@ def _find_attempts(inputs: ReconcileInput, volume: Volume) -> list[VolumeOperati
 
 def _synced_at(inputs: ReconcileInput, node: NodeId, volumes: Sequence[Volume]) -> float:
     """Return the time of a node's oldest replica of the volumes. All these times are from the primary's clock."""
-    return min(report.synced_at for volume in volumes if (report := live_report(inputs, node, volume)))
+    reports = [live_report(inputs, node, volume) for volume in volumes]
+    return min(report.synced_at for report in reports if report)

@@ -15,7 +15,11 @@ def forecast_operations(inputs: ReconcileInput) -> list[Transaction]:
     maintain_volumes(inputs, decisions)
     for fault in decisions.faults.values():  # a plan that lacks a volume would mislead
         raise fault
-    for operation in (stored.value for stored in state.volume_operations.values() if not stored.value.is_finished):
+
+    for stored in state.volume_operations.values():
+        operation = stored.value
+        if operation.is_finished:
+            continue
         stops_tasks = operation.kind not in (OperationKind.DELETE, OperationKind.SNAPSHOT)
         if operation.step is OperationStep.PREPARING and stops_tasks:
             decisions.transactions.append(build_step(state, operation, OperationStep.STOPPING, inputs.now))

@@ -82,12 +82,15 @@ def find_faults(
     faults = [*_check_primary(inputs, volume)] or [*_check_disks(inputs, volume)]
     if not any(fault.kind in UNAVAILABLE_KINDS for fault in faults):
         faults += _check_replicas(inputs, volume)
-        faults += _check_failover(inputs, volume, usage) if usage else ()
+        if usage:
+            faults += _check_failover(inputs, volume, usage)
         if latest and latest.kind is OperationKind.FAILOVER:
             latest = None  # the primary is available again, so a failover that did not complete no longer matters
+
     if latest and latest.step is OperationStep.FAILED and not latest.is_cancelled:
         summary = f"the {describe_operation(latest)} failed"
         faults.append(VolumeFault(FaultKind.OPERATION_FAILED, summary, latest.error))
+
     if (loss := volume.last_loss) and inputs.now - loss.until < LOSS_SHOWN_S:
         former = node_name(inputs.state, loss.former_node)
         summary = (
@@ -101,8 +104,11 @@ def find_faults(
 
 def find_latest_operations(state: ClusterState) -> dict[VolumeId, VolumeOperation]:
     """Return the most recent stored operation of each volume."""
-    ordered = sorted(state.volume_operations.values(), key=lambda stored: stored.created)
-    return {ref.id: stored.value for stored in ordered for ref in stored.value.volumes}
+    latest = {}
+    for stored in sorted(state.volume_operations.values(), key=lambda stored: stored.created):
+        for ref in stored.value.volumes:
+            latest[ref.id] = stored.value
+    return latest
 
 
 def find_used_bytes(inputs: ReconcileInput, volume: Volume) -> int | None:
@@ -118,14 +124,20 @@ def replica_lag_s(inputs: ReconcileInput, report: CopyReport) -> float | None:
 
 def count_copied_bytes(inputs: ReconcileInput, operation: VolumeOperation) -> tuple[int, int]:
     """Return the bytes that an operation has copied in its current pass, and their total or 0."""
-    found = (inputs.observed.copy_report(operation.target, ref.id) for ref in operation.volumes)
-    reports = [report for report in found if report and report.operation == operation.id]
-    return sum(report.copied_bytes for report in reports), sum(report.total_bytes for report in reports)
+    copied_bytes = 0
+    total_bytes = 0
+    for ref in operation.volumes:
+        report = inputs.observed.copy_report(operation.target, ref.id)
+        if report and report.operation == operation.id:
+            copied_bytes += report.copied_bytes
+            total_bytes += report.total_bytes
+    return copied_bytes, total_bytes
 
 
 def describe_progress(inputs: ReconcileInput, operation: VolumeOperation) -> str:
     """Describe what an operation is doing, such as `copying to node2, 1 GiB of 4 GiB`."""
-    source, target = (node_name(inputs.state, node) for node in (operation.source, operation.target))
+    source = node_name(inputs.state, operation.source)
+    target = node_name(inputs.state, operation.target)
     if operation.is_finished:
         return operation.step
     if operation.kind is OperationKind.DELETE:
@@ -134,12 +146,17 @@ def describe_progress(inputs: ReconcileInput, operation: VolumeOperation) -> str
         return f"waiting for its tasks on {source} to stop"
     if operation.kind is OperationKind.FAILOVER:
         return f"promoting the copy on {target}"
-    copied, total = count_copied_bytes(inputs, operation)
-    amount = (f", {format_size(copied)}" + (f" of {format_size(total)}" if total else "")) if copied else ""
+
+    copied_bytes, total_bytes = count_copied_bytes(inputs, operation)
+    amount = ""
+    if copied_bytes:
+        amount = f", {format_size(copied_bytes)}"
+        if total_bytes:
+            amount += f" of {format_size(total_bytes)}"
     if operation.kind is OperationKind.SNAPSHOT:
         return f"taking a snapshot on {target}{amount}"
-    what = "copying the last changes" if operation.step is OperationStep.FINALIZING else "copying"
-    return f"{what} to {target}{amount}"
+    activity = "copying the last changes" if operation.step is OperationStep.FINALIZING else "copying"
+    return f"{activity} to {target}{amount}"
 
 
 def find_drain_obstacle(inputs: ReconcileInput, usage: VolumeUsage, volume: Volume) -> str:
@@ -152,6 +169,7 @@ def find_drain_obstacle(inputs: ReconcileInput, usage: VolumeUsage, volume: Volu
         return ""
     if any(_check_primary(inputs, volume)):
         return f"its data is not available: see 'swarmlet volume inspect {volume.name}'"
+
     refusals = {node: why for node, why in find_refusals(inputs, group).items() if node != volume.node}
     if not all(refusals.values()):
         return ""
@@ -177,41 +195,46 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
         advice = f"see 'swarmlet volume backup ls {name}'"
         yield VolumeFault(FaultKind.DATA_MISSING, f"volume {name} has no data until its backup is restored", advice)
         return
-    steps = [f"restore it with 'swarmlet volume restore {name}'"] if volume.volume_class is not VolumeClass.HOST else []
-    others = (live_report(inputs, other, volume) for other in inputs.state.nodes if other != volume.node)
-    if any(report and (report.has_data or report.role is CopyRole.REPLICA) for report in others):
-        steps.insert(0, f"use another copy with 'swarmlet volume promote {name}'")
+
+    remedies = (
+        [f"restore it with 'swarmlet volume restore {name}'"] if volume.volume_class is not VolumeClass.HOST else []
+    )
+    other_reports = (live_report(inputs, other, volume) for other in inputs.state.nodes if other != volume.node)
+    if any(report and (report.has_data or report.role is CopyRole.REPLICA) for report in other_reports):
+        remedies.insert(0, f"use another copy with 'swarmlet volume promote {name}'")
+
     if absence_s(inputs, volume.node) is not None:
         summary = f"volume {name} is on {node}, which {'is not up' if is_member else 'was removed'}"
         give_up = f"give it up with 'swarmlet volume rm {name}' (remove its service first, or pass --force)"
-        steps = [f"bring {node} back", *steps] if is_member else [*steps, give_up]
-        yield VolumeFault(FaultKind.NODE_LOST, summary, ", or ".join(steps))
+        remedies = [f"bring {node} back", *remedies] if is_member else [*remedies, give_up]
+        yield VolumeFault(FaultKind.NODE_LOST, summary, ", or ".join(remedies))
     elif is_missing(inputs, volume):
-        advice = ", or ".join([f"check that the disk with volumes.dir is mounted on {node}", *steps])
+        advice = ", or ".join([f"check that the disk with volumes.dir is mounted on {node}", *remedies])
         yield VolumeFault(FaultKind.DATA_MISSING, f"the data of volume {name} is missing on {node}", advice)
 
 
 def _check_disks(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFault]:
-    limit = volume.options.size_bytes
-    used = find_used_bytes(inputs, volume) or 0
-    if limit - used < NEARLY_FULL_SHARE * limit and limit:
+    limit_bytes = volume.options.size_bytes
+    used_bytes = find_used_bytes(inputs, volume) or 0
+    if limit_bytes - used_bytes < NEARLY_FULL_SHARE * limit_bytes and limit_bytes:
         yield VolumeFault(
-            FaultKind.DISK_FULL if limit - used < FULL_SHARE * limit else FaultKind.DISK_NEARLY_FULL,
-            f"volume {volume.name} holds {format_size(used)}, and its 'size' is {format_size(limit)}",
+            FaultKind.DISK_FULL if limit_bytes - used_bytes < FULL_SHARE * limit_bytes else FaultKind.DISK_NEARLY_FULL,
+            f"volume {volume.name} holds {format_size(used_bytes)}, and its 'size' is {format_size(limit_bytes)}",
             "raise 'size' and deploy, or delete files",
         )
+
     for node in (volume.node, *volume.replica_nodes):
         report = live_report(inputs, node, volume)
         if report is None or report.free_bytes is None or not report.capacity_bytes:
             continue
-        free = report.free_bytes
-        capacity = report.capacity_bytes
-        if free < min(NEARLY_FULL_SHARE * capacity, NEARLY_FULL_BYTES):
-            is_full = node == volume.node and free < min(FULL_SHARE * capacity, FULL_BYTES)
+        free_bytes = report.free_bytes
+        capacity_bytes = report.capacity_bytes
+        if free_bytes < min(NEARLY_FULL_SHARE * capacity_bytes, NEARLY_FULL_BYTES):
+            is_full = node == volume.node and free_bytes < min(FULL_SHARE * capacity_bytes, FULL_BYTES)
             yield VolumeFault(
                 FaultKind.DISK_FULL if is_full else FaultKind.DISK_NEARLY_FULL,
                 f"the disk of volume {volume.name} on {node_name(inputs.state, node)} has only "
-                f"{format_size(free)} of {format_size(capacity)} free",
+                f"{format_size(free_bytes)} of {format_size(capacity_bytes)} free",
                 f"remove snapshots ('swarmlet volume ls --snapshots'), or run 'swarmlet volume move {volume.name}'",
             )
 
@@ -221,7 +244,7 @@ def _check_replicas(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFa
     if not volume.is_provisioned or options.replicas == 1:
         return
     lag_limit_s = options.max_lag_s * 4 / 3 + options.sync_interval_s  # reports trail by a third of `max_lag_s`
-    copies = 1
+    good_copies = 1
     reasons = []
     for node in volume.replica_nodes:
         report = live_report(inputs, node, volume)
@@ -236,10 +259,11 @@ def _check_replicas(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFa
         elif (lag_s := inputs.now - report.synced_at) > lag_limit_s:
             reasons.append(f"{name} lags by {lag_s:.0f} s, and max_lag is {options.max_lag_s:g} s")
         else:
-            copies += 1
-    if copies < options.replicas:
+            good_copies += 1
+
+    if good_copies < options.replicas:
         why = "; ".join(reasons) or "no further node is assigned"
-        summary = f"volume {volume.name} has {copies} of its {options.replicas} copies ({why})"
+        summary = f"volume {volume.name} has {good_copies} of its {options.replicas} copies ({why})"
         yield VolumeFault(FaultKind.UNDER_REPLICATED, summary, f"see 'swarmlet volume inspect {volume.name}'")
 
 
@@ -250,12 +274,14 @@ def _check_failover(inputs: ReconcileInput, volume: Volume, usage: VolumeUsage) 
     state = inputs.state
     group = usage.group_of(volumes=(volume.name,))
     summary = f"volume {volume.name} cannot fail over"
+
     for member in volumes_beside(state, group, volume.node):
         if member.options.replicas == 1:
             cause = f"its services also need {member.path or f'volume {member.name}'}, which is only on one node"
             advice = "make that a named volume with 'replicas: 2', or remove it from them"
             yield VolumeFault(FaultKind.CANNOT_FAIL_OVER, f"{summary} ({cause})", advice)
             return
+
     replicas = [node for node in volume.replica_nodes if has_role(inputs, node, volume, CopyRole.REPLICA)]
     refusals = find_refusals(inputs, group) if replicas else {}
     if replicas and all(refusals[node] for node in replicas):

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import chain
 
 from swarmlet._util.backoff import Backoff
 from swarmlet.features.volumes.core.cluster import (
@@ -20,7 +21,7 @@ from swarmlet.features.volumes.core.operations import deleted_volumes, find_fail
 from swarmlet.features.volumes.core.progress import Decisions
 from swarmlet.model.ids import NodeId
 from swarmlet.model.volume_claims import PlacementGroup, VolumeUsage
-from swarmlet.model.volumes import CopyRole, OperationKind, Volume, VolumeClass
+from swarmlet.model.volumes import CopyRole, OperationKind, Volume, VolumeClass, VolumeRef
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 from swarmlet.workloads.controllers.volumes.waits import immovable_reason
 
@@ -55,7 +56,10 @@ def maintain_volumes(inputs: ReconcileInput, decisions: Decisions) -> None:
 
 def _record_first_starts(inputs: ReconcileInput, decisions: Decisions) -> None:
     for name, stored in inputs.state.volumes.items():
-        report = None if stored.value.is_initialized else live_report(inputs, stored.value.node, stored.value)
+        volume = stored.value
+        if volume.is_initialized:
+            continue
+        report = live_report(inputs, volume.node, volume)
         if report and report.have_writers_started:
             decisions.transactions.append(stored.build_update(f"volume {name} is initialized", is_initialized=True))
 
@@ -64,7 +68,7 @@ def _find_settled_groups(inputs: ReconcileInput) -> Iterator[tuple[PlacementGrou
     """Yield the groups that may need work, have no operation, and whose primary is intact."""
     state = inputs.state
     usage = None
-    seen = set[str]()
+    handled_names = set[str]()
     for name, stored in sorted(state.volumes.items()):
         volume = stored.value
         is_replicated = volume.options.replicas > 1 or volume.replica_nodes
@@ -72,11 +76,11 @@ def _find_settled_groups(inputs: ReconcileInput) -> Iterator[tuple[PlacementGrou
         if state.find_unsanitized_clone(volume.stack):
             continue  # a move would interrupt the sanitizer, and leave a copy that it has not seen
         # Without an intact primary, the replicas may be all that is left, and must not be reassigned.
-        if needs_work and name not in seen and has_role(inputs, volume.node, volume, CopyRole.PRIMARY):
+        if needs_work and name not in handled_names and has_role(inputs, volume.node, volume, CopyRole.PRIMARY):
             usage = usage or VolumeUsage(state)
             group = usage.group_of(volumes=(name,))
             volumes = volumes_beside(state, group, volume.node)
-            seen.update(member.name for member in volumes)
+            handled_names.update(member.name for member in volumes)
             if volumes and not any(map(state.operation_of, volumes)):
                 yield group, volumes
 
@@ -99,23 +103,26 @@ def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence
         volumes = list(filter(_needs_conversion, volumes))
     if not volumes:
         return False
+
     name = volumes[0].name
     failures = find_failures(state, OperationKind.MOVE, volumes[0])
     goal = f"leave {node_name(state, source)}" if is_leaving else "be converted to btrfs"
     if failures and inputs.now < failures[-1].step_since + MOVE_BACKOFF.delay_s(len(failures)):
         decisions.problems.append(f"volume {name} could not {goal}, which will be retried: {failures[-1].error}")
         return False
+
     target = source
     reason = "it needs btrfs"
     if is_leaving:
         suitable = (node for node, why in find_refusals(inputs, group).items() if not why and node != source)
-        attempts = Counter(failure.target for failure in failures)
-        ranked = sorted(rank_targets(inputs, suitable, volumes), key=attempts.__getitem__)
+        failures_by_target = Counter(failure.target for failure in failures)
+        ranked = sorted(rank_targets(inputs, suitable, volumes), key=failures_by_target.__getitem__)
         if not ranked:
             decisions.problems.append(f"volume {name} cannot {goal}: no other node can run its services")
             return False
         target = ranked[0]
         reason = f"{node_name(state, source)} is draining"
+
     started = start_operation(state, OperationKind.MOVE, volumes, inputs.now, target=target, reason=reason)
     decisions.transactions.append(started.transaction)
     return True
@@ -140,55 +147,63 @@ def _assign_replicas(
             # An old replica may be the last good one until its successors are complete.
             nodes += [node for node in volume.replica_nodes if node not in nodes and _may_keep(inputs, group, node)]
         if set(nodes) != set(volume.replica_nodes):
-            reason = f"volume {volume.name}: replicas on {', '.join(node_name(state, n) for n in nodes) or 'no node'}"
+            node_names = ", ".join(node_name(state, node) for node in nodes)
+            reason = f"volume {volume.name}: replicas on {node_names or 'no node'}"
             decisions.transactions.append(state.volumes[volume.name].build_update(reason, replica_nodes=tuple(nodes)))
 
 
 def _choose_replica_nodes(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence[Volume]) -> list[NodeId]:
+    """Return the nodes that should have a group's replicas: the sound present ones, and then the best new ones."""
     state = inputs.state
     primary = volumes[0].node
     count = max(volume.options.replicas for volume in volumes) - 1
-    assigned = list(dict.fromkeys(node for volume in volumes for node in volume.replica_nodes))
-    failing = [node for node in assigned if any(_has_error(inputs, node, volume) for volume in volumes)]
-    kept = [
-        node
-        for node in assigned
-        if node not in failing
-        and _may_keep(inputs, group, node)
-        and not _is_draining(inputs, node)
-        and (absence_s(inputs, node) or 0) < REBUILD_AFTER_S
-    ]
-    chosen = sorted(kept, key=lambda node: -sum(_is_current(inputs, node, volume) for volume in volumes))[:count]
-    free = [
-        node
-        for node, stored in state.nodes.items()
-        if node not in (primary, *assigned) and is_available(inputs, node) and not stored.value.cordoned
-    ]
+    assigned = list(dict.fromkeys(chain.from_iterable(volume.replica_nodes for volume in volumes)))
+
+    # Keep the present nodes where possible, those with the most current replicas first.
+    failing_count = 0
+    sound_nodes = []
+    for node in assigned:
+        if any(_has_error(inputs, node, volume) for volume in volumes):
+            failing_count += 1
+        elif _may_keep(inputs, group, node) and not _is_draining(inputs, node):
+            away_s = absence_s(inputs, node) or 0
+            if away_s < REBUILD_AFTER_S:
+                sound_nodes.append(node)
+    sound_nodes.sort(key=lambda node: -sum(_is_current(inputs, node, volume) for volume in volumes))
+    chosen = sound_nodes[:count]
+
+    candidates = []
+    for node, stored_node in state.nodes.items():
+        if node not in (primary, *assigned) and is_available(inputs, node) and not stored_node.value.cordoned:
+            candidates.append(node)
     # The constraints of a removed stack are no longer known.
     is_orphaned = not group.replicas and not all(volume.is_external for volume in volumes)
-    if len(chosen) == count or not free or len(failing) >= FAILING_REPLICAS_MAX or is_orphaned:
+    if len(chosen) == count or not candidates or failing_count >= FAILING_REPLICAS_MAX or is_orphaned:
         return chosen
-    free = [node for node in free if may_hold_data(inputs, group, node)]
+
+    # Fill the remaining places one at a time, since each choice changes the zones that are taken.
+    candidates = [node for node in candidates if may_hold_data(inputs, group, node)]
     refusals = find_refusals(inputs, group)
-    load = Counter(
-        node for stored in state.volumes.values() for node in (stored.value.node, *stored.value.replica_nodes)
-    )
+    load = Counter[NodeId]()
+    for stored in state.volumes.values():
+        load.update((stored.value.node, *stored.value.replica_nodes))
 
     def rank(node: NodeId) -> tuple[bool, bool, int, str]:
         # A node without room for the services is a last resort: it protects the data, but cannot take over.
         zones = {zone_of(inputs, holder) for holder in (primary, *chosen)}
         return bool(refusals[node]), zone_of(inputs, node) in zones, load[node], node_name(state, node)
 
-    while free and len(chosen) < count:
-        chosen.append(min(free, key=rank))
-        free.remove(chosen[-1])
+    while candidates and len(chosen) < count:
+        best = min(candidates, key=rank)
+        chosen.append(best)
+        candidates.remove(best)
     return chosen
 
 
 def _may_keep(inputs: ReconcileInput, group: PlacementGroup, node: NodeId) -> bool:
     """Return whether a node may keep its replica. One whose attributes are not known at the moment may."""
-    seen = inputs.observed.nodes.get(node)
-    return may_hold_data(inputs, group, node) if seen and seen.facts else node in inputs.state.nodes
+    observed_node = inputs.observed.nodes.get(node)
+    return may_hold_data(inputs, group, node) if observed_node and observed_node.facts else node in inputs.state.nodes
 
 
 def _has_error(inputs: ReconcileInput, node: NodeId, volume: Volume) -> bool:
@@ -198,6 +213,11 @@ def _has_error(inputs: ReconcileInput, node: NodeId, volume: Volume) -> bool:
 
 def _is_current(inputs: ReconcileInput, node: NodeId, volume: Volume) -> bool:
     return has_role(inputs, node, volume, CopyRole.REPLICA) and not _has_error(inputs, node, volume)
+
+
+def _is_reported(inputs: ReconcileInput, ref: VolumeRef) -> bool:
+    """Return whether any node still reports a copy of a volume."""
+    return any(ref.id in node.volumes for node in inputs.observed.nodes.values())
 
 
 def _prune_operations(inputs: ReconcileInput, decisions: Decisions) -> None:
@@ -210,9 +230,11 @@ def _prune_operations(inputs: ReconcileInput, decisions: Decisions) -> None:
         is_available(inputs, node) and now - stored.value.status_since >= REPORTING_S
         for node, stored in state.nodes.items()
     )
-    for rank, stored in enumerate(sorted(finished, key=lambda stored: -stored.revision)):
+
+    newest_first = sorted(finished, key=lambda stored: -stored.revision)
+    for rank, stored in enumerate(newest_first):
         deleted = deleted_volumes(stored.value)
-        is_reported = any(ref.id in node.volumes for ref in deleted for node in inputs.observed.nodes.values())
+        is_reported = any(_is_reported(inputs, ref) for ref in deleted)
         # A deletion's record is its tombstone. A node that returns deletes its copy only if it finds that.
         is_awaited = bool(deleted) and (is_reported or not have_all_reported) and rank < DELETIONS_KEPT_MAX
         is_old = now - stored.value.step_since >= FINISHED_KEPT_S or rank >= FINISHED_KEPT_MAX

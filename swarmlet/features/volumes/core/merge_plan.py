@@ -54,16 +54,20 @@ class MergePlanner:
         steps = []
         for entry, offset in _with_offsets(listing):
             last = self._last.get(entry.path)
-            others = {signature for signature, _ in self._sent.get(entry.path, ())} - {entry.signature}
+            other_signatures = {signature for signature, _ in self._sent.get(entry.path, ())} - {entry.signature}
             is_changed = last is None or last.signature != entry.signature or entry.path in conflicts
             changes = self._find_access_changes(entry, listing.owner)
-            if entry.is_database or not (is_changed or changes or others):
+            if entry.is_database or not (is_changed or changes or other_signatures):
                 continue
             # A file that a program has deleted comes back only if the user changes it.
-            replaces = self._list_replaceable(entry.path, is_rollback) + ([ABSENT] if is_changed else [])
-            replaces += others & {DIRECTORY}
+            replaces = self._list_replaceable(entry.path, is_rollback)
+            if is_changed:
+                replaces.append(ABSENT)
+            replaces += other_signatures & {DIRECTORY}
             fields = offset, entry.size_bytes, entry.mtime_ns, _resolve_access(entry, None), changes
             steps.append(Step(entry.path, entry.signature, replaces, is_changed, *fields))
+
+        # Delete the paths that only earlier bundles had.
         for path in sorted(self._sent.keys() - {entry.path for entry in listing.entries}):
             is_changed = path in self._last or path in conflicts
             steps.append(Step(path, ABSENT, self._list_replaceable(path, is_rollback), is_changed))
@@ -71,9 +75,11 @@ class MergePlanner:
 
     def _list_replaceable(self, path: str, is_rollback: bool) -> list[str]:
         last = self._last.get(path)
-        has_content_only = last is not None and (last.signature == DIRECTORY or not is_rollback)
-        written = sorted(add_time(*version) for version in self._sent.get(path, ()))
-        return written + ([last.signature] if last and has_content_only else [])
+        replaceable = sorted(add_time(*version) for version in self._sent.get(path, ()))
+        # The last version may be replaced whatever its time, except for a file in a rollback.
+        if last is not None and (last.signature == DIRECTORY or not is_rollback):
+            replaceable.append(last.signature)
+        return replaceable
 
     def _find_access_changes(self, entry: Entry, owner: tuple[int, int] | None) -> list[tuple[int, int, int]]:
         if (last := self._last.get(entry.path)) is None:

@@ -96,6 +96,7 @@ def build_failure(
         error=error,
         is_cancelled=is_cancelled,
     )
+
     for volume in volumes_of(state, operation):
         stored = state.volumes[volume.name]
         # A volume has epoch 0 only while an operation is creating it.
@@ -142,7 +143,8 @@ def deleted_volumes(operation: VolumeOperation) -> list[VolumeRef]:
 def find_origins(state: ClusterState) -> dict[VolumeId, VolumeOperation]:
     """Return the operation that began each volume's current epoch. Nodes need it to activate and retire copies."""
     origins = {}
-    for operation in (stored.value for stored in state.volume_operations.values()):
+    for stored_operation in state.volume_operations.values():
+        operation = stored_operation.value
         if operation.step is OperationStep.DONE and operation.kind in EPOCH_CHANGING_KINDS:
             for ref in operation.volumes:
                 stored = state.volumes.get(ref.name)
@@ -153,9 +155,12 @@ def find_origins(state: ClusterState) -> dict[VolumeId, VolumeOperation]:
 
 def find_failures(state: ClusterState, kind: OperationKind, volume: Volume) -> list[VolumeOperation]:
     """Return the failed operations of a kind on a volume's current epoch, oldest first."""
-    stored = sorted(state.volume_operations.values(), key=lambda operation: operation.revision)
-    failed = (other.value for other in stored if other.value.step is OperationStep.FAILED and other.value.kind is kind)
-    return [operation for operation in failed if volume.ref in operation.volumes]
+    failures = []
+    for stored in sorted(state.volume_operations.values(), key=lambda stored: stored.revision):
+        operation = stored.value
+        if operation.step is OperationStep.FAILED and operation.kind is kind and volume.ref in operation.volumes:
+            failures.append(operation)
+    return failures
 
 
 def are_volumes_readable(state: ClusterState) -> bool:

@@ -65,7 +65,9 @@ def advance_operations(inputs: ReconcileInput, decisions: Decisions) -> None:
             continue
         with decisions.isolate(f"operation {stored.value.id}"):
             progress = _Progress(inputs, stored.value, decisions)
-            if (step := progress.decide()) and (progress.has_failed or not stored.value.is_joint):
+            step = progress.decide()
+            # A joint operation fails alone, but proceeds only with the others: see `advance_jointly`.
+            if step and (progress.has_failed or not stored.value.is_joint):
                 decisions.transactions.append(step)
 
 
@@ -74,7 +76,8 @@ def advance_jointly(inputs: ReconcileInput, operations: Sequence[VolumeOperation
     steps = []
     for operation in operations:
         progress = _Progress(inputs, operation, Decisions())
-        if (step := progress.decide()) is None or progress.has_failed:
+        step = progress.decide()
+        if step is None or progress.has_failed:
             return None
         steps.append(step)
     return merge_all(steps, steps[0].reason)
@@ -102,10 +105,12 @@ class _Progress:
             return self._fail("its volumes were changed by another request")
         if error := self._find_reported_error():
             return self._fail(error)
+
         step = self._decide_failover() if operation.kind is OperationKind.FAILOVER else self._decide_copying()
         # Obstacles come second, so that a finished copy is committed even if its source has been lost since.
         if step is None and (obstacle := self._find_obstacle()):
             return self._fail(obstacle)
+
         # The decision depends on which of the two nodes are up.
         keys = (NODES + operation.source, NODES + operation.target)
         return step and step.with_preconditions(
@@ -113,9 +118,10 @@ class _Progress:
         )
 
     def _decide_deletion(self) -> Transaction | None:
-        nodes = (node for node in self._inputs.observed.nodes.values() if is_available(self._inputs, node.id))
-        if any(ref.id in node.volumes for node in nodes for ref in self._operation.volumes):
-            return None
+        """Complete a deletion once no available node reports a copy."""
+        for node in self._inputs.observed.nodes.values():
+            if is_available(self._inputs, node.id) and any(ref.id in node.volumes for ref in self._operation.volumes):
+                return None
         return self._succeed()
 
     def _decide_copying(self) -> Transaction | None:
@@ -147,25 +153,30 @@ class _Progress:
             report = live_report(inputs, operation.source, volume)
             if report is not None and report.role is not CopyRole.MISSING:
                 return self._fail(f"the primary {self._name(operation.source)} is back, so no writes were lost")
+
         if operation.step is OperationStep.STOPPING:
             return self._go_to(OperationStep.FINALIZING) if self._is_fenced(is_forced=operation.is_forced) else None
         if not self._has_completed(operation.target, OperationStep.FINALIZING):
             return None
+
         reports = self._reports(operation.target)
         # The group's snapshots are from one instant. Only the volume that fetches them knows their age.
         age_s = min((report.replica_age_s for report in reports if report.replica_age_s is not None), default=None)
         if not operation.is_forced and (refusal := self._find_excessive_loss(age_s)):
             return self._fail(refusal)
+
         # An agent that restarts, or a host that reboots, returns with all its data.
         is_final = operation.is_forced or self._state.is_down(operation.source)
         grace_s = 0.0 if is_final else inputs.settings.agent_grace_s
-        if not is_lost(inputs, operation.source, grace_s) and not all(
-            is_missing(inputs, volume) for volume in self._volumes
-        ):
+        is_primary_lost = is_lost(inputs, operation.source, grace_s)
+        if not is_primary_lost and not all(is_missing(inputs, volume) for volume in self._volumes):
             return None
-        pairs = zip(self._volumes, reports, strict=True)
-        found = {volume.name: self._find_loss(volume, report, age_s) for volume, report in pairs}
-        return build_success(self._state, operation, self._now, {name: loss for name, loss in found.items() if loss})
+
+        losses = {}
+        for volume, report in zip(self._volumes, reports, strict=True):
+            if loss := self._find_loss(volume, report, age_s):
+                losses[volume.name] = loss
+        return build_success(self._state, operation, self._now, losses)
 
     def _find_excessive_loss(self, age_s: float | None) -> str:
         for volume in self._volumes:
@@ -218,21 +229,25 @@ class _Progress:
 
     def _find_reported_error(self) -> str:
         for node in (self._operation.target, self._operation.source):
-            if error := next((report.error for report in self._reports(node) if report.error), ""):
-                return f"on {self._name(node)}: {escape_unprintable(error)}"
+            for report in self._reports(node):
+                if report.error:
+                    return f"on {self._name(node)}: {escape_unprintable(report.error)}"
         return ""
 
     def _find_obstacle(self) -> str:
         """Return why an operation that is waiting will not complete; empty if it still may."""
         inputs = self._inputs
         operation = self._operation
-        source = self._operation.restore_from
-        needs_source = operation.kind in (OperationKind.MOVE, OperationKind.SNAPSHOT)
         grace_s = BLOCKED_GRACE_S if operation.blocks_tasks else inputs.settings.agent_grace_s
         if is_lost(inputs, operation.target, grace_s):
             return f"{self._name(operation.target)} was lost: try again when it is back, or choose another node"
-        reads_snapshot = source is not None and source.node and operation.step is OperationStep.PREPARING
-        holder = operation.source if needs_source else source.node if source and reads_snapshot else None
+
+        holder = None
+        restore_from = operation.restore_from
+        if operation.kind in (OperationKind.MOVE, OperationKind.SNAPSHOT):
+            holder = operation.source
+        elif restore_from and operation.step is OperationStep.PREPARING:
+            holder = restore_from.node  # empty unless the restore reads a snapshot
         if holder and is_lost(inputs, holder, inputs.settings.agent_grace_s):
             return f"{self._name(holder)}, which has the data, was lost: try again when it is back"
         return self._find_timeout() if self._elapsed_s >= RESPONSE_TIMEOUT_S else ""
@@ -242,9 +257,11 @@ class _Progress:
         reports = self._reports(self._operation.target)
         if operation.step is OperationStep.STOPPING:
             tasks = tasks_using(self._state, (ref.name for ref in operation.volumes))
-            if self._elapsed_s < RESPONSE_TIMEOUT_S + max((task.template.stop_timeout_s for task in tasks), default=0):
+            stop_timeout_s = max((task.template.stop_timeout_s for task in tasks), default=0)
+            if self._elapsed_s < RESPONSE_TIMEOUT_S + stop_timeout_s:
                 return ""
             return f"the tasks on {self._name(operation.source)} are not known to have stopped: see 'swarmlet ps'"
+
         target = self._inputs.observed.nodes.get(operation.target)
         if not is_available(self._inputs, operation.target) or not (target and target.facts) or target.facts.is_new:
             return ""  # its reports are on their way

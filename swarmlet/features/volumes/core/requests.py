@@ -130,6 +130,7 @@ def build_restore(
         _require_sanitized(inputs.state, volume)
         if volume.node != existing[0].node:
             raise _refusal(volume.name, f"it is not on the node of volume {existing[0].name}: move it there first")
+
     # One lost volume does not take the others away from a node that is up.
     first = min(existing, key=lambda volume: _is_data_lost(inputs, volume), default=volumes[0])
     target = _choose_restore_target(inputs, first, node)
@@ -155,16 +156,24 @@ def find_snapshot_set(inputs: ReconcileInput, volume: Volume, snapshot: str, nod
         return report.snapshots if report else ()
 
     set_id = next((info.set_id for info in list_snapshots(volume) if info.name == snapshot), "")
-    members = find_group_volumes(inputs.state, volume) if set_id else []
-    others = {member.name: info.name for member in members for info in list_snapshots(member) if info.set_id == set_id}
-    return {volume.name: snapshot} | others
+    names = {volume.name: snapshot}
+    if not set_id:
+        return names
+    for member in find_group_volumes(inputs.state, volume):
+        for info in list_snapshots(member):
+            if info.set_id == set_id:
+                names[member.name] = info.name
+    return names
 
 
 def find_group_volumes(state: ClusterState, volume: Volume, usage: VolumeUsage | None = None) -> list[Volume]:
     """Return a volume, and then the other managed volumes of its stack that are in its placement group."""
-    beside = volumes_beside(state, (usage or VolumeUsage(state)).group_of(volumes=(volume.name,)), volume.node)
-    own = (member for member in beside if member.stack == volume.stack and member.volume_class in MANAGED_CLASSES)
-    return [volume, *(member for member in own if member.name != volume.name)]
+    group = (usage or VolumeUsage(state)).group_of(volumes=(volume.name,))
+    members = [volume]
+    for member in volumes_beside(state, group, volume.node):
+        if member.name != volume.name and member.stack == volume.stack and member.volume_class in MANAGED_CLASSES:
+            members.append(member)
+    return members
 
 
 def build_move(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> NewOperation:
@@ -176,6 +185,7 @@ def build_move(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> New
         raise _refusal(name, f"it cannot be moved: {reason}", RefusalKind.INVALID)
     if node == volume.node:
         raise _refusal(name, f"it is already on {node_name(state, node)}")
+
     volumes = [_require_data(inputs, member) for member in volumes_beside(state, group, volume.node)]
     refusals = {other: why for other, why in find_refusals(inputs, group).items() if other != volume.node}
     target = choose_node(inputs, volumes, refusals, node)
@@ -190,10 +200,11 @@ def build_snapshot(
     if not re.fullmatch(SNAPSHOT_NAME_PATTERN, snapshot):
         message = "a snapshot's name has up to 64 letters, digits, '_', '.' and '-'"
         raise _refusal(names[0], message, RefusalKind.INVALID)
-    for prefix in () if is_temporary else RESERVED_PREFIXES:
-        if snapshot.startswith(prefix):
+    for prefix in RESERVED_PREFIXES:
+        if not is_temporary and snapshot.startswith(prefix):
             message = f"the prefix '{prefix}' is reserved for temporary snapshots: choose another name"
             raise _refusal(names[0], message, RefusalKind.INVALID)
+
     for volume in volumes:
         report = live_report(inputs, volume.node, volume)
         existing = [info.name for info in report.snapshots] if report else []
@@ -203,6 +214,7 @@ def build_snapshot(
             raise _refusal(volume.name, f"it already has a snapshot '{snapshot}': choose another name")
         if len(existing) >= SNAPSHOTS_MAX:
             raise _refusal(volume.name, f"it has {SNAPSHOTS_MAX} snapshots: delete some first")
+
     # The snapshot of a locked volume must have its very last write, so it waits until the tasks have stopped.
     step = OperationStep.STOPPING if any(volume.lock for volume in volumes) else OperationStep.PREPARING
     fields = {"target": volumes[0].node, "snapshot": snapshot, "step": step}
@@ -215,13 +227,16 @@ def build_lock(state: ClusterState, stack: StackName, lock: str, expected: str |
     Unless `expected` is None, it must be their present lock. Repeating the request is harmless.
     """
     step = Transaction((), (), reason=f"{'lock' if lock else 'unlock'} the volumes of {stack}")
-    own = [stored for _, stored in sorted(state.volumes.items()) if stored.value.stack == stack]
+    stack_volumes = [stored for _, stored in sorted(state.volumes.items()) if stored.value.stack == stack]
     usage = VolumeUsage(state)
-    present = max((stored.value.lock for stored in own), default="")
-    if own and expected is not None and present not in (expected, lock):
-        raise _refusal(own[0].value.name, "another command has locked or unlocked it: see 'swarmlet auth audit'")
-    for stored in own:
-        if stored.value.lock or (lock and all(user.stack == stack for user in usage.services_of(stored.value))):
+    present_lock = max((stored.value.lock for stored in stack_volumes), default="")
+    if stack_volumes and expected is not None and present_lock not in (expected, lock):
+        name = stack_volumes[0].value.name
+        raise _refusal(name, "another command has locked or unlocked it: see 'swarmlet auth audit'")
+
+    for stored in stack_volumes:
+        volume = stored.value
+        if volume.lock or (lock and all(user.stack == stack for user in usage.services_of(volume))):
             step = step.merge(stored.build_update(lock=lock))
     return step
 
@@ -238,26 +253,40 @@ def build_promote(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> 
     _require_sanitized(state, volume)
     if not _is_data_lost(inputs, volume):
         raise _refusal(name, f"its primary {node_name(state, volume.node)} is up: use 'swarmlet volume move {name}'")
-    copies = {other: copy for other in state.nodes if (copy := _find_promotable(inputs, other, volume))}
+
+    copies = dict[NodeId, CopyReport]()
+    for holder in state.nodes:
+        if copy := _find_promotable(inputs, holder, volume):
+            copies[holder] = copy
     if not copies or (node and node not in copies):
         where = f"{node_name(state, node)} has no" if node else "no available node has a"
         raise _refusal(name, f"{where} complete copy: bring its node back, or use 'swarmlet volume restore {name}'")
+
     group = placement_group(state, volume)
     refusals = find_refusals(inputs, group)
-    target = node or max(
-        sorted(copies), key=lambda n: (copies[n].epoch, copies[n].has_data, copies[n].synced_at, not refusals[n])
-    )
-    lost = (member for member in volumes_beside(state, group, volume.node) if _is_data_lost(inputs, member))
-    found = [(member, copy) for member in lost if (copy := _find_promotable(inputs, target, member))]
+
+    def rank(holder: NodeId) -> tuple[int, bool, float, bool]:
+        report = copies[holder]
+        return report.epoch, report.has_data, report.synced_at, not refusals[holder]
+
+    target = node or max(sorted(copies), key=rank)
+
+    promoted = []
+    adopted_epochs = {}
+    for member in volumes_beside(state, group, volume.node):
+        if _is_data_lost(inputs, member) and (copy := _find_promotable(inputs, target, member)):
+            promoted.append(_require_idle(state, member))
+            if copy.has_data:
+                adopted_epochs[member.name] = copy.epoch
     return start_operation(
         state,
         OperationKind.FAILOVER,
-        [_require_idle(state, member) for member, _ in found],
+        promoted,
         inputs.now,
         target=target,
         step=OperationStep.STOPPING,
         is_forced=True,
-        adopted={member.name: copy.epoch for member, copy in found if copy.has_data},
+        adopted=adopted_epochs,
     )
 
 
@@ -275,23 +304,28 @@ def build_delete(inputs: ReconcileInput, name: str, *, is_prune: bool = False, f
     state = inputs.state
     volume = _require_idle(state, require_volume(state, name))
     users = users_of(state, volume)
-    if services := sorted({*(user.id for user in users.services), *(t.service for t in users.tasks if t.may_start)}):
+    services = {service.id for service in users.services}
+    services.update(task.service for task in users.tasks if task.may_start)
+    if services:
         is_lost_data = volume.volume_class is not VolumeClass.NETWORK and _is_data_lost(inputs, volume)
         if is_prune or not (force and is_lost_data):
             remedy = "pass --force to start them WITHOUT the data" if is_lost_data else "remove it from them first"
-            raise _refusal(name, f"it is used by {format_name_list(services)}: {remedy}")
+            raise _refusal(name, f"it is used by {format_name_list(sorted(services))}: {remedy}")
     if is_prune and not is_prunable(volume, is_used=bool(users.tasks)):
         raise _refusal(name, "it is no longer unused, so it was not pruned")
     if any(key.startswith((SERVICES, TASKS)) for key in state.unreadable):
         raise _refusal(name, "a service or task of a newer release may use it: upgrade this node, or use another one")
+
     operation = new_operation(state, OperationKind.DELETE, [volume], inputs.now)
-    if volume.volume_class not in MANAGED_CLASSES or not state.nodes.keys() & {volume.node, *volume.replica_nodes}:
+    holders_in_cluster = state.nodes.keys() & {volume.node, *volume.replica_nodes}
+    if volume.volume_class not in MANAGED_CLASSES or not holders_in_cluster:
         reason = f"volume {name} was forgotten; its data was not deleted"
         operation = operation.model_copy(update={"volumes": (), "step": OperationStep.DONE, "reason": reason})
+
     stack_key = STACKS + volume.stack  # a concurrent deploy may use the volume
-    stack = RevisionPrecondition(stack_key, state.revision_of(stack_key))
+    stack_unchanged = RevisionPrecondition(stack_key, state.revision_of(stack_key))
     transaction = state.volumes[name].build_delete(f"volume {name} removed").merge(build_write(operation, None))
-    return NewOperation(operation, transaction.with_preconditions(stack))
+    return NewOperation(operation, transaction.with_preconditions(stack_unchanged))
 
 
 def build_cancel(inputs: ReconcileInput, operation_id: str, why: str = CANCELLED) -> Transaction:
@@ -326,13 +360,14 @@ def build_volume_removals(inputs: ReconcileInput, stack: StackName) -> Iterator[
 
 def find_snapshot_node(inputs: ReconcileInput, volume: Volume, snapshot: str, node: NodeId = NO_NODE) -> NodeId:
     """Return the available node that holds a snapshot, preferring the primary. `node` limits the search."""
-    known = set[str]()
-    for holder in (node,) if node else (volume.node, *sorted(inputs.state.nodes)):
-        report = live_report(inputs, holder, volume)
-        known.update(info.name for info in (report.snapshots if report else ()))
-        if snapshot in known:
+    known_names = set[str]()
+    holders = (node,) if node else (volume.node, *sorted(inputs.state.nodes))
+    for holder in holders:
+        if report := live_report(inputs, holder, volume):
+            known_names.update(info.name for info in report.snapshots)
+        if snapshot in known_names:
             return holder
-    raise not_found_error("snapshot", VOLUMES + volume.name, snapshot, sorted(known))
+    raise not_found_error("snapshot", VOLUMES + volume.name, snapshot, sorted(known_names))
 
 
 def _is_data_lost(inputs: ReconcileInput, volume: Volume) -> bool:
@@ -356,11 +391,15 @@ def _choose_restore_target(inputs: ReconcileInput, volume: Volume, node: NodeId)
     if volume.is_provisioned and not _is_data_lost(inputs, volume):
         next_step = f"use 'swarmlet volume move {volume.name}' first" if node else "try again when it responds"
         raise _refusal(volume.name, f"it is on {primary}, which is not lost: {next_step}")
+
     group = placement_group(state, volume)
-    for member in (state.volumes[name].value for name in group.volumes if name in state.volumes and not node):
-        operation = state.operation_of(member)
-        if is_available(inputs, beside := operation.target if operation else member.node):
-            return beside
+    if not node:
+        members = [state.volumes[name].value for name in group.volumes if name in state.volumes]
+        for member in members:
+            operation = state.operation_of(member)
+            member_node = operation.target if operation else member.node
+            if is_available(inputs, member_node):
+                return member_node
     return choose_node(inputs, [volume], find_refusals(inputs, group), node)
 
 
@@ -368,7 +407,8 @@ def choose_node(inputs: ReconcileInput, volumes: Sequence[Volume], refusals: dic
     """Return the given node, or the best one, unless `refusals` has a reason against it."""
     if node:
         refusals = {node: refusals.get(node, "is not a member of the cluster")}
-    if ranked := rank_targets(inputs, (other for other, why in refusals.items() if not why), volumes):
+    suitable = [other for other, refusal in refusals.items() if not refusal]
+    if ranked := rank_targets(inputs, suitable, volumes):
         return ranked[0]
     reasons = format_name_list(sorted(f"{node_name(inputs.state, other)} {why}" for other, why in refusals.items()))
     raise _refusal(volumes[0].name, f"no node can take it and its services: {reasons or 'there is no other node'}")

@@ -11,14 +11,16 @@ from swarmlet.model.volumes import CopyRole
 
 def describe_retained_data(state: ClusterState, observed: ObservedState) -> dict[NodeId, list[str]]:
     """Describe each node's retained data, including backups in progress. A removed node's backups are given up."""
-    found = defaultdict[NodeId, list[str]](list)
-    for record in (stored.value for _, stored in sorted(state.tables[VOLUME_BACKUPS].objects.items())):
+    descriptions = defaultdict[NodeId, list[str]](list)
+    for _, stored_record in sorted(state.tables[VOLUME_BACKUPS].objects.items()):
+        record = stored_record.value
         holders = {backup.node for backup in record.backups} | {record.run.repository_node if record.run else NO_NODE}
         for node in filter(state.role_of, holders):
-            found[node].append(f"backups of volume {record.name}")
+            descriptions[node].append(f"backups of volume {record.name}")
+
     names = {stored.value.id: name for name, stored in state.volumes.items()}
-    for node, seen in observed.nodes.items():
-        for id_, report in seen.volumes.items():
+    for node, observed_node in observed.nodes.items():
+        for id_, report in observed_node.volumes.items():
             if id_ in names and (report.snapshots or (report.role is CopyRole.STALE and report.has_data)):
-                found[node].append(f"snapshots or former data of volume {names[id_]}")
-    return dict(found)
+                descriptions[node].append(f"snapshots or former data of volume {names[id_]}")
+    return dict(descriptions)

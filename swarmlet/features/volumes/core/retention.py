@@ -36,6 +36,7 @@ def select_expired(snapshots: Sequence[SnapshotInfo], options: VolumeOptions, no
     deploys = _select(snapshots, DEPLOY_SNAPSHOT_PREFIX)
     expired = deploys[:-DEPLOY_SNAPSHOTS_MAX]
     expired += [info for info in deploys[-DEPLOY_SNAPSHOTS_MAX:] if now - info.created_at > DEPLOY_SNAPSHOT_KEPT_S]
+
     interval_s = options.snapshot_interval_s
     periods = set[tuple[float, float]]()
     for info in list_points(snapshots):
@@ -45,7 +46,8 @@ def select_expired(snapshots: Sequence[SnapshotInfo], options: VolumeOptions, no
             period_s = max(period_s, options.keep_snapshots_s / OLD_POINTS)
         # The oldest point of a period stays, so that a point which is kept now is not replaced by a later one.
         period = period_s, info.created_at // period_s
-        if age_s > options.keep_snapshots_s or (age_s > interval_s * RECENT_POINTS and period in periods):
+        is_redundant = age_s > interval_s * RECENT_POINTS and period in periods
+        if age_s > options.keep_snapshots_s or is_redundant:
             expired.append(info)
         periods.add(period)
     return [info.name for info in expired]

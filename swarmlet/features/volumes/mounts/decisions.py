@@ -4,7 +4,7 @@ The leader makes the same checks when it creates a task. The node repeats them b
 restarts without the leader, and because only the node knows whether a container has really exited.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from swarmlet.model.ids import ServiceId, service_id
@@ -42,6 +42,7 @@ def find_obstacle(state: ClusterState, task: Task, active: Iterable[ActiveContai
             return Obstacle(f"it was created without volume {name}, and waits to be replaced: see 'swarmlet status'")
     if not task.volumes:
         return None
+
     names = sorted({ref.name for ref in task.volumes.values()})
     if unreadable := [name for name in names if VOLUMES + name in state.unreadable]:
         return Obstacle(f"volume {unreadable[0]} uses a feature that this version doesn't support: upgrade swarmlet")
@@ -49,15 +50,16 @@ def find_obstacle(state: ClusterState, task: Task, active: Iterable[ActiveContai
         return Obstacle(f"{problem}: see 'swarmlet volume ls'")
     if active is None:
         return Obstacle("waiting for the list of this node's containers, which may still use its volumes")
+
     written = _written_data(task)
     for other in active:
-        if other.is_leaving and other.task_id != task.id:
-            shared = written.keys() & (_written_data(other.task) if other.task else written)
-            if shared:
-                return Obstacle(
-                    f"waiting for task {other.task_id} to stop, which may still write to {written[min(shared)]}",
-                    is_writer=True,
-                )
+        if not other.is_leaving or other.task_id == task.id:
+            continue
+        # A container whose task is unknown may write to anything.
+        written_by_other = _written_data(other.task) if other.task else written
+        if shared := written.keys() & written_by_other:
+            message = f"waiting for task {other.task_id} to stop, which may still write to {written[min(shared)]}"
+            return Obstacle(message, is_writer=True)
     return None
 
 
@@ -71,15 +73,13 @@ def resolve_mounts(template: TaskTemplate, slot: int, volumes: Mapping[str, Volu
 
     The engine may create a missing host path only if the path is not a volume.
     """
-    mounts = {
-        mount.target: mount.model_copy(
-            update={
-                "source": _source_of(mount, slot),
-                "create_source": mount.create_source and mount.target not in volumes,
-            }
-        )
-        for mount in template.mounts
-    }
+    mounts = {}
+    for mount in template.mounts:
+        changes = {
+            "source": _source_of(mount, slot),
+            "create_source": mount.create_source and mount.target not in volumes,
+        }
+        mounts[mount.target] = mount.model_copy(update=changes)
     declared = (Mount(kind=MountKind.VOLUME, target=target) for target in sorted(volumes.keys() - mounts.keys()))
     return (*mounts.values(), *declared)
 
@@ -125,15 +125,21 @@ def _may_mount_any_path(state: ClusterState, service: ServiceId) -> bool:
 
 def named_volumes_in_use(state: ClusterState, local_tasks: Iterable[Task]) -> frozenset[str]:
     """Return the names of the volumes that any service, or any task on this node, mounts."""
-    users = [(task.template, range(task.slot, task.slot + 1)) for task in local_tasks]
-    users += [(stored.value.spec.template, range(stored.value.spec.replicas + 1)) for stored in state.services.values()]
-    return frozenset(
-        _source_of(mount, slot)
-        for template, slots in users
-        for mount in template.mounts
-        if mount.kind is MountKind.VOLUME and mount.source
-        for slot in (slots if SLOT_PLACEHOLDER.search(mount.source) else slots[:1])
-    )
+    names = set[str]()
+    for task in local_tasks:
+        names.update(_list_named_volumes(task.template, range(task.slot, task.slot + 1)))
+    for stored in state.services.values():
+        spec = stored.value.spec
+        names.update(_list_named_volumes(spec.template, range(spec.replicas + 1)))
+    return frozenset(names)
+
+
+def _list_named_volumes(template: TaskTemplate, slots: range) -> Iterator[str]:
+    for mount in template.mounts:
+        if mount.kind is MountKind.VOLUME and mount.source:
+            distinct_slots = slots if SLOT_PLACEHOLDER.search(mount.source) else slots[:1]
+            for slot in distinct_slots:
+                yield _source_of(mount, slot)
 
 
 def _source_of(mount: Mount, slot: int) -> str:

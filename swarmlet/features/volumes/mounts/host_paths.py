@@ -89,15 +89,18 @@ class HostPathProber:
                 woken.clear()
                 paths = sorted(unassigned_host_paths(state()))
                 states = await asyncio.gather(*map(self.probe, paths))
-                known = (pair for pair in zip(paths, states, strict=True) if pair[1] is not PathState.UNKNOWN)
-                has_content = {path: found is PathState.HAS_CONTENT for path, found in known}
+                has_content = {}
+                for path, path_state in zip(paths, states, strict=True):
+                    if path_state is not PathState.UNKNOWN:
+                        has_content[path] = path_state is PathState.HAS_CONTENT
                 if has_content != published:
                     published = has_content
                     publish(HostPathReport(has_content=has_content) if has_content else None)
+
                 await asyncio.sleep(PAUSE_S)
                 await (wait_for_event(woken, REPORT_INTERVAL_S) if paths else woken.wait())
 
     def _run(self, path: str, loop: asyncio.AbstractEventLoop) -> None:
-        found = self._read(path)
+        path_state = self._read(path)
         with suppress(RuntimeError):  # the loop has been closed
-            loop.call_soon_threadsafe(lambda: self._pending.pop(path).set_result(found))
+            loop.call_soon_threadsafe(lambda: self._pending.pop(path).set_result(path_state))

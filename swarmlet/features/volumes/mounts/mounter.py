@@ -140,7 +140,8 @@ class VolumeMounter:
                     names = decisions.named_volumes_in_use(self._state(), node_loop.local_tasks())
                     if self._mounted - names or not is_swept:
                         self._mounted &= names
-                        if not (is_swept := await self._remove_volumes_except(names)):
+                        is_swept = await self._remove_volumes_except(names)
+                        if not is_swept:
                             await asyncio.sleep(CLEANUP_RETRY_S)
                             continue
                     self._mounted |= names
@@ -173,11 +174,13 @@ class VolumeMounter:
         outdated = []
         for task in self._node_loop().local_tasks():
             is_running = task.may_start and task.id in statuses and statuses[task.id].phase is Phase.RUNNING
-            for mount in (mount for mount in task.template.mounts if mount.seed_value and is_running):
+            for mount in task.template.mounts:
+                if not (is_running and mount.seed_value):
+                    continue
                 ref = task.volumes.get(mount.target)
                 seed = find_desired_seed(state, mount.seed)
                 delivery = state.volumes[ref.name].value.delivery if ref and ref.name in state.volumes else None
-                if seed and delivery and seed.id == mount.seed_value != delivery.value:
+                if seed and delivery and seed.id == mount.seed_value and delivery.value != seed.id:
                     outdated.append((task, mount))
         return outdated
 
@@ -186,12 +189,16 @@ class VolumeMounter:
         if not mount.seed_value:
             return
         async with self._locks.setdefault(task.volumes[mount.target].id, asyncio.Lock()):
-            volume = self._check_state(task)[1][mount.target]
-            if (seed := find_desired_seed(self._state(), mount.seed)) is None:
+            _, volumes = self._check_state(task)
+            volume = volumes[mount.target]
+            seed = find_desired_seed(self._state(), mount.seed)
+            if seed is None:
                 return
+
             epoch, result = self._merged.pop(volume.id, (0, Delivery(value="")))
             try:
-                if (epoch, result.value) != (volume.epoch, seed.id) or result.conflicts or result.held_back:
+                is_merged = epoch == volume.epoch and result.value == seed.id
+                if not is_merged or result.conflicts or result.held_back:
                     result = await self._seeds.merge(task, volume, seed, _keep_owner)
                 self._merged[volume.id] = volume.epoch, result
                 if volume.delivery is None or volume.delivery.outcome != result.outcome:
@@ -222,14 +229,18 @@ class VolumeMounter:
         async with AsyncExitStack() as locks:
             for id_ in sorted(ids):
                 await locks.enter_async_context(self._locks.setdefault(id_, asyncio.Lock()))
+
             task, volumes = self._check_state(task)
-            new = {volume.id: volume for volume in volumes.values() if volume.id in ids and not volume.is_provisioned}
+            unprovisioned = {
+                volume.id: volume for volume in volumes.values() if volume.id in ids and not volume.is_provisioned
+            }
             if unregistered_targets(self._state(), task, image_volumes):
-                new = {}  # the leader registers those first
-            for volume in new.values():
+                unprovisioned = {}  # the leader registers those first
+            for volume in unprovisioned.values():
                 await self._create(task, template, volume, _mounts_of(volume, template, volumes))
+
             try:
-                await self._leader.report(task.id, image_volumes, new)
+                await self._leader.report(task.id, image_volumes, unprovisioned)
             except SwarmletError as error:
                 raise VolumeUnavailable(f"the leader has not recorded its new volumes: {error}") from None
 
@@ -265,10 +276,10 @@ class VolumeMounter:
             await give_to_user(await self._store.mount_path(volume.ref))
 
     async def _exists(self, volume: Volume) -> bool:
-        found = await self.host_paths.probe(volume.path)
-        if found is PathState.UNKNOWN:
+        path_state = await self.host_paths.probe(volume.path)
+        if path_state is PathState.UNKNOWN:
             raise VolumeUnavailable(f"{volume.path} does not respond on {self._node_name}: check its file system")
-        return found is not PathState.MISSING
+        return path_state is not PathState.MISSING
 
     def _unusable(self, volume: Volume, cause: str) -> VolumeUnavailable:
         place = f"volume {volume.name} is not usable on {self._node_name}"

@@ -46,18 +46,19 @@ class SeedMerger:
         keys = await self._value_keys(task.id)
         state = self._state()
         versions = list_bundle_versions(state, seed.secret.partition("/")[2])
-        indexes = {
-            id_: BundleIndex.model_validate_json(SecretEnvelope(value.text, keys[id_]).decrypt())
-            for id_, value in versions.items()
-            if id_ in keys and value.bundle and not is_bundle_lost(state, value.bundle)
-        }
+        indexes = {}
+        for id_, value in versions.items():
+            if id_ in keys and value.bundle and not is_bundle_lost(state, value.bundle):
+                encoded_index = SecretEnvelope(value.text, keys[id_]).decrypt()
+                indexes[id_] = BundleIndex.model_validate_json(encoded_index)
         if seed.id not in indexes:
             raise StorageError("the files that were sent for it are not available: deploy the stack again")
+
         listing = await self._reader.read_listing(indexes[seed.id])
         planner = MergePlanner()
-        last = volume.delivery
+        last_delivery = volume.delivery
         directory = await self._store.mount_path(volume.ref)
-        if last is None and (not volume.is_provisioned or await asyncio.to_thread(_is_empty, directory)):
+        if last_delivery is None and (not volume.is_provisioned or await asyncio.to_thread(_is_empty, directory)):
             if listing.owner is None and not volume.is_provisioned:
                 await give_to_user(directory)
             steps = planner.plan_first(listing, is_unused=not volume.is_provisioned)
@@ -66,10 +67,13 @@ class SeedMerger:
                 # One invalid version must not block the later ones. None of its files has been delivered.
                 with suppress(InvalidBundle):
                     sent = listing if id_ == seed.id else await self._reader.read_listing(index)
-                    await asyncio.to_thread(planner.add_sent, sent, is_last=last is not None and id_ == last.value)
-            is_rollback = last is not None and seed.version < versions.get(last.value, seed).version
-            conflicts = last.conflicts if last else ()
+                    await asyncio.to_thread(
+                        planner.add_sent, sent, is_last=last_delivery is not None and id_ == last_delivery.value
+                    )
+            is_rollback = last_delivery is not None and seed.version < versions.get(last_delivery.value, seed).version
+            conflicts = last_delivery.conflicts if last_delivery else ()
             steps = await asyncio.to_thread(planner.plan_update, listing, conflicts, is_rollback=is_rollback)
+
         contents = self._reader.read_contents(indexes[seed.id])
         result = await self._store.merge(volume.ref, steps, count_allowed_deletions(listing), contents) if steps else {}
         return Delivery(value=seed.id, **result)

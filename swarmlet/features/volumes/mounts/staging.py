@@ -57,12 +57,14 @@ class HostPathStager:
         if not paths or not self._has_containers:
             yield {}
             return
+
         requests = {}
         staged_paths = {}
         for target, path in paths.items():
             name = hashlib.sha256(target.encode()).hexdigest()[:16]
             requests[target] = PathRequest(name, path, mounts_by_target[target].may_create_source_directory)
             staged_paths[target] = StagedPath(path, str(self._store.directory / STAGING_NAME / owner / name))
+
         # A cancelled operation may still be releasing the same names.
         async with self._locks.setdefault(owner, asyncio.Lock()), AsyncExitStack() as jobs:
             await self._start_holder(jobs, owner, requests)

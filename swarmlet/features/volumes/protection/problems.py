@@ -45,8 +45,8 @@ def find_problems(state: ClusterState, now: float) -> Iterator[BackupProblem]:
     """Yield the problems of the volumes' backups, and then those of the repositories."""
     for name, stored in sorted(records_of(state).items()):
         volume = state.volumes.get(name)
-        if volume and (found := list(_describe_faults(state, stored.value, volume.value))):
-            message = f"volume {name}: {'; '.join(found)}"
+        if volume and (faults := list(_describe_faults(state, stored.value, volume.value))):
+            message = f"volume {name}: {'; '.join(faults)}"
             yield BackupProblem(name, stored.value.stack, message, f"swarmlet volume backup ls {name}")
     yield from _find_overdue(state, now)
     for _, repository in sorted(repositories_of(state).items()):
@@ -56,41 +56,49 @@ def find_problems(state: ClusterState, now: float) -> Iterator[BackupProblem]:
 def describe_problems(state: ClusterState, now: float) -> list[str]:
     """Return the lines for `swarmlet status`: all problems, and the passwords that exist only in the cluster."""
     lines = [str(problem) for problem in find_problems(state, now)]
-    return lines + [
-        f"backup repository {name} is unreadable without its password if the cluster is lost: keep the output of "
-        f"'swarmlet volume backup repository password {name}' in a safe place"
-        for name, stored in sorted(repositories_of(state).items())
-        if not stored.value.is_password_exported
-    ]
+    for name, stored in sorted(repositories_of(state).items()):
+        if not stored.value.is_password_exported:
+            lines.append(
+                f"backup repository {name} is unreadable without its password if the cluster is lost: keep the output "
+                f"of 'swarmlet volume backup repository password {name}' in a safe place"
+            )
+    return lines
 
 
 def _describe_faults(state: ClusterState, record: VolumeBackups, volume: Volume) -> Iterator[str]:
     holder = record.backups[-1].node if record.backups else NO_NODE
     newest = record.newest_of(volume.id)
-    own = [backup for backup in record.backups if record.owner_of(backup) == volume.id]
+    own_backups = [backup for backup in record.backups if record.owner_of(backup) == volume.id]
     if holder and holder not in state.nodes:
         yield "its newest backup is gone: its node was removed"
     if record.missing:
         yield f"the repository no longer has its backup {format_name_list(record.missing)}"
-    if own and all(backup.is_on_volumes_disk and backup.node == volume.node for backup in own):
+    if own_backups and all(backup.is_on_volumes_disk and backup.node == volume.node for backup in own_backups):
         yield f"its data and all its backups are on one disk of {node_name(state, volume.node)}"
+
+    test = record.last_test_of(volume.id)
     failures = {
         "its backups could not be checked": record.check_error,
         "its last backup failed": record.error,
         "its newest backup is suspect": newest.warning if newest else "",
-        "its test restore failed": test.error if (test := record.last_test_of(volume.id)) else "",
+        "its test restore failed": test.error if test else "",
         "its expired backups were not deleted": record.prune_error,
         "it could not be restored": record.restore_error,
     }
-    yield from (f"{what}: {why}" for what, why in failures.items() if why)
+    for summary, cause in failures.items():
+        if cause:
+            yield f"{summary}: {cause}"
 
 
 def _find_overdue(state: ClusterState, now: float) -> Iterator[BackupProblem]:
     for volume, policy in scheduled_volumes(state):
-        own = record_of(state, volume)
-        newest = own and own.newest_of(volume.id)
-        since = newest.created_at if newest else max(own.created_at if own else now, volume.created_at)
-        if now > next_scheduled(policy, max(since, own.restored_at if own else 0)) + OVERDUE_AFTER_S:
+        record = record_of(state, volume)
+        newest = record and record.newest_of(volume.id)
+        recorded_at = record.created_at if record else now
+        since = newest.created_at if newest else max(recorded_at, volume.created_at)
+        restored_at = record.restored_at if record else 0
+        due_at = next_scheduled(policy, max(since, restored_at))
+        if now > due_at + OVERDUE_AFTER_S:
             message = f"volume {volume.name} has had no backup since {format_time(since)}"
             yield BackupProblem(volume.name, volume.stack, message, f"swarmlet volume backup run {volume.name}", True)
 

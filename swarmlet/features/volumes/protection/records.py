@@ -42,22 +42,32 @@ def tests_of(state: ClusterState) -> Mapping[str, Versioned[RestoreTestRun]]:
 
 def find_set(state: ClusterState, stack: StackName, set_id: str) -> dict[str, Backup]:
     """Return the backups of a set, by the name of their record."""
-    records = (stored.value for _, stored in sorted(records_of(state).items()) if stored.value.stack == stack)
-    return {record.name: backup for record in records if (backup := record.find_in_set(set_id))}
+    backups = {}
+    for _, stored in sorted(records_of(state).items()):
+        record = stored.value
+        if record.stack == stack and (backup := record.find_in_set(set_id)):
+            backups[record.name] = backup
+    return backups
 
 
 def find_left_out(state: ClusterState, backup: Backup, members: Iterable[Volume]) -> Iterator[Volume]:
     """Yield the volumes of a group that have no part in a backup's set, or have lost it."""
     for member in members:
         record = record_of(state, member)
-        if all(part.set_id != backup.set_id for part in (record.backups_of(member.id) if record else ())):
+        backups = record.backups_of(member.id) if record else ()
+        if all(part.set_id != backup.set_id for part in backups):
             yield member
 
 
 def has_backups(state: ClusterState, repository: str) -> bool:
     """Return whether a repository holds a recorded backup, or is getting one."""
-    records = (stored.value for stored in records_of(state).values())
-    return any(item.repository == repository for record in records for item in (*record.backups, record.run) if item)
+    for stored in records_of(state).values():
+        record = stored.value
+        if any(backup.repository == repository for backup in record.backups):
+            return True
+        if record.run and record.run.repository == repository:
+            return True
+    return False
 
 
 def is_being_tested(state: ClusterState, record: VolumeBackups) -> bool:
@@ -68,10 +78,13 @@ def is_being_tested(state: ClusterState, record: VolumeBackups) -> bool:
 
 def find_restores(state: ClusterState, record: VolumeBackups) -> Iterator[tuple[VolumeOperation, Backup]]:
     """Yield the unfinished operations that read a record's backups, each with the backup."""
-    for operation in (stored.value for stored in state.volume_operations.values() if not stored.value.is_finished):
+    for stored in state.volume_operations.values():
+        operation = stored.value
         source = operation.restore_from
-        for volume, name in source.records.items() if source else ():
-            if source and name == record.name and (backup := record.find(source.names[volume])):
+        if operation.is_finished or source is None:
+            continue
+        for volume, record_name in source.records.items():
+            if record_name == record.name and (backup := record.find(source.names[volume])):
                 yield operation, backup
 
 
@@ -97,8 +110,8 @@ def build_record_write(state: ClusterState, record: VolumeBackups, reason: str =
     name = record.volume_name
     former = records.get(name)
     step = build_write(record.model_copy(update={"name": name}), former, reason)
-    if own := records.get(_archive_name(name, record.stack)):
-        step = step.merge(own.build_delete())
+    if own_archive := records.get(_archive_name(name, record.stack)):
+        step = step.merge(own_archive.build_delete())
     if former and former.value.stack != record.stack and former.value.backups:
         fields = {**IDLE, "pending_restore": "", "name": _archive_name(name, former.value.stack)}
         step = step.merge(build_write(former.value.model_copy(update=fields), None))
@@ -113,8 +126,11 @@ def build_restore_release(state: ClusterState, stack: StackName) -> Transaction:
     """Give up the failed restores that keep a stack's services stopped. Restores in progress still hold them."""
     step = Transaction((), ())
     for volume in state.tables[VOLUMES].by["stack"].get(stack, {}).values():
-        record = record_of(state, volume.value) if volume.value.is_awaiting_restore else None
-        if volume.value.is_awaiting_restore and not (record and (record.pending_restore or record.restore_operation)):
+        if not volume.value.is_awaiting_restore:
+            continue
+        record = record_of(state, volume.value)
+        is_in_progress = record and (record.pending_restore or record.restore_operation)
+        if not is_in_progress:
             step = step.merge(volume.build_update(is_awaiting_restore=False))
     return step
 
@@ -138,8 +154,9 @@ def find_state_nodes(inputs: ReconcileInput, repository: BackupRepository) -> li
     """Return where a repository keeps the cluster state: beside its backups on each available node, or on no node."""
     if not repository.is_on_nodes:
         return [NO_NODE]
-    backups = (backup for stored in records_of(inputs.state).values() for backup in stored.value.backups)
-    holders = {backup.node for backup in backups if backup.repository == repository.name}
+    holders = set[NodeId]()
+    for stored in records_of(inputs.state).values():
+        holders.update(backup.node for backup in stored.value.backups if backup.repository == repository.name)
     return sorted(node for node in holders if is_available(inputs, node))
 
 

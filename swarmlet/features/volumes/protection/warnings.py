@@ -28,6 +28,7 @@ def find_protection_warnings(
         replica = next((replica for replica in usage.claims if replica.service == id_), Replica(id_, 1))
         group = _Group(after, usage, usage.group_of(replicas=[replica]))
         warnings += (*group.check_failover(), *group.check_backups(), *group.check_earlier_backups())
+
         kind = identify_server(spec.template) if spec.job is None and spec.pin_to_data else None
         is_decided = any(options.backup or options.is_left_out_of_backups for options in group.options.values())
         if kind and id_ not in before.services and not is_decided:
@@ -37,6 +38,7 @@ def find_protection_warnings(
                 f"{id_} is replicated, but without '--appendonly yes' it writes to disk only now and then: a failover "
                 "may lose an hour of its writes"
             )
+
     if unprotected:
         warnings.append(
             f"the data of {format_name_list(unprotected)} has no backup: write 'x-swarmlet: {{backup: {{}}}}' under "
@@ -47,11 +49,12 @@ def find_protection_warnings(
 
 def _has_append_only_file(spec: ServiceSpec) -> bool:
     """Return whether a Redis service is known to log every write, by its command or a configuration file."""
-    variables = [word for value in spec.template.environment.values() for word in value.split()]
-    files = [word for file in spec.template.files for word in file.content.decode(errors="replace").split()]
-    arguments = [
-        word.lstrip("-").strip("'\"").lower() for word in (*list_command_arguments(spec.template), *variables, *files)
-    ]
+    words = list(list_command_arguments(spec.template))
+    for value in spec.template.environment.values():
+        words += value.split()
+    for file in spec.template.files:
+        words += file.content.decode(errors="replace").split()
+    arguments = [word.lstrip("-").strip("'\"").lower() for word in words]
     return ("appendonly", "yes") in pairwise(arguments)
 
 
@@ -65,7 +68,9 @@ class _Group:
         self.options: dict[str, VolumeOptions] = {}
         for replica in group.replicas:
             declared = inputs.state.services[replica.service].value.spec.volume_options
-            for claim in (claim for claim in usage.claims.get(replica, ()) if not claim.mount.read_only):
+            for claim in usage.claims.get(replica, ()):
+                if claim.mount.read_only:
+                    continue
                 stored = inputs.state.volumes.get(claim.name) if claim.mount.is_external else None
                 self._claims[claim.name] = claim
                 self.options[claim.name] = (
@@ -89,8 +94,9 @@ class _Group:
 
     def check_backups(self) -> Iterator[str]:
         policies = {name: options.backup for name, options in self.options.items() if options.backup}
-        unmanaged = (claim for claim in self._claims.values() if claim.mount.volume_class is not VolumeClass.LOCAL)
-        if policies and (targets := [claim.mount.target for claim in unmanaged]):
+        claims = self._claims.values()
+        targets = [claim.mount.target for claim in claims if claim.mount.volume_class is not VolumeClass.LOCAL]
+        if policies and targets:
             yield (
                 f"the backups of {format_name_list(list(policies))} do NOT include {format_name_list(targets)}, which "
                 "its services also write to: host paths and network shares are never backed up"
@@ -101,7 +107,9 @@ class _Group:
 
     def check_earlier_backups(self) -> Iterator[str]:
         state = self._inputs.state
-        for name in (name for name in self.options if name not in state.volumes and name in records_of(state)):
+        for name in self.options:
+            if name in state.volumes or name not in records_of(state):
+                continue
             record = records_of(state)[name].value
             if record.backups and any(state.services[id_].value.stack == record.stack for id_ in self._group.services):
                 yield (
@@ -120,9 +128,11 @@ class _Group:
             return (
                 f"gets NO BACKUPS while {name} is read-only: see 'swarmlet volume backup repository take-over --help'"
             )
+
         allowed = find_storage_nodes(self._inputs, self._group, NO_NODE)
-        others = len(allowed) - (volume not in state.volumes or state.volumes[volume].value.node in allowed)
-        if url == NODES_URL and others < 1:
+        takes_allowed_node = volume not in state.volumes or state.volumes[volume].value.node in allowed
+        other_node_count = len(allowed) - int(takes_allowed_node)
+        if url == NODES_URL and other_node_count < 1:
             cause = "no other node that its placement constraints allow can store them"
             return f"gets NO BACKUPS, because {cause}: choose S3, SFTP or a second disk with {set_command}"
         if url.startswith(("s3:", "sftp:")) and any(state.role_of(node) is not NodeRole.VOTER for node in allowed):

@@ -87,15 +87,15 @@ async def create_volume(call: Call[VolumeCreateRequest]) -> VolumeOperationView:
 @routes.handle(endpoints.REMOVE_VOLUME)
 async def remove_volume(call: Call[None, VolumeRemovalQuery]) -> VolumeOperationView:
     """Delete a volume that no service uses, with its replicas and snapshots."""
-    only = call.query
+    conditions = call.query
 
     def build(inputs: ReconcileInput) -> NewOperation:
         volume = volume_from_path(call, inputs.state)
-        if only.id not in (None, volume.id):
+        if conditions.id not in (None, volume.id):
             raise web.HTTPConflict(text=f"volume {volume.name} was created again: see 'swarmlet volume ls'")
         if not all(call.principal.can_read(user.id) for user in users_of(inputs.state, volume).services):
             raise web.HTTPConflict(text=f"volume {volume.name} is used by another stack: ask an admin")
-        return builders.build_delete(inputs, volume.name, is_prune=only.prune, force=only.force)
+        return builders.build_delete(inputs, volume.name, is_prune=conditions.prune, force=conditions.force)
 
     return await start_operation(call, build)
 
@@ -153,12 +153,15 @@ async def remove_snapshot(call: Call) -> WriteReply:
     inputs = agent.take_snapshot().reconcile_input
     operation = inputs.state.operation_of(volume)
     names = builders.find_snapshot_set(inputs, volume, name, node)
+
     restored = operation.restore_from.names.get(volume.name) if operation and operation.restore_from else None
     if operation and name in (operation.snapshot, restored):
         raise web.HTTPConflict(text=f"a {operation.kind} is using it: see 'swarmlet volume inspect {volume.name}'")
     if call.is_dry_run:
         call.end_dry_run(f"delete the snapshot {name} of volume {', '.join(names)}")
-    for ref, snapshot in [(inputs.state.volumes[member].value.ref, names[member]) for member in reversed(names)]:
+
+    snapshots = [(inputs.state.volumes[member].value.ref, names[member]) for member in reversed(names)]
+    for ref, snapshot in snapshots:
         await agent.get(VolumeCalls).delete_snapshot(node, ref, snapshot)
     return WriteReply(revision=agent.consensus.store.revision)
 
@@ -240,7 +243,8 @@ def volume_from_path(call: Call, state: ClusterState) -> Volume:
 
 def operation_from_path(call: Call, state: ClusterState) -> VolumeOperation:
     """Return the path's volume operation. Raises `NotFound`."""
-    stored = state.volume_operations.get(id_ := call.path["operation"])
+    id_ = call.path["operation"]
+    stored = state.volume_operations.get(id_)
     if stored is None:
         raise NotFound(f"no volume operation has the id {id_!r}: see 'swarmlet volume ls'")
     return stored.value
@@ -267,11 +271,12 @@ async def locate_snapshot(call: Call, name: str) -> tuple[Volume, NodeId]:
 
 def _count_just_taken(agent: AgentContext, volume: Volume, name: str) -> int:
     """Return how many volumes a recent operation has given that snapshot, or 0 if there was none."""
-    operations = (stored.value for stored in agent.consensus.replica.state.volume_operations.values())
-    done = (operation for operation in operations if operation.step is OperationStep.DONE)
-    return max(
-        (len(found.volumes) for found in done if found.snapshot == name and volume.ref in found.volumes), default=0
-    )
+    set_size = 0
+    for stored in agent.consensus.replica.state.volume_operations.values():
+        operation = stored.value
+        if operation.step is OperationStep.DONE and operation.snapshot == name and volume.ref in operation.volumes:
+            set_size = max(set_size, len(operation.volumes))
+    return set_size
 
 
 def _authorize_operation(principal: Principal, state: ClusterState, operation: VolumeOperation) -> None:

@@ -19,6 +19,7 @@ async def extract(helper: HelperClient, tree: str, chunks: AsyncIterable[bytes],
             head = b""
             while len(head) < len(GZIP_MAGIC) and (chunk := await anext(source, None)) is not None:
                 head += chunk
+
             is_gzip = head.startswith(GZIP_MAGIC)
             tail = b""
             chunk = head
@@ -35,6 +36,7 @@ async def extract(helper: HelperClient, tree: str, chunks: AsyncIterable[bytes],
                 deadline.reschedule(loop.time() + stall_timeout_s)
     except TimeoutError:
         raise TransferFailed(f"the archive made no progress for {stall_timeout_s:g} s") from None
+
     # tar accepts an archive that was cut between two files. gzip has its own check.
     if chunk is None and not is_gzip and tail != END_OF_ARCHIVE:
         raise TransferFailed("the archive is incomplete: it lacks the end-of-archive marker")

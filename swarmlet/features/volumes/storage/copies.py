@@ -54,6 +54,12 @@ class Copy:
 def find_common_snapshot(copy: Copy | None, group: Iterable[Copy | None]) -> SyncSnapshot | None:
     """Return a copy's newest sync snapshot that all replicas of its group have too. Only that may be promoted."""
     replicas = [member for member in group if member and member.role is CopyRole.REPLICA]
-    names = [{snapshot.name for snapshot in member.sync_snapshots} for member in replicas]
-    own = reversed(copy.sync_snapshots if copy else ())
-    return next((snapshot for snapshot in own if all(snapshot.name in held for held in names)), None)
+    own_snapshots = copy.sync_snapshots if copy else ()
+    common_names = {snapshot.name for snapshot in own_snapshots}
+    for replica in replicas:
+        common_names &= {snapshot.name for snapshot in replica.sync_snapshots}
+
+    for snapshot in reversed(own_snapshots):
+        if snapshot.name in common_names:
+            return snapshot
+    return None

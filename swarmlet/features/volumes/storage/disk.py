@@ -224,11 +224,10 @@ class Disk:
     def _replace_damaged_marker(self, volume: VolumeId) -> None:
         homes = {False: self._home(volume), True: self.directory / POOL_NAME / volume}
         with self._marker_lock:
-            trees = [
-                Tree(directory=name, kind=TreeKind.TRASH, is_btrfs=is_btrfs)
-                for is_btrfs, home in homes.items()
-                for name in _list_names(home, TREE_PATTERN)
-            ]
+            trees = []
+            for is_btrfs, home in homes.items():
+                for name in _list_names(home, TREE_PATTERN):
+                    trees.append(Tree(directory=name, kind=TreeKind.TRASH, is_btrfs=is_btrfs))
             self._write(Marker(id=volume, trees=tuple(trees)))
 
     def _write(self, marker: Marker) -> None:
@@ -241,12 +240,14 @@ class Disk:
                 home.rmdir()
             sync_directory(self.directory)
             return
+
         if not strict_paths.exists(home):
             self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.directory.chmod(0o700)
             home.mkdir(mode=0o700)
             sync_directory(self.directory)
             sync_directory(self.directory.parent)
+
         try:
             _write_marker(home, marker)
         except OSError as error:
@@ -254,6 +255,7 @@ class Disk:
                 raise
             reserve.unlink(missing_ok=True)
             _write_marker(home, marker)
+
         with suppress(OSError):
             self._link_data(marker)
             if not strict_paths.exists(reserve) and _free_bytes(self.directory) > 4 * RESERVE_BYTES:

@@ -52,7 +52,8 @@ class Freezer:
         try:
             async with self._helper.start("freeze", cgroups=list(cgroups), deadline=find_deadline()) as job:
                 try:
-                    if is_frozen := bool(await asyncio.wait_for(job.read(), STOP_TIMEOUT_S)):
+                    is_frozen = bool(await asyncio.wait_for(job.read(), STOP_TIMEOUT_S))
+                    if is_frozen:
                         await run_with_background(_call(work), extend(job))
                 finally:
                     job.close_input()

@@ -169,19 +169,23 @@ class Marker(FrozenModel):
         `keep` names a sync snapshot that must stay, because it is the newest that the whole group has.
         """
         self.check_accepts_replica(ref)
-        marker = self.without(*(other for other in self.sync_snapshots if other.name == tree.name))
+        same_name = [other for other in self.sync_snapshots if other.name == tree.name]
+        marker = self.without(*same_name)
         marker = marker.with_snapshot_of(self.find(TreeKind.DATA), f"diverged-epoch-{self.epoch}", now)
         marker = marker.with_completed(tree).changed(epoch=ref.epoch, role=CopyRole.REPLICA, acknowledged={})
-        return marker.without(*(old for old in marker.sync_snapshots[:-SYNC_SNAPSHOTS_KEPT] if old.name != keep))
+        outdated = [old for old in marker.sync_snapshots[:-SYNC_SNAPSHOTS_KEPT] if old.name != keep]
+        return marker.without(*outdated)
 
     def pruned_for(self, replica_nodes: Collection[str]) -> Self:
         """Discard the primary's sync snapshots that no replica needs as the parent of its next transfer."""
         acknowledged = {node: name for node, name in self.acknowledged.items() if node in replica_nodes}
-        # A node that has confirmed nothing in this epoch may still have a snapshot of an earlier one.
-        keeps_earlier = len(acknowledged) < len(replica_nodes)
-        older = self.sync_snapshots[:-SYNC_SNAPSHOTS_KEPT]
-        inherited = [tree for tree in self.sync_snapshots if tree.epoch < self.epoch and keeps_earlier]
         offered = {node: name for node, name in self.offered.items() if node in replica_nodes}
-        needed = {*acknowledged.values(), *offered.values(), *(tree.name for tree in inherited[-SYNC_SNAPSHOTS_KEPT:])}
-        marker = self.without(*(tree for tree in older if tree.name not in needed))
+        needed_names = {*acknowledged.values(), *offered.values()}
+        # A node that has confirmed nothing in this epoch may still have a snapshot of an earlier one.
+        if len(acknowledged) < len(replica_nodes):
+            inherited = [tree for tree in self.sync_snapshots if tree.epoch < self.epoch]
+            needed_names.update(tree.name for tree in inherited[-SYNC_SNAPSHOTS_KEPT:])
+
+        older = self.sync_snapshots[:-SYNC_SNAPSHOTS_KEPT]
+        marker = self.without(*(tree for tree in older if tree.name not in needed_names))
         return marker.changed(acknowledged=acknowledged, offered=offered)

@@ -72,12 +72,16 @@ class Replicator:
 
         with ExitStack() as in_use:
             for ref in group:
-                parts.append((ref, *await self._begin_snapshot(ref, name, in_use)))
+                data, tree = await self._begin_snapshot(ref, name, in_use)
+                parts.append((ref, data, tree))
+
             if len(parts) == 1:
                 await clone_all()
             else:
-                await self._disk.helper.run("sync", tree=self._disk.locate(parts[0][0].id, parts[0][1]))
+                first_ref, first_data, _ = parts[0]
+                await self._disk.helper.run("sync", tree=self._disk.locate(first_ref.id, first_data))
                 await freeze(clone_all, FREEZE_LIMIT_S)
+
             for ref, _, tree in parts:
                 await self._disk.update(ref.id, partial(complete, ref, tree))
         return name
@@ -90,6 +94,7 @@ class Replicator:
             raise StorageError(f"volume {ref.name} is not stored on btrfs, so it cannot be replicated")
         await self._disk.tidy(ref.id)  # first, because a full pool has no space for another snapshot
         await self._disk.require_files(ref.id, data)
+
         sequence = max((tree.sequence for tree in marker.sync_snapshots), default=0) + 1
         tree = new_tree(TreeKind.SYNC, is_btrfs=True, name=name, epoch=ref.epoch, sequence=sequence)
         in_use.enter_context(self._disk.using(data, tree))
@@ -105,6 +110,7 @@ class Replicator:
         tree = next((tree for tree in snapshots if (tree.name, tree.epoch) == (name, ref.epoch)), None)
         if tree is None:
             raise CopyMissing(f"volume {ref.name} has no such snapshot to replicate")
+
         parent = next((other for other in reversed(snapshots) if other.name in inventory.names), None)
         with self._disk.using(tree, parent):
             await self._disk.require_files(ref.id, tree)
@@ -115,6 +121,7 @@ class Replicator:
                 parent_name = parent and self._disk.locate(ref.id, parent)
                 async with self._disk.helper.start("btrfs-send", tree=location, parent=parent_name) as job:
                     await link.pump(job, _count_bytes(progress))
+
             if not (await link.receive(Status)).is_complete:
                 raise TransferFailed("the other node did not confirm the transfer")
             await self._disk.update(
@@ -142,11 +149,11 @@ class Replicator:
         await self._disk.call(self._disk.directory.mkdir, 0o700, True, True)
         await self._disk.mount_pool(may_create=True)
         await self._disk.tidy(volume)
-        return [
-            tree
-            for tree in marker.sync_snapshots
-            if await self._disk.call(strict_paths.is_dir, self._disk.path_of(volume, tree))
-        ]
+        existing = []
+        for tree in marker.sync_snapshots:
+            if await self._disk.call(strict_paths.is_dir, self._disk.path_of(volume, tree)):
+                existing.append(tree)
+        return existing
 
     async def _receive_snapshot(
         self, ref: VolumeRef, link: Link, offer: SyncOffer, keep: str, progress: Progress
@@ -155,6 +162,7 @@ class Replicator:
         name = self._disk.locate(ref.id, tree)
         pool = self._disk.directory_for(is_btrfs=True)
         await self._disk.call(check_space, pool)
+
         try:
             with self._disk.using(tree):
                 await self._disk.update(ref.id, lambda marker: marker.changed(name=ref.name).with_tree(tree))

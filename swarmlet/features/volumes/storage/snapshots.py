@@ -61,12 +61,14 @@ class Snapshotter:
         earlier = (await self._disk.read(refs[0].id)).find(TreeKind.SNAPSHOT, request.name)
         if earlier and earlier.is_complete:
             return
+
         with ExitStack() as in_use:
             parts = [await self._begin(ref, request, in_use) for ref in refs]
             copied = [part for part in parts if not part.data.is_btrfs]
             count = await self._check_space(parts, progress)
             guards = [watch_space(self._disk.directory)] if copied else []
             pause_s = await run_with_background(self._fill(parts, freeze, count), *guards)
+
             # Host clock: snapshots expire by it, also on a node that is cut off.
             created_at = time.time()
             fields = {"created_at": created_at, "warning": request.warning, "pause_s": pause_s}
@@ -100,9 +102,10 @@ class Snapshotter:
     async def _check_space(self, parts: Sequence[_Part], progress: Progress) -> Callable[[int], None]:
         """Raise `NotEnoughSpace` unless all copies fit. Return a function that counts copied bytes."""
         total_bytes = present_bytes = copied_bytes = 0
-        for part in (part for part in parts if not part.data.is_btrfs):
-            total_bytes += await self._disk.measure(part.ref.id, part.data)
-            present_bytes += await self._disk.measure(part.ref.id, part.tree)
+        for part in parts:
+            if not part.data.is_btrfs:
+                total_bytes += await self._disk.measure(part.ref.id, part.data)
+                present_bytes += await self._disk.measure(part.ref.id, part.tree)
         for is_btrfs in {part.data.is_btrfs for part in parts}:
             await self._disk.require_space(0 if is_btrfs else total_bytes - present_bytes, is_btrfs=is_btrfs)
 
@@ -162,8 +165,13 @@ class Snapshotter:
             began = time.monotonic()
             await freeze(partial(capture_all, is_thorough), FREEZE_LIMIT_MAX_S if is_thorough else limit_s)
             pause_s += time.monotonic() - began
-            found = [await read_digest(helper, locate(p.ref.id, p.tree), is_final=True, syncs=True) for p in digests]
-            if found == list(digests.values()):
+
+            copy_digests = []
+            for part in digests:
+                copy_digests.append(
+                    await read_digest(helper, locate(part.ref.id, part.tree), is_final=True, syncs=True)
+                )
+            if copy_digests == list(digests.values()):
                 return pause_s
         raise TransferFailed("the copy differs from its source: check that no program of the host writes to the volume")
 

@@ -14,7 +14,8 @@ WATCH_INTERVAL_S = 0.05
 
 def check_space(directory: Path, needed_bytes: int = 0) -> None:
     """Raise `NotEnoughSpace` unless a directory's file system has the needed bytes beyond its reserve. Blocks."""
-    space = shutil.disk_usage(next(path for path in (directory, *directory.parents) if strict_paths.exists(path)))
+    nearest_existing = next(path for path in (directory, *directory.parents) if strict_paths.exists(path))
+    space = shutil.disk_usage(nearest_existing)
     reserve_bytes = compute_reserve_bytes(space.total)
     if space.free - needed_bytes < reserve_bytes:
         need = f"{format_size(needed_bytes)} are needed, but " if needed_bytes > 0 else ""

@@ -572,7 +572,18 @@ def _find_current(marker: Marker) -> Tree | None:
 
 def _describe(marker: Marker) -> Copy:
     incoming = marker.find(TreeKind.INCOMING)
-    snapshots = (tree for tree in marker.trees if tree.kind is TreeKind.SNAPSHOT and tree.is_complete)
+    snapshots = []
+    partial_snapshots = []
+    for tree in marker.trees:
+        if tree.kind is not TreeKind.SNAPSHOT:
+            continue
+        if tree.is_complete:
+            snapshots.append(
+                SnapshotInfo(name=tree.name, created_at=tree.created_at, epoch=tree.epoch, set_id=tree.set_id)
+            )
+        else:
+            partial_snapshots.append(tree.name)
+
     is_btrfs = (_find_current(marker) or incoming or marker.trees[-1]).is_btrfs
     return Copy(
         id=marker.id,
@@ -582,12 +593,7 @@ def _describe(marker: Marker) -> Copy:
         volume_class=VolumeClass.BTRFS if is_btrfs else VolumeClass.LOCAL,
         has_data=marker.find(TreeKind.DATA) is not None,
         sync_snapshots=tuple(SyncSnapshot(tree.name, tree.epoch, tree.created_at) for tree in marker.sync_snapshots),
-        snapshots=tuple(
-            SnapshotInfo(name=tree.name, created_at=tree.created_at, epoch=tree.epoch, set_id=tree.set_id)
-            for tree in snapshots
-        ),
-        partial_snapshots=tuple(
-            tree.name for tree in marker.trees if tree.kind is TreeKind.SNAPSHOT and not tree.is_complete
-        ),
+        snapshots=tuple(snapshots),
+        partial_snapshots=tuple(partial_snapshots),
         incoming=Incoming(incoming.name, incoming.epoch, incoming.is_complete) if incoming else None,
     )

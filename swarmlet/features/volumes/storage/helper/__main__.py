@@ -41,12 +41,14 @@ def _supervise(directory: Path, connection: socket.socket) -> None:
     request, streams, _, _ = socket.recv_fds(connection, MESSAGE_BYTES_MAX, 2)
     if len(streams) != 2:
         return
+
     errors_in, errors_out = os.pipe()
     job = fork(lambda: _run_job(directory, request, [*streams, errors_out]))
     with suppress(OSError):
         os.setpgid(job, job)
     for descriptor in (*streams, errors_out):
         os.close(descriptor)
+
     errors = b""
     watched = [errors_in, connection.fileno()]
     # The pipe ends when the last process of the job has exited.
@@ -58,6 +60,7 @@ def _supervise(directory: Path, connection: socket.socket) -> None:
             errors = (errors + chunk)[:ERROR_BYTES_MAX]
         else:
             break
+
     status = os.waitstatus_to_exitcode(os.waitpid(job, 0)[1])
     with suppress(OSError):
         connection.send(json.dumps([status, errors.decode(errors="replace")]).encode())

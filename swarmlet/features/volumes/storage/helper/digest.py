@@ -32,6 +32,7 @@ def compute_digest(tree: Path, *, is_final: bool) -> str:
     if not is_final:
         _fill_cache(tree, cache)
         return ""
+
     digest = hashlib.sha256()
     first_links = dict[tuple[int, int], bytes]()
     for path, status in walk_tree(tree / "data", is_live=False):

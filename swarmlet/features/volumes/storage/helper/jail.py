@@ -79,6 +79,7 @@ def enter_jail(
     source = os.open(path, os.O_PATH | os.O_DIRECTORY)
     if Path(f"/proc/self/fd/{source}").readlink() != path:
         raise Refused(f"{path} leads through a symbolic link")
+
     root = path.parent  # any directory would do, since the mount is private
     mount("tmpfs", root, MS_NOSUID | MS_NODEV, "tmpfs", "mode=755,size=1m")
     os.chdir(root)
@@ -86,12 +87,14 @@ def enter_jail(
         Path(name).mkdir()
     bind(f"/proc/self/fd/{source}", "data", MS_NOSUID | MS_NODEV | MS_NOEXEC | (0 if is_writable else MS_RDONLY))
     os.close(source)
+
     for shared in (*PROGRAM_PATHS, *DEVICES, *(NETWORK_PATHS if has_network else ())):
         _share(Path(shared))
     mount("proc", "proc", MS_RDONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC, "proc", "subset=pid")
     if network_files is not None:
         mount("tmpfs", "tmp", MS_NOSUID | MS_NODEV | MS_NOEXEC, "tmpfs", "size=1g")
         _write_files(network_files)
+
     _change_root(capabilities)
 
 
@@ -108,12 +111,14 @@ def enter_sandbox(root: Path, programs: Collection[str]) -> None:
     mount("tmpfs", root, MS_NOSUID | MS_NODEV, "tmpfs", "mode=755,size=1m")
     os.chdir(root)
     Path("data").mkdir()
+
     options = f"mode=777,size={SANDBOX_DATA_MIB}m,nr_inodes={SANDBOX_FILES_MAX}"
     # Without MS_NOEXEC, with which access(2) would deny that a file is executable.
     mount("tmpfs", "data", MS_NOSUID | MS_NODEV, "tmpfs", options)
     for shared in sorted({*PROGRAM_PATHS, *DEVICES, *NETWORK_PATHS, *programs} - {"/etc/passwd"}):
         if not strict_paths.exists(Path(shared.lstrip("/"))):
             _share(Path(shared))
+
     user = os.geteuid() or SANDBOX_UID
     _write_files({"etc/passwd": f"sandbox:x:{user}:{user}::{DATA}:/bin/sh\n"})  # ssh needs an account
     _change_root(capabilities=())

@@ -88,10 +88,10 @@ def find_program(name: str) -> str:
 def run(program: str, *arguments: str | Path) -> str:
     """Run a program and return its output. Raises `Refused`. The client's deadline applies."""
     command = [find_program(program), *arguments]
-    done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, errors="replace", check=False)
-    if done.returncode:
-        raise Refused(done.stderr.strip() or f"{program} exited with status {done.returncode}")
-    return done.stdout.strip()
+    process = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, errors="replace", check=False)
+    if process.returncode:
+        raise Refused(process.stderr.strip() or f"{program} exited with status {process.returncode}")
+    return process.stdout.strip()
 
 
 def execute(program: str, *arguments: str | Path, environment: Mapping[str, str] | None = None) -> NoReturn:

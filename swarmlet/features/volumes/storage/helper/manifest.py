@@ -35,8 +35,8 @@ def compute_manifest(root: Path, exclusions: Sequence[str]) -> dict[str, object]
             fields += [status.st_uid, status.st_gid]
         if stat.S_ISREG(status.st_mode):
             fields += [status.st_size, hash_file(path)]
-            file_count = file_count + 1
-            size_bytes = size_bytes + status.st_size
+            file_count += 1
+            size_bytes += status.st_size
             is_sparse |= status.st_size - status.st_blocks * 512 >= HOLE_BYTES_MIN
         elif stat.S_ISLNK(status.st_mode):
             fields.append(os.readlink(path))  # noqa: PTH115 - Path would normalize the target

@@ -68,14 +68,17 @@ class Merge:
         deletable: list[Step] = []
         for step in deletions:
             self._try(step, lambda step, parent, name: deletable.extend(self._find_deletable(step, parent, name)))
+
         if len(deletable) > deletions_max:
             self._counts["held_back"] = len(deletable)
         else:
             for step in deletions:
                 self._try(step, self._delete)
+
         for step in steps:
             if step.signature != ABSENT:
                 self._try(step, self._put)
+
         conflicts = sorted(set(self._conflicts))
         return {**self._counts, "conflicts": conflicts[:CONFLICTS_NAMED_MAX], "conflict_count": len(conflicts)}
 
@@ -104,46 +107,49 @@ class Merge:
             yield parent
 
     def _find_deletable(self, step: Step, parent: int, name: str) -> list[Step]:
-        found = _read_signature(parent, name)
-        return [step] if found not in (ABSENT, DIRECTORY) and _may_replace(step, found, parent, name) else []
+        on_disk = _read_signature(parent, name)
+        return [step] if on_disk not in (ABSENT, DIRECTORY) and _may_replace(step, on_disk, parent, name) else []
 
     def _delete(self, step: Step, parent: int, name: str) -> None:
-        found = _read_signature(parent, name)
-        if found == ABSENT:
+        on_disk = _read_signature(parent, name)
+        if on_disk == ABSENT:
             return
-        if not _may_replace(step, found, parent, name):
-            self._conflicts += [step.path] if step.is_changed else []
-        elif found == DIRECTORY:
+        if not _may_replace(step, on_disk, parent, name):
+            if step.is_changed:
+                self._conflicts.append(step.path)
+        elif on_disk == DIRECTORY:
             os.rmdir(name, dir_fd=parent)  # it stays if it has a program's files
         else:
             os.unlink(name, dir_fd=parent)
             self._counts["deleted"] += 1
 
     def _put(self, step: Step, parent: int, name: str) -> None:
-        found = _read_signature(parent, name)
-        if found == step.signature:
+        on_disk = _read_signature(parent, name)
+        if on_disk == step.signature:
             if step.access_changes:
                 _set_access(parent, name, _change_access(step, parent, name))
             return
-        if not _may_replace(step, found, parent, name):
-            self._conflicts += [step.path] if step.is_changed else []
+        if not _may_replace(step, on_disk, parent, name):
+            if step.is_changed:
+                self._conflicts.append(step.path)
             return
-        is_edit = found.startswith(FILE) and step.signature.startswith(FILE) and step.replaces is not None
+
+        is_edit = on_disk.startswith(FILE) and step.signature.startswith(FILE) and step.replaces is not None
         access = _change_access(step, parent, name) if is_edit else _inherit(parent, step.access)
         try:
             self._stage(step, parent)
             _set_access(parent, INCOMING, access)
             os.utime(INCOMING, ns=(step.mtime_ns, step.mtime_ns), dir_fd=parent, follow_symlinks=False)
-            if _read_signature(parent, name) != found:  # staging can take long
+            if _read_signature(parent, name) != on_disk:  # staging can take long
                 self._conflicts.append(step.path)
                 return
-            if found != ABSENT and DIRECTORY in (found, step.signature):
+            if on_disk != ABSENT and DIRECTORY in (on_disk, step.signature):
                 _remove(parent, name)
             os.rename(INCOMING, name, src_dir_fd=parent, dst_dir_fd=parent)
         finally:
             _remove(parent, INCOMING)
         if step.signature != DIRECTORY:
-            self._counts["added" if found == ABSENT else "updated"] += 1
+            self._counts["added" if on_disk == ABSENT else "updated"] += 1
 
     def _stage(self, step: Step, parent: int) -> None:
         _remove(parent, INCOMING)  # left by a run that was killed
@@ -179,10 +185,10 @@ def add_time(signature: str, mtime_ns: int) -> str:
     return f"{mtime_ns} {signature}"
 
 
-def _may_replace(step: Step, found: str, parent: int, name: str) -> bool:
-    if step.replaces is None or found in step.replaces:
+def _may_replace(step: Step, on_disk: str, parent: int, name: str) -> bool:
+    if step.replaces is None or on_disk in step.replaces:
         return True
-    return found != ABSENT and add_time(found, os.lstat(name, dir_fd=parent).st_mtime_ns) in step.replaces
+    return on_disk != ABSENT and add_time(on_disk, os.lstat(name, dir_fd=parent).st_mtime_ns) in step.replaces
 
 
 def _read_signature(parent: int, name: str) -> str:
@@ -209,7 +215,7 @@ def _remove(parent: int, name: str) -> None:
 
 
 def _inherit(parent: int, access: Sequence[int]) -> list[int]:
-    (mode, uid, gid) = access
+    mode, uid, gid = access
     directory = os.fstat(parent)
     return [mode, directory.st_uid if uid < 0 else uid, directory.st_gid if gid < 0 else gid]
 
@@ -233,7 +239,10 @@ def _set_access(parent: int, name: str, access: Sequence[int]) -> None:
         descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
         try:
             is_directory = stat.S_ISDIR(os.fstat(descriptor).st_mode)
-            # Only root can fill or empty a directory that it may not write.
-            os.fchmod(descriptor, mode | (stat.S_IRWXU if os.geteuid() else 0) if is_directory else mode & 0o777)
+            if not is_directory:
+                mode &= 0o777
+            elif os.geteuid() != 0:
+                mode |= stat.S_IRWXU  # only root can fill or empty a directory that it may not write
+            os.fchmod(descriptor, mode)
         finally:
             os.close(descriptor)

@@ -34,12 +34,14 @@ def mount_pool(directory: Path, size_bytes: int, may_create: bool) -> str:
         if not os.statvfs(pool).f_flag & os.ST_NODEV:
             bind(pool, pool, MS_NODEV | MS_NOSUID)
         return "mounted"
+
     if not strict_paths.exists(image):
         if not may_create:
             return "absent"
         _create_image(image, size_bytes)
     if not strict_paths.is_mount(pool):
         run("mount", "-t", "btrfs", "-o", "loop,nodev,nosuid,noatime,nodiscard", image, pool)
+
     device = run("findmnt", "--noheadings", "--nofsroot", "--output=SOURCE", "--mountpoint", pool).split()[-1]
     with suppress(OSError):
         Path("/sys/block", Path(device).name, "queue/discard_max_bytes").write_text("0")

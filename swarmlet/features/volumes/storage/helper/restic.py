@@ -42,11 +42,9 @@ def run_restic(
     data: Path, command: str, arguments: list[str], environment: dict[str, str], files: dict[str, str]
 ) -> None:
     """Replace this process with `restic backup` or `restic restore`. `arguments` starts with that command."""
-    refused = [
-        *(argument for argument in arguments if argument.startswith("-") and argument.split("=")[0] not in OPTIONS),
-        *(name for name in environment if not re.fullmatch(VARIABLES, name)),
-        *(name for name in files if not re.fullmatch(NAME_PATTERN, name)),
-    ]
+    refused = [argument for argument in arguments if argument.startswith("-") and argument.split("=")[0] not in OPTIONS]
+    refused += [name for name in environment if not re.fullmatch(VARIABLES, name)]
+    refused += [name for name in files if not re.fullmatch(NAME_PATTERN, name)]
     if not environment.get("RESTIC_REPOSITORY", "").startswith(("rest:", "s3:", "sftp:")):
         refused.append("a repository other than rest:, s3: or sftp:")
     alias = files.get("host_key_alias", "unused").strip()
@@ -54,7 +52,8 @@ def run_restic(
         refused.append("a host key alias that is not a host's name")
     if refused or arguments[:1] != [command]:
         raise Refused(f"the helper does not run restic with {(refused or arguments)[:1]}")
-    placed = {f"run/{name}": content for name, content in files.items()}
-    placed["etc/ssh/ssh_config"] = f"{SSH_CONFIG}HostKeyAlias {alias}\n"
-    enter_jail(data, is_writable=command == "restore", network_files=placed)
+
+    jail_files = {f"run/{name}": content for name, content in files.items()}
+    jail_files["etc/ssh/ssh_config"] = f"{SSH_CONFIG}HostKeyAlias {alias}\n"
+    enter_jail(data, is_writable=command == "restore", network_files=jail_files)
     execute("restic", "--no-cache", *arguments, environment=environment)

@@ -25,14 +25,23 @@ def run_in_sandbox(directory: Path, command: list[str], environment: dict[str, s
         raise Refused("the names of the program and its files may not be paths")
     program = sys.executable if command[0] == PYTHON else find_program(command[0])
     sops = shutil.which("sops")
-    own = [sys.prefix, sys.base_prefix, str(PACKAGE), *([sops] if sops else [])]
-    enter_sandbox(directory, own if command[0] == PYTHON else ())
+    python_paths = [sys.prefix, sys.base_prefix, str(PACKAGE), *([sops] if sops else [])]
+    enter_sandbox(directory, python_paths if command[0] == PYTHON else ())
+
     os.chdir(DATA)
     Path(PRIVATE).mkdir()
     for name, content in files.items():
-        (path := Path(PRIVATE, name)).write_text(content)
+        path = Path(PRIVATE, name)
+        path.write_text(content)
         path.chmod(0o600)
+
     search_path = f"{PATH}:{Path(sops).parent}" if sops else PATH
-    fixed = {"PATH": search_path, "HOME": PRIVATE, "TMPDIR": DATA, "LANG": "C.UTF-8", "PYTHONPATH": str(PACKAGE.parent)}
+    fixed_variables = {
+        "PATH": search_path,
+        "HOME": PRIVATE,
+        "TMPDIR": DATA,
+        "LANG": "C.UTF-8",
+        "PYTHONPATH": str(PACKAGE.parent),
+    }
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
-    os.execve(program, (program, *command[1:]), environment | fixed)
+    os.execve(program, (program, *command[1:]), environment | fixed_variables)

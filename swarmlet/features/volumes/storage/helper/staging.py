@@ -72,12 +72,14 @@ def hold_staged(directory: Path, owner: str, paths: Sequence[tuple[str, str, boo
         except OSError as error:
             _reply(PathFailure(request.name, error.errno or 0, str(error.filename)))
             return
+
     # The helper kills a job's process group when the agent leaves. That ends a wait for a hung file system above, but
     # must not prevent the release, so the mounts are held from outside that group.
     if holder := os.fork():
         os._exit(os.waitpid(holder, 0)[1] != 0)
     os.setsid()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+
     home = directory / STAGING_NAME / owner
     try:
         _release(home)  # a holder may have been killed
