@@ -47,6 +47,7 @@ from swarmlet.model.encrypted_fields import decrypt_texts, list_encrypted_texts
 from swarmlet.model.ids import NodeId
 from swarmlet.model.secrets import SECRET_VALUES, SECRETS
 from swarmlet.model.state import ClusterState
+from swarmlet.model.transaction import Versioned
 from swarmlet.model.volumes import Volume
 from swarmlet.outbound.rules import OutboundRules
 from swarmlet.workloads.admission import AdmissionContext
@@ -87,12 +88,14 @@ class BackupController:
         stored = records_of(state).get(name)
         identity = state.identities.get(caller)
         run = find_assigned_run(stored.value, caller) if stored else None
-        work = (stored.value, run) if stored and run else find_assigned_restore(state, name, caller)
+        assignment = (stored.value, run) if stored and run else find_assigned_restore(state, name, caller)
+
         principal = f"node:{identity.value.name if identity else caller}"
-        self._audit.record(principal, GRANT_RPC.name, name, "read" if work else "denied")
-        if work is None:
+        self._audit.record(principal, GRANT_RPC.name, name, "read" if assignment else "denied")
+        if assignment is None:
             raise BackupFailed("this node has no backup or restore of that volume")
-        record, part = work
+
+        record, part = assignment
         access = decrypt_access(state, self._vault, require_repository(state, part.repository).value)
         database = self._decrypt_database(require_volume(state, name), record) if part.method.is_dump else None
         return Grant(access=derive_access(access, record), database=database)
@@ -115,14 +118,16 @@ class BackupController:
         vault = self._vault
         operation = self._state.operation_of(volume)
         policies = operation.restore_from.policies if operation and operation.restore_from else {}
-        stored = policies.get(volume.name) or policy_of(volume)
-        policy = decrypt_texts(stored, volume.stack, partial(decrypt_text, state, vault))
+        encrypted_policy = policies.get(volume.name) or policy_of(volume)
+        policy = decrypt_texts(encrypted_policy, volume.stack, partial(decrypt_text, state, vault))
         if list_encrypted_texts(policy):
             raise BackupFailed(f"the hooks of volume {volume.name} cannot be decrypted: deploy its stack again")
+
         # A volume that is restored beside its original has no service of its own.
         mounted = require_volume(state, record.name) if volume.stack == record.stack else volume
         service, target = require_writer(state, mounted, policy)
         template = decrypt_spec(state, vault, service.id, service.spec).template
+
         files = []
         for file in template.files:
             value = state.tables[SECRET_VALUES].objects.get(file.value)
@@ -131,6 +136,7 @@ class BackupController:
                 raise BackupFailed(f"the {file.kind} {file.source} was removed, or the stack's access was revoked")
             content = b64encode(vault.load_envelope(state, value.value).decrypt()).decode()
             files.append(file.model_copy(update={"content_base64": content}))
+
         template = template.model_copy(update={"files": tuple(files)})
         return Database(service=service.id, template=template, target=target, policy=policy)
 
@@ -163,25 +169,34 @@ class BackupController:
         for stored in list(repositories_of(self._state).values()):
             repository = stored.value
             if repository.state_outdated_at and term.now() >= repository.state_failed_at + RETRY_DELAY_S:
-                began = term.now()
-                fields = dict[str, object]()
-                try:
-                    await self._save_state(repository)
-                except SwarmletError as error:
-                    fields = {"state_error": str(error)[:ERROR_CHARACTERS_MAX], "state_failed_at": term.now()}
-                if current := repositories_of(self._state).get(repository.name):
-                    outdated_at = 0.0 if current.revision == stored.revision else began  # by a backup meanwhile
-                    if fields and current.value.access != repository.access:
-                        continue  # the failure is that of its former settings
-                    saved = {"state_outdated_at": outdated_at, "state_error": "", "state_saved_at": term.now()}
-                    await term.commit(current.build_update(**(fields or saved)))
+                await self._save_and_record(term, stored)
         return StepResult()
+
+    async def _save_and_record(self, term: Term, stored: Versioned[BackupRepository]) -> None:
+        """Try to save the cluster state in a repository, and commit the outcome."""
+        repository = stored.value
+        began = term.now()
+        failure = dict[str, object]()
+        try:
+            await self._save_state(repository)
+        except SwarmletError as error:
+            failure = {"state_error": str(error)[:ERROR_CHARACTERS_MAX], "state_failed_at": term.now()}
+
+        current = repositories_of(self._state).get(repository.name)
+        if current is None:
+            return
+        if failure and current.value.access != repository.access:
+            return  # the failure is that of its former settings
+        outdated_at = 0.0 if current.revision == stored.revision else began  # by a backup meanwhile
+        success = {"state_outdated_at": outdated_at, "state_error": "", "state_saved_at": term.now()}
+        await term.commit(current.build_update(**(failure or success)))
 
     async def _save_state(self, repository: BackupRepository) -> None:
         consensus = self._consensus
         state = self._state
         if consensus.machine.is_diverged or not self._vault.is_ready(state):
             raise BackupFailed("the leader's state or keys are not complete")
+
         access = decrypt_access(state, self._vault, repository)
         view = consensus.store.view()
         stacks = sorted(stack for stack in state.stacks if not state.is_copy(stack))
@@ -195,10 +210,13 @@ class BackupController:
             version=swarmlet.__version__,
             data_keys=self._vault.export_data_keys(state),
         )
-        if not (nodes := find_state_nodes(self._inputs(), repository)):
+
+        nodes = find_state_nodes(self._inputs(), repository)
+        if not nodes:
             if not has_backups(state, repository.name):
                 return  # the last one was removed
             raise BackupFailed("no node that stores its backups is available")
+
         files = select_files(state)
         failure = ""
         for node in nodes:

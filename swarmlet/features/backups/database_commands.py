@@ -82,14 +82,17 @@ class DatabaseCommands:
         redact = TaskOutputFilter(template.environment, [file.content for file in template.files if file.secret])
         mounts = {database.target: str(directory)}
         indexes = {file.value: file.content for file in template.files if file.path}
+
         pins = ExitStack()
         try:
             pins.enter_context(self._bundles.pin(indexes.keys()))
-            for file in (file for file in template.files if not file.path):
-                self._files.write(owner, template.user, file, file.content)
+            for file in template.files:
+                if not file.path:
+                    self._files.write(owner, template.user, file, file.content)
             self._files.link_bundles(owner, await self._bundles.unpack_all(template, indexes))
             files_dir = str(self._files.files_dir_for(owner))
             spec = ContainerSpec(TaskId(""), ServiceId(""), "", template, volume_dirs=mounts, files_dir=files_dir)
+
             async with asyncio.timeout(LOAD_TIMEOUT_S), AsyncExitStack() as running:
                 async with self._stager.stage(owner, database.service, template.mounts) as staged_paths:
                     temporary = engine.run_temporary(replace(spec, staged_paths=staged_paths))
@@ -105,7 +108,8 @@ class DatabaseCommands:
 
     def _find_ready_task(self, service: ServiceId, volume: VolumeId) -> Task | None:
         statuses = self._tasks.statuses()
-        for task in (stored.value for stored in self._state().tasks_of(service)):
+        for stored in self._state().tasks_of(service):
+            task = stored.value
             is_ready = task.node == self._node and task.may_start and task.id in statuses and statuses[task.id].ready
             if is_ready and any(ref.id == volume for ref in task.volumes.values()):
                 return task
@@ -116,17 +120,16 @@ def _isolate(database: Database) -> TaskTemplate:
     """Return the service's template without a network, and with no way to write to its real data."""
     template = database.template
     target = database.target
-    harmless = (
-        mount
-        for mount in template.mounts
-        if mount.kind is MountKind.TMPFS
-        or (mount.kind is MountKind.BIND and mount.read_only and not mount.target.startswith(INIT_SCRIPTS))
-    )
-    mounts = (Mount(kind=MountKind.VOLUME, target=target), *harmless)
+    mounts = [Mount(kind=MountKind.VOLUME, target=target)]
+    for mount in template.mounts:
+        is_read_only_bind = mount.kind is MountKind.BIND and mount.read_only
+        if mount.kind is MountKind.TMPFS or (is_read_only_bind and not mount.target.startswith(INIT_SCRIPTS)):
+            mounts.append(mount)
+
     files = tuple(file for file in template.files if not file.target.startswith(INIT_SCRIPTS))
     settings = {"network": NetworkMode.NONE, "devices": (), "dns": (), "dns_search": (), "dns_options": ()}
     options = template.options.model_copy(update=settings)
-    return template.model_copy(update={"mounts": mounts, "files": files, "options": options})
+    return template.model_copy(update={"mounts": tuple(mounts), "files": files, "options": options})
 
 
 async def _discard(_chunk: bytes) -> None:
@@ -155,9 +158,10 @@ class _Streams:
 
         if status := await run_with_background(wait(), feed()):
             lines = self._errors.decode(errors="replace").splitlines()
-            whole = lines[1:] if len(self._errors) == ERROR_BYTES_MAX else lines  # a cut secret is not recognized
-            errors = escape_unprintable(" ".join(" ".join(map(self._redact, whole[-ERROR_LINES_MAX:])).split()))
-            errors = errors[-ERROR_CHARS_MAX:]
+            if len(self._errors) == ERROR_BYTES_MAX:
+                lines = lines[1:]  # a cut secret is not recognized
+            redacted = " ".join(map(self._redact, lines[-ERROR_LINES_MAX:]))
+            errors = escape_unprintable(" ".join(redacted.split()))[-ERROR_CHARS_MAX:]
             raise SessionFailed(f"the {name} command exited with status {status}: {errors or 'no message'}")
 
     async def accept(self) -> None:

@@ -39,13 +39,13 @@ def find_repository_by_password(
     saved: ClusterState, vault: Vault, access: RepositoryAccess, name: str
 ) -> BackupRepository:
     """Return the repository of a saved state that `access` opens, preferring the same URL and then the same name."""
-    readable = (stored.value for stored in repositories_of(saved).values())
-    matching = [
-        repository
-        for repository in readable
-        if not vault.is_data_key_missing(saved, repository.access)
-        and decrypt_access(saved, vault, repository).password == access.password
-    ]
+    matching = []
+    for stored in repositories_of(saved).values():
+        repository = stored.value
+        if vault.is_data_key_missing(saved, repository.access):
+            continue
+        if decrypt_access(saved, vault, repository).password == access.password:
+            matching.append(repository)
     if not matching:
         raise BackupFailed("the saved cluster state has no repository with this password")
     return max(matching, key=lambda repository: (repository.url == access.url, repository.name == name))

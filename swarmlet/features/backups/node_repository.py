@@ -57,14 +57,15 @@ class RepositoryServer:
             await self._consensus.read_barrier()
             if not self._is_allowed(caller, call):
                 raise BackupFailed("the calling node has no backup or restore that uses this repository")
+
         repository = repositories_of(self._consensus.replica.state)[call.repository].value
         url = repository.url if repository.is_on_nodes else repository.url_on_nodes or repository.url
         directory = self._directory / call.repository if url == NODES_URL else Path(url)
         try:
-            if url != NODES_URL and not (
-                url.startswith("/") and await asyncio.to_thread(strict_paths.is_dir, directory)
-            ):
-                raise BackupFailed(f"{url} is not a directory on this node: mount its disk, or create it")
+            if url != NODES_URL:
+                is_directory = url.startswith("/") and await asyncio.to_thread(strict_paths.is_dir, directory)
+                if not is_directory:
+                    raise BackupFailed(f"{url} is not a directory on this node: mount its disk, or create it")
             return FileResult(await asyncio.to_thread(apply_file_call, directory, call))
         except OSError as error:
             raise BackupFailed(f"{directory}: {error.strerror or error}") from None
@@ -79,8 +80,10 @@ def apply_file_call(directory: Path, call: FileCall) -> FileValue:
     is_located = LOCATION_PATTERN.fullmatch(f"{call.repository}/{call.path}") and FILE_PATTERN.fullmatch(call.file)
     kind, _, name = call.file.partition("/")
     is_directory = not name and kind != "config"
-    if not is_located or is_directory != (call.action in ("create", "list")) or not 0 <= call.offset <= FILE_BYTES_MAX:
+    needs_directory = call.action in ("create", "list")
+    if not is_located or is_directory != needs_directory or not 0 <= call.offset <= FILE_BYTES_MAX:
         raise BackupFailed("the request is malformed")
+
     root = directory / call.path
     file = root / kind / (name[:2] if kind == "data" else "") / name
     partial = root / "partial" / (name or kind)

@@ -79,7 +79,9 @@ def format_backup_tag(backup: Backup) -> str:
 async def list_backups(restic: Restic, repository: str, node: NodeId) -> list[Backup]:
     """List the complete backups in a volume's restic repository, oldest first."""
     backups = []
-    for snapshot in (snapshot for snapshot in await restic.list_snapshots() if COMPLETE in snapshot.tags):
+    for snapshot in await restic.list_snapshots():
+        if COMPLETE not in snapshot.tags:
+            continue
         with suppress(ValueError, TypeError):  # somebody else's snapshot
             fields = json.loads(urlsafe_b64decode(snapshot.value_of(RECORD)))
             untagged = {"id": snapshot.id, "repository": repository, "node": node, "test": None}
@@ -116,9 +118,8 @@ async def save_images(
                 await write(chunk)
 
     await restic.prepare()
-    if images_id not in {
-        image.value_of(HOLDS_IMAGES) for image in _select_images(await restic.list_snapshots(), cluster)
-    }:
+    stored_images = _select_images(await restic.list_snapshots(), cluster)
+    if images_id not in {image.value_of(HOLDS_IMAGES) for image in stored_images}:
         snapshot, _ = await restic.store_stream(IMAGES_FILE, f"{cluster}.images", produce)
         images_id = snapshot[:32] if missing else images_id  # so that the next state tries again
         await restic.run("tag", f"--add={HOLDS_IMAGES}={images_id}", snapshot)
@@ -128,9 +129,11 @@ async def save_images(
 async def fetch_images(restic: Restic, state: Snapshot, write: Write) -> None:
     """Pass the stream of a saved state's image files to `write`, if it has any."""
     if images_id := state.value_of(NEEDS_IMAGES):
-        found = [snapshot for snapshot in await restic.list_snapshots() if snapshot.value_of(HOLDS_IMAGES) == images_id]
-        if found:  # otherwise the caller reports the images as missing
-            await restic.read_stream(found[-1].id, IMAGES_FILE, write)
+        holders = [
+            snapshot for snapshot in await restic.list_snapshots() if snapshot.value_of(HOLDS_IMAGES) == images_id
+        ]
+        if holders:  # otherwise the caller reports the images as missing
+            await restic.read_stream(holders[-1].id, IMAGES_FILE, write)
 
 
 def _select_images(snapshots: Iterable[Snapshot], cluster: str) -> list[Snapshot]:
@@ -152,14 +155,24 @@ async def save_state(
     snapshot, _ = await restic.store_stream(STATE_FILE, cluster, produce)
     tags = (f"{SEQUENCE}={sequence}", f"{NEEDS_IMAGES}={images_id}", *(f"stack={stack}" for stack in stacks))
     await restic.mark_complete(snapshot, *tags)
+    await _delete_expired_states(restic, cluster)
+
+
+async def _delete_expired_states(restic: Restic, cluster: str) -> None:
+    """Delete a cluster's expired and incomplete states, and the image files that no remaining state needs."""
     snapshots = await restic.list_snapshots()
-    own = sorted((snapshot for snapshot in snapshots if snapshot.host == cluster), key=_sequence_of)
-    times = {snapshot.id: snapshot.created_at for snapshot in own if COMPLETE in snapshot.tags}
-    newest_by_tag = {
-        tag: snapshot.id for snapshot in own for tag in snapshot.tags if not tag.startswith((SEQUENCE, NEEDS_IMAGES))
-    }
-    incomplete = {snapshot.id for snapshot in own} - times.keys()
+    own_states = sorted((snapshot for snapshot in snapshots if snapshot.host == cluster), key=_sequence_of)
+    times = {}
+    newest_by_tag = {}
+    for state in own_states:
+        if COMPLETE in state.tags:
+            times[state.id] = state.created_at
+        for tag in state.tags:
+            if not tag.startswith((SEQUENCE, NEEDS_IMAGES)):
+                newest_by_tag[tag] = state.id
+    incomplete = {state.id for state in own_states} - times.keys()
     expired = (select_expired(times, Retention()) - set(newest_by_tag.values())) | incomplete
+
     needed = {snapshot.value_of(NEEDS_IMAGES) for snapshot in snapshots if snapshot.id not in expired} - {""}
     unneeded = {image.id for image in _select_images(snapshots, cluster) if image.value_of(HOLDS_IMAGES) not in needed}
     if expired or unneeded:
@@ -168,13 +181,14 @@ async def save_state(
 
 async def find_state(restic: Restic, stack: str = "", snapshot_id: str = "") -> Snapshot:
     """Return the newest saved cluster state, among those with a stack or an id if one is given."""
-    tags = {COMPLETE, *([f"stack={stack}"] if stack else [])}
-    matching = [snapshot for snapshot in await restic.list_snapshots() if tags.issubset(snapshot.tags)]
-    found = [snapshot for snapshot in matching if snapshot_id in ("", snapshot.id)]
-    if not found:
-        known = f"; it has {', '.join(snapshot.id for snapshot in matching)}" if matching else ""
-        raise BackupFailed(f"the repository has no such backup of {f'stack {stack}' if stack else 'a cluster'}{known}")
-    return max(reversed(found), key=_sequence_of)
+    tags = {COMPLETE, f"stack={stack}"} if stack else {COMPLETE}
+    states = [snapshot for snapshot in await restic.list_snapshots() if tags.issubset(snapshot.tags)]
+    candidates = [snapshot for snapshot in states if snapshot_id in ("", snapshot.id)]
+    if not candidates:
+        subject = f"stack {stack}" if stack else "a cluster"
+        alternatives = f"; it has {', '.join(snapshot.id for snapshot in states)}" if states else ""
+        raise BackupFailed(f"the repository has no such backup of {subject}{alternatives}")
+    return max(reversed(candidates), key=_sequence_of)
 
 
 def _sequence_of(snapshot: Snapshot) -> int:

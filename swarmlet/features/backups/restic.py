@@ -78,7 +78,10 @@ class Snapshot(NamedTuple):
 
     def value_of(self, key: str) -> str:
         """Return the value of the tag `KEY=VALUE`, or an empty string."""
-        return next((tag.partition("=")[2] for tag in self.tags if tag.startswith(f"{key}=")), "")
+        for tag in self.tags:
+            if tag.startswith(f"{key}="):
+                return tag.partition("=")[2]
+        return ""
 
 
 class Restic:
@@ -124,15 +127,16 @@ class Restic:
 
     async def list_snapshots(self) -> list[Snapshot]:
         """List all snapshots, including incomplete ones, oldest first."""
-        snapshots = (
-            Snapshot(
-                fields["id"][:8],
-                datetime.fromisoformat(fields["time"]).timestamp(),
-                fields.get("hostname", ""),
-                tuple(fields.get("tags") or ()),
+        output = await self.run("snapshots", "--json", "--no-lock")
+        snapshots = []
+        for fields in json.loads(output) or ():
+            snapshot = Snapshot(
+                id=fields["id"][:8],
+                created_at=datetime.fromisoformat(fields["time"]).timestamp(),
+                host=fields.get("hostname", ""),
+                tags=tuple(fields.get("tags") or ()),
             )
-            for fields in json.loads(await self.run("snapshots", "--json", "--no-lock")) or ()
-        )
+            snapshots.append(snapshot)
         return sorted(snapshots, key=lambda snapshot: snapshot.created_at)
 
     async def store_stream(self, name: str, host: str, produce: Producer) -> tuple[str, int]:
@@ -160,6 +164,7 @@ class Restic:
                 await produce(write)
                 stdin.close()
                 snapshot, stored_bytes = await read_summary(partial(stdout.read, CHUNK_BYTES))
+
         if not size_bytes:
             raise BackupFailed("the dump is empty")
         if not snapshot or stored_bytes != size_bytes:
@@ -232,10 +237,14 @@ class Restic:
         """Remove this host's locks. restic judges them by process id, which means nothing across reboots and jails."""
         locks = (await self._list_locks())[:LOCKS_INSPECTED_MAX]
         # Nodes refuse a former writer. On S3 or SFTP one may still be running on another host.
-        for lock in () if self._access.url.startswith("rest:") else locks:
-            host = json.loads(await self.run("cat", "lock", "--no-lock", "--quiet", lock)).get("hostname")
-            if host != socket.gethostname():
-                raise BackupFailed(f"host {host} has locked the repository; an abandoned lock ends after 30 minutes")
+        if not self._access.url.startswith("rest:"):
+            for lock in locks:
+                details = json.loads(await self.run("cat", "lock", "--no-lock", "--quiet", lock))
+                host = details.get("hostname")
+                if host != socket.gethostname():
+                    raise BackupFailed(
+                        f"host {host} has locked the repository; an abandoned lock ends after 30 minutes"
+                    )
         if locks:
             await self.run("unlock", "--remove-all")
 
@@ -253,7 +262,9 @@ class Restic:
     def _options(self) -> list[str]:
         access = self._access
         directory = self._directory
-        options = ["--no-cache", *([f"--cacert={directory}/ca"] if access.ca else [])]
+        options = ["--no-cache"]
+        if access.ca:
+            options.append(f"--cacert={directory}/ca")
         if access.url.startswith("sftp://"):
             keys = f"-i {directory}/ssh_key -o UserKnownHostsFile={directory}/known_hosts"
             keys += f" -o HostKeyAlias={self._host_key_alias}"
@@ -279,6 +290,7 @@ class Restic:
         command = f"restic {next(iter(arguments))}"
         if shutil.which("restic") is None:
             raise BackupFailed("restic is not installed: run 'apt-get install restic' on every node")
+
         self._take_ssh_errors()  # of an earlier command
         argv = (*self._confinement(), "restic", *self._options(), *arguments)
         environment = {"PATH": os.environ.get("PATH", os.defpath), **self.environment}
@@ -288,17 +300,20 @@ class Restic:
                 async with asyncio.timeout(timeout_s) as deadline:
                     yield process, deadline
                     if status := await process.wait():
-                        output = await errors
-                        lines = (self._take_ssh_errors() + output).decode(errors="replace").splitlines()
-                        words = " ".join([line for line in lines if RETRY_NOTICE not in line] or lines).split()
-                        cause = " ".join(words) or f"exit status {status}"
-                        cause = self._add_connection_failure(cause)
-                        kind = RepositoryNotFound if MISSING_REPOSITORY in cause else BackupFailed
-                        raise kind(f"{command} failed: {escape_unprintable(self._redact(cause))}")
+                        raise self._build_failure(command, status, await errors)
             except TimeoutError:
                 raise BackupFailed(f"{command} made no progress for {timeout_s:g} s") from None
             finally:
                 errors.cancel()
+
+    def _build_failure(self, command: str, status: int, error_output: bytes) -> BackupFailed:
+        """Build the error for a restic that has failed, without credentials."""
+        lines = (self._take_ssh_errors() + error_output).decode(errors="replace").splitlines()
+        final_lines = [line for line in lines if RETRY_NOTICE not in line] or lines
+        words = " ".join(final_lines).split()
+        cause = self._add_connection_failure(" ".join(words) or f"exit status {status}")
+        kind = RepositoryNotFound if MISSING_REPOSITORY in cause else BackupFailed
+        return kind(f"{command} failed: {escape_unprintable(self._redact(cause))}")
 
 
 def locate(access: RepositoryAccess, path: str) -> RepositoryAccess:
@@ -324,6 +339,7 @@ async def open_restic(outbound: OutboundRules, access: RepositoryAccess) -> Asyn
             raise BackupFailed(f"the server cannot be used, because {error}") from error
         except ValueError as error:
             raise BackupFailed("the server's address is malformed") from error
+
         restic = Restic(access.model_copy(update={"url": url}), directory, guard, host_key_alias)
         for name, content in restic.files.items():
             (directory / name).touch(mode=0o600)

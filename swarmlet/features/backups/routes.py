@@ -85,8 +85,7 @@ routes = Routes()
 def list_volume_backups(snapshot: ClusterSnapshot, _call: Call) -> list[VolumeBackupsView]:
     """List the volumes that have backups or a backup policy, including removed ones."""
     problems = list(find_problems(snapshot.state, snapshot.now))
-    records = (stored.value for _, stored in sorted(records_of(snapshot.state).items()))
-    return [_build_view(snapshot, record, problems) for record in records]
+    return [_build_view(snapshot, stored.value, problems) for _, stored in sorted(records_of(snapshot.state).items())]
 
 
 @routes.view(endpoints.GET_VOLUME_BACKUPS)
@@ -105,30 +104,36 @@ def get_volume_backups(snapshot: ClusterSnapshot, call: Call) -> VolumeBackupsVi
 def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list[BackupProblem]) -> VolumeBackupsView:
     stored = snapshot.state.volumes.get(record.name)
     volume = stored.value if stored and stored.value.stack == record.stack else None
-    own = [problem for problem in problems if problem.is_about(record.stack, record.name)]
+    own_problems = [problem for problem in problems if problem.is_about(record.stack, record.name)]
     usage = snapshot.volume_relations.usage
     newest = volume and record.newest_of(volume.id)
     members = find_members(snapshot.state, volume, usage) if volume else []
     uncovered = list_uncovered_data(snapshot.state, usage, volume) if volume else []
-    uncovered += (member.name for member in (find_left_out(snapshot.state, newest, members) if newest else ()))
+    if newest:
+        for member in find_left_out(snapshot.state, newest, members):
+            uncovered.append(member.name)
     latest = record.latest_for(volume.id if volume else None)
     test = record.last_test_of(volume.id) if volume else latest and record.last_test_of(record.owner_of(latest))
+
+    # The first state that holds is shown.
     states = {
         "restoring": record.pending_restore or record.restore_operation,
         "running": record.run,
         "requested": record.request,
         "testing": is_being_tested(snapshot.state, record),
         "removed": volume is None,
-        "overdue": any(problem.is_overdue for problem in own),
-        "failed": own and (record.error or record.restore_error or (test and test.error)),
-        "suspect": own,
+        "overdue": any(problem.is_overdue for problem in own_problems),
+        "failed": own_problems and (record.error or record.restore_error or (test and test.error)),
+        "suspect": own_problems,
         "partial": newest and uncovered,
         "ok": newest,
     }
+
     repository = repositories_of(snapshot.state).get(record.backups[-1].repository) if record.backups else None
     cluster_state = "saved"
     if repository and repository.value.state_outdated_at:
         cluster_state = "failed" if repository.value.state_error else "saving"
+
     return VolumeBackupsView.from_sources(
         record,
         cluster_state=cluster_state,
@@ -140,7 +145,7 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
         volume=record.name,
         schedule=volume.options.backup.schedule if volume and volume.options.backup else "",
         state=next((state for state, holds in states.items() if holds), "none"),
-        problem="; ".join(problem.message for problem in own),
+        problem="; ".join(problem.message for problem in own_problems),
         backups=[build_backup_view(snapshot, backup) for backup in record.backups],
         last_test=test and RestoreTestView.from_sources(test),
     )
@@ -173,12 +178,9 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
         backup = require_backup(state, name, request.backup)[1]
         if request.name:
             restore = build_restore_as(inputs, name, backup.id, request.name, node)
-            if "~" in request.name or not may_create_volume(
-                state, call.principal, restore.operation.stack, request.name
-            ):
-                raise web.HTTPForbidden(
-                    text=f"choose a name that begins with '{restore.operation.stack}_' and has no '~'"
-                )
+            stack = restore.operation.stack
+            if "~" in request.name or not may_create_volume(state, call.principal, stack, request.name):
+                raise web.HTTPForbidden(text=f"choose a name that begins with '{stack}_' and has no '~'")
         else:
             restore = build_backup_restore(inputs, name, backup.id, node)
         started.update(operation=restore.operation.id, backup=backup.id)
@@ -224,6 +226,7 @@ async def download_backup(call: Call[BackupDownloadRequest]) -> web.Response:
     chosen = call.body
     record, backup = require_backup(state, name, chosen.backup)
     check_readable(agent.take_snapshot().reconcile_input, name, backup)
+
     if backup.method.is_dump and chosen.path:
         raise web.HTTPBadRequest(text=f"backup {backup.id} is a dump, which has no paths: download all of it")
     path = DUMP_FILE if backup.method.is_dump else f"data{normpath('/' + chosen.path.lstrip('/'))}".rstrip("/")
@@ -264,24 +267,27 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
         raise web.HTTPBadRequest(text=f"the URL must be {URL_FORMS}")
     if 0 < len(requested.password) < PASSWORD_CHARACTERS_MIN:
         raise web.HTTPBadRequest(text=f"the password must have at least {PASSWORD_CHARACTERS_MIN} random characters")
-    generated = new_password()
+    generated_password = new_password()
 
     async def build(state: ClusterState) -> Transaction:
         stored = repositories_of(state).get(name)
         is_readable = stored is not None and not agent.vault.is_data_key_missing(state, stored.value.access)
-        former = decrypt_access(state, agent.vault, stored.value).password if stored and is_readable else ""
+        former_password = decrypt_access(state, agent.vault, stored.value).password if stored and is_readable else ""
         if stored is None and len(repositories_of(state)) >= REPOSITORIES_MAX:
             raise refuse(name, f"there are {REPOSITORIES_MAX} repositories already: remove one")
-        if is_used := bool(stored and has_backups(state, name)):
-            if former and requested.password not in ("", former):
+        is_used = bool(stored and has_backups(state, name))
+        if is_used:
+            if former_password and requested.password not in ("", former_password):
                 raise refuse(name, f"the backups in repository {name} need its present password: use another name")
             if stored and requested.url != stored.value.url and not requested.url.startswith(("s3:", "sftp:")):
                 raise refuse(name, f"repository {name} has backups at {stored.value.url}: use another name")
-        access = requested.model_copy(update={"password": requested.password or former or generated})
-        is_exported = bool(requested.password or (former and stored and stored.value.is_password_exported))
+
+        access = requested.model_copy(update={"password": requested.password or former_password or generated_password})
+        is_exported = bool(requested.password or (former_password and stored and stored.value.is_password_exported))
         outbound = call.agent.outbound
         is_single_node = len(state.nodes) == 1
         has_states = not call.is_dry_run and await _check_access(outbound, access, is_single_node=is_single_node)
+
         # The states in a new location are another cluster's, unless this one's backups were moved there.
         is_known = stored is not None and (is_used or stored.value.url == access.url)
         is_read_only = stored.value.is_read_only if stored and is_known else has_states
@@ -310,8 +316,9 @@ async def _check_access(outbound: OutboundRules, access: RepositoryAccess, *, is
     except TimeoutError:
         raise BackupFailed(f"{access.url} did not respond within {CHECK_TIMEOUT_S:g} s") from None
     except BackupFailed as error:
-        hint = ": it has backups already, so pass its --password-file" if "wrong password" in str(error) else ""
-        raise BackupFailed(f"{access.url} cannot be used{hint or f': {error}'}") from None
+        remedy = "it has backups already, so pass its --password-file"
+        cause = remedy if "wrong password" in str(error) else str(error)
+        raise BackupFailed(f"{access.url} cannot be used: {cause}") from None
 
 
 @routes.handle(endpoints.TAKE_OVER_REPOSITORY)

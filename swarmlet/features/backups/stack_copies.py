@@ -61,12 +61,13 @@ class SourceCluster(NamedTuple):
         self, stack: StackName, specs: Mapping[str, ServiceSpec] | None = None
     ) -> dict[str, ServiceSpec]:
         """Return a stack's services by name, or the given stored specs, with their private fields decrypted."""
-        specs = specs or {
-            stored.value.spec.name: stored.value.spec for stored in services_of_stack(self.state, stack).values()
-        }
-        return {
-            name: decrypt_spec(self.state, self.vault, service_id(stack, name), spec) for name, spec in specs.items()
-        }
+        if not specs:
+            services = services_of_stack(self.state, stack).values()
+            specs = {stored.value.spec.name: stored.value.spec for stored in services}
+        decrypted = {}
+        for name, spec in specs.items():
+            decrypted[name] = decrypt_spec(self.state, self.vault, service_id(stack, name), spec)
+        return decrypted
 
 
 class SnapshotSource(NamedTuple):
@@ -108,21 +109,29 @@ class StackCopier:
         """Begin a test restore, with the services that its stack has now."""
         state = self._inputs.state
         test = stored.value
-        if not (tested := find_set(state, test.stack, test.set_id)):
+        tested = find_set(state, test.stack, test.set_id)
+        if not tested:
             raise BackupFailed("the backup was removed")
-        if empty := next(
-            (backup.warning for backup in tested.values() if backup.warning and not backup.size_bytes), ""
-        ):
-            raise BackupFailed(empty)
-        volumes = [state.volumes[name].value for name in tested if name in state.volumes]
-        writers = {writer.service.id: writer.service for volume in volumes for writer in find_writers(state, volume)}
+        for backup in tested.values():
+            if backup.warning and not backup.size_bytes:
+                raise BackupFailed(backup.warning)
+
+        writers = {}
+        for name in tested:
+            if name in state.volumes:
+                for writer in find_writers(state, state.volumes[name].value):
+                    writers[writer.service.id] = writer.service
         servers = [service for service in writers.values() if service.stack == test.stack and service.spec.job is None]
-        started = [service for service in servers if service.spec.replicas and not service.is_stopped]
-        started = started if test.mode is RestoreTestMode.START else []
+        started = []
+        if test.mode is RestoreTestMode.START:
+            started = [service for service in servers if service.spec.replicas and not service.is_stopped]
+        # A dump needs its service to load it, even if the test starts none.
         loaders = servers if any(backup.method.is_dump for backup in tested.values()) else []
         services = select_services(state, test.stack, [service.id for service in started or loaders])
+
         replicas = VolumeUsage(state).group_of(volumes=tested).replicas
-        backups = {**(dict(find_newest_backups(state, test.stack)) if started else {}), **tested}
+        backups = dict(find_newest_backups(state, test.stack)) if started else {}
+        backups.update(tested)
         request = CopyRequest(test.stack, test.name, backups, services, replicas, starts=bool(started))
         copy = self.build_copy(SourceCluster(state, self._vault), request, required=tested)
         ids = tuple(service_id(test.name, service.spec.name) for service in started)
@@ -136,15 +145,19 @@ class StackCopier:
         name = request.name
         if name in state.stacks or any(stored.value.stack == name for stored in state.volumes.values()):
             raise refuse(name, f"stack {name} or its volumes exist: choose another name, or remove them")
+
         isolation = source.build_isolation(request)
         specs = source.decrypt_services(request.stack, request.specs)
-        copies = isolation.isolate(
-            {key: specs[key] for key in (specs if request.services is None else request.services)}
-        )
+        selected_names = specs if request.services is None else request.services
+        copies = isolation.isolate({service: specs[service] for service in selected_names})
         check_names_are_free(state, name, copies)
+
         mapping = {volume: CopiedVolume(isolation.names.rename(volume)) for volume in required}
         filled = {*request.backups, *request.snapshots}
-        mapping |= {volume: copy for volume, copy in isolation.map_volumes(specs, copies) if volume in filled}
+        for volume, copy in isolation.map_volumes(specs, copies):
+            if volume in filled:
+                mapping[volume] = copy
+
         deploy = self._build_deploy(source, request, copies) if copies else Transaction((), ())
         limited = set[str]()
         for spec in copies.values():
@@ -156,10 +169,9 @@ class StackCopier:
         """Deploy other services to an existing copy. A failed rollout pauses, so that its cause can be examined."""
         isolation = source.build_isolation(request)
         pausing = {"update": UpdatePolicy(failure_action=FailureAction.PAUSE)}
-        copies = {
-            name: spec.model_copy(update={"rollout": spec.rollout.model_copy(update=pausing)})
-            for name, spec in isolation.isolate(source.decrypt_services(request.stack)).items()
-        }
+        copies = {}
+        for name, spec in isolation.isolate(source.decrypt_services(request.stack)).items():
+            copies[name] = spec.model_copy(update={"rollout": spec.rollout.model_copy(update=pausing)})
         check_names_are_free(self._inputs.state, request.name, copies)
         return self._build_deploy(source, request, copies)
 
@@ -175,12 +187,17 @@ class StackCopier:
             return value and writes.set(Secret(kind=kind, name=name), source.load_envelope(value))
 
         for name, spec in copies.items():
-            files = (f.with_secret_reference(f.source, store(f.kind, f.source, f.value)) for f in spec.template.files)
-            seeds = (store(SecretKind.CONFIG, mount.seed, mount.seed_value) for mount in spec.template.mounts)
-            mounts = (m.model_copy(update={"seed_value": v}) for m, v in zip(spec.template.mounts, seeds, strict=True))
+            files = []
+            for file in spec.template.files:
+                files.append(file.with_secret_reference(file.source, store(file.kind, file.source, file.value)))
+            mounts = []
+            for mount in spec.template.mounts:
+                seed_value = store(SecretKind.CONFIG, mount.seed, mount.seed_value)
+                mounts.append(mount.model_copy(update={"seed_value": seed_value}))
             # Production may preempt a test or a clone, and never the other way round.
             priority = -PRIORITY_MAX if self._context.is_copy else 0
             services[name] = spec.with_files(files).with_mounts(mounts).model_copy(update={"priority": priority})
+
         stack = encrypt_templates(state, self._vault, self._key, StackSpec(name=request.name, services=services))
         salt = secrets.token_hex()
         return writes.merge_into(build_deploy(state, stack, now, self._context, salt, request.starts, request.release))
@@ -212,9 +229,11 @@ class StackCopier:
                 "volume_class": restored_class if is_backup else inputs.state.volumes[original].value.volume_class,
             }
             volumes[copy.name] = original, new_volume(inputs, copy.name, request.name).model_copy(update=fields)
+
         planned = merge_all([deploy, *(build_write(volume, None) for _, volume in volumes.values())])
         after = replace(inputs, state=inputs.state.after(planned))
         usage = VolumeUsage(after.state)
+
         while volumes:
             group = usage.group_of(volumes=[next(iter(volumes))])
             members = dict(volumes.pop(name) for name in group.volumes if name in volumes)
@@ -232,15 +251,21 @@ class StackCopier:
         """Choose the node with the fewest volumes, unless the original's has files or images that others may lack."""
         state = after.state
         original = after.state.volumes.get(next(iter(members)))
-        templates = [state.services[service].value.spec.template for service in group.services]
-        has_host_files = any(mount.kind is MountKind.BIND for template in templates for mount in template.mounts)
-        is_tied = has_host_files or any("@" not in template.image for template in templates)
+        is_tied = False
+        for service in group.services:
+            template = state.services[service].value.spec.template
+            has_host_files = any(mount.kind is MountKind.BIND for mount in template.mounts)
+            if has_host_files or "@" not in template.image:
+                is_tied = True
+
         refusals = find_refusals(after, group)
         home = original.value.node if original else NO_NODE
         # The copy may lack the services whose constraints keep the data from a node.
         owners = VolumeUsage(state).group_of(volumes=members)
-        excluded = (node for node in refusals if not may_hold_data(after, owners, node))
-        refusals |= dict.fromkeys(excluded, "is excluded by the constraints of the original")
+        for node in refusals:
+            if not may_hold_data(after, owners, node):
+                refusals[node] = "is excluded by the constraints of the original"
+
         is_usable = is_available(after, home) and not refusals[home]
         return home if is_tied and is_usable else choose_node(after, list(members.values()), refusals, NO_NODE)
 
@@ -248,27 +273,35 @@ class StackCopier:
         node, *others = {request.snapshots[original].node for original in members}
         if others:
             raise refuse(request.name, f"the data of {', '.join(members)} is on several nodes: move it together first")
-        return RestoreSource(
-            kind=RestoreSourceKind.SNAPSHOT,
-            node=node,
-            names={volume.name: request.snapshots[original].name for original, volume in members.items()},
-            origins={
-                volume.name: self._inputs.state.volumes[original].value.ref for original, volume in members.items()
-            },
-        )
+
+        names = {}
+        origins = {}
+        for original, volume in members.items():
+            names[volume.name] = request.snapshots[original].name
+            origins[volume.name] = self._inputs.state.volumes[original].value.ref
+        return RestoreSource(kind=RestoreSourceKind.SNAPSHOT, node=node, names=names, origins=origins)
 
     def _describe_source(
         self, source: SourceCluster, request: CopyRequest, members: Mapping[str, Volume]
     ) -> RestoreSource:
-        dumped = (name for name in members if request.backups[name].method.is_dump and name in source.state.volumes)
-        policies = {members[name].name: policy_of(source.state.volumes[name].value) for name in dumped}
+        backup_ids = {}
+        records = {}
+        policies = {}
+        for original, volume in members.items():
+            backup = request.backups[original]
+            backup_ids[volume.name] = backup.id
+            records[volume.name] = original
+            if backup.method.is_dump and original in source.state.volumes:
+                policies[volume.name] = policy_of(source.state.volumes[original].value)
+
+        # The policies are encrypted for the original stack, and the copy needs them under its own name.
         policies = decrypt_texts(policies, request.stack, partial(decrypt_text, source.state, source.vault))
         key = self._key
         encrypt = partial(encrypt_text, self._inputs.state, self._vault, key, request.name) if key else str
         return RestoreSource(
             kind=RestoreSourceKind.BACKUP,
-            names={volume.name: request.backups[original].id for original, volume in members.items()},
-            records={volume.name: original for original, volume in members.items()},
+            names=backup_ids,
+            records=records,
             policies=convert_sensitive_texts(policies, encrypt),
             is_compared=is_test_copy(request.name),
         )
@@ -276,10 +309,20 @@ class StackCopier:
 
 def find_newest_backups(state: ClusterState, stack: StackName, until: float = inf) -> Iterator[tuple[str, Backup]]:
     """Yield the name and the newest backup of each of a stack's volumes that had one at a Unix time."""
-    volumes = (stored.value for stored in state.volumes.values() if stored.value.stack == stack)
-    backups = {volume.name: record.backups_of(volume.id) for volume in volumes if (record := record_of(state, volume))}
+    backups_by_volume = {}
+    for stored in state.volumes.values():
+        volume = stored.value
+        if volume.stack == stack and (record := record_of(state, volume)):
+            backups_by_volume[volume.name] = record.backups_of(volume.id)
+
     # A set is one instant of several volumes, so it is taken whole or not at all.
-    later_sets = {backup.set_id for own in backups.values() for backup in own if backup.created_at > until} - {""}
-    for name, own in backups.items():
-        if earlier := [backup for backup in own if backup.created_at <= until and backup.set_id not in later_sets]:
+    later_sets = set()
+    for backups in backups_by_volume.values():
+        for backup in backups:
+            if backup.set_id and backup.created_at > until:
+                later_sets.add(backup.set_id)
+
+    for name, backups in backups_by_volume.items():
+        earlier = [backup for backup in backups if backup.created_at <= until and backup.set_id not in later_sets]
+        if earlier:
             yield name, earlier[-1]

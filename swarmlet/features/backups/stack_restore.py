@@ -11,7 +11,7 @@ Repeating it after a failure is safe. Under another name, an isolated copy is de
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from functools import partial, reduce
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -89,8 +89,10 @@ class _RestoringDeployment(Deployment):
 
     @override
     def _build_restore_changes(self, state: ClusterState) -> Transaction:
-        restores = (build_pending_restore(state, name, backup) for name, backup in self.backups.items())
-        return reduce(Transaction.merge, restores, Transaction((), ()))
+        step = Transaction((), ())
+        for name, backup in self.backups.items():
+            step = step.merge(build_pending_restore(state, name, backup))
+        return step
 
 
 async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestoreReply:
@@ -98,13 +100,18 @@ async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestor
     agent = call.agent
     stack = StackName(call.path["stack"])
     await call.catch_up()
-    found = await _fetch_saved_stack(call, stack, request)
+    saved_stack = await _fetch_saved_stack(call, stack, request)
     if request.name:
-        return await _restore_copy(call, found, stack, StackName(request.name))
-    saved = found.cluster
-    volumes = found.volumes
-    specs = found.cluster.decrypt_services(stack)
-    files = {file.secret_id: file for spec in specs.values() for file in spec.template.files if not file.path}
+        return await _restore_copy(call, saved_stack, stack, StackName(request.name))
+
+    saved = saved_stack.cluster
+    volumes = saved_stack.volumes
+    specs = saved_stack.cluster.decrypt_services(stack)
+    files = {}
+    for spec in specs.values():
+        for file in spec.template.files:
+            if not file.path:
+                files[file.secret_id] = file
 
     def build_imports(state: ClusterState) -> Transaction:
         now = call.now()
@@ -113,10 +120,12 @@ async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestor
         for id_, file in files.items():
             if file.is_external and id_ not in state.tables[SECRETS].objects:
                 writes.set(Secret(kind=file.kind, name=file.source, stacks=(stack,)), saved.load_envelope(file.value))
-        imports = (build_volume_import(state, volume, backups, now) for volume, backups in volumes)
-        return writes.merge_into(reduce(Transaction.merge, imports, step))
+        for volume, backups in volumes:
+            step = step.merge(build_volume_import(state, volume, backups, now))
+        return writes.merge_into(step)
 
     await call.commit(build_imports)
+
     envelopes = {id_: saved.load_envelope(file.value) for id_, file in files.items() if not file.is_external}
     deployment = _RestoringDeployment(agent, call.principal, ParsedStack(stack, specs, (), ()), envelopes, ())
     bundles = _find_bundles(saved.state, stack).items()
@@ -125,13 +134,14 @@ async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestor
     deployment.images.refuses_missing = False
     reply = await deployment.apply(partial(note_for_audit, call.request))
     call.revision = reply.revision
+
     return StackRestoreReply(
         revision=reply.revision,
-        saved_at=found.saved_at,
-        data_at=_find_data_time(found),
+        saved_at=saved_stack.saved_at,
+        data_at=_find_data_time(saved_stack),
         volumes={name: backup.id for name, backup in deployment.backups.items()},
         revisions=reply.revisions,
-        warnings=[*_warn_about_backups(found), *deployment.images.warnings],
+        warnings=[*_warn_about_backups(saved_stack), *deployment.images.warnings],
     )
 
 
@@ -141,9 +151,10 @@ async def _restore_copy(call: Call, saved: SavedStack, stack: StackName, name: S
         raise web.HTTPBadRequest(text=f"a copy cannot be named {name}: choose another name")
 
     def build_imports(state: ClusterState) -> Transaction:
-        imports = (
-            build_backups_import(state, volume, backups, call.now()) for volume, backups in saved.volumes if backups
-        )
+        imports = []
+        for volume, backups in saved.volumes:
+            if backups:
+                imports.append(build_backups_import(state, volume, backups, call.now()))
         return merge_all(imports, f"prepare the restore of stack {stack} as {name}")
 
     await call.commit(build_imports)
@@ -156,14 +167,21 @@ async def _restore_copy(call: Call, saved: SavedStack, stack: StackName, name: S
         return copier.build_copy(saved.cluster, copy).merge(build_policy_copy(state, inherited, name))
 
     await call.commit(build)
+
     state = agent.consensus.replica.state
-    restores = [stored.value for stored in state.volume_operations.values() if stored.created == call.revision]
+    operation_ids = []
+    backup_ids = dict[str, str]()
+    for stored in state.volume_operations.values():
+        if stored.created == call.revision:
+            operation_ids.append(stored.value.id)
+            if stored.value.restore_from:
+                backup_ids.update(stored.value.restore_from.names)
     return StackRestoreReply(
         revision=call.revision,
         saved_at=saved.saved_at,
         data_at=_find_data_time(saved),
-        operations=[operation.id for operation in restores],
-        volumes={k: v for found in restores if found.restore_from for k, v in found.restore_from.names.items()},
+        operations=operation_ids,
+        volumes=backup_ids,
         revisions={id_: stored.value.revision for id_, stored in services_of_stack(state, name).items()},
         warnings=list(_warn_about_backups(saved, is_copy=True)),
     )
@@ -194,29 +212,32 @@ async def _fetch_saved_stack(call: Call, stack: StackName, request: StackRestore
     repository = require_repository(inputs.state, request.repository or choose_repository(inputs.state, stack)).value
     access = decrypt_access(inputs.state, agent.vault, repository)
     open_on = partial(open_repository, network, agent.outbound, repository.name, access, STATE_PATH)
-    found = []
+
+    candidates = []
     failure = BackupFailed(f"no available node has backups of repository {repository.name}")
     # A disk from another cluster holds backups that this one does not know yet.
     nodes = find_state_nodes(inputs, repository) or [node.id for node in agent.take_snapshot().nodes_up()]
     for node in nodes:
         try:
             async with open_on(node) as restic:
-                found.append((await find_state(restic, stack, request.state), node))
+                candidates.append((await find_state(restic, stack, request.state), node))
         except BackupFailed as error:
             failure = error
-    if not found:
+    if not candidates:
         raise failure
-    snapshot, node = max(found, key=lambda candidate: candidate[0].created_at)
+
+    snapshot, node = max(candidates, key=lambda candidate: candidate[0].created_at)
     async with open_on(node) as restic, fetch_state(restic, snapshot) as file:
         saved, saved_at = await asyncio.to_thread(_load, file)
         await _restore_images(call, saved.state, stack, partial(fetch_images, restic, snapshot))
+
     former_name = find_repository_by_password(saved.state, saved.vault, access, repository.name).name
     records = select_saved_records(saved.state, stack, former_name, repository.name, inputs.state.nodes)
     if not request.state:
         records = await add_unrecorded_backups(
             records,
             repository.name,
-            [holder for _, holder in found],
+            [holder for _, holder in candidates],
             lambda record, holder: open_volume_repository(
                 network, agent.outbound, access, record, repository.name, holder
             ),
@@ -234,27 +255,48 @@ async def _restore_images(
     backed_up = select_files(saved)
     state = agent.consensus.replica.state
     store = agent.get(ImageServices).store
-    named = (find_image(saved, stored.value.spec.template.image) for stored in services_of_stack(saved, stack).values())
-    bundles = (value.bundle for value in _find_bundles(saved, stack).values())
-    artifacts = (find_manifest(saved, bundle.repository, bundle.manifest) for bundle in bundles if bundle)
-    roots = [image for image in (*named, *artifacts) if image and image.digest in backed_up]
+    images = []
+    for stored in services_of_stack(saved, stack).values():
+        images.append(find_image(saved, stored.value.spec.template.image))
+    for value in _find_bundles(saved, stack).values():
+        if bundle := value.bundle:
+            images.append(find_manifest(saved, bundle.repository, bundle.manifest))
+    roots = [image for image in images if image and image.digest in backed_up]
     parts = list(walk_manifests(saved, roots, with_referrers=True))
+
     lacking = {digest for digest in list_files(parts) if not count_file_copies(state, digest).available}
     if lacking:
         await fetch(FileRestorer(store, lacking).write)
     for digest in lacking - (await store.list_blobs()).keys():
         raise BackupFailed(f"the backup lacks an image of {backed_up.get(digest)}: push it again, and repeat this")
-    tags = [saved.image_tags[part.repository][name].value for part in parts for name in tags_of(saved, part)]
-    await record_images(call, parts, [tag for tag in tags if not find_manifest(state, tag.repository, tag.tag)])
+
+    free_tags = []
+    for part in parts:
+        for name in tags_of(saved, part):
+            tag = saved.image_tags[part.repository][name].value
+            if not find_manifest(state, tag.repository, tag.tag):
+                free_tags.append(tag)
+    await record_images(call, parts, free_tags)
 
 
 def _find_bundles(state: ClusterState, stack: StackName) -> dict[str, SecretValue]:
     """Return the versions of the relative paths that a stack's services mount, by name."""
-    templates = [stored.value.spec.template for stored in services_of_stack(state, stack).values()]
     values = state.tables[SECRET_VALUES].objects
-    bundles = {file.source: values[file.value].value for template in templates for file in template.files if file.path}
-    seeds = {mount.seed for template in templates for mount in template.mounts if mount.seed_value}
-    return bundles | {name: value for name in seeds if (value := find_desired_seed(state, name))}
+    bundles = {}
+    seeds = set()
+    for stored in services_of_stack(state, stack).values():
+        template = stored.value.spec.template
+        for file in template.files:
+            if file.path:
+                bundles[file.source] = values[file.value].value
+        for mount in template.mounts:
+            if mount.seed_value:
+                seeds.add(mount.seed)
+
+    for name in seeds:
+        if value := find_desired_seed(state, name):
+            bundles[name] = value
+    return bundles
 
 
 def _load(file: Path) -> tuple[SourceCluster, float]:

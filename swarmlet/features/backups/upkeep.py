@@ -44,7 +44,9 @@ class RepositoryUpkeep:
         """Compare the records of each stack that is due with its repositories."""
         stacks = {stored.value.stack for stored in records_of(self._state).values() if stored.value.backups}
         self._check_at = {stack: self._check_at.get(stack, self._term.now() + RECHECK_S) for stack in stacks}
-        for stack in [stack for stack, due_at in self._check_at.items() if due_at <= self._term.now()]:
+
+        due_stacks = [stack for stack, due_at in self._check_at.items() if due_at <= self._term.now()]
+        for stack in due_stacks:
             records = [stored for _, stored in sorted(records_of(self._state).items()) if stored.value.stack == stack]
             is_idle = not any(stored.value.run or stored.value.is_pruning for stored in records)
             size_bytes = sum(stored.value.backups[-1].size_bytes for stored in records if stored.value.backups)
@@ -56,9 +58,9 @@ class RepositoryUpkeep:
     async def prune(self) -> StepResult:
         """Delete the data of discarded backups, while no run or restore uses their repositories."""
         # Those that a former leader has left come first, since they keep runs from starting.
-        for name in sorted(
-            records_of(self._state), key=lambda name: not records_of(self._state)[name].value.is_pruning
-        ):
+        records = records_of(self._state)
+        names = sorted(records, key=lambda name: not records[name].value.is_pruning)
+        for name in names:
             stored = records_of(self._state).get(name)
             if stored and (stored.value.is_pruning or self._may_prune(stored.value)):
                 await self._prune(stored)
@@ -84,8 +86,10 @@ class RepositoryUpkeep:
         """Record what the repositories of a stack lack, and return whether all could be read."""
         listings = {}
         errors = dict[str, str]()
-        for record in (stored.value for stored in records):
-            for location in {location_of(record, backup) for backup in record.backups if self._is_writable(backup)}:
+        unchecked = [stored.value for stored in records]
+        for record in unchecked:
+            locations = {location_of(record, backup) for backup in record.backups if self._is_writable(backup)}
+            for location in locations:
                 try:
                     async with self._open(record, location) as restic:
                         await restic.check()
@@ -94,9 +98,10 @@ class RepositoryUpkeep:
                     # A node with older backups may be down for a while, which is reported elsewhere.
                     if not location.node or location == location_of(record, record.backups[-1]):
                         errors[record.name] = str(error)[:ERROR_CHARACTERS_MAX]
-        merged = merge_listings([stored.value for stored in records], listings)
+
+        merged = merge_listings(unchecked, listings)
         checked = [record.model_copy(update={"check_error": errors.get(record.name, "")}) for record in merged]
-        if checked == [stored.value for stored in records]:
+        if checked == unchecked:
             return not errors
         # This conflicts if a run or a prune has begun meanwhile, whose files may have confused the check.
         step = merge_all(map(build_write, checked, records), f"checked the backups of stack {checked[0].stack}")
@@ -111,8 +116,10 @@ class RepositoryUpkeep:
         error = ""
         if not await self._term.commit(stored.build_update(is_pruning=True)):
             return
+
         deleted = {backup for backup in record.discarded if not self._is_writable(backup)}
-        for location in {location_of(record, backup) for backup in record.discarded if backup not in deleted}:
+        locations = {location_of(record, backup) for backup in record.discarded if backup not in deleted}
+        for location in locations:
             backups = [backup for backup in record.discarded if location_of(record, backup) == location]
             try:
                 await self._forget(record, location, backups)
@@ -120,9 +127,10 @@ class RepositoryUpkeep:
             except SwarmletError as failure:
                 error = str(failure)[:ERROR_CHARACTERS_MAX]
                 self._prune_at[record.name] = self._term.now() + PRUNE_RETRY_S
+
         if current := records_of(self._state).get(record.name):  # after a conflict, the next step repeats this
-            left = tuple(backup for backup in current.value.discarded if backup not in deleted)
-            await self._term.commit(current.build_update(is_pruning=False, discarded=left, prune_error=error))
+            remaining = tuple(backup for backup in current.value.discarded if backup not in deleted)
+            await self._term.commit(current.build_update(is_pruning=False, discarded=remaining, prune_error=error))
 
     async def _forget(self, record: VolumeBackups, location: Location, backups: Sequence[Backup]) -> None:
         """Delete backups, and the snapshots that interrupted runs of their volumes have left."""
@@ -131,8 +139,11 @@ class RepositoryUpkeep:
         # If the repository was only out of reach, a later check finds these backups, and they expire again.
         with suppress(RepositoryNotFound):
             async with self._open(record, location) as restic:
-                snapshots = await restic.list_snapshots()
-                incomplete = (found for found in snapshots if found.host in volumes and COMPLETE not in found.tags)
-                discarded = (found for found in snapshots if not sets.isdisjoint(found.tags))
+                forgotten_ids = set()
+                for snapshot in await restic.list_snapshots():
+                    is_incomplete = snapshot.host in volumes and COMPLETE not in snapshot.tags
+                    is_discarded = not sets.isdisjoint(snapshot.tags)
+                    if is_incomplete or is_discarded:
+                        forgotten_ids.add(snapshot.id)
                 await restic.prepare()
-                await restic.forget({snapshot.id for snapshot in (*incomplete, *discarded)})
+                await restic.forget(forgotten_ids)

@@ -87,7 +87,7 @@ class BackupWorker:
     async def run(self) -> None:
         """Carry out this node's runs until cancelled."""
         running: dict[str, asyncio.Task[None]] = {}
-        known: set[str] | None = None
+        previous_ids: set[str] | None = None
         async with asyncio.TaskGroup() as group:
             with subscribe_to_signals(self._consensus.replica.changed) as changed:
                 while True:
@@ -96,18 +96,22 @@ class BackupWorker:
                     for id_ in running.keys() - runs.keys():
                         running.pop(id_).cancel()
                     for id_, parts in runs.items():
-                        if id_ not in running and not parts[0][1].operation:
+                        _, run = parts[0]
+                        is_taking_snapshot = bool(run.operation)
+                        if id_ not in running and not is_taking_snapshot:
                             running[id_] = group.create_task(self._report(parts))
-                    if known is None or known - runs.keys():
+                    if previous_ids is None or previous_ids - runs.keys():
                         group.create_task(self._remove_leftovers())
-                    known = set(runs)
+                    previous_ids = set(runs)
                     await changed.wait()
 
     async def restore(self, operation: VolumeOperation, ref: VolumeRef, progress: Progress) -> None:
         """Fill the incoming copy of a restore operation from its backup. Raises `SwarmletError`."""
-        if (found := find_assigned_restore(self._state, ref.name, self._network.node_id)) is None:
+        assigned = find_assigned_restore(self._state, ref.name, self._network.node_id)
+        if assigned is None:
             raise BackupFailed("the backup no longer exists")
-        record, backup = found
+        record, backup = assigned
+
         progress(0, backup.size_bytes)
         async with self._open(ref.name, record, backup.repository, backup.node) as (restic, grant):
             try:
@@ -121,6 +125,7 @@ class BackupWorker:
                     raise PermanentError(str(error)) from error
                 self._failed_restores.append(operation.id)
                 raise
+
         if not grant.database and operation.restore_from and operation.restore_from.is_compared:
             _compare(await self._store.compute_manifest(ref, operation=operation.id), backup)
 
@@ -129,9 +134,12 @@ class BackupWorker:
         return self._consensus.replica.state
 
     def _find_own_runs(self) -> dict[str, Parts]:
-        return {
-            id_: parts for id_, parts in find_runs(self._state).items() if parts[0][1].node == self._network.node_id
-        }
+        own_runs = {}
+        for id_, parts in find_runs(self._state).items():
+            _, run = parts[0]
+            if run.node == self._network.node_id:
+                own_runs[id_] = parts
+        return own_runs
 
     async def _request_grant(self, volume: str) -> Grant:
         for _ in range(GRANT_ATTEMPTS):
@@ -157,6 +165,7 @@ class BackupWorker:
             if not isinstance(error, SwarmletError):
                 log.exception("backup_crashed")
             result = RunResult(run=parts[0][1].id, error=(str(error) or type(error).__name__)[:ERROR_CHARACTERS_MAX])
+
         self.counters["failed" if result.error else "succeeded"] += 1
         log.info("backup_finished", volumes=[stored.value.name for stored, _ in parts], error=result.error)
         while True:
@@ -169,23 +178,26 @@ class BackupWorker:
         backups = {}
         listed = {}
         async with AsyncExitStack() as sessions:
-            for record, run in ((stored.value, run) for stored, run in parts):
+            for stored, run in parts:
+                record = stored.value
                 opened = self._open(record.name, record, run.repository, run.repository_node)
                 session = await sessions.enter_async_context(opened)
                 snapshot, backup = await self._store_part(session, record.name, run, len(parts))
                 stored_parts.append((record.name, session.restic, snapshot, backup))
+
             for name, restic, snapshot, backup in stored_parts:
                 await restic.mark_complete(snapshot, f"set={backup.set_id}", format_backup_tag(backup))
-                found = await list_backups(restic, backup.repository, backup.node)
-                if not (own := [other for other in found if other.set_id == backup.set_id]):
+                listing = await list_backups(restic, backup.repository, backup.node)
+                new_backups = [other for other in listing if other.set_id == backup.set_id]
+                if not new_backups:
                     raise BackupFailed("the repository does not list the new backup")
-                backups[name] = own[-1]
-                listed[name] = tuple(other.id for other in found)
+                backups[name] = new_backups[-1]
+                listed[name] = tuple(other.id for other in listing)
         return RunResult(run=parts[0][1].id, backups=backups, listed=listed)
 
     async def _store_part(self, session: Session, name: str, run: BackupRun, set_size: int) -> tuple[str, Backup]:
         """Store one volume of a set, and return its incomplete restic snapshot and its record."""
-        (restic, grant) = session
+        restic, grant = session
         notes = {}
         await restic.prepare()
         if grant.database:
@@ -195,6 +207,7 @@ class BackupWorker:
             taken = await self._store.describe_snapshot(run.volume_id, run.snapshot)
             notes = {"warning": taken.warning[:ERROR_CHARACTERS_MAX], "pause_s": taken.pause_s}
         await restic.check()  # a new snapshot may refer to data that the repository has lost
+
         backup = Backup(
             id=UNKNOWN_ID,
             set_id=run.id,
@@ -226,7 +239,12 @@ class BackupWorker:
         ref = VolumeRef(name=name, id=run.volume_id, epoch=run.epoch)
         exclusions = policy_of(require_volume(self._state, name)).exclusions
         manifest = await self._store.compute_manifest(ref, exclusions, snapshot=run.snapshot)
-        excluded = (f"--exclude=/data/{p.lstrip('/') if '/' in p else f'**/{p}'}" for p in exclusions)
+
+        excluded = []
+        for pattern in exclusions:
+            # As in the manifest, a pattern without a slash matches a name at any depth.
+            path = pattern.lstrip("/") if "/" in pattern else f"**/{pattern}"
+            excluded.append(f"--exclude=/data/{path}")
         arguments = ("backup", "--json", f"--host={run.volume_id}", *excluded, *restic.helper_options, "/data")
         start = self._store.run_restic(ref, arguments, restic.environment, snapshot=run.snapshot, files=restic.files)
         with restic.translate_errors():
@@ -242,7 +260,10 @@ class BackupWorker:
         try:
             await self._consensus.read_barrier()
             for copy in (await self._store.list_copies()).values():
-                for name in (info.name for info in copy.snapshots if info.name.startswith(BACKUP_SNAPSHOT_PREFIX)):
+                for info in copy.snapshots:
+                    name = info.name
+                    if not name.startswith(BACKUP_SNAPSHOT_PREFIX):
+                        continue
                     if name.removeprefix(BACKUP_SNAPSHOT_PREFIX) not in self._find_own_runs():
                         await self._store.delete_snapshot(copy.id, name)
                         self._refresh(copy.id)
@@ -267,9 +288,12 @@ class BackupWorker:
 
     async def _restore_files(self, restic: Restic, backup: Backup, ref: VolumeRef, operation: str) -> None:
         keeps_holes = backup.manifest.is_sparse and await restic.can_restore_sparse_files()
-        options = ("--no-lock", "--verify", "--target=/", *restic.helper_options, *(["--sparse"] * keeps_holes))
+        options = ["--no-lock", "--verify", "--target=/", *restic.helper_options]
+        if keeps_holes:
+            options.append("--sparse")
         async with self._store.fill_directory(ref.id, operation):  # frees the space of an earlier attempt
             await self._require_space(ref, 0 if keeps_holes else backup.size_bytes)
+
         arguments = ("restore", backup.id, *options)
         start = self._store.run_restic(ref, arguments, restic.environment, operation=operation, files=restic.files)
         with restic.translate_errors():
@@ -312,9 +336,18 @@ async def _is_reachable(restic: Restic) -> bool:
     return True
 
 
-def _compare(found: Manifest, backup: Backup) -> None:
+def _compare(restored: Manifest, backup: Backup) -> None:
     """Raise `PermanentError` unless restored data has the manifest that was taken from its source."""
-    if found.digest != (expected := backup.manifest).digest:
-        counts = [f"{side.file_count:,} files with {side.size_bytes:,} bytes" for side in (found, expected)]
-        detail = "in contents, names, links or attributes" if counts[0] == counts[1] else " instead of ".join(counts)
-        raise PermanentError(f"backup {backup.id} differs from its source ({detail})")
+    if restored.digest == backup.manifest.digest:
+        return
+    actual_counts = _describe_counts(restored)
+    expected_counts = _describe_counts(backup.manifest)
+    if actual_counts == expected_counts:
+        detail = "in contents, names, links or attributes"
+    else:
+        detail = f"{actual_counts} instead of {expected_counts}"
+    raise PermanentError(f"backup {backup.id} differs from its source ({detail})")
+
+
+def _describe_counts(manifest: Manifest) -> str:
+    return f"{manifest.file_count:,} files with {manifest.size_bytes:,} bytes"

@@ -81,6 +81,7 @@ def list_backups(
             tested=lambda view: _describe_test(view.last_test),
             problem=lambda view: view.problem or _describe_uncovered(view),
         )
+
         return
     view = client.call(GET_VOLUME_BACKUPS, volume)
     show_table(
@@ -107,16 +108,17 @@ def _describe_uncovered(view: VolumeBackupsView) -> str:
 
 
 def _describe_newest(view: VolumeBackupsView) -> str:
-    own = [backup for backup in view.backups if backup.id not in (*view.unrelated, *view.missing)]
-    return format_age(own[-1].created_at) if own else "never"
+    own_backups = [backup for backup in view.backups if backup.id not in (*view.unrelated, *view.missing)]
+    return format_age(own_backups[-1].created_at) if own_backups else "never"
 
 
 def _describe_test(test: RestoreTestView | None) -> str:
     if test is None:
         return "never"
-    return format_age(test.finished_at) + (
-        ", FAILED" if test.error else "" if test.has_started_services else ", data only"
-    )
+    age = format_age(test.finished_at)
+    if test.error:
+        return f"{age}, FAILED"
+    return age if test.has_started_services else f"{age}, data only"
 
 
 @app.command("run")
@@ -136,27 +138,37 @@ def run_backup(
     if detach:
         print_result(reply, f"{volume}: backup requested, see 'swarmlet volume backup ls'")
         return
+
     view = _wait_until_idle(client, volume)
     if view.error or not view.backups:
         raise ActionFailed("BackupFailed", f"the backup of {volume} failed: {view.error or 'it was interrupted'}")
-    views = [view, *map(partial(client.latest.call, GET_VOLUME_BACKUPS), view.group[1:])]
-    parts = {
-        member.volume: backup
-        for member in views
-        for backup in member.backups
-        if backup.set_id == view.backups[-1].set_id
-    }
+
+    parts = _find_newest_set(client, view)
     for name, backup in parts.items():
         if backup.warning:
             raise ActionFailed("BackupFailed", f"backup {backup.id} of {name} is stored, but suspect: {backup.warning}")
     _require_passed_test(view.backups[-1].test)
+
     if view.dump_error:
         print(f"its files were backed up in place of a dump: {escape_unprintable(view.dump_error)}", file=sys.stderr)
-    is_unsaved = view.cluster_state == "failed"
-    _print_warnings(
-        "the cluster state is not saved: see 'swarmlet status'" * is_unsaved, view.problem, _describe_uncovered(view)
-    )
+    state_warning = "the cluster state is not saved: see 'swarmlet status'" if view.cluster_state == "failed" else ""
+    _print_warnings(state_warning, view.problem, _describe_uncovered(view))
     print_result(view, [f"{name}: {_describe_backup(backup)}" for name, backup in parts.items()])
+
+
+def _find_newest_set(client: ApiClient, view: VolumeBackupsView) -> dict[str, BackupView]:
+    """Return a volume's newest backup and those that its group got with it, by volume."""
+    members = [view]
+    for name in view.group[1:]:
+        members.append(client.latest.call(GET_VOLUME_BACKUPS, name))
+
+    set_id = view.backups[-1].set_id
+    parts = {}
+    for member in members:
+        for backup in member.backups:
+            if backup.set_id == set_id:
+                parts[member.volume] = backup
+    return parts
 
 
 def _describe_backup(backup: BackupView) -> str:
@@ -193,8 +205,10 @@ def test_backup(
     if detach:
         print_result(reply, f"{volume}: test requested, see 'swarmlet volume backup ls'")
         return
+
     view = _wait_until_idle(client, volume)
-    if (test := _find_backup(view, chosen.id).test) is None or test == chosen.test:
+    test = _find_backup(view, chosen.id).test
+    if test is None or test == chosen.test:
         raise ActionFailed("BackupFailed", f"the test of backup {chosen.id} gave way to that of a newer backup")
     _require_passed_test(test)
     proof = "its services have started on it" if test.has_started_services else "no service was started"
@@ -211,9 +225,8 @@ def download_backup(
     """Write a backup to a local file: a dump or a single file as it is, and a directory as a tar archive."""
     client = connect()
     received = ByteCounter(ProgressPrinter(), f"{volume}: received")
-    request = BackupDownloadRequest(
-        backup=_find_backup(client.latest.call(GET_VOLUME_BACKUPS, volume), backup).id, path=path
-    )
+    view = client.latest.call(GET_VOLUME_BACKUPS, volume)
+    request = BackupDownloadRequest(backup=_find_backup(view, backup).id, path=path)
     with (
         open_archive_output(file) as output,
         heartbeat(f"receiving {volume}"),
@@ -236,20 +249,27 @@ def remove_backups(
     client = connect()
     view = client.latest.call(GET_VOLUME_BACKUPS, volume)
     chosen = [_find_backup(view, backup) for backup in dict.fromkeys(backups)]
-    losses = [
-        f"backup {b.id} of {', '.join(view.group)}, from {format_time(b.created_at)}, will be deleted" for b in chosen
-    ]
+    group = ", ".join(view.group)
+    losses = []
+    for backup in chosen:
+        losses.append(f"backup {backup.id} of {group}, from {format_time(backup.created_at)}, will be deleted")
     confirm_data_loss(losses, f"Permanently delete {format_count(len(chosen), 'backup')}?", yes)
-    replies = [client.call(REMOVE_BACKUP, volume, backup.id) for backup in chosen]
-    print_result(replies, [f"{volume}: backup {backup.id} removed" for backup in chosen])
+
+    replies = []
+    lines = []
+    for backup in chosen:
+        replies.append(client.call(REMOVE_BACKUP, volume, backup.id))
+        lines.append(f"{volume}: backup {backup.id} removed")
+    print_result(replies, lines)
 
 
 def _find_backup(view: VolumeBackupsView, backup_id: str) -> BackupView:
     id_ = view.latest if backup_id == LATEST else backup_id
-    if (backup := next((backup for backup in view.backups if backup.id == id_), None)) is None:
-        remedy = f"see 'swarmlet volume backup ls {view.volume}'"
-        raise ActionFailed("NoBackup", f"{view.volume} has no backup {backup_id!r}: {remedy}")
-    return backup
+    for backup in view.backups:
+        if backup.id == id_:
+            return backup
+    remedy = f"see 'swarmlet volume backup ls {view.volume}'"
+    raise ActionFailed("NoBackup", f"{view.volume} has no backup {backup_id!r}: {remedy}")
 
 
 def restore_backup(client: ApiClient, volume: str, request: BackupRestoreRequest, *, detach: bool, yes: bool) -> None:
@@ -273,7 +293,11 @@ def _describe_restore(client: ApiClient, view: VolumeBackupsView, backup: Backup
         lines.append(f"It is suspect: {backup.warning}.")
     if backup.test and backup.test.error:
         lines.append(f"Its test restore failed: {backup.test.error}.")
-    for member in map(partial(client.latest.call, GET_VOLUME_BACKUPS), view.group) if view.state != "removed" else ():
+    if view.state == "removed":
+        return lines
+
+    for name in view.group:
+        member = client.latest.call(GET_VOLUME_BACKUPS, name)
         if any(other.set_id == backup.set_id for other in member.backups):
             lines.append(describe_replacement(client.latest.call(GET_VOLUME, member.volume)))
         else:
@@ -316,6 +340,7 @@ def set_repository(
     client = connect()
     reply = client.call(SET_REPOSITORY, name, body=RepositoryRequest(access=access))
     print_result(reply, f"repository {name} is at {access.url}")
+
     if any(view.name == name and view.is_read_only for view in client.latest.call(LIST_REPOSITORIES)):
         command = f"swarmlet volume backup repository take-over {name}"
         _print_warnings(f"it holds another cluster's backups, so it is read-only until you run '{command}'")

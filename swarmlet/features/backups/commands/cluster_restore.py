@@ -4,7 +4,7 @@ import asyncio
 import os
 import sys
 from collections.abc import Container, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, closing, contextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -85,19 +85,28 @@ def restore_from_repository(
         expected = config.volumes.dir.resolve() / REPOSITORIES_DIR
         raise RecoveryRefused(f"a repository from a node must be in this node's {expected}: copy it there")
     is_from_node = not is_remote and directory.parent.name == REPOSITORIES_DIR
+
     # The location or the keys may have changed since the state was saved.
-    current = access.model_copy(
-        update={"url": access.url if is_remote else NODES_URL if is_from_node else str(directory)}
-    )
-    paths = (
-        () if is_remote else {str(file.parent.relative_to(directory)) for file in directory.glob("volumes/*/*/config")}
-    )
+    if is_remote:
+        url = access.url
+    elif is_from_node:
+        url = NODES_URL
+    else:
+        url = str(directory)
+    current = access.model_copy(update={"url": url})
+
+    paths = set[str]()
+    if not is_remote:
+        for config_file in directory.glob("volumes/*/*/config"):
+            paths.add(str(config_file.parent.relative_to(directory)))
 
     async def fetch_and_restore() -> tuple[BackupHeader, dict[str, Backup | None]]:
-        async with (
-            open_restic(OutboundRules.for_cli(os.environ), locate(access, STATE_PATH)) as restic,
-            fetch_state(restic, snapshot := await find_state(restic, snapshot_id=state_id)) as file,
-        ):
+        async with AsyncExitStack() as opened:
+            outbound = OutboundRules.for_cli(os.environ)
+            restic = await opened.enter_async_context(open_restic(outbound, locate(access, STATE_PATH)))
+            snapshot = await find_state(restic, snapshot_id=state_id)
+            file = await opened.enter_async_context(fetch_state(restic, snapshot))
+
             head, store = load_backup(file)
             state = build_state_from_store(store)
             vault = load_vault_from_header(head) or Vault()
@@ -105,8 +114,10 @@ def restore_from_repository(
             name = find_repository_by_password(state, vault, access, directory.name).name
             if is_from_node and name != directory.name:
                 raise RecoveryRefused(f"the repository's name is {name}: rename {directory} accordingly")
+
             records = [stored.value for stored in records_of(state).values()]
-            records = records if state_id else await _add_newer_backups(records, name, access, is_remote=is_remote)
+            if not state_id:
+                records = await _add_newer_backups(records, name, access, is_remote=is_remote)
             fields = {"url": current.url, "access": vault.encrypt(state, encode(current)), "state_outdated_at": 0.0}
             update = repositories_of(state)[name].build_update(
                 **fields, is_password_exported=True, is_read_only=not is_from_node
@@ -140,20 +151,25 @@ async def _add_newer_backups(
 
     updated = []
     for stack in {record.stack for record in records}:
-        own = [record for record in records if record.stack == stack]
+        stack_records = [record for record in records if record.stack == stack]
         # A local repository stands for the node that held it. Any id will do, since the new node replaces it.
         node = NO_NODE if is_remote else NodeId("restored")
-        own = own if is_remote else [_on_node(record, repository, node) for record in own]
-        updated += await add_unrecorded_backups(own, repository, [node], open_volume)
+        if not is_remote:
+            stack_records = [_on_node(record, repository, node) for record in stack_records]
+        updated += await add_unrecorded_backups(stack_records, repository, [node], open_volume)
     return updated
 
 
 def _on_node(record: VolumeBackups, repository: str, node: NodeId) -> VolumeBackups:
-    backups = (b.model_copy(update={"node": node}) if b.repository == repository else b for b in record.backups)
+    """Return a record whose backups in a repository are all on one node."""
+    backups = []
+    for backup in record.backups:
+        backups.append(backup.model_copy(update={"node": node}) if backup.repository == repository else backup)
     return record.model_copy(update={"backups": tuple(backups)})
 
 
 def _adopt_images(state: "ClusterState", node: NodeId, present: Container[str]) -> Transaction:
-    for repository in sorted({name for digest, name in select_files(state).items() if digest not in present}):
+    incomplete_repositories = {name for digest, name in select_files(state).items() if digest not in present}
+    for repository in sorted(incomplete_repositories):
         print(f"warning: the backup lacks images of {repository}: push or load them again", file=sys.stderr)
     return build_cluster_restore(state, node, present)

@@ -27,12 +27,14 @@ def read_access(
         raise typer.BadParameter("S3 needs the variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
     if url.startswith("sftp:") and not (ssh_key and known_hosts):
         raise typer.BadParameter("SFTP needs --ssh-key and --known-hosts")
-    if password_file and not (password := _read(password_file).rstrip("\r\n")):
+    password = _read(password_file).rstrip("\r\n")
+    if password_file and not password:
         raise typer.BadParameter(f"{password_file} is empty")
+
     with translate_validation_errors():
         return RepositoryAccess(
             url=url.rstrip("/"),
-            password=password if password_file else "",
+            password=password,
             access_key=variables.get("AWS_ACCESS_KEY_ID", ""),
             secret_key=variables.get("AWS_SECRET_ACCESS_KEY", ""),
             region=variables.get("AWS_DEFAULT_REGION", ""),

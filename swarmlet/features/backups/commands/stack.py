@@ -46,24 +46,26 @@ def restore(
     request = build_validated_request(StackRestoreRequest, repository=repository, state=state, name=name)
     if not name:
         confirm_data_loss([], f"Replace the stack {stack} and the content of its volumes with their backups?", yes)
+
     client = connect()
     progress = ProgressPrinter()
     reply = retry_after_remedies(client, name or stack, lambda: client.call(RESTORE_STACK, stack, body=request))
     stack = name or stack
     for warning in reply.warnings:
         print(f"warning: {warning}", file=sys.stderr)
-    data = (
-        f"{format_count(len(reply.volumes), 'volume')} as of {format_time(reply.data_at)}"
-        if reply.data_at
-        else "no volume"
-    )
-    restored = f"with its definition as of {format_time(reply.saved_at)} and {data}"
+
+    volumes = "no volume"
+    if reply.data_at:
+        volumes = f"{format_count(len(reply.volumes), 'volume')} as of {format_time(reply.data_at)}"
+    restored = f"with its definition as of {format_time(reply.saved_at)} and {volumes}"
     if detach:
         print_result(reply, f"{stack}: being restored {restored}")
         return
+
     for operation in reply.operations:
         wait_for_operation(client, client.latest.call(GET_VOLUME_OPERATION, operation), progress)
-    for volume, backup in () if name else reply.volumes.items():
+    replaced_volumes = {} if name else reply.volumes
+    for volume, backup in replaced_volumes.items():
         for view in poll_until_timeout(partial(client.latest.call, GET_VOLUME_BACKUPS, volume), None, progress):
             if view.state != "restoring":
                 break
@@ -71,5 +73,6 @@ def restore(
         if view.restore_error:
             remedy = "Services with volumes stay stopped: repeat this command, or deploy to use the data as it is"
             raise ActionFailed("NotRestored", f"volume {volume} was not restored: {view.restore_error}. {remedy}")
+
     services = wait_converged(partial(client.latest.call, GET_STACK, stack), None, progress, reply.revisions).services
     print_result(reply, f"{stack}: {summarize_health(services, progress)}, {restored}")

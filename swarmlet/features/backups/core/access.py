@@ -35,10 +35,15 @@ def find_assigned_restore(state: ClusterState, volume: str, node: NodeId) -> tup
     """Return the backup that an unfinished operation restores into a volume on a node, with its record."""
     stored = state.volumes.get(volume)
     operation = state.operation_of(stored.value) if stored else None
-    source = operation.restore_from if operation and operation.target == node else None
-    record = records_of(state).get(source.records.get(volume, "")) if source else None
-    backup = record.value.find(source.names[volume]) if record and source else None
-    return (record.value, backup) if record and backup else None
+    if operation is None or operation.target != node or operation.restore_from is None:
+        return None
+
+    source = operation.restore_from
+    record = records_of(state).get(source.records.get(volume, ""))
+    if record is None:
+        return None
+    backup = record.value.find(source.names[volume])
+    return (record.value, backup) if backup else None
 
 
 def may_access(state: ClusterState, node: NodeId, repository: str, path: str, *, writes: bool) -> bool:
@@ -48,10 +53,14 @@ def may_access(state: ClusterState, node: NodeId, repository: str, path: str, *,
         return False
     if state.role_of(node) is NodeRole.VOTER:
         return True  # it can decrypt the main password anyway
-    for record in (found.value for found in records_of(state).values() if volume_path(found.value) == path):
+
+    for stored_record in records_of(state).values():
+        record = stored_record.value
+        if volume_path(record) != path:
+            continue
         run = find_assigned_run(record, node)
         restores = () if writes else find_restores(state, record)
-        restored = {backup.repository for operation, backup in restores if operation.target == node}
-        if (run and run.repository == repository) or repository in restored:
+        restored_repositories = {backup.repository for operation, backup in restores if operation.target == node}
+        if (run and run.repository == repository) or repository in restored_repositories:
             return True
     return False

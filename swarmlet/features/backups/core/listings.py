@@ -31,19 +31,37 @@ def merge_listings(
     """Return a stack's records with the missing backups marked, and with the unrecorded sets that are complete."""
     unrecorded: dict[str, dict[str, Backup]] = {}
     for record in records:
-        known = {backup.set_id for backup in (*record.backups, *record.discarded)}
-        listed = (backup for location, found in listings.items() if location.record == record.name for backup in found)
-        unrecorded[record.name] = {backup.set_id: backup for backup in listed if backup.set_id not in known}
-    sizes = Counter(set_id for sets in unrecorded.values() for set_id in sets)
+        unrecorded[record.name] = _find_unrecorded(record, listings)
+    part_counts = Counter[str]()
+    for backups_by_set in unrecorded.values():
+        part_counts.update(backups_by_set.keys())
+
     merged = []
     for record in records:
-        added = [backup for backup in unrecorded[record.name].values() if sizes[backup.set_id] >= backup.set_size]
-        backups = sorted([*record.backups, *added], key=lambda backup: backup.created_at) if added else record.backups
+        added = [backup for backup in unrecorded[record.name].values() if part_counts[backup.set_id] >= backup.set_size]
+        backups = [*record.backups, *added]
+        if added:
+            backups.sort(key=lambda backup: backup.created_at)
         missing = tuple(backup.id for backup in record.backups if _is_missing(record, backup, listings))
         merged.append(record.model_copy(update={"backups": tuple(backups[-BACKUPS_MAX:]), "missing": missing}))
     return merged
 
 
+def _find_unrecorded(record: VolumeBackups, listings: Mapping[Location, Sequence[Backup]]) -> dict[str, Backup]:
+    """Return the listed backups of a record whose sets it does not know, by the id of their set."""
+    known_sets = {backup.set_id for backup in (*record.backups, *record.discarded)}
+    unrecorded = {}
+    for location, listed in listings.items():
+        if location.record != record.name:
+            continue
+        for backup in listed:
+            if backup.set_id not in known_sets:
+                unrecorded[backup.set_id] = backup
+    return unrecorded
+
+
 def _is_missing(record: VolumeBackups, backup: Backup, listings: Mapping[Location, Sequence[Backup]]) -> bool:
     listed = listings.get(location_of(record, backup))
-    return backup.id in record.missing if listed is None else all(other.id != backup.id for other in listed)
+    if listed is None:
+        return backup.id in record.missing  # its repository was not read, so the last result stands
+    return all(other.id != backup.id for other in listed)

@@ -45,7 +45,9 @@ def list_uncovered_data(state: ClusterState, usage: VolumeUsage, volume: Volume)
     """Describe the data that a volume's services write, but that cannot be part of its backups."""
     uncovered = {}
     for replica in usage.group_of(volumes=(volume.name,)).replicas:
-        for claim in (claim for claim in usage.claims.get(replica, ()) if not claim.mount.read_only):
+        for claim in usage.claims.get(replica, ()):
+            if claim.mount.read_only:
+                continue
             other = state.volumes[claim.name].value if claim.name in state.volumes else None
             if other and (other.volume_class not in MANAGED_CLASSES or other.stack != volume.stack):
                 uncovered[claim.name] = f"{claim.mount.target} of {replica.service}"
@@ -54,22 +56,23 @@ def list_uncovered_data(state: ClusterState, usage: VolumeUsage, volume: Volume)
 
 def find_writers(state: ClusterState, volume: Volume) -> list[Writer]:
     """Return the services and jobs that write to a volume."""
-    return [
-        Writer(service, normpath(claim.mount.target))
-        for service in VolumeUsage(state).services_of(volume)
-        for claim in claims_of(state, service, max(volume.slot, 1), volume.node)
-        if claim.name == volume.name and not claim.mount.read_only
-    ]
+    writers = []
+    for service in VolumeUsage(state).services_of(volume):
+        for claim in claims_of(state, service, max(volume.slot, 1), volume.node):
+            if claim.name == volume.name and not claim.mount.read_only:
+                writers.append(Writer(service, normpath(claim.mount.target)))
+    return writers
 
 
 def require_writer(state: ClusterState, volume: Volume, policy: BackupPolicy) -> Writer:
     """Return the service that dumps and loads a volume: the policy's, else a well-known database, else the only one."""
-    writers = [
-        writer
-        for writer in find_writers(state, volume)
-        if writer.service.stack == volume.stack and writer.service.spec.job is None
-        if policy.service in ("", writer.service.spec.name)
-    ]
+    writers = []
+    for writer in find_writers(state, volume):
+        service = writer.service
+        is_own_server = service.stack == volume.stack and service.spec.job is None
+        if is_own_server and policy.service in ("", service.spec.name):
+            writers.append(writer)
+
     candidates = [writer for writer in writers if _method_for_image(writer.service)] or writers
     if len(candidates) != 1:
         raise BackupFailed(
@@ -88,6 +91,7 @@ def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume]
     is_running = any(task.may_start for task in tasks_using(state, [volume.name]))
     if policy.method is BackupMethod.FILES or (writers and not is_running):
         return BackupMethod.FILES  # a stopped database cannot be dumped, but its files are complete
+
     if policy.method is not BackupMethod.AUTO:
         writer = require_writer(state, volume, policy)
         if policy.method is not BackupMethod.HOOK and (len(writers) > 1 or _writes_others(state, writer, members)):
@@ -96,6 +100,7 @@ def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume]
                 "service writes: remove 'backup.method'"
             )
         return policy.method
+
     # A btrfs snapshot is instant, and only files can be taken at the same instant as other volumes.
     is_alone = len(members) == len(writers) == 1 and volume.volume_class is VolumeClass.LOCAL
     if is_alone and not (avoids_dump or policy.exclusions):
@@ -104,10 +109,16 @@ def choose_method(state: ClusterState, volume: Volume, members: Sequence[Volume]
 
 
 def _writes_others(state: ClusterState, writer: Writer, members: Sequence[Volume]) -> bool:
-    written = (member for member in members if any(w.service == writer.service for w in find_writers(state, member)))
-    return len(list(written)) > 1
+    """Return whether a service writes to more than one volume of a set."""
+    written_count = 0
+    for member in members:
+        if any(other.service == writer.service for other in find_writers(state, member)):
+            written_count += 1
+    return written_count > 1
 
 
 def _method_for_image(service: Service) -> BackupMethod | None:
-    name = service.spec.template.image.partition("@")[0].rpartition("/")[2].partition(":")[0]
+    without_digest = service.spec.template.image.partition("@")[0]
+    name_and_tag = without_digest.rpartition("/")[2]
+    name = name_and_tag.partition(":")[0]
     return METHODS_BY_IMAGE.get(name) if service.spec.job is None else None

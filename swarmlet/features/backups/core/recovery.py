@@ -47,43 +47,55 @@ def plan_cluster_restore(
     """
     step = Transaction((), (), reason="restore the volumes from their backups")
     chosen: dict[str, Backup | None] = {}
-    for found in (stored for stored in state.volumes.values() if not is_test_copy(stored.value.stack)):
-        if found.value.options.is_left_out_of_backups:
-            step = step.merge(found.build_delete())  # its services get an empty one
-        elif found.value.is_provisioned and found.value.node:
-            chosen[found.value.name] = None
-    broken = _find_broken_sets(records)
+    for stored_volume in state.volumes.values():
+        if is_test_copy(stored_volume.value.stack):
+            continue
+        if stored_volume.value.options.is_left_out_of_backups:
+            step = step.merge(stored_volume.build_delete())  # its services get an empty one
+        elif stored_volume.value.is_provisioned and stored_volume.value.node:
+            chosen[stored_volume.value.name] = None
+
+    broken_sets = _find_broken_sets(records)
     for record in records:
-        name = record.name
         stored = records_of(state)[record.name]
         volume = state.volumes.get(record.name)
-        is_here = volume_path(record) in local_paths
-        holder = next((backup.node for backup in reversed(record.backups) if backup.repository == repository), "")
-        backups = tuple(
-            backup.model_copy(update={"node": node}) if backup.node else backup
-            for backup in record.backups
-            if backup.set_id not in broken
-            if not backup.node or (is_here and (backup.repository, backup.node) == (repository, holder))
-        )
-        newest = (
-            record.model_copy(update={"backups": backups}).newest_of(volume.value.id)
-            if volume and name in chosen
-            else None
-        )
-        chosen |= {name: newest} if newest else {}
+        reachable = _list_reachable_backups(record, repository, node, local_paths)
+        backups = tuple(backup for backup in reachable if backup.set_id not in broken_sets)
+
+        newest = None
+        if volume and record.name in chosen:
+            newest = record.model_copy(update={"backups": backups}).newest_of(volume.value.id)
+        if newest:
+            chosen[record.name] = newest
+
         pending = {"pending_restore": newest.id if newest else "", "pending_epoch": volume.value.epoch if volume else 0}
         fields = {"backups": backups, "missing": (), "discarded": (), "check_error": ""}
         step = step.merge(stored.build_update(**IDLE, **fields, **pending))
     return ClusterRestore(step, chosen)
 
 
+def _list_reachable_backups(
+    record: VolumeBackups, repository: str, node: NodeId, local_paths: Container[str]
+) -> Iterator[Backup]:
+    """Yield a record's backups that are on no node, and those that the new node holds in place of a former one."""
+    is_here = volume_path(record) in local_paths
+    last_holder = next((backup.node for backup in reversed(record.backups) if backup.repository == repository), "")
+    for backup in record.backups:
+        if not backup.node:
+            yield backup
+        elif is_here and backup.repository == repository and backup.node == last_holder:
+            yield backup.model_copy(update={"node": node})
+
+
 def build_restored_state(state: ClusterState) -> Transaction:
     """Keep a restored cluster from writing where the original may still write, and end the original's test restores."""
-    shared = (stored for stored in repositories_of(state).values() if stored.value.url != NODES_URL)
-    steps = [stored.build_update(is_read_only=True, state_outdated_at=0.0) for stored in shared]
-    return merge_all(
-        [*steps, *(stored.build_update(step=RestoreTestStep.ENDED) for stored in tests_of(state).values())]
-    )
+    steps = []
+    for repository in repositories_of(state).values():
+        if repository.value.url != NODES_URL:
+            steps.append(repository.build_update(is_read_only=True, state_outdated_at=0.0))
+    for test in tests_of(state).values():
+        steps.append(test.build_update(step=RestoreTestStep.ENDED))
+    return merge_all(steps)
 
 
 def select_saved_records(
@@ -91,21 +103,24 @@ def select_saved_records(
 ) -> list[VolumeBackups]:
     """Return a saved stack's records, with the backups of one repository that are in reach, under its present name."""
     records = []
-    for record in (stored.value for _, stored in sorted(records_of(saved).items()) if stored.value.stack == stack):
-        own = (backup for backup in record.backups if backup.repository == former_name)
-        backups = tuple(b.model_copy(update={"repository": name}) for b in own if not b.node or b.node in nodes)
-        records.append(record.model_copy(update={"backups": backups}))
+    for _, stored in sorted(records_of(saved).items()):
+        record = stored.value
+        if record.stack != stack:
+            continue
+        backups = []
+        for backup in record.backups:
+            if backup.repository == former_name and (not backup.node or backup.node in nodes):
+                backups.append(backup.model_copy(update={"repository": name}))
+        records.append(record.model_copy(update={"backups": tuple(backups)}))
     return records
 
 
 def choose_repository(state: ClusterState, stack: StackName) -> str:
     """Return the repository with a stack's newest backup, which also has the newest saved state that goes with it."""
-    backups = (
-        backup
-        for stored in records_of(state).values()
-        if stored.value.stack == stack
-        for backup in stored.value.backups
-    )
+    backups = list[Backup]()
+    for stored in records_of(state).values():
+        if stored.value.stack == stack:
+            backups += stored.value.backups
     newest = max(backups, key=lambda backup: backup.created_at, default=None)
     return newest.repository if newest else DEFAULT_REPOSITORY
 
@@ -116,9 +131,9 @@ def add_known_backups(state: ClusterState, saved: VolumeBackups) -> VolumeBackup
     if stored is None or stored.value.stack != saved.stack:
         return saved
     backups = {backup.id: backup for backup in (*saved.backups, *stored.value.backups)}
-    lost = (*saved.missing, *stored.value.missing, *(backup.id for backup in stored.value.discarded))
+    lost_ids = (*saved.missing, *stored.value.missing, *(backup.id for backup in stored.value.discarded))
     ordered = sorted(backups.values(), key=lambda backup: backup.created_at)
-    return saved.model_copy(update={"backups": tuple(ordered), "missing": lost})
+    return saved.model_copy(update={"backups": tuple(ordered), "missing": lost_ids})
 
 
 def find_stack_volumes(
@@ -126,15 +141,12 @@ def find_stack_volumes(
 ) -> Iterator[tuple[Volume, list[Backup]]]:
     """Yield a saved stack's volumes that need their data, each with its own backups among those of the records."""
     by_volume = {record.volume_name: record for record in records}
-    broken = _find_broken_sets(records)
+    broken_sets = _find_broken_sets(records)
     for name, stored in sorted(saved.volumes.items()):
-        if (
-            stored.value.stack == stack
-            and stored.value.is_provisioned
-            and not stored.value.options.is_left_out_of_backups
-        ):
+        volume = stored.value
+        if volume.stack == stack and volume.is_provisioned and not volume.options.is_left_out_of_backups:
             record = by_volume.get(name) or VolumeBackups(name=name, stack=stack, created_at=0)
-            yield stored.value, [backup for backup in record.backups_of(stored.value.id) if backup.set_id not in broken]
+            yield volume, [backup for backup in record.backups_of(volume.id) if backup.set_id not in broken_sets]
 
 
 def describe_doubt(volume: str, backup: Backup) -> str:
@@ -145,7 +157,12 @@ def describe_doubt(volume: str, backup: Backup) -> str:
 
 def _find_broken_sets(records: Sequence[VolumeBackups]) -> set[str]:
     """Return the sets that have lost a part. Their other parts would not fit the older backup of that volume."""
-    return {backup.set_id for record in records for backup in record.backups if backup.id in record.missing}
+    broken_sets = set()
+    for record in records:
+        for backup in record.backups:
+            if backup.id in record.missing:
+                broken_sets.add(backup.set_id)
+    return broken_sets
 
 
 def build_volume_import(state: ClusterState, volume: Volume, backups: list[Backup], now: float) -> Transaction:
@@ -156,11 +173,19 @@ def build_volume_import(state: ClusterState, volume: Volume, backups: list[Backu
     step = build_backups_import(state, volume, backups, now)
     if volume.name not in state.volumes:
         fields: dict[str, object] = {"replica_nodes": (), "operation": "", "is_awaiting_restore": False}
-        if any(ref.id == volume.id for stored in state.volume_operations.values() for ref in stored.value.volumes):
+        if _is_in_any_operation(state, volume):
             # Nodes may still be deleting the copies with that id.
             fields["id"] = VolumeId(hashlib.sha256(f"{volume.id} {now!r}".encode()).hexdigest()[:16])
         step = step.merge(build_write(volume.model_copy(update=fields), None))
     return step
+
+
+def _is_in_any_operation(state: ClusterState, volume: Volume) -> bool:
+    for stored in state.volume_operations.values():
+        operation = stored.value
+        if any(ref.id == volume.id for ref in operation.volumes):
+            return True
+    return False
 
 
 def build_backups_import(state: ClusterState, volume: Volume, backups: list[Backup], now: float) -> Transaction:
@@ -171,9 +196,10 @@ def build_backups_import(state: ClusterState, volume: Volume, backups: list[Back
         raise refuse(name, f"volume {name} now belongs to stack {existing.value.stack}: remove it first")
     if not backups:
         return Transaction((), ())
+
     record = record_of(state, volume) or VolumeBackups(name=name, stack=volume.stack, created_at=now)
-    known = {backup.id: backup for backup in (*backups, *record.backups)}
-    merged = tuple(sorted(known.values(), key=lambda backup: backup.created_at)[-BACKUPS_MAX:])
+    backups_by_id = {backup.id: backup for backup in (*backups, *record.backups)}
+    merged = tuple(sorted(backups_by_id.values(), key=lambda backup: backup.created_at)[-BACKUPS_MAX:])
     return build_record_write(state, record.model_copy(update={"backups": merged}))
 
 

@@ -61,6 +61,7 @@ def build_backup_request(state: ClusterState, name: str, request: BackupRequest,
     if repository and repository.value.is_read_only:
         remedy = "see 'swarmlet volume backup repository take-over --help'"
         raise refuse(name, f"repository {repository.value.name} is read-only: {remedy}")
+
     record = record.model_copy(update={"request": request})
     return build_record_write(state, record, f"request a backup of volume {name}")
 
@@ -69,10 +70,14 @@ def require_backup(state: ClusterState, name: str, backup_id: str) -> tuple[Volu
     """Return a backup of a volume, which may have been removed, with its record. `backup_id` may be `latest`."""
     stored = records_of(state).get(name)
     volume = state.volumes.get(name)
-    record = record_of(state, volume.value) if volume else stored.value if stored else None
+    record = stored.value if stored else None
+    if volume:
+        record = record_of(state, volume.value)  # the record of that name may be another stack's
     if record is None or not record.backups:
         raise refuse(name, f"volume {name} has no backups: see 'swarmlet volume backup ls'", RefusalKind.UNKNOWN)
-    backup = record.latest_for(volume.value.id if volume else None) if backup_id == LATEST else record.find(backup_id)
+
+    volume_id = volume.value.id if volume else None
+    backup = record.latest_for(volume_id) if backup_id == LATEST else record.find(backup_id)
     if backup is None:
         message = f"volume {record.name} has no backup {backup_id!r}: see 'swarmlet volume backup ls {record.name}'"
         raise refuse(record.name, message, RefusalKind.UNKNOWN)
@@ -94,37 +99,49 @@ def build_backup_restore(inputs: ReconcileInput, name: str, backup_id: str, node
     if name not in state.volumes and record.volume_name in state.volumes:
         raise refuse(name, f"another volume is now named {record.volume_name}: remove it first")
     check_readable(inputs, name, backup)
+
     parts = _select_parts(state, record, backup)
-    volumes = [_find_or_create(inputs, member, part) for member, part in parts]
-    names = {member.volume_name: part.id for member, part in parts}
-    source = RestoreSource(kind=RestoreSourceKind.BACKUP, names=names, records={volume: volume for volume in names})
+    volumes = []
+    backup_ids = {}
+    for member, part in parts:
+        volumes.append(_find_or_create(inputs, member, part))
+        backup_ids[member.volume_name] = part.id
+    record_names = {volume: volume for volume in backup_ids}
+    source = RestoreSource(kind=RestoreSourceKind.BACKUP, names=backup_ids, records=record_names)
     restore = build_restore(inputs, volumes, source, node=node)
+
+    # Each record names the operation, so that the leader follows it to its end.
     fields = {"pending_restore": "", "restore_operation": restore.operation.id, "restore_error": ""}
-    follow = (
-        build_record_write(state, member.model_copy(update=interrupt_run(member) | fields)) for member, _ in parts
-    )
-    return NewOperation(restore.operation, restore.transaction.merge(merge_all(follow)))
+    record_writes = []
+    for member, _ in parts:
+        record_writes.append(build_record_write(state, member.model_copy(update=interrupt_run(member) | fields)))
+    return NewOperation(restore.operation, restore.transaction.merge(merge_all(record_writes)))
 
 
 def _select_parts(state: ClusterState, record: VolumeBackups, backup: Backup) -> list[tuple[VolumeBackups, Backup]]:
     """Return the parts of a set that are restored with one of them: those that still belong to its volume's group."""
-    found = find_set(state, record.stack, backup.set_id)
-    records = {records_of(state)[name].value.volume_name: records_of(state)[name].value for name in found}
+    backups_by_record = find_set(state, record.stack, backup.set_id)
+    records_by_volume = {}
+    for name in backups_by_record:
+        member = records_of(state)[name].value
+        records_by_volume[member.volume_name] = member
+
     stored = state.volumes.get(record.volume_name)
-    group = {member.name for member in find_members(state, stored.value)} if stored else set(records)
-    if len(found) < backup.set_size and (lacking := sorted(group - records.keys())):
+    group = {member.name for member in find_members(state, stored.value)} if stored else set(records_by_volume)
+    if len(backups_by_record) < backup.set_size and (lacking := sorted(group - records_by_volume.keys())):
         raise refuse(
             record.name,
             f"backup {backup.id} belongs with one of {format_name_list(lacking)} that is gone: choose another, or "
             "restore this one beside the volume with --as",
         )
+
     parts = [(record, backup)]
-    for name, member in records.items():
+    for name, member in records_by_volume.items():
         volume = state.volumes.get(name)
         is_own = volume is None or volume.value.stack == record.stack
         # Without services there is no group. With them, a volume that they no longer mount is left alone.
         if name != record.volume_name and is_own and (name in group or _is_unused(state, stored)):
-            parts.append((member, found[member.name]))
+            parts.append((member, backups_by_record[member.name]))
     return parts
 
 
@@ -152,10 +169,14 @@ def build_restore_as(inputs: ReconcileInput, name: str, backup_id: str, new_name
         if original is None or _is_unused(state, original):
             raise refuse(name, f"backup {backup.id} is a dump, which needs its service: use 'volume backup download'")
         policies = {new_name: policy_of(original.value)}
+
     volume = new_volume(inputs, new_name, record.stack)
     group = VolumeUsage(state).group_of(volumes=(name,))
-    allowed = (other for other in state.nodes if is_available(inputs, other) and may_hold_data(inputs, group, other))
-    refusals = dict.fromkeys(state.nodes, "is not available, or excluded by constraints") | dict.fromkeys(allowed, "")
+    refusals = {}
+    for other in state.nodes:
+        is_allowed = is_available(inputs, other) and may_hold_data(inputs, group, other)
+        refusals[other] = "" if is_allowed else "is not available, or excluded by constraints"
+
     names = {new_name: backup.id}
     records = {new_name: record.name}
     source = RestoreSource(kind=RestoreSourceKind.BACKUP, names=names, records=records, policies=policies)
@@ -169,8 +190,12 @@ def build_test_request(inputs: ReconcileInput, name: str, backup_id: str) -> Tra
     check_readable(inputs, name, backup)
     if is_being_tested(state, record):
         raise refuse(name, f"a backup of volume {name} is being tested: see 'swarmlet volume backup ls'")
-    stored = (state.volumes.get(member) for member in find_set(state, record.stack, backup.set_id))
-    volumes = [volume.value for volume in stored if volume and volume.value.stack == record.stack]
+
+    volumes = []
+    for member in find_set(state, record.stack, backup.set_id):
+        stored = state.volumes.get(member)
+        if stored and stored.value.stack == record.stack:
+            volumes.append(stored.value)
     return build_test_start(state, record.stack, backup.set_id, volumes, inputs.now)
 
 
@@ -179,6 +204,7 @@ def build_backup_removal(state: ClusterState, name: str, backup_id: str, now: fl
     record, backup = require_backup(state, name, backup_id)
     if require_repository(state, backup.repository).value.is_read_only:
         raise refuse(name, f"repository {backup.repository} is read-only: see 'swarmlet volume backup repository ls'")
+
     steps = [build_state_outdated(state, backup.repository, now)]
     for member, part in find_set(state, record.stack, backup.set_id).items():
         stored = records_of(state)[member]
@@ -201,17 +227,25 @@ def interrupt_run(record: VolumeBackups) -> dict[str, object]:
 def build_repository_removal(state: ClusterState, name: str) -> Transaction:
     """Forget a repository and the backups in it. Its files stay where they are."""
     step = require_repository(state, name).build_delete(f"remove backup repository {name}")
-    policies = {volume: stored.value.options.backup for volume, stored in state.volumes.items()}
-    users = {volume for volume, policy in policies.items() if policy and policy.repository == name}
+    users = set()
+    for volume, stored_volume in state.volumes.items():
+        policy = stored_volume.value.options.backup
+        if policy and policy.repository == name:
+            users.add(volume)
+
     for volume, stored in records_of(state).items():
         record = stored.value
-        kept = tuple(backup for backup in record.backups if backup.repository != name)
+        other_backups = tuple(backup for backup in record.backups if backup.repository != name)
+        other_discarded = tuple(backup for backup in record.discarded if backup.repository != name)
+        loses_backups = other_backups != record.backups
         is_read = any(find_backups_in_use(state, record))
-        if (record.run and record.run.repository == name) or (is_read and kept != record.backups):
+        is_written = record.run and record.run.repository == name
+        if is_written or (is_read and loses_backups):
             users.add(volume)
-        discarded = tuple(backup for backup in record.discarded if backup.repository != name)
-        if (kept, discarded) != (record.backups, record.discarded):
-            step = step.merge(stored.build_update(backups=kept, discarded=discarded, missing=(), check_error=""))
+        if loses_backups or other_discarded != record.discarded:
+            update = stored.build_update(backups=other_backups, discarded=other_discarded, missing=(), check_error="")
+            step = step.merge(update)
+
     if users:
         raise refuse(name, f"repository {name} is used by {format_name_list(sorted(users))}: change that first")
     return step

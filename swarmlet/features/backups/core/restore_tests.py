@@ -53,24 +53,38 @@ def build_test_start(
     digest = hashlib.sha256(f"{set_id} {state.revision}".encode()).hexdigest()[:6]
     name = StackName(f"{TEST_COPY_PREFIX}{identify_original(stack)}-{digest}")
     mode = RestoreTestMode.START if choose_test_mode(volumes) is RestoreTestMode.START else RestoreTestMode.FILES
-    names = {volume.name for volume in volumes}
-    pending = (stored for stored in tests_of(state).values() if stored.value.step is RestoreTestStep.PENDING)
-    replaced = (stored for stored in pending if names & find_set(state, stored.value.stack, stored.value.set_id).keys())
     test = RestoreTestRun(name=name, stack=stack, set_id=set_id, mode=mode, step_since=now)
-    return merge_all(
-        [build_write(test, None), *(stored.build_delete() for stored in replaced)], f"test a backup in {name}"
-    )
+    steps = [build_write(test, None)]
+
+    volume_names = {volume.name for volume in volumes}
+    for stored in tests_of(state).values():
+        other = stored.value
+        if other.step is RestoreTestStep.PENDING and volume_names & find_set(state, other.stack, other.set_id).keys():
+            steps.append(stored.build_delete())
+    return merge_all(steps, f"test a backup in {name}")
 
 
 def select_next_test(inputs: ReconcileInput) -> Versioned[RestoreTestRun] | None:
     """Return a pending test whose copy may be deployed now."""
     tests = sorted(tests_of(inputs.state).values(), key=lambda stored: stored.created)
-    begun = [stored.value for stored in tests if stored.value.step is not RestoreTestStep.PENDING]
-    if sum(inputs.now - test.step_since < SLOT_HELD_S for test in begun) >= TESTS_MAX:
+    held_slots = 0
+    busy_stacks = set()
+    for stored in tests:
+        test = stored.value
+        if test.step is RestoreTestStep.PENDING:
+            continue
+        holds_slot = inputs.now - test.step_since < SLOT_HELD_S
+        if holds_slot:
+            held_slots += 1
+        if holds_slot or not _has_ended(test):
+            busy_stacks.add(test.stack)
+    if held_slots >= TESTS_MAX:
         return None
-    busy = {test.stack for test in begun if inputs.now - test.step_since < SLOT_HELD_S or not _has_ended(test)}
-    pending = (stored for stored in tests if stored.value.step is RestoreTestStep.PENDING)
-    return next((stored for stored in pending if stored.value.stack not in busy), None)
+
+    for stored in tests:
+        if stored.value.step is RestoreTestStep.PENDING and stored.value.stack not in busy_stacks:
+            return stored
+    return None
 
 
 def advance_test(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
@@ -98,7 +112,10 @@ def build_test_result(inputs: ReconcileInput, stored: Versioned[RestoreTestRun],
         result = RestoreTest(backup=backup.id, finished_at=inputs.now, error=error, has_started_services=has_started)
         record = records_of(state)[name]
         tested = backup.model_copy(update={"test": result})
-        fields: dict[str, object] = {"backups": tuple(tested if b == backup else b for b in record.value.backups)}
+        backups = tuple(tested if other == backup else other for other in record.value.backups)
+        fields: dict[str, object] = {"backups": backups}
+
+        # If a dump that swarmlet chose by itself has failed its test, the volume is backed up again as files.
         is_automatic = name in state.volumes and policy_of(state.volumes[name].value).method is BackupMethod.AUTO
         if error and is_automatic and backup.method.is_dump and test.step is not RestoreTestStep.PENDING:
             request = BackupRequest(repository=backup.repository, is_tested=True, avoids_dump=True)
@@ -108,10 +125,14 @@ def build_test_result(inputs: ReconcileInput, stored: Versioned[RestoreTestRun],
                 "dump_error": f"its test restore failed: {error}",
             }
         steps.append(record.build_update(**fields))
-        repositories |= {backup.repository} if error else set()
+        if error:
+            repositories.add(backup.repository)
+
     # A restored cluster must know of the failure.
-    steps += (build_state_outdated(state, repository, inputs.now) for repository in repositories)
-    return merge_all(steps, f"test restore {test.name} {f'failed: {error}' if error else 'passed'}")
+    for repository in repositories:
+        steps.append(build_state_outdated(state, repository, inputs.now))
+    outcome = f"failed: {error}" if error else "passed"
+    return merge_all(steps, f"test restore {test.name} {outcome}")
 
 
 def _has_ended(test: RestoreTestRun) -> bool:
@@ -120,8 +141,11 @@ def _has_ended(test: RestoreTestRun) -> bool:
 
 def _follow_restore(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> Iterator[Transaction]:
     test = stored.value
-    operations = (found.value for found in inputs.state.volume_operations.values())
-    restores = [found for found in operations if found.stack == test.name and found.kind is OperationKind.RESTORE]
+    restores = []
+    for operation in inputs.state.volume_operations.values():
+        if operation.value.stack == test.name and operation.value.kind is OperationKind.RESTORE:
+            restores.append(operation.value)
+
     if failed := next((restore for restore in restores if restore.step is OperationStep.FAILED), None):
         yield build_test_result(inputs, stored, failed.error)
     elif inputs.now - test.step_since >= RESTORE_TIMEOUT_S:
@@ -137,14 +161,17 @@ def _follow_start(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> 
     if not all(service in state.services for service in test.services):
         yield build_test_result(inputs, stored, "its copy of the stack was removed")
         return
+
     statuses = {service: _find_status(inputs, service) for service in services_of_stack(state, test.name)}
     unhealthy = [service for service, status in statuses.items() if not _is_healthy(status)]
     recovering = find_initializing_volumes(state)
     waiting = [service for service in test.services if service in unhealthy or _mounts_any(state, service, recovering)]
     if not waiting:
         yield build_test_result(inputs, stored, "")
+
+    others_start = not set(unhealthy).issubset(waiting)
     for service in waiting:
-        if _has_failed(inputs, test, service, statuses[service], others_start=not {*unhealthy} <= {*waiting}):
+        if _has_failed(inputs, test, service, statuses[service], others_start=others_start):
             yield build_test_result(inputs, stored, _describe_failure(inputs, service, statuses[service]))
             return
 
@@ -156,13 +183,19 @@ def _find_status(inputs: ReconcileInput, service: ServiceId) -> TaskStatus | Non
 
 
 def _is_healthy(status: TaskStatus | None) -> bool:
-    if status is None or status.phase is Phase.EXITED:
-        return status is not None and status.exit_code == 0
+    if status is None:
+        return False
+    if status.phase is Phase.EXITED:
+        return status.exit_code == 0
     return status.ready and not (status.in_observation or status.crash_looping)
 
 
 def _mounts_any(state: ClusterState, service: ServiceId, volumes: set[VolumeId]) -> bool:
-    return any(ref.id in volumes for stored in state.tasks_of(service) for ref in stored.value.volumes.values())
+    for stored in state.tasks_of(service):
+        task = stored.value
+        if any(ref.id in volumes for ref in task.volumes.values()):
+            return True
+    return False
 
 
 def _has_failed(
@@ -179,11 +212,14 @@ def _has_failed(
     has_exited = status is not None and status.phase is Phase.EXITED and status.exit_code != 0
     if has_exited or (status is not None and status.crash_looping and not may_recover):
         return True
-    limit_s = START_TIMEOUT_S + (template.health_check.start_period_s if template.health_check else 0)
-    is_pulling = status is not None and status.phase is Phase.PULLING
-    return inputs.now - test.step_since >= (
-        PULL_TIMEOUT_S if is_pulling else limit_s + (status.pull_s if status else 0)
-    )
+
+    if status is not None and status.phase is Phase.PULLING:
+        limit_s = PULL_TIMEOUT_S
+    else:
+        start_period_s = template.health_check.start_period_s if template.health_check else 0
+        pull_s = status.pull_s if status else 0
+        limit_s = START_TIMEOUT_S + start_period_s + pull_s
+    return inputs.now - test.step_since >= limit_s
 
 
 def _describe_failure(inputs: ReconcileInput, service: ServiceId, status: TaskStatus | None) -> str:

@@ -59,7 +59,9 @@ def build_result(state: ClusterState, caller: NodeId, result: RunResult, now: fl
     # Only the run's own node may report a result, and not while the snapshot is still being taken.
     if not parts or any(run.node != caller or run.operation for _, run in parts):
         return None
-    (stored, run), names = parts[0], [stored.value.name for stored, _ in parts]
+
+    stored, run = parts[0]
+    names = [record.value.name for record, _ in parts]
     if result.error and run.is_automatic and run.method.is_dump:
         request = BackupRequest(repository=run.repository, is_tested=run.is_tested, avoids_dump=True)
         reason = f"volume {names[0]} is backed up as files, because its dump failed"
@@ -86,19 +88,26 @@ def build_failure(records: Sequence[Versioned[VolumeBackups]], now: float, error
 
 def _build_success(state: ClusterState, parts: Parts, result: RunResult, now: float) -> Transaction:
     first, run = parts[0]
-    backups = {stored.value.name: _bind(result.backups[stored.value.name], part) for stored, part in parts}
-    empty = _find_empty(state, {backup.volume_id: backup.size_bytes for backup in backups.values()})
+    backups = {}
+    sizes = {}
+    for stored, part in parts:
+        new = _bind(result.backups[stored.value.name], part)
+        backups[stored.value.name] = new
+        sizes[new.volume_id] = new.size_bytes
+    empty = _find_empty(state, sizes)
     records = [_add_backup(stored.value, part, backups, result, empty) for stored, part in parts]
+
     volumes = [state.volumes[record.name].value for record in records if record.name in state.volumes]
-    keep = merge_retention(volume.options.backup.keep for volume in volumes if volume.options.backup)
+    retention = merge_retention(volume.options.backup.keep for volume in volumes if volume.options.backup)
     # Doubt about one volume keeps the older backups of all, because they are restored as sets.
     doubted_since = min(filter(None, map(find_start_of_doubt, records)), default=0.0)
+
     steps = [build_state_outdated(state, run.repository, now)]
     for (stored, _), record in zip(parts, records, strict=True):
         # Retention counts within one repository, so a backup to one place never deletes those in another.
         same_place = [backup for backup in record.backups if backup.repository == run.repository]
         in_use = find_backups_in_use(state, record)
-        expired = select_expired_backups(record, same_place, record.backups[-1], keep, doubted_since)
+        expired = select_expired_backups(record, same_place, record.backups[-1], retention, doubted_since)
         expired = [backup for backup in expired if backup.id not in in_use]
         fields = {
             "backups": tuple(backup for backup in record.backups if backup not in expired)[-BACKUPS_MAX:],
@@ -106,6 +115,7 @@ def _build_success(state: ClusterState, parts: Parts, result: RunResult, now: fl
             "missing": (),
         }
         steps.append(stored.build_update(run=None, finished_at=now, error="", restore_error="", **fields))
+
     if run.is_tested:
         steps.append(build_test_start(state, first.value.stack, run.id, volumes, now))
     return merge_all(steps, f"backup of volume {', '.join(backups)} finished")
@@ -128,11 +138,18 @@ def _add_backup(
     new = backups[record.name]
     listed = result.listed.get(record.name, ())
     # The listing covers only the restic repository of this run, and says nothing about the others.
-    beside = (old for old in record.backups if (old.repository, old.node) == (new.repository, new.node))
-    vanished = {old.id for old in beside if old.id not in listed}
+    vanished = set()
+    for old in record.backups:
+        if old.repository == new.repository and old.node == new.node and old.id not in listed:
+            vanished.add(old.id)
+
     # Skip suspect backups, or a second small one would clear the warning. A user's request confirms the size.
-    earlier = (old for old in reversed(record.backups_of(new.volume_id)) if run.is_requested or not old.warning)
-    previous = next(earlier, None)
+    previous = None
+    for old in reversed(record.backups_of(new.volume_id)):
+        if run.is_requested or not old.warning:
+            previous = old
+            break
+
     warnings = [new.warning] if new.warning else []
     if new.volume_id in empty:
         warnings.append(f"it is empty, although {empty[new.volume_id]} runs: if that has written any data, check where")
@@ -141,9 +158,10 @@ def _add_backup(
         warnings.append(f"it has {sizes}: if that is right, confirm it with 'swarmlet volume backup run'")
     if unnoticed := vanished.difference(record.missing):
         warnings.append(f"{len(unnoticed)} earlier backups had vanished from the repository")
-    kept = (old for old in record.backups if old.id not in vanished and old.id not in record.missing)
+
+    remaining = (old for old in record.backups if old.id not in vanished and old.id not in record.missing)
     new = new.model_copy(update={"warning": _clean("; ".join(warnings))})
-    return record.model_copy(update={"backups": (*kept, new)})
+    return record.model_copy(update={"backups": (*remaining, new)})
 
 
 def _has_shrunk(before_bytes: int, after_bytes: int) -> bool:
@@ -156,7 +174,10 @@ def _find_empty(state: ClusterState, sizes: Mapping[VolumeId, int]) -> dict[Volu
     One empty volume among others is normal, such as that for uploads. It is not for all the volumes of a database.
     """
     empty: dict[VolumeId, ServiceId] = {}
-    for task in (stored.value for stored in state.tasks.values() if stored.value.volumes):
+    for stored in state.tasks.values():
+        task = stored.value
+        if not task.volumes:
+            continue
         written = [volume for volume in sizes if writes_to(task, volume)]
         judged = written if identify_image(task.template.image) else sizes
         is_server = task.may_start and not task.run and task.final_exit_code is None

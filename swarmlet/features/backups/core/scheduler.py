@@ -99,9 +99,13 @@ class _Pass:
         self._now = inputs.now
         self._policies = {volume.name: policy for volume, policy in scheduled_volumes(self._state)}
         self._runs = find_runs(self._state)
-        self._active = [(parts[0][0].value.stack, parts[0][1]) for parts in self._runs.values()]
+        self._active: list[tuple[StackName, BackupRun]] = []
         """The stack and the first part of each run, including those that this pass starts."""
-        self._wake_at = [run.started_at + RUN_TIMEOUT_S for _, run in self._active]
+        self._wake_at: list[float] = []
+        for parts in self._runs.values():
+            stored, run = parts[0]
+            self._active.append((stored.value.stack, run))
+            self._wake_at.append(run.started_at + RUN_TIMEOUT_S)
 
     def plan(self) -> BackupPlan:
         inputs = self._inputs
@@ -111,12 +115,17 @@ class _Pass:
             with isolate_object(f"the test restore of {test.value.stack}", steps, faults):
                 steps += advance_test(inputs, test)
         for parts in self._runs.values():
-            with isolate_object(f"volume {parts[0][0].value.name}", steps, faults):
-                steps += filter(None, [_supervise(inputs, parts)])
+            first_record, _ = parts[0]
+            with isolate_object(f"volume {first_record.value.name}", steps, faults):
+                if step := _supervise(inputs, parts):
+                    steps.append(step)
         for name, stored in sorted(records_of(self._state).items()):
             with isolate_object(f"volume {name}", steps, faults):
-                steps += filter(None, [self._plan_record(stored)])
-        self._wake_at += [self._now + TEST_POLL_S] if tests_of(self._state) else []
+                if step := self._plan_record(stored):
+                    steps.append(step)
+
+        if tests_of(self._state):
+            self._wake_at.append(self._now + TEST_POLL_S)
         return BackupPlan(steps, min(self._wake_at, default=NEVER), faults)
 
     @cached_property
@@ -136,9 +145,9 @@ class _Pass:
 
     def _plan_record(self, stored: Versioned[VolumeBackups]) -> Transaction | None:
         record = stored.value
-        found = self._state.volumes.get(stored.value.name)
+        stored_volume = self._state.volumes.get(stored.value.name)
         # Another stack may have taken over the name, and must not get this record's backups or restores.
-        volume = found.value if found and found.value.stack == record.stack else None
+        volume = stored_volume.value if stored_volume and stored_volume.value.stack == record.stack else None
         if record.run:
             return None
         if record.restore_operation or record.pending_restore:
@@ -148,10 +157,12 @@ class _Pass:
         if volume is None:
             # The record outlives its volume, so that the backups can still be restored and deleted.
             return None if record.backups or record.discarded else stored.build_delete()
+
         repository = repositories_of(self._state).get(self._repository_name(record, volume))
         if record.request is None and repository and repository.value.is_read_only:
             return None
-        if (fields := self._find_due(record, volume)) is None:
+        fields = self._find_due(record, volume)
+        if fields is None:
             return None
         members = find_members(self._state, volume, self._usage)
         if not self._is_free(record.stack, members):
@@ -170,8 +181,10 @@ class _Pass:
             return {"request": None}
         if (policy := self._policies.get(volume.name)) is None:
             return None
+
         times = (record.scheduled_at, record.created_at, record.restored_at, volume.created_at)
-        scheduled_at = next_scheduled(policy, max((t for t in times if t <= self._now + CLOCK_SKEW_MAX_S), default=0.0))
+        plausible_times = [time for time in times if time <= self._now + CLOCK_SKEW_MAX_S]
+        scheduled_at = next_scheduled(policy, max(plausible_times, default=0.0))
         retry_at = record.finished_at + RETRY_DELAY_S if record.error and record.retries_left else NEVER
         if self._now >= scheduled_at or (not record.error and self._lacks_protection(record, volume, policy)):
             # Record the present, not the scheduled time, so that several missed times cause only one backup.
@@ -188,21 +201,30 @@ class _Pass:
         if newest is None:
             # If the volume was removed by mistake, its owner is about to restore the latest backup.
             return not record.backups and self._has_settled(members)
+
         repository = repositories_of(self._state).get(policy.repository)
-        is_beside = newest.node == volume.node and repository is not None and repository.value.url == NODES_URL
-        is_beside &= newest.repository == policy.repository
-        left_out = ((self._record_of(member), member.id) for member in find_left_out(self._state, newest, members))
-        has_grown = any(other.newest_of(id_) or not other.backups for other, id_ in left_out)
-        return (is_beside or has_grown) and self._has_settled(members)
+        uses_other_nodes = repository is not None and repository.value.url == NODES_URL
+        is_beside_backups = uses_other_nodes and newest.repository == policy.repository and newest.node == volume.node
+
+        has_group_grown = False
+        for member in find_left_out(self._state, newest, members):
+            member_record = self._record_of(member)
+            if member_record.newest_of(member.id) or not member_record.backups:
+                has_group_grown = True
+                break
+        return (is_beside_backups or has_group_grown) and self._has_settled(members)
 
     def _has_settled(self, members: Sequence[Volume]) -> bool:
         """Return whether the deploy of the volumes' stack is over, and their services have started."""
         state = self._state
-        services = (stored.value for stored in state.services.values() if stored.value.stack == members[0].stack)
-        for service in (service for service in services if service.spec.job is None and not service.is_stopped):
+        for stored in state.services.values():
+            service = stored.value
+            if service.stack != members[0].stack or service.spec.job is not None or service.is_stopped:
+                continue
             rollout = state.rollouts.get(service.id)
             if rollout is None or rollout.value.state is RolloutState.RUNNING:
                 return False
+
         is_restored = not any(member.is_awaiting_restore for member in members)
         has_started = find_initializing_volumes(state).isdisjoint(member.id for member in members)
         return is_restored and has_started and is_available(self._inputs, members[0].node)
@@ -216,10 +238,16 @@ class _Pass:
             return False
         if any(map(self._state.operation_of, members)):
             return False
-        on_node = [(owner, run) for owner, run in self._active if run.node == members[0].node]
-        young = [run.started_at + SLOT_HELD_S for _, run in on_node if self._now < run.started_at + SLOT_HELD_S]
-        self._wake_at += young
-        return len(young) < NODE_RUNS_MAX and all(owner != stack for owner, _ in on_node)
+
+        running_stacks = set()
+        slots_held_until = []
+        for owner, run in self._active:
+            if run.node == members[0].node:
+                running_stacks.add(owner)
+                if self._now < run.started_at + SLOT_HELD_S:
+                    slots_held_until.append(run.started_at + SLOT_HELD_S)
+        self._wake_at += slots_held_until
+        return len(slots_held_until) < NODE_RUNS_MAX and stack not in running_stacks
 
     def _start(self, members: Sequence[Volume], fields: dict[str, object]) -> Transaction:
         state = self._state
@@ -230,7 +258,9 @@ class _Pass:
         has_dump_failed = request.avoids_dump or records[0].unusable_dumps_of == volume.id
         avoids_dump = has_dump_failed or choose_test_mode(members) is RestoreTestMode.NONE
         methods = [choose_method(state, member, members, avoids_dump=avoids_dump) for member in members]
-        fields = fields if has_dump_failed else {**fields, "dump_error": ""}
+        if not has_dump_failed:
+            fields = {**fields, "dump_error": ""}
+
         run = BackupRun(
             id=hashlib.sha256(f"{volume.id} {state.revision} {self._now!r}".encode()).hexdigest()[:8],
             started_at=self._now,
@@ -243,19 +273,24 @@ class _Pass:
             is_tested=request.is_tested or self._is_test_due(members, methods, repository.value.name),
             is_requested=records[0].request is not None and not request.avoids_dump,
         )
+
         steps = []
-        if copied := [member.name for member, method in zip(members, methods, strict=True) if not method.is_dump]:
+        copied = [member.name for member, method in zip(members, methods, strict=True) if not method.is_dump]
+        if copied:
             snapshot = build_snapshot(self._inputs, copied, run.snapshot, is_temporary=True)
             run = run.model_copy(update={"operation": snapshot.operation.id})
             steps = [snapshot.transaction]
+
         for member, record, method in zip(members, records, methods, strict=True):
             changes = fields if member is volume else self._find_shared_attempt(record, member, run)
             part = record.model_copy(update={"run": self._build_part(run, member, method), **changes})
             steps.append(
                 build_record_write(state, part).with_preconditions(state.volumes[member.name].unchanged_precondition)
             )
+
         self._active.append((volume.stack, run))
-        reason = f"back up volume {', '.join(member.name for member in members)} ({', '.join(dict.fromkeys(methods))})"
+        volume_names = ", ".join(member.name for member in members)
+        reason = f"back up volume {volume_names} ({', '.join(dict.fromkeys(methods))})"
         return merge_all(steps, reason).with_preconditions(repository.unchanged_precondition)
 
     def _find_shared_attempt(self, record: VolumeBackups, member: Volume, run: BackupRun) -> dict[str, object]:
@@ -315,33 +350,35 @@ class _Pass:
                 "no other node that its placement constraints allow is available to store it: add one, or use S3, SFTP "
                 "or a second disk with 'swarmlet volume backup repository set'"
             )
+
         pooled = {stored.value.node for stored in state.machines.values()}  # backups keep a pool from deleting a node
         last_used = {backup.node: backup.created_at for backup in record.backups}
-        load = [other.value.backups[-1] for other in records_of(state).values() if other.value.backups]
-        return min(
-            candidates,
-            key=lambda node: (
-                state.nodes[node].value.drain is not None,
-                node in pooled,
-                -last_used.get(node, 0),
-                node in volume.replica_nodes,
-                sum(backup.size_bytes for backup in load if backup.node == node),
-            ),
-        )
+        newest_backups = [other.value.backups[-1] for other in records_of(state).values() if other.value.backups]
+
+        def rank(node: NodeId) -> tuple[bool, bool, float, bool, int]:
+            is_draining = state.nodes[node].value.drain is not None
+            has_replica = node in volume.replica_nodes
+            stored_bytes = sum(backup.size_bytes for backup in newest_backups if backup.node == node)
+            return is_draining, node in pooled, -last_used.get(node, 0), has_replica, stored_bytes
+
+        return min(candidates, key=rank)
 
 
 def _supervise(inputs: ReconcileInput, parts: Parts) -> Transaction | None:
+    """Fail a run that cannot complete, or release it to its node once its snapshot has been taken."""
     state = inputs.state
     now = inputs.now
-    run = parts[0][1]
+    _, run = parts[0]
     for stored, part in parts:
         volume = state.volumes.get(stored.value.name)
         if volume is None or (volume.value.id, volume.value.epoch) != (part.volume_id, part.epoch):
             return build_run_failure(parts, now, "the volume was moved, restored or removed during the backup")
+
     if is_lost(inputs, run.node, RUN_TIMEOUT_S):
         return build_run_failure(parts, now, f"its node {node_name(state, run.node)} was lost during the backup")
     if now >= run.started_at + RUN_TIMEOUT_S:
         return build_run_failure(parts, now, f"it did not finish within {format_duration(RUN_TIMEOUT_S)}")
+
     if not run.operation:
         return None
     operation = state.volume_operations.get(run.operation)
@@ -364,14 +401,15 @@ def _continue_restore(
         return stored.build_update(pending_restore="", restore_operation="", restore_error=error, **fields)
 
     if record.restore_operation:
-        found = state.volume_operations.get(record.restore_operation)
-        if found is None or found.value.step is OperationStep.FAILED:
-            return end(found.value.error if found else "")
-        source = found.value.restore_from
-        ref = next(ref for ref in found.value.volumes if ref.name == record.name)
+        operation = state.volume_operations.get(record.restore_operation)
+        if operation is None or operation.value.step is OperationStep.FAILED:
+            return end(operation.value.error if operation else "")
+        source = operation.value.restore_from
+        ref = next(ref for ref in operation.value.volumes if ref.name == record.name)
         backup = record.find(source.names[ref.name]) if source else None
         heirs = record.heirs_after_restore(backup, ref.id) if backup else record.heirs
-        return end("", heirs=heirs, restored_at=inputs.now) if found.value.is_finished else None
+        return end("", heirs=heirs, restored_at=inputs.now) if operation.value.is_finished else None
+
     if volume is None or volume.epoch != record.pending_epoch:
         return end("the volume was changed or removed before its restore could start")
     if state.operation_of(volume):
