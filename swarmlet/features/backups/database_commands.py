@@ -79,9 +79,15 @@ class DatabaseCommands:
         template = _isolate(database)
         owner = TaskId(secrets.token_hex(8))
         request = ExecRequest(command=command.argv, environment=command.environment, stdin=True)
-        redact = TaskOutputFilter(template.environment, [file.content for file in template.files if file.secret])
+        secret_contents = []
+        indexes = {}
+        for file in template.files:
+            if file.secret:
+                secret_contents.append(file.content)
+            if file.path:
+                indexes[file.value] = file.content
+        redact = TaskOutputFilter(template.environment, secret_contents)
         mounts = {database.target: str(directory)}
-        indexes = {file.value: file.content for file in template.files if file.path}
 
         pins = ExitStack()
         try:

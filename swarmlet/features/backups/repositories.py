@@ -129,9 +129,10 @@ async def save_images(
 async def fetch_images(restic: Restic, state: Snapshot, write: Write) -> None:
     """Pass the stream of a saved state's image files to `write`, if it has any."""
     if images_id := state.value_of(NEEDS_IMAGES):
-        holders = [
-            snapshot for snapshot in await restic.list_snapshots() if snapshot.value_of(HOLDS_IMAGES) == images_id
-        ]
+        holders = []
+        for snapshot in await restic.list_snapshots():
+            if snapshot.value_of(HOLDS_IMAGES) == images_id:
+                holders.append(snapshot)
         if holders:  # otherwise the caller reports the images as missing
             await restic.read_stream(holders[-1].id, IMAGES_FILE, write)
 
@@ -153,7 +154,9 @@ async def save_state(
     await restic.prepare()
     sequence = 1 + max(map(_sequence_of, await restic.list_snapshots()), default=0)
     snapshot, _ = await restic.store_stream(STATE_FILE, cluster, produce)
-    tags = (f"{SEQUENCE}={sequence}", f"{NEEDS_IMAGES}={images_id}", *(f"stack={stack}" for stack in stacks))
+    tags = [f"{SEQUENCE}={sequence}", f"{NEEDS_IMAGES}={images_id}"]
+    for stack in stacks:
+        tags.append(f"stack={stack}")
     await restic.mark_complete(snapshot, *tags)
     await _delete_expired_states(restic, cluster)
 
@@ -173,8 +176,16 @@ async def _delete_expired_states(restic: Restic, cluster: str) -> None:
     incomplete = {state.id for state in own_states} - times.keys()
     expired = (select_expired(times, Retention()) - set(newest_by_tag.values())) | incomplete
 
-    needed = {snapshot.value_of(NEEDS_IMAGES) for snapshot in snapshots if snapshot.id not in expired} - {""}
-    unneeded = {image.id for image in _select_images(snapshots, cluster) if image.value_of(HOLDS_IMAGES) not in needed}
+    needed = set()
+    for snapshot in snapshots:
+        images_id = snapshot.value_of(NEEDS_IMAGES)
+        if images_id and snapshot.id not in expired:
+            needed.add(images_id)
+    unneeded = set()
+    for image in _select_images(snapshots, cluster):
+        if image.value_of(HOLDS_IMAGES) not in needed:
+            unneeded.add(image.id)
+
     if expired or unneeded:
         await restic.forget(expired | unneeded)
 

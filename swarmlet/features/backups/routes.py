@@ -85,7 +85,10 @@ routes = Routes()
 def list_volume_backups(snapshot: ClusterSnapshot, _call: Call) -> list[VolumeBackupsView]:
     """List the volumes that have backups or a backup policy, including removed ones."""
     problems = list(find_problems(snapshot.state, snapshot.now))
-    return [_build_view(snapshot, stored.value, problems) for _, stored in sorted(records_of(snapshot.state).items())]
+    views = []
+    for _, stored in sorted(records_of(snapshot.state).items()):
+        views.append(_build_view(snapshot, stored.value, problems))
+    return views
 
 
 @routes.view(endpoints.GET_VOLUME_BACKUPS)
@@ -252,7 +255,10 @@ async def restore_stack(call: Call[StackRestoreRequest]) -> StackRestoreReply:
 @routes.view(endpoints.LIST_REPOSITORIES)
 def list_repositories(snapshot: ClusterSnapshot, _call: Call) -> list[RepositoryView]:
     """List the backup repositories."""
-    return [RepositoryView.from_sources(stored.value) for _, stored in sorted(repositories_of(snapshot.state).items())]
+    views = []
+    for _, stored in sorted(repositories_of(snapshot.state).items()):
+        views.append(RepositoryView.from_sources(stored.value))
+    return views
 
 
 @routes.handle(endpoints.SET_REPOSITORY)

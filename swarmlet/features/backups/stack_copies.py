@@ -121,7 +121,10 @@ class StackCopier:
             if name in state.volumes:
                 for writer in find_writers(state, state.volumes[name].value):
                     writers[writer.service.id] = writer.service
-        servers = [service for service in writers.values() if service.stack == test.stack and service.spec.job is None]
+        servers = []
+        for service in writers.values():
+            if service.stack == test.stack and service.spec.job is None:
+                servers.append(service)
         started = []
         if test.mode is RestoreTestMode.START:
             started = [service for service in servers if service.spec.replicas and not service.is_stopped]
@@ -230,13 +233,22 @@ class StackCopier:
             }
             volumes[copy.name] = original, new_volume(inputs, copy.name, request.name).model_copy(update=fields)
 
-        planned = merge_all([deploy, *(build_write(volume, None) for _, volume in volumes.values())])
+        # Find the groups in the state that the copy would lead to.
+        steps = [deploy]
+        for _, volume in volumes.values():
+            steps.append(build_write(volume, None))
+        planned = merge_all(steps)
         after = replace(inputs, state=inputs.state.after(planned))
         usage = VolumeUsage(after.state)
 
         while volumes:
             group = usage.group_of(volumes=[next(iter(volumes))])
-            members = dict(volumes.pop(name) for name in group.volumes if name in volumes)
+            members = {}
+            for name in group.volumes:
+                if name in volumes:
+                    original, volume = volumes.pop(name)
+                    members[original] = volume
+
             if request.snapshots:
                 restore_from = self._describe_snapshots(request, members)
                 node = restore_from.node

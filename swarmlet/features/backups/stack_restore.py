@@ -126,11 +126,15 @@ async def restore_stack(call: Call, request: StackRestoreRequest) -> StackRestor
 
     await call.commit(build_imports)
 
-    envelopes = {id_: saved.load_envelope(file.value) for id_, file in files.items() if not file.is_external}
+    envelopes = {}
+    for id_, file in files.items():
+        if not file.is_external:
+            envelopes[id_] = saved.load_envelope(file.value)
     deployment = _RestoringDeployment(agent, call.principal, ParsedStack(stack, specs, (), ()), envelopes, ())
-    bundles = _find_bundles(saved.state, stack).items()
-    deployment.saved_bundles = {name: saved.vault.load_envelope(saved.state, value) for name, value in bundles}
-    deployment.backups = {volume.name: backups[-1] for volume, backups in volumes if backups}
+    deployment.saved_bundles = {}
+    for name, value in _find_bundles(saved.state, stack).items():
+        deployment.saved_bundles[name] = saved.vault.load_envelope(saved.state, value)
+    deployment.backups = _select_newest_backups(saved_stack)
     deployment.images.refuses_missing = False
     reply = await deployment.apply(partial(note_for_audit, call.request))
     call.revision = reply.revision
@@ -159,7 +163,7 @@ async def _restore_copy(call: Call, saved: SavedStack, stack: StackName, name: S
 
     await call.commit(build_imports)
     key = await ensure_state_key(agent.consensus, agent.vault)
-    copy = CopyRequest(stack, name, {volume.name: backups[-1] for volume, backups in saved.volumes if backups})
+    copy = CopyRequest(stack, name, _select_newest_backups(saved))
 
     def build(state: ClusterState) -> Transaction:
         copier = StackCopier(agent.take_snapshot().reconcile_input, agent.vault, key, agent.admission_context())
@@ -198,6 +202,15 @@ def _warn_about_backups(saved: SavedStack, *, is_copy: bool = False) -> Iterator
                 "is empty in the copy" if is_copy else f"keeps what it has: see 'swarmlet volume inspect {volume.name}'"
             )
             yield f"volume {volume.name} has no backup{place}, so it {outcome}"
+
+
+def _select_newest_backups(saved: SavedStack) -> dict[str, Backup]:
+    """Return the backup to restore for each volume that has one."""
+    newest = {}
+    for volume, backups in saved.volumes:
+        if backups:
+            newest[volume.name] = backups[-1]
+    return newest
 
 
 def _find_data_time(saved: SavedStack) -> float | None:
@@ -264,7 +277,10 @@ async def _restore_images(
     roots = [image for image in images if image and image.digest in backed_up]
     parts = list(walk_manifests(saved, roots, with_referrers=True))
 
-    lacking = {digest for digest in list_files(parts) if not count_file_copies(state, digest).available}
+    lacking = set()
+    for digest in list_files(parts):
+        if not count_file_copies(state, digest).available:
+            lacking.add(digest)
     if lacking:
         await fetch(FileRestorer(store, lacking).write)
     for digest in lacking - (await store.list_blobs()).keys():

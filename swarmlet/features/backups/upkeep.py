@@ -47,9 +47,19 @@ class RepositoryUpkeep:
 
         due_stacks = [stack for stack, due_at in self._check_at.items() if due_at <= self._term.now()]
         for stack in due_stacks:
-            records = [stored for _, stored in sorted(records_of(self._state).items()) if stored.value.stack == stack]
-            is_idle = not any(stored.value.run or stored.value.is_pruning for stored in records)
-            size_bytes = sum(stored.value.backups[-1].size_bytes for stored in records if stored.value.backups)
+            records = []
+            is_idle = True
+            size_bytes = 0
+            for _, stored in sorted(records_of(self._state).items()):
+                record = stored.value
+                if record.stack != stack:
+                    continue
+                records.append(stored)
+                if record.run or record.is_pruning:
+                    is_idle = False
+                if record.backups:
+                    size_bytes += record.backups[-1].size_bytes
+
             interval_s = min(CHECK_INTERVAL_S * max(1.0, size_bytes / CHECK_INTERVAL_BYTES), CHECK_INTERVAL_MAX_S)
             has_passed = is_idle and await self._check(records)
             self._check_at[stack] = self._term.now() + (interval_s if has_passed else RECHECK_S)
@@ -100,7 +110,9 @@ class RepositoryUpkeep:
                         errors[record.name] = str(error)[:ERROR_CHARACTERS_MAX]
 
         merged = merge_listings(unchecked, listings)
-        checked = [record.model_copy(update={"check_error": errors.get(record.name, "")}) for record in merged]
+        checked = []
+        for record in merged:
+            checked.append(record.model_copy(update={"check_error": errors.get(record.name, "")}))
         if checked == unchecked:
             return not errors
         # This conflicts if a run or a prune has begun meanwhile, whose files may have confused the check.
@@ -117,8 +129,14 @@ class RepositoryUpkeep:
         if not await self._term.commit(stored.build_update(is_pruning=True)):
             return
 
-        deleted = {backup for backup in record.discarded if not self._is_writable(backup)}
-        locations = {location_of(record, backup) for backup in record.discarded if backup not in deleted}
+        deleted = set()
+        locations = set()
+        for backup in record.discarded:
+            if self._is_writable(backup):
+                locations.add(location_of(record, backup))
+            else:
+                deleted.add(backup)  # only its record can be deleted
+
         for location in locations:
             backups = [backup for backup in record.discarded if location_of(record, backup) == location]
             try:
@@ -134,8 +152,12 @@ class RepositoryUpkeep:
 
     async def _forget(self, record: VolumeBackups, location: Location, backups: Sequence[Backup]) -> None:
         """Delete backups, and the snapshots that interrupted runs of their volumes have left."""
-        sets = {f"set={backup.set_id}" for backup in backups}
-        volumes = {backup.volume_id for backup in backups}
+        sets = set()
+        volumes = set()
+        for backup in backups:
+            sets.add(f"set={backup.set_id}")
+            volumes.add(backup.volume_id)
+
         # If the repository was only out of reach, a later check finds these backups, and they expire again.
         with suppress(RepositoryNotFound):
             async with self._open(record, location) as restic:

@@ -188,11 +188,16 @@ class BackupWorker:
             for name, restic, snapshot, backup in stored_parts:
                 await restic.mark_complete(snapshot, f"set={backup.set_id}", format_backup_tag(backup))
                 listing = await list_backups(restic, backup.repository, backup.node)
-                new_backups = [other for other in listing if other.set_id == backup.set_id]
-                if not new_backups:
+                new_backup = None
+                listed_ids = []
+                for other in listing:
+                    listed_ids.append(other.id)
+                    if other.set_id == backup.set_id:
+                        new_backup = other
+                if new_backup is None:
                     raise BackupFailed("the repository does not list the new backup")
-                backups[name] = new_backups[-1]
-                listed[name] = tuple(other.id for other in listing)
+                backups[name] = new_backup
+                listed[name] = tuple(listed_ids)
         return RunResult(run=parts[0][1].id, backups=backups, listed=listed)
 
     async def _store_part(self, session: Session, name: str, run: BackupRun, set_size: int) -> tuple[str, Backup]:

@@ -138,8 +138,11 @@ class BundleCache:
 
 def _create_mount_points(source: Path, directory: FileMount, template: TaskTemplate) -> None:
     """Create the mount points inside a read-only directory, since the engine cannot."""
-    is_directory = {mount.target: not FILE_NAME_PATTERN.search(mount.target) for mount in template.mounts}
-    is_directory |= {file.target: file.is_directory for file in template.files}
+    is_directory = {}
+    for mount in template.mounts:
+        is_directory[mount.target] = not FILE_NAME_PATTERN.search(mount.target)
+    for file in template.files:
+        is_directory[file.target] = file.is_directory
 
     for target in is_directory:
         names = relpath(target, directory.target).split("/")

@@ -83,7 +83,10 @@ class LocalCopies:
             self._index = state, state.revision, Assignments(state, self._consensus.node_id)
 
         # A volume that is not provisioned may get its copy from a task at any time, and be deleted right afterwards.
-        unprovisioned = (id_ for id_, idle in self._idle.items() if idle.volume and not idle.volume.is_provisioned)
+        unprovisioned = []
+        for id_, idle in self._idle.items():
+            if idle.volume and not idle.volume.is_provisioned:
+                unprovisioned.append(id_)
         known = (*self._on_disk, *self.workers, *unprovisioned)
         self._assignments = self._index[2].find(self._membership.observed(), known)
         self._on_disk = []

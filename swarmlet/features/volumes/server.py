@@ -52,8 +52,9 @@ class VolumeServer:
         state = self._consensus.replica.state
         node = self._consensus.node_id
         refs = (request.ref, *request.group)
-        if not all(may_fetch_data(state, node, caller, ref, is_final=request.is_final) for ref in refs):
-            raise _refusal(request, caller)
+        for ref in refs:
+            if not may_fetch_data(state, node, caller, ref, is_final=request.is_final):
+                raise _refusal(request, caller)
         await channel.accept()
 
     async def _send_data(self, caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
@@ -74,11 +75,12 @@ class VolumeServer:
         # A move may copy a database that is still initializing, since it ends with a copy of the stopped one.
         operations = map(state.operation_of, volumes.values())
         is_move = any(operation and operation.target == caller for operation in operations)
-        if not is_move and find_initializing_volumes(state) & {ref.id for ref in refs}:
+        ids = [ref.id for ref in refs]
+        if not is_move and find_initializing_volumes(state).intersection(ids):
             raise TransferFailed(f"the services of volume {request.ref.name} have not finished their first start")
 
         group = {ref: {caller, *volume.replica_nodes} for ref, volume in volumes.items()}
-        freeze = partial(self._copies.context.runner.writers.freeze, [ref.id for ref in refs])
+        freeze = partial(self._copies.context.runner.writers.freeze, ids)
         return await self._store.take_sync_snapshots(group, caller, freeze)
 
     async def _send_snapshot(self, caller: NodeId, request: VolumeRequest) -> AsyncGenerator[bytes, None]:

@@ -116,9 +116,12 @@ class SnapshotKeeper:
 
         # Host clock: this node's disk records the times of its snapshots.
         names = select_expired(copy.snapshots, volume.options, time.time())
-        held_names = [*copy.partial_snapshots, *(info.name for info in copy.snapshots)]
-        names += [name for name in held_names if name.startswith(CLONE_SNAPSHOT_PREFIX)]
-        names += [name for name in copy.partial_snapshots if name == POINT_SNAPSHOT_PREFIX]
+        for name in copy.partial_snapshots:
+            if name.startswith(CLONE_SNAPSHOT_PREFIX) or name == POINT_SNAPSHOT_PREFIX:
+                names.append(name)
+        for info in copy.snapshots:
+            if info.name.startswith(CLONE_SNAPSHOT_PREFIX):
+                names.append(info.name)
 
         if copy.snapshots or copy.volume_class is VolumeClass.BTRFS:
             space = await self._store.read_space(copy.volume_class)
@@ -160,10 +163,11 @@ class SnapshotKeeper:
         if not _is_due(list_points(worker.copy.snapshots), options.snapshot_interval_s):
             return
         group = self._find_group(volume)
-        if plain_members := [member.name for member in group if member.options.volume_class is not VolumeClass.BTRFS]:
-            if options.replicas == 1:  # a replicated volume already has a problem about that
-                self._incomplete_groups[volume.name] = plain_members[0]
-            return
+        for member in group:
+            if member.options.volume_class is not VolumeClass.BTRFS:
+                if options.replicas == 1:  # a replicated volume already has a problem about that
+                    self._incomplete_groups[volume.name] = member.name
+                return
 
         copy = await self._store.find_copy(volume.id)  # the worker may not have seen the group's last point yet
         is_busy = any(member.operation or member.volume_class is not VolumeClass.BTRFS for member in group)

@@ -74,8 +74,11 @@ class VolumeWriters:
                 raise StorageError("a task of the volumes is starting")
 
             cgroups = [await self._require_cgroup(runner) for runner in running]
-            tasks = filter(None, (runner.task_state.task for runner in running))
-            leased = [task.id for task in tasks if task.template.needs_lease]
+            leased = []
+            for runner in running:
+                task = runner.task_state.task
+                if task and task.template.needs_lease:
+                    leased.append(task.id)
             limit = time.monotonic() + limit_s
             for runner in running:
                 frozen.enter_context(runner.frozen_time.running())
@@ -164,8 +167,13 @@ def _is_settled(runner: TaskRunner) -> bool:
 
 
 def _list_runs(runners: Sequence[TaskRunner]) -> set[tuple[TaskId, int]]:
-    states = (runner.task_state for runner in runners)
-    return {(state.task_id, state.run.number) for state in states if state.run.number}
+    """Return the task and the number of the present run of each container that has been started."""
+    runs = set()
+    for runner in runners:
+        state = runner.task_state
+        if state.run.number:
+            runs.add((state.task_id, state.run.number))
+    return runs
 
 
 def _list_programs(cgroup: Path) -> list[str]:

@@ -41,9 +41,10 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
         users = services_with_tasks[volume.name] | {service.id for service in usage.services_of(volume)}
         record = record_of(snapshot.state, volume)
         backup = record.newest_of(volume.id) if record else None
-        own_backup_problems = [
-            str(problem) for problem in backup_problems if problem.is_about(volume.stack, volume.name)
-        ]
+        problems = list(map(str, faults))
+        for problem in backup_problems:
+            if problem.is_about(volume.stack, volume.name):
+                problems.append(str(problem))
         reports = _collect_reports(snapshot, volume)
         points = set[int]()
         for report in reports.values():
@@ -66,7 +67,7 @@ def volume_views(snapshot: ClusterSnapshot, principal: Principal, volumes: Seque
                 operation=operation and operation_view(snapshot, operation),
                 last_loss=loss and {**loss.model_dump(), "former_node": snapshot.node_name(loss.former_node)},
                 last_backup=backup and build_backup_view(snapshot, backup),
-                problems=[*map(str, faults), *own_backup_problems],
+                problems=problems,
             )
         )
     return views

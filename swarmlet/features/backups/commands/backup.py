@@ -341,9 +341,10 @@ def set_repository(
     reply = client.call(SET_REPOSITORY, name, body=RepositoryRequest(access=access))
     print_result(reply, f"repository {name} is at {access.url}")
 
-    if any(view.name == name and view.is_read_only for view in client.latest.call(LIST_REPOSITORIES)):
-        command = f"swarmlet volume backup repository take-over {name}"
-        _print_warnings(f"it holds another cluster's backups, so it is read-only until you run '{command}'")
+    for view in client.latest.call(LIST_REPOSITORIES):
+        if view.name == name and view.is_read_only:
+            command = f"swarmlet volume backup repository take-over {name}"
+            _print_warnings(f"it holds another cluster's backups, so it is read-only until you run '{command}'")
     if access.url.startswith(("s3:", "sftp:")):
         print(
             "every node that backs up a volume gets these credentials: enable versioning or snapshots there",

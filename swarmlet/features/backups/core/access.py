@@ -60,7 +60,9 @@ def may_access(state: ClusterState, node: NodeId, repository: str, path: str, *,
             continue
         run = find_assigned_run(record, node)
         restores = () if writes else find_restores(state, record)
-        restored_repositories = {backup.repository for operation, backup in restores if operation.target == node}
-        if (run and run.repository == repository) or repository in restored_repositories:
+        if run and run.repository == repository:
             return True
+        for operation, backup in restores:
+            if operation.target == node and backup.repository == repository:
+                return True
     return False

@@ -38,7 +38,10 @@ def merge_listings(
 
     merged = []
     for record in records:
-        added = [backup for backup in unrecorded[record.name].values() if part_counts[backup.set_id] >= backup.set_size]
+        added = []
+        for set_id, backup in unrecorded[record.name].items():
+            if part_counts[set_id] >= backup.set_size:
+                added.append(backup)
         backups = [*record.backups, *added]
         if added:
             backups.sort(key=lambda backup: backup.created_at)

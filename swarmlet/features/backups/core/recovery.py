@@ -131,9 +131,11 @@ def add_known_backups(state: ClusterState, saved: VolumeBackups) -> VolumeBackup
     if stored is None or stored.value.stack != saved.stack:
         return saved
     backups = {backup.id: backup for backup in (*saved.backups, *stored.value.backups)}
-    lost_ids = (*saved.missing, *stored.value.missing, *(backup.id for backup in stored.value.discarded))
+    lost_ids = [*saved.missing, *stored.value.missing]
+    for backup in stored.value.discarded:
+        lost_ids.append(backup.id)
     ordered = sorted(backups.values(), key=lambda backup: backup.created_at)
-    return saved.model_copy(update={"backups": tuple(ordered), "missing": lost_ids})
+    return saved.model_copy(update={"backups": tuple(ordered), "missing": tuple(lost_ids)})
 
 
 def find_stack_volumes(

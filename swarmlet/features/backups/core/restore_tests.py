@@ -162,10 +162,18 @@ def _follow_start(inputs: ReconcileInput, stored: Versioned[RestoreTestRun]) -> 
         yield build_test_result(inputs, stored, "its copy of the stack was removed")
         return
 
-    statuses = {service: _find_status(inputs, service) for service in services_of_stack(state, test.name)}
-    unhealthy = [service for service, status in statuses.items() if not _is_healthy(status)]
+    statuses = {}
+    unhealthy = []
+    for service in services_of_stack(state, test.name):
+        statuses[service] = _find_status(inputs, service)
+        if not _is_healthy(statuses[service]):
+            unhealthy.append(service)
+
     recovering = find_initializing_volumes(state)
-    waiting = [service for service in test.services if service in unhealthy or _mounts_any(state, service, recovering)]
+    waiting = []
+    for service in test.services:
+        if service in unhealthy or _mounts_any(state, service, recovering):
+            waiting.append(service)
     if not waiting:
         yield build_test_result(inputs, stored, "")
 

@@ -82,7 +82,9 @@ def build_run_failure(parts: Parts, now: float, error: str) -> Transaction:
 
 def build_failure(records: Sequence[Versioned[VolumeBackups]], now: float, error: str, **fields: object) -> Transaction:
     """Record that an attempt to back up volumes has failed."""
-    updates = (stored.build_update(run=None, finished_at=now, error=_clean(error), **fields) for stored in records)
+    updates = []
+    for stored in records:
+        updates.append(stored.build_update(run=None, finished_at=now, error=_clean(error), **fields))
     return merge_all(updates, f"backup of volume {records[0].value.name} failed: {_clean(error)}")
 
 
@@ -97,8 +99,14 @@ def _build_success(state: ClusterState, parts: Parts, result: RunResult, now: fl
     empty = _find_empty(state, sizes)
     records = [_add_backup(stored.value, part, backups, result, empty) for stored, part in parts]
 
-    volumes = [state.volumes[record.name].value for record in records if record.name in state.volumes]
-    retention = merge_retention(volume.options.backup.keep for volume in volumes if volume.options.backup)
+    volumes = []
+    retentions = []
+    for record in records:
+        if stored_volume := state.volumes.get(record.name):
+            volumes.append(stored_volume.value)
+            if policy := stored_volume.value.options.backup:
+                retentions.append(policy.keep)
+    retention = merge_retention(retentions)
     # Doubt about one volume keeps the older backups of all, because they are restored as sets.
     doubted_since = min(filter(None, map(find_start_of_doubt, records)), default=0.0)
 

@@ -5,6 +5,7 @@ example while the cluster was down, causes one backup as soon as possible.
 """
 
 import hashlib
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import NamedTuple
@@ -231,11 +232,12 @@ class _Pass:
 
     def _is_free(self, stack: StackName, members: Sequence[Volume]) -> bool:
         """Return whether a run may start on the volumes and their node."""
-        if any(self._state.find_unsanitized_clone(member.stack) for member in members):
-            return False  # a backup would outlast the sanitizer
-        records = [self._record_of(member) for member in members]
-        if any(record.run or record.is_pruning or record.pending_restore for record in records):
-            return False
+        for member in members:
+            if self._state.find_unsanitized_clone(member.stack):
+                return False  # a backup would outlast the sanitizer
+            record = self._record_of(member)
+            if record.run or record.is_pruning or record.pending_restore:
+                return False
         if any(map(self._state.operation_of, members)):
             return False
 
@@ -275,7 +277,10 @@ class _Pass:
         )
 
         steps = []
-        copied = [member.name for member, method in zip(members, methods, strict=True) if not method.is_dump]
+        copied = []
+        for member, method in zip(members, methods, strict=True):
+            if not method.is_dump:
+                copied.append(member.name)
         if copied:
             snapshot = build_snapshot(self._inputs, copied, run.snapshot, is_temporary=True)
             run = run.model_copy(update={"operation": snapshot.operation.id})
@@ -353,13 +358,16 @@ class _Pass:
 
         pooled = {stored.value.node for stored in state.machines.values()}  # backups keep a pool from deleting a node
         last_used = {backup.node: backup.created_at for backup in record.backups}
-        newest_backups = [other.value.backups[-1] for other in records_of(state).values() if other.value.backups]
+        stored_bytes = Counter[NodeId]()
+        for other in records_of(state).values():
+            if other.value.backups:
+                newest = other.value.backups[-1]
+                stored_bytes[newest.node] += newest.size_bytes
 
         def rank(node: NodeId) -> tuple[bool, bool, float, bool, int]:
             is_draining = state.nodes[node].value.drain is not None
             has_replica = node in volume.replica_nodes
-            stored_bytes = sum(backup.size_bytes for backup in newest_backups if backup.node == node)
-            return is_draining, node in pooled, -last_used.get(node, 0), has_replica, stored_bytes
+            return is_draining, node in pooled, -last_used.get(node, 0), has_replica, stored_bytes[node]
 
         return min(candidates, key=rank)
 
@@ -387,7 +395,10 @@ def _supervise(inputs: ReconcileInput, parts: Parts) -> Transaction | None:
         return build_run_failure(parts, now, f"no snapshot was taken: {cause}")
     if not operation.value.is_finished:
         return None
-    return merge_all(stored.build_update(run=part.model_copy(update={"operation": ""})) for stored, part in parts)
+    steps = []
+    for stored, part in parts:
+        steps.append(stored.build_update(run=part.model_copy(update={"operation": ""})))
+    return merge_all(steps)
 
 
 def _continue_restore(

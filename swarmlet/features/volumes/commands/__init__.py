@@ -100,7 +100,11 @@ def list_volumes(
 
 
 def _format_replicas(volume: VolumeView) -> str:
-    return ", ".join(f"{copy.node} ({copy.lag_s:.0f} s)" for copy in volume.copies if copy.lag_s is not None)
+    replicas = []
+    for copy in volume.copies:
+        if copy.lag_s is not None:
+            replicas.append(f"{copy.node} ({copy.lag_s:.0f} s)")
+    return ", ".join(replicas)
 
 
 def _format_problems(volume: VolumeView) -> str:
@@ -149,8 +153,12 @@ def remove(
     client = connect()
     if snapshot is not None:
         confirm_data_loss([], f"Permanently delete the snapshot {snapshot} of {', '.join(names)} and its group?", yes)
-        replies = [client.call(REMOVE_SNAPSHOT, name, snapshot) for name in names]
-        print_result(replies, [f"{name}: snapshot {snapshot} removed" for name in names])
+        replies = []
+        lines = []
+        for name in names:
+            replies.append(client.call(REMOVE_SNAPSHOT, name, snapshot))
+            lines.append(f"{name}: snapshot {snapshot} removed")
+        print_result(replies, lines)
         return
 
     volumes = [client.latest.call(GET_VOLUME, name) for name in dict.fromkeys(names)]

@@ -87,8 +87,12 @@ class Assignments:
             if volume.id in groups:
                 continue
             names = usage.group_of(volumes=(name,)).volumes if usage else (name,)
-            members = [received[other] for other in names if other in received]
-            group = tuple(member for member in members if member.node == volume.node)
+            members = []
+            for member_name in names:
+                member = received.get(member_name)
+                if member and member.node == volume.node:
+                    members.append(member)
+            group = tuple(members)
             for member in group:
                 groups[member.id] = group
         return groups

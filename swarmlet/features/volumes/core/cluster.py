@@ -1,7 +1,6 @@
 """What the leader knows about the nodes that hold volumes, and which nodes could take a placement group."""
 
 from collections.abc import Iterable, Sequence
-from itertools import chain
 from math import inf
 
 from msgspec.structs import replace
@@ -81,8 +80,12 @@ def zone_of(inputs: ReconcileInput, node: NodeId) -> str:
 
 def volumes_beside(state: ClusterState, group: PlacementGroup, node: NodeId) -> list[Volume]:
     """Return the volumes of a group that have data on a node."""
-    volumes = [state.volumes[name].value for name in group.volumes if name in state.volumes]
-    return [volume for volume in volumes if volume.node == node and volume.is_provisioned]
+    volumes = []
+    for name in group.volumes:
+        stored = state.volumes.get(name)
+        if stored and stored.value.node == node and stored.value.is_provisioned:
+            volumes.append(stored.value)
+    return volumes
 
 
 def find_refusals(inputs: ReconcileInput, group: PlacementGroup) -> dict[NodeId, str]:
@@ -100,15 +103,19 @@ def find_refusals(inputs: ReconcileInput, group: PlacementGroup) -> dict[NodeId,
             accounts[task.node].update_reservations(replace(request, allocated=task.devices))
 
     rules = PreparedRules.for_request(_build_request(state, group), ClusterTopology(accounts.values()), _RULES)
-    return {node: rules.rejection_reason(account) or "" for node, account in accounts.items()}
+    refusals = {}
+    for node, account in accounts.items():
+        refusals[node] = rules.rejection_reason(account) or ""
+    return refusals
 
 
 def may_hold_data(inputs: ReconcileInput, group: PlacementGroup, node: NodeId) -> bool:
     """Return whether the placement constraints of all a group's services allow a node to have a copy of its data."""
     state = inputs.state
-    constraints = list(
-        chain.from_iterable(state.services[id_].value.spec.placement.constraints for id_ in group.services)
-    )
+    constraints = []
+    for service in group.services:
+        placement = state.services[service].value.spec.placement
+        constraints.extend(placement.constraints)
     if not constraints or node not in state.nodes:
         return node in state.nodes
 

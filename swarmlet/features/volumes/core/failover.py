@@ -30,8 +30,11 @@ from swarmlet.workloads.controllers.outcome import ReconcileInput
 def start_failovers(inputs: ReconcileInput, decisions: Decisions) -> None:
     """Add a failover for each lost group that can have one, and a problem for each that cannot."""
     state = inputs.state
-    replicated = (stored.value for stored in state.volumes.values() if stored.value.replica_nodes)
-    lost_names = sorted(volume.name for volume in replicated if _needs_failover(inputs, volume))
+    lost_names = []
+    for stored in state.volumes.values():
+        if stored.value.replica_nodes and _needs_failover(inputs, stored.value):
+            lost_names.append(stored.value.name)
+    lost_names.sort()
     if not lost_names:
         return
 
@@ -66,9 +69,12 @@ def _failover_due_at(inputs: ReconcileInput, volumes: Sequence[Volume]) -> float
         return inputs.now  # it was removed, or has lost the data
     tasks = tasks_using(inputs.state, (volume.name for volume in volumes))
     # A writer is told to stop once its lease has expired. It still counts, so that the failover follows at once.
-    writers = [task for task in tasks if task.template.needs_lease and task.node == node.value.id]
+    lease_ends = []
+    for task in tasks:
+        if task.template.needs_lease and task.node == node.value.id:
+            lease_ends.append(inputs.leases.expiry_of(task.id))
     unused_until = node.value.status_since + min(volume.options.lease_s for volume in volumes)
-    return max((inputs.leases.expiry_of(task.id) for task in writers), default=unused_until)
+    return max(lease_ends, default=unused_until)
 
 
 def _start_failover(
@@ -121,5 +127,8 @@ def _find_attempts(inputs: ReconcileInput, volume: Volume) -> list[VolumeOperati
 
 def _synced_at(inputs: ReconcileInput, node: NodeId, volumes: Sequence[Volume]) -> float:
     """Return the time of a node's oldest replica of the volumes. All these times are from the primary's clock."""
-    reports = [live_report(inputs, node, volume) for volume in volumes]
-    return min(report.synced_at for report in reports if report)
+    times = []
+    for volume in volumes:
+        if report := live_report(inputs, node, volume):
+            times.append(report.synced_at)
+    return min(times)

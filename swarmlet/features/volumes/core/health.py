@@ -170,7 +170,8 @@ def find_drain_obstacle(inputs: ReconcileInput, usage: VolumeUsage, volume: Volu
     if any(_check_primary(inputs, volume)):
         return f"its data is not available: see 'swarmlet volume inspect {volume.name}'"
 
-    refusals = {node: why for node, why in find_refusals(inputs, group).items() if node != volume.node}
+    refusals = find_refusals(inputs, group)
+    refusals.pop(volume.node, None)
     if not all(refusals.values()):
         return ""
     reasons = format_name_list(sorted(f"{node_name(state, node)} {why}" for node, why in refusals.items()))
@@ -199,9 +200,11 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
     remedies = (
         [f"restore it with 'swarmlet volume restore {name}'"] if volume.volume_class is not VolumeClass.HOST else []
     )
-    other_reports = (live_report(inputs, other, volume) for other in inputs.state.nodes if other != volume.node)
-    if any(report and (report.has_data or report.role is CopyRole.REPLICA) for report in other_reports):
-        remedies.insert(0, f"use another copy with 'swarmlet volume promote {name}'")
+    for other in inputs.state.nodes:
+        report = live_report(inputs, other, volume) if other != volume.node else None
+        if report and (report.has_data or report.role is CopyRole.REPLICA):
+            remedies.insert(0, f"use another copy with 'swarmlet volume promote {name}'")
+            break
 
     if absence_s(inputs, volume.node) is not None:
         summary = f"volume {name} is on {node}, which {'is not up' if is_member else 'was removed'}"

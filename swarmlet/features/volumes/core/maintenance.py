@@ -42,8 +42,11 @@ REPORTING_S = 600.0
 
 def maintain_volumes(inputs: ReconcileInput, decisions: Decisions) -> None:
     """Add the moves and replica changes that the volumes need, and prune finished operations."""
-    operations = (stored.value for stored in inputs.state.volume_operations.values())
-    moves = sum(operation.kind is OperationKind.MOVE and not operation.is_finished for operation in operations)
+    moves = 0
+    for stored in inputs.state.volume_operations.values():
+        if stored.value.kind is OperationKind.MOVE and not stored.value.is_finished:
+            moves += 1
+
     for group, volumes in _find_settled_groups(inputs):
         with decisions.isolate(f"volume {volumes[0].name}"):
             if moves < MOVES_MAX and _start_move(inputs, group, volumes, decisions):
@@ -114,7 +117,10 @@ def _start_move(inputs: ReconcileInput, group: PlacementGroup, volumes: Sequence
     target = source
     reason = "it needs btrfs"
     if is_leaving:
-        suitable = (node for node, why in find_refusals(inputs, group).items() if not why and node != source)
+        suitable = []
+        for node, refusal in find_refusals(inputs, group).items():
+            if not refusal and node != source:
+                suitable.append(node)
         failures_by_target = Counter(failure.target for failure in failures)
         ranked = sorted(rank_targets(inputs, suitable, volumes), key=failures_by_target.__getitem__)
         if not ranked:
@@ -145,7 +151,9 @@ def _assign_replicas(
             )
         if len(nodes) < count or not all(_is_current(inputs, node, volume) for node in nodes):
             # An old replica may be the last good one until its successors are complete.
-            nodes += [node for node in volume.replica_nodes if node not in nodes and _may_keep(inputs, group, node)]
+            for node in volume.replica_nodes:
+                if node not in chosen[:count] and _may_keep(inputs, group, node):
+                    nodes.append(node)
         if set(nodes) != set(volume.replica_nodes):
             node_names = ", ".join(node_name(state, node) for node in nodes)
             reason = f"volume {volume.name}: replicas on {node_names or 'no node'}"

@@ -87,7 +87,11 @@ class MergePlanner:
         is_changed = (last.mode != entry.mode, last.uid != entry.uid, last.gid != entry.gid)
         before = _resolve_access(last, self._last_owner)
         after = _resolve_access(entry, owner)
-        return [(index, before[index], after[index]) for index in range(3) if is_changed[index] and after[index] >= 0]
+        changes = []
+        for index in range(len(after)):
+            if is_changed[index] and after[index] >= 0:
+                changes.append((index, before[index], after[index]))
+        return changes
 
 
 def count_allowed_deletions(listing: Listing) -> int:

@@ -129,8 +129,12 @@ def build_success(
 
 def volumes_of(state: ClusterState, operation: VolumeOperation) -> list[Volume]:
     """Return the stored volumes that are still claimed by an operation."""
-    stored = (state.volumes.get(ref.name) for ref in operation.volumes)
-    return [volume.value for volume in stored if volume and volume.value.operation == operation.id]
+    volumes = []
+    for ref in operation.volumes:
+        stored = state.volumes.get(ref.name)
+        if stored and stored.value.operation == operation.id:
+            volumes.append(stored.value)
+    return volumes
 
 
 def deleted_volumes(operation: VolumeOperation) -> list[VolumeRef]:

@@ -223,9 +223,13 @@ class _Progress:
         return len(reports) == len(self._volumes) and all(report.completed_step in steps for report in reports)
 
     def _reports(self, node: NodeId) -> list[CopyReport]:
-        reports = (live_report(self._inputs, node, volume) for volume in self._volumes)
-        # A report about an earlier operation may name the same step.
-        return [report for report in reports if report and report.operation == self._operation.id]
+        reports = []
+        for volume in self._volumes:
+            report = live_report(self._inputs, node, volume)
+            # A report about an earlier operation may name the same step.
+            if report and report.operation == self._operation.id:
+                reports.append(report)
+        return reports
 
     def _find_reported_error(self) -> str:
         for node in (self._operation.target, self._operation.source):

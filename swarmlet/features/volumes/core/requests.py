@@ -187,7 +187,8 @@ def build_move(inputs: ReconcileInput, name: str, node: NodeId = NO_NODE) -> New
         raise _refusal(name, f"it is already on {node_name(state, node)}")
 
     volumes = [_require_data(inputs, member) for member in volumes_beside(state, group, volume.node)]
-    refusals = {other: why for other, why in find_refusals(inputs, group).items() if other != volume.node}
+    refusals = find_refusals(inputs, group)
+    refusals.pop(volume.node, None)
     target = choose_node(inputs, volumes, refusals, node)
     return start_operation(state, OperationKind.MOVE, volumes, inputs.now, target=target)
 
@@ -196,7 +197,10 @@ def build_snapshot(
     inputs: ReconcileInput, names: Sequence[str], snapshot: str, *, is_temporary: bool = False
 ) -> NewOperation:
     """Take a snapshot of volumes on one node, at one instant. Their writers may be frozen briefly."""
-    volumes = [_require_data(inputs, require_volume(inputs.state, name)) for name in sorted(set(names))]
+    volumes = []
+    for name in sorted(set(names)):
+        volumes.append(_require_data(inputs, require_volume(inputs.state, name)))
+
     if not re.fullmatch(SNAPSHOT_NAME_PATTERN, snapshot):
         message = "a snapshot's name has up to 64 letters, digits, '_', '.' and '-'"
         raise _refusal(names[0], message, RefusalKind.INVALID)
@@ -394,8 +398,10 @@ def _choose_restore_target(inputs: ReconcileInput, volume: Volume, node: NodeId)
 
     group = placement_group(state, volume)
     if not node:
-        members = [state.volumes[name].value for name in group.volumes if name in state.volumes]
-        for member in members:
+        for name in group.volumes:
+            if name not in state.volumes:
+                continue
+            member = state.volumes[name].value
             operation = state.operation_of(member)
             member_node = operation.target if operation else member.node
             if is_available(inputs, member_node):

@@ -14,7 +14,9 @@ def describe_retained_data(state: ClusterState, observed: ObservedState) -> dict
     descriptions = defaultdict[NodeId, list[str]](list)
     for _, stored_record in sorted(state.tables[VOLUME_BACKUPS].objects.items()):
         record = stored_record.value
-        holders = {backup.node for backup in record.backups} | {record.run.repository_node if record.run else NO_NODE}
+        holders = {record.run.repository_node if record.run else NO_NODE}
+        for backup in record.backups:
+            holders.add(backup.node)
         for node in filter(state.role_of, holders):
             descriptions[node].append(f"backups of volume {record.name}")
 

@@ -35,7 +35,9 @@ def select_expired(snapshots: Sequence[SnapshotInfo], options: VolumeOptions, no
     """
     deploys = _select(snapshots, DEPLOY_SNAPSHOT_PREFIX)
     expired = deploys[:-DEPLOY_SNAPSHOTS_MAX]
-    expired += [info for info in deploys[-DEPLOY_SNAPSHOTS_MAX:] if now - info.created_at > DEPLOY_SNAPSHOT_KEPT_S]
+    for info in deploys[-DEPLOY_SNAPSHOTS_MAX:]:
+        if now - info.created_at > DEPLOY_SNAPSHOT_KEPT_S:
+            expired.append(info)
 
     interval_s = options.snapshot_interval_s
     periods = set[tuple[float, float]]()

@@ -44,8 +44,9 @@ def find_obstacle(state: ClusterState, task: Task, active: Iterable[ActiveContai
         return None
 
     names = sorted({ref.name for ref in task.volumes.values()})
-    if unreadable := [name for name in names if VOLUMES + name in state.unreadable]:
-        return Obstacle(f"volume {unreadable[0]} uses a feature that this version doesn't support: upgrade swarmlet")
+    for name in names:
+        if VOLUMES + name in state.unreadable:
+            return Obstacle(f"volume {name} uses a feature that this version doesn't support: upgrade swarmlet")
     if problem := volume_problem(state, task) or blocking_operation(state, names):
         return Obstacle(f"{problem}: see 'swarmlet volume ls'")
     if active is None:
@@ -80,8 +81,9 @@ def resolve_mounts(template: TaskTemplate, slot: int, volumes: Mapping[str, Volu
             "create_source": mount.create_source and mount.target not in volumes,
         }
         mounts[mount.target] = mount.model_copy(update=changes)
-    declared = (Mount(kind=MountKind.VOLUME, target=target) for target in sorted(volumes.keys() - mounts.keys()))
-    return (*mounts.values(), *declared)
+    for target in sorted(volumes.keys() - mounts.keys()):
+        mounts[target] = Mount(kind=MountKind.VOLUME, target=target)
+    return tuple(mounts.values())
 
 
 def select_confined_paths(state: ClusterState, service: ServiceId, mounts: Iterable[Mount]) -> dict[str, str]:
@@ -119,8 +121,9 @@ def _may_mount_any_path(state: ClusterState, service: ServiceId) -> bool:
     policy = effective_policy(state, stack)
     if policy.level is SecurityLevel.PRIVILEGED:
         return True
-    exceptions = [exception for exception in policy.exceptions if exception.rule == HOST_PATHS]
-    return any(exception.service in ("", service_name) for exception in exceptions)
+    return any(
+        exception.rule == HOST_PATHS and exception.service in ("", service_name) for exception in policy.exceptions
+    )
 
 
 def named_volumes_in_use(state: ClusterState, local_tasks: Iterable[Task]) -> frozenset[str]:

@@ -97,9 +97,9 @@ class VolumeMounter:
                 for mount in task.template.mounts:
                     await self._deliver(task, mount)
                 mounts = decisions.resolve_mounts(spec.template, task.slot, volumes)
-                self._mounted.update(
-                    mount.source for mount in mounts if mount.kind is MountKind.VOLUME and mount.source
-                )
+                for mount in mounts:
+                    if mount.kind is MountKind.VOLUME and mount.source:
+                        self._mounted.add(mount.source)
                 template = spec.template.model_copy(update={"mounts": mounts})
                 return replace(spec, template=template, volume_dirs=await self.check(task))
             await self._provision(task, spec.template, image_volumes, {volume.id for volume in volumes.values()})
@@ -231,9 +231,10 @@ class VolumeMounter:
                 await locks.enter_async_context(self._locks.setdefault(id_, asyncio.Lock()))
 
             task, volumes = self._check_state(task)
-            unprovisioned = {
-                volume.id: volume for volume in volumes.values() if volume.id in ids and not volume.is_provisioned
-            }
+            unprovisioned = {}
+            for volume in volumes.values():
+                if volume.id in ids and not volume.is_provisioned:
+                    unprovisioned[volume.id] = volume
             if unregistered_targets(self._state(), task, image_volumes):
                 unprovisioned = {}  # the leader registers those first
             for volume in unprovisioned.values():

@@ -73,6 +73,9 @@ def _build_step(state: ClusterState, caller: NodeId, request: ProvisioningReques
         return build_delivery(state, caller, request.task, *request.delivered)
     step = build_provisioning(state, caller, request.task, now, request.image_volumes)
     task = state.tasks[request.task].value
-    pending = {ref.id for ref in task.volumes.values() if not state.volumes[ref.name].value.is_provisioned}
+    pending = set()
+    for ref in task.volumes.values():
+        if not state.volumes[ref.name].value.is_provisioned:
+            pending.add(ref.id)
     is_due = unregistered_targets(state, task, request.image_volumes) or pending <= set(request.created)
     return step if step.operations and is_due else None

@@ -72,8 +72,11 @@ def has_backups(state: ClusterState, repository: str) -> bool:
 
 def is_being_tested(state: ClusterState, record: VolumeBackups) -> bool:
     """Return whether one of a record's backups awaits the result of a test restore."""
-    tests = (stored.value for stored in tests_of(state).values() if stored.value.step is not RestoreTestStep.ENDED)
-    return any(test.stack == record.stack and record.find_in_set(test.set_id) for test in tests)
+    for stored in tests_of(state).values():
+        test = stored.value
+        if test.step is not RestoreTestStep.ENDED and test.stack == record.stack and record.find_in_set(test.set_id):
+            return True
+    return False
 
 
 def find_restores(state: ClusterState, record: VolumeBackups) -> Iterator[tuple[VolumeOperation, Backup]]:
@@ -90,9 +93,13 @@ def find_restores(state: ClusterState, record: VolumeBackups) -> Iterator[tuple[
 
 def find_backups_in_use(state: ClusterState, record: VolumeBackups) -> set[str]:
     """Return the ids of the backups that a restore or a test reads, or is about to."""
-    tested = (record.find_in_set(stored.value.set_id) for stored in tests_of(state).values())
-    restored = (backup for _, backup in find_restores(state, record))
-    return {backup.id for backup in (*tested, *restored) if backup} | {record.pending_restore}
+    ids = {record.pending_restore}
+    for test in tests_of(state).values():
+        if tested := record.find_in_set(test.value.set_id):
+            ids.add(tested.id)
+    for _, restored in find_restores(state, record):
+        ids.add(restored.id)
+    return ids
 
 
 def record_of(state: ClusterState, volume: Volume) -> VolumeBackups | None:
@@ -142,8 +149,10 @@ def next_scheduled(policy: BackupPolicy, after: float) -> float:
 
 def scheduled_volumes(state: ClusterState) -> list[tuple[Volume, BackupPolicy]]:
     """Return the volumes that are backed up on a schedule. A volume that no service mounts does not change."""
-    volumes = (stored.value for _, stored in sorted(state.volumes.items()))
-    declared = [(volume, volume.options.backup) for volume in volumes if volume.options.backup]
+    declared = []
+    for _, stored in sorted(state.volumes.items()):
+        if policy := stored.value.options.backup:
+            declared.append((stored.value, policy))
     if not declared:
         return []
     usage = VolumeUsage(state)
@@ -170,5 +179,8 @@ def build_state_outdated(state: ClusterState, name: str, now: float) -> Transact
 
 def find_storage_nodes(inputs: ReconcileInput, group: PlacementGroup, primary: NodeId) -> list[NodeId]:
     """Return the available nodes that may store a group's backups."""
-    others = (node for node in sorted(inputs.state.nodes) if node != primary and is_available(inputs, node))
-    return [node for node in others if may_hold_data(inputs, group, node)]
+    nodes = []
+    for node in sorted(inputs.state.nodes):
+        if node != primary and is_available(inputs, node) and may_hold_data(inputs, group, node):
+            nodes.append(node)
+    return nodes

@@ -79,8 +79,11 @@ class _Group:
         self.replicated = [name for name, options in self.options.items() if options.replicas > 1]
 
     def check_failover(self) -> Iterator[str]:
-        named = (claim for claim in self._claims.values() if not claim.is_anonymous and not claim.mount.is_shared)
-        local = [claim.host_path or claim.name for claim in named if claim.name not in self.replicated]
+        local = []
+        for claim in self._claims.values():
+            if not (claim.is_anonymous or claim.mount.is_shared or claim.name in self.replicated):
+                local.append(claim.host_path or claim.name)
+
         if self.replicated and local:
             yield (
                 f"the volume {format_name_list(self.replicated)} CANNOT FAIL OVER, because its services also write to "

@@ -66,8 +66,10 @@ def list_volumes(snapshot: ClusterSnapshot, call: Call[None, StackQuery]) -> lis
     """List the volumes, or those of one stack, which may have been removed."""
     stack = call.query.stack
     principal = call.principal
-    volumes = (stored.value for _, stored in sorted(snapshot.state.volumes.items()))
-    selected = [volume for volume in volumes if stack in (None, volume.stack)]
+    selected = []
+    for _, stored in sorted(snapshot.state.volumes.items()):
+        if stack is None or stored.value.stack == stack:
+            selected.append(stored.value)
     return volume_views(snapshot, principal, selected)
 
 
@@ -282,9 +284,10 @@ def _count_just_taken(agent: AgentContext, volume: Volume, name: str) -> int:
 def _authorize_operation(principal: Principal, state: ClusterState, operation: VolumeOperation) -> None:
     permission = Permission.OPERATE if operation.kind in OPERATORS_KINDS else Permission.DEPLOY
     check_permission(principal, permission, operation.stack)
-    stacks = {state.volumes[ref.name].value.stack for ref in operation.volumes if ref.name in state.volumes}
-    if not all(principal.has_permission(permission, stack) for stack in stacks):
-        raise web.HTTPForbidden(text=f"the {operation.kind} includes a volume of another stack: ask an admin")
+    for ref in operation.volumes:
+        stored = state.volumes.get(ref.name)
+        if stored and not principal.has_permission(permission, stored.value.stack):
+            raise web.HTTPForbidden(text=f"the {operation.kind} includes a volume of another stack: ask an admin")
 
 
 def _guess_stack(state: ClusterState, name: str) -> str:

@@ -287,9 +287,11 @@ def _write_marker(home: Path, marker: Marker) -> None:
 
 def _list_names(directory: Path, pattern: str) -> list[str]:
     try:
-        return sorted(
-            path.name for path in directory.iterdir() if re.fullmatch(pattern, path.name) and strict_paths.is_dir(path)
-        )
+        names = []
+        for path in directory.iterdir():
+            if re.fullmatch(pattern, path.name) and strict_paths.is_dir(path):
+                names.append(path.name)
+        return sorted(names)
     except FileNotFoundError:
         return []
 

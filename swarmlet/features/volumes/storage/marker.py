@@ -79,7 +79,10 @@ class Marker(FrozenModel):
 
     def find(self, kind: TreeKind, name: str | None = None) -> Tree | None:
         """Return the tree of a kind, and with a name if one is given."""
-        return next((tree for tree in self.trees if tree.kind is kind and name in (None, tree.name)), None)
+        for tree in self.trees:
+            if tree.kind is kind and (name is None or tree.name == name):
+                return tree
+        return None
 
     def is_primary_at(self, epoch: int) -> bool:
         """Return whether this is the primary copy of an epoch."""
@@ -187,5 +190,8 @@ class Marker(FrozenModel):
             needed_names.update(tree.name for tree in inherited[-SYNC_SNAPSHOTS_KEPT:])
 
         older = self.sync_snapshots[:-SYNC_SNAPSHOTS_KEPT]
-        marker = self.without(*(tree for tree in older if tree.name not in needed_names))
+        marker = self
+        for tree in older:
+            if tree.name not in needed_names:
+                marker = marker.without(tree)
         return marker.changed(acknowledged=acknowledged, offered=offered)

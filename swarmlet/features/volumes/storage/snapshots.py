@@ -63,7 +63,9 @@ class Snapshotter:
             return
 
         with ExitStack() as in_use:
-            parts = [await self._begin(ref, request, in_use) for ref in refs]
+            parts = []
+            for ref in refs:
+                parts.append(await self._begin(ref, request, in_use))
             copied = [part for part in parts if not part.data.is_btrfs]
             count = await self._check_space(parts, progress)
             guards = [watch_space(self._disk.directory)] if copied else []

@@ -85,8 +85,11 @@ class VolumeStore:
 
     async def list_copies(self) -> dict[VolumeId, Copy]:
         """List all copies, including those of volumes that the cluster does not know."""
-        copies = [await self.find_copy(volume) for volume in await self._disk.list_ids()]
-        return {copy.id: copy for copy in copies if copy}
+        copies = {}
+        for volume in await self._disk.list_ids():
+            if copy := await self.find_copy(volume):
+                copies[copy.id] = copy
+        return copies
 
     async def find_copy(self, volume: VolumeId) -> Copy | None:
         """Describe the copy of a volume, or return None if this node has nothing of it."""
@@ -385,7 +388,10 @@ class VolumeStore:
 
     async def find_common_snapshot(self, volume: VolumeId, group: Sequence[VolumeId]) -> SyncSnapshot | None:
         """Return a volume's newest sync snapshot that this node's replicas of a group have too."""
-        others = [await self.find_copy(member) for member in group if member != volume]
+        others = []
+        for member in group:
+            if member != volume:
+                others.append(await self.find_copy(member))
         return find_common_snapshot(await self.find_copy(volume), others)
 
     async def stage_replica(self, volume: VolumeId, operation: str, group: Sequence[VolumeId] = ()) -> None:

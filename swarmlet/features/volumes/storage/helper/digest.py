@@ -105,5 +105,8 @@ def hash_file(path: bytes, expected_key: str | None = None) -> str:
 
 
 def _read_attributes(path: bytes) -> list[tuple[str, bytes]]:
-    names = sorted(name for name in os.listxattr(path, follow_symlinks=False) if name.startswith(COPIED_ATTRIBUTES))
-    return [(name, os.getxattr(path, name, follow_symlinks=False)) for name in names]
+    attributes = []
+    for name in sorted(os.listxattr(path, follow_symlinks=False)):
+        if name.startswith(COPIED_ATTRIBUTES):
+            attributes.append((name, os.getxattr(path, name, follow_symlinks=False)))
+    return attributes

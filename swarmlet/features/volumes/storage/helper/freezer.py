@@ -40,7 +40,10 @@ def hold_frozen(directory: Path, cgroups: Sequence[str], deadline: float) -> Non
     try:
         for path in paths:
             _record_of(directory, path).touch()
-        while [path for path in paths if not _freeze(path)]:
+        while True:
+            running = [path for path in paths if not _freeze(path)]
+            if not running:
+                break
             if time.monotonic() >= deadline:
                 raise Refused("a container did not freeze in time: check the disk")
             time.sleep(POLL_S)

@@ -42,7 +42,11 @@ def run_restic(
     data: Path, command: str, arguments: list[str], environment: dict[str, str], files: dict[str, str]
 ) -> None:
     """Replace this process with `restic backup` or `restic restore`. `arguments` starts with that command."""
-    refused = [argument for argument in arguments if argument.startswith("-") and argument.split("=")[0] not in OPTIONS]
+    refused = []
+    for argument in arguments:
+        option = argument.split("=")[0]
+        if option.startswith("-") and option not in OPTIONS:
+            refused.append(argument)
     refused += [name for name in environment if not re.fullmatch(VARIABLES, name)]
     refused += [name for name in files if not re.fullmatch(NAME_PATTERN, name)]
     if not environment.get("RESTIC_REPOSITORY", "").startswith(("rest:", "s3:", "sftp:")):
