@@ -267,7 +267,8 @@ class StackCopier:
         for service in group.services:
             template = state.services[service].value.spec.template
             has_host_files = any(mount.kind is MountKind.BIND for mount in template.mounts)
-            if has_host_files or "@" not in template.image:
+            has_digest = "@" in template.image
+            if has_host_files or not has_digest:
                 is_tied = True
 
         refusals = find_refusals(after, group)

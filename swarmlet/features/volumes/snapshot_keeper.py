@@ -159,9 +159,9 @@ class SnapshotKeeper:
         is_wanted = options.volume_class is VolumeClass.BTRFS and options.keep_snapshots_s
         if not (is_wanted and worker and worker.copy) or worker.assignment.is_initializing:
             return
-
         if not _is_due(list_points(worker.copy.snapshots), options.snapshot_interval_s):
             return
+
         group = self._find_group(volume)
         for member in group:
             if member.options.volume_class is not VolumeClass.BTRFS:

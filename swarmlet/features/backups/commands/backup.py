@@ -81,8 +81,8 @@ def list_backups(
             tested=lambda view: _describe_test(view.last_test),
             problem=lambda view: view.problem or _describe_uncovered(view),
         )
-
         return
+
     view = client.call(GET_VOLUME_BACKUPS, volume)
     show_table(
         view.backups,

@@ -118,16 +118,18 @@ class CopyPlanner:
             action = _plan_role(assignment, volume, copy) or _plan_cleanup(assignment, volume, copy)
         if action is None and assignment.operation and self._given_up[0] != assignment.operation.id:
             action = self._plan_operation(assignment, volume, assignment.operation, copy)
+        if action is not None:
+            return action
 
         is_target = assignment.operation is not None and assignment.operation.target == assignment.node
         # The target of an operation must not change its replica after it has staged it.
         is_frozen = is_target and assignment.operation is not None and assignment.operation.blocks_tasks
         fetches_for_group = find_replicated_group(assignment)[:1] == [volume]
-        if action is None and fetches_for_group and not is_frozen:
+        if fetches_for_group and not is_frozen:
             # After a failover, an entry point would take a half-initialized directory for a finished one.
             is_ready = assignment.is_primary_active and not assignment.is_initializing
             return Action(ActionKind.REPLICATE, volume.epoch) if is_ready else None
-        return action
+        return None
 
     def due_at(self, action: Action, assignment: Assignment) -> float:
         """Return the earliest time at which to start an action."""

@@ -197,14 +197,14 @@ def _check_primary(inputs: ReconcileInput, volume: Volume) -> Iterator[VolumeFau
         yield VolumeFault(FaultKind.DATA_MISSING, f"volume {name} has no data until its backup is restored", advice)
         return
 
-    remedies = (
-        [f"restore it with 'swarmlet volume restore {name}'"] if volume.volume_class is not VolumeClass.HOST else []
-    )
+    remedies = []
     for other in inputs.state.nodes:
         report = live_report(inputs, other, volume) if other != volume.node else None
         if report and (report.has_data or report.role is CopyRole.REPLICA):
-            remedies.insert(0, f"use another copy with 'swarmlet volume promote {name}'")
+            remedies.append(f"use another copy with 'swarmlet volume promote {name}'")
             break
+    if volume.volume_class is not VolumeClass.HOST:
+        remedies.append(f"restore it with 'swarmlet volume restore {name}'")
 
     if absence_s(inputs, volume.node) is not None:
         summary = f"volume {name} is on {node}, which {'is not up' if is_member else 'was removed'}"

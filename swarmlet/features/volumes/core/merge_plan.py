@@ -63,7 +63,8 @@ class MergePlanner:
             replaces = self._list_replaceable(entry.path, is_rollback)
             if is_changed:
                 replaces.append(ABSENT)
-            replaces += other_signatures & {DIRECTORY}
+            if DIRECTORY in other_signatures:
+                replaces.append(DIRECTORY)
             fields = offset, entry.size_bytes, entry.mtime_ns, _resolve_access(entry, None), changes
             steps.append(Step(entry.path, entry.signature, replaces, is_changed, *fields))
 
