@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import ZONE_LABEL, Liveness
-from swarmlet.model.service.placement import Placement
+from swarmlet.model.service.placement import Constraint, Placement
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import PlacementGroup
 from swarmlet.model.volumes import CopyReport, CopyRole, Volume
@@ -112,7 +112,7 @@ def find_refusals(inputs: ReconcileInput, group: PlacementGroup) -> dict[NodeId,
 def may_hold_data(inputs: ReconcileInput, group: PlacementGroup, node: NodeId) -> bool:
     """Return whether the placement constraints of all a group's services allow a node to have a copy of its data."""
     state = inputs.state
-    constraints = []
+    constraints: list[Constraint] = []
     for service in group.services:
         placement = state.services[service].value.spec.placement
         constraints.extend(placement.constraints)
