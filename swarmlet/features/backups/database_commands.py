@@ -28,9 +28,13 @@ from swarmlet.node.runtime.interface import ContainerSpec
 from swarmlet.node.runtime.secret_files import SecretFiles, secrets_tmpfs_dir
 from swarmlet.node.tasks.private_values import TaskOutputFilter
 
-READY_TIMEOUT_S, READY_POLL_S = 120.0, 0.5
+READY_TIMEOUT_S = 120.0
+READY_POLL_S = 0.5
 LOAD_TIMEOUT_S = 12 * 3600.0
-ERROR_BYTES_MAX, ERROR_LINES_MAX, ERROR_CHARS_MAX, QUEUED_FRAMES_MAX = 8192, 8, 400, 4
+ERROR_BYTES_MAX = 8192
+ERROR_LINES_MAX = 8
+ERROR_CHARS_MAX = 400
+QUEUED_FRAMES_MAX = 4
 INIT_SCRIPTS = "/docker-entrypoint-initdb.d"
 """Database images run these on an empty volume. Their results are already in the dump."""
 
@@ -47,7 +51,10 @@ class DatabaseCommands:
         bundles: BundleCache,
         stager: HostPathStager,
     ) -> None:
-        self._node, self._state, self._tasks, self._sessions = node, state, tasks, sessions
+        self._node = node
+        self._state = state
+        self._tasks = tasks
+        self._sessions = sessions
         self._bundles = bundles
         self._stager = stager
         self._files = SecretFiles(secrets_tmpfs_dir(NodeId(f"{node}-restores"), False), False)
@@ -68,19 +75,30 @@ class DatabaseCommands:
 
     async def load_directory(self, database: Database, directory: Path, command: Command, produce: Producer) -> None:
         """Start a temporary container on a directory, run a command in it with the given input, and stop it."""
-        engine, template = await self._sessions.require_engine(), _isolate(database)
+        engine = await self._sessions.require_engine()
+        template = _isolate(database)
         owner = TaskId(secrets.token_hex(8))
         request = ExecRequest(command=command.argv, environment=command.environment, stdin=True)
-        redact = TaskOutputFilter(template.environment, [file.content for file in template.files if file.secret])
+        secret_contents = []
+        indexes = {}
+        for file in template.files:
+            if file.secret:
+                secret_contents.append(file.content)
+            if file.path:
+                indexes[file.value] = file.content
+        redact = TaskOutputFilter(template.environment, secret_contents)
         mounts = {database.target: str(directory)}
-        indexes, pins = {file.value: file.content for file in template.files if file.path}, ExitStack()
+
+        pins = ExitStack()
         try:
             pins.enter_context(self._bundles.pin(indexes.keys()))
-            for file in (file for file in template.files if not file.path):
-                self._files.write(owner, template.user, file, file.content)
+            for file in template.files:
+                if not file.path:
+                    self._files.write(owner, template.user, file, file.content)
             self._files.link_bundles(owner, await self._bundles.unpack_all(template, indexes))
             files_dir = str(self._files.files_dir_for(owner))
             spec = ContainerSpec(TaskId(""), ServiceId(""), "", template, volume_dirs=mounts, files_dir=files_dir)
+
             async with asyncio.timeout(LOAD_TIMEOUT_S), AsyncExitStack() as running:
                 async with self._stager.stage(owner, database.service, template.mounts) as staged_paths:
                     temporary = engine.run_temporary(replace(spec, staged_paths=staged_paths))
@@ -96,7 +114,8 @@ class DatabaseCommands:
 
     def _find_ready_task(self, service: ServiceId, volume: VolumeId) -> Task | None:
         statuses = self._tasks.statuses()
-        for task in (stored.value for stored in self._state().tasks_of(service)):
+        for stored in self._state().tasks_of(service):
+            task = stored.value
             is_ready = task.node == self._node and task.may_start and task.id in statuses and statuses[task.id].ready
             if is_ready and any(ref.id == volume for ref in task.volumes.values()):
                 return task
@@ -105,18 +124,18 @@ class DatabaseCommands:
 
 def _isolate(database: Database) -> TaskTemplate:
     """Return the service's template without a network, and with no way to write to its real data."""
-    template, target = database.template, database.target
-    harmless = (
-        mount
-        for mount in template.mounts
-        if mount.kind is MountKind.TMPFS
-        or (mount.kind is MountKind.BIND and mount.read_only and not mount.target.startswith(INIT_SCRIPTS))
-    )
-    mounts = (Mount(kind=MountKind.VOLUME, target=target), *harmless)
+    template = database.template
+    target = database.target
+    mounts = [Mount(kind=MountKind.VOLUME, target=target)]
+    for mount in template.mounts:
+        is_read_only_bind = mount.kind is MountKind.BIND and mount.read_only
+        if mount.kind is MountKind.TMPFS or (is_read_only_bind and not mount.target.startswith(INIT_SCRIPTS)):
+            mounts.append(mount)
+
     files = tuple(file for file in template.files if not file.target.startswith(INIT_SCRIPTS))
     settings = {"network": NetworkMode.NONE, "devices": (), "dns": (), "dns_search": (), "dns_options": ()}
     options = template.options.model_copy(update=settings)
-    return template.model_copy(update={"mounts": mounts, "files": files, "options": options})
+    return template.model_copy(update={"mounts": tuple(mounts), "files": files, "options": options})
 
 
 async def _discard(_chunk: bytes) -> None:
@@ -127,7 +146,9 @@ class _Streams:
     """The channel of one command: its input comes from a producer, and its output goes to a writer."""
 
     def __init__(self, write: Write, redact: Callable[[str], str]) -> None:
-        self._write, self._redact, self._errors = write, redact, b""
+        self._write = write
+        self._redact = redact
+        self._errors = b""
         self._input = asyncio.Queue[bytes](QUEUED_FRAMES_MAX)
 
     async def run(
@@ -143,9 +164,10 @@ class _Streams:
 
         if status := await run_with_background(wait(), feed()):
             lines = self._errors.decode(errors="replace").splitlines()
-            whole = lines[1:] if len(self._errors) == ERROR_BYTES_MAX else lines  # a cut secret is not recognized
-            errors = escape_unprintable(" ".join(" ".join(map(self._redact, whole[-ERROR_LINES_MAX:])).split()))
-            errors = errors[-ERROR_CHARS_MAX:]
+            if len(self._errors) == ERROR_BYTES_MAX:
+                lines = lines[1:]  # a cut secret is not recognized
+            redacted = " ".join(map(self._redact, lines[-ERROR_LINES_MAX:]))
+            errors = escape_unprintable(" ".join(redacted.split()))[-ERROR_CHARS_MAX:]
             raise SessionFailed(f"the {name} command exited with status {status}: {errors or 'no message'}")
 
     async def accept(self) -> None:

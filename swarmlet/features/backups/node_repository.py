@@ -34,7 +34,8 @@ from swarmlet.features.volumes.storage.space import check_space
 from swarmlet.model.backups import NODES_URL
 from swarmlet.model.ids import NodeId
 
-CHUNK_BYTES, FILE_BYTES_MAX = 1 << 20, 1 << 30
+CHUNK_BYTES = 1 << 20
+FILE_BYTES_MAX = 1 << 30
 ABANDONED_AFTER_S = 3600.0
 TYPES = ("data", "index", "keys", "locks", "snapshots")
 _NAME = r"[A-Za-z0-9][A-Za-z0-9_.~-]*"
@@ -47,7 +48,8 @@ class RepositoryServer:
     """Stores the repositories that other nodes send to this one."""
 
     def __init__(self, directory: Path, consensus: Consensus) -> None:
-        self._directory, self._consensus = directory, consensus
+        self._directory = directory
+        self._consensus = consensus
 
     async def serve(self, caller: NodeId, call: FileCall) -> FileResult:
         """Authorize and carry out one call."""
@@ -55,14 +57,15 @@ class RepositoryServer:
             await self._consensus.read_barrier()
             if not self._is_allowed(caller, call):
                 raise BackupFailed("the calling node has no backup or restore that uses this repository")
+
         repository = repositories_of(self._consensus.replica.state)[call.repository].value
         url = repository.url if repository.is_on_nodes else repository.url_on_nodes or repository.url
         directory = self._directory / call.repository if url == NODES_URL else Path(url)
         try:
-            if url != NODES_URL and not (
-                url.startswith("/") and await asyncio.to_thread(strict_paths.is_dir, directory)
-            ):
-                raise BackupFailed(f"{url} is not a directory on this node: mount its disk, or create it")
+            if url != NODES_URL:
+                is_directory = url.startswith("/") and await asyncio.to_thread(strict_paths.is_dir, directory)
+                if not is_directory:
+                    raise BackupFailed(f"{url} is not a directory on this node: mount its disk, or create it")
             return FileResult(await asyncio.to_thread(apply_file_call, directory, call))
         except OSError as error:
             raise BackupFailed(f"{directory}: {error.strerror or error}") from None
@@ -77,8 +80,10 @@ def apply_file_call(directory: Path, call: FileCall) -> FileValue:
     is_located = LOCATION_PATTERN.fullmatch(f"{call.repository}/{call.path}") and FILE_PATTERN.fullmatch(call.file)
     kind, _, name = call.file.partition("/")
     is_directory = not name and kind != "config"
-    if not is_located or is_directory != (call.action in ("create", "list")) or not 0 <= call.offset <= FILE_BYTES_MAX:
+    needs_directory = call.action in ("create", "list")
+    if not is_located or is_directory != needs_directory or not 0 <= call.offset <= FILE_BYTES_MAX:
         raise BackupFailed("the request is malformed")
+
     root = directory / call.path
     file = root / kind / (name[:2] if kind == "data" else "") / name
     partial = root / "partial" / (name or kind)
@@ -139,7 +144,9 @@ def _remove_abandoned(directory: Path) -> None:
 
 class _Bridge:
     def __init__(self, network: PeerNetwork, node: NodeId, repository: str, path: str) -> None:
-        self._network, self._node, self._location = network, node, (repository, path)
+        self._network = network
+        self._node = node
+        self._location = (repository, path)
         self.token = secrets.token_hex(16)
         self.last_error = ""
 

@@ -85,14 +85,17 @@ routes = Routes()
 def list_volume_backups(snapshot: ClusterSnapshot, _call: Call) -> list[VolumeBackupsView]:
     """List the volumes that have backups or a backup policy, including removed ones."""
     problems = list(find_problems(snapshot.state, snapshot.now))
-    records = (stored.value for _, stored in sorted(records_of(snapshot.state).items()))
-    return [_build_view(snapshot, record, problems) for record in records]
+    views = []
+    for _, stored in sorted(records_of(snapshot.state).items()):
+        views.append(_build_view(snapshot, stored.value, problems))
+    return views
 
 
 @routes.view(endpoints.GET_VOLUME_BACKUPS)
 def get_volume_backups(snapshot: ClusterSnapshot, call: Call) -> VolumeBackupsView:
     """List a volume's backups."""
-    state, name = snapshot.state, call.path["volume"]
+    state = snapshot.state
+    name = call.path["volume"]
     if name in state.volumes or name not in records_of(state):
         volume = require_volume(state, name)
         record = record_of(state, volume) or VolumeBackups(name=name, stack=volume.stack, created_at=0)
@@ -104,29 +107,36 @@ def get_volume_backups(snapshot: ClusterSnapshot, call: Call) -> VolumeBackupsVi
 def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list[BackupProblem]) -> VolumeBackupsView:
     stored = snapshot.state.volumes.get(record.name)
     volume = stored.value if stored and stored.value.stack == record.stack else None
-    own = [problem for problem in problems if problem.is_about(record.stack, record.name)]
-    usage, newest = snapshot.volume_relations.usage, volume and record.newest_of(volume.id)
+    own_problems = [problem for problem in problems if problem.is_about(record.stack, record.name)]
+    usage = snapshot.volume_relations.usage
+    newest = volume and record.newest_of(volume.id)
     members = find_members(snapshot.state, volume, usage) if volume else []
     uncovered = list_uncovered_data(snapshot.state, usage, volume) if volume else []
-    uncovered += (member.name for member in (find_left_out(snapshot.state, newest, members) if newest else ()))
+    if newest:
+        for member in find_left_out(snapshot.state, newest, members):
+            uncovered.append(member.name)
     latest = record.latest_for(volume.id if volume else None)
     test = record.last_test_of(volume.id) if volume else latest and record.last_test_of(record.owner_of(latest))
+
+    # The first state that holds is shown.
     states = {
         "restoring": record.pending_restore or record.restore_operation,
         "running": record.run,
         "requested": record.request,
         "testing": is_being_tested(snapshot.state, record),
         "removed": volume is None,
-        "overdue": any(problem.is_overdue for problem in own),
-        "failed": own and (record.error or record.restore_error or (test and test.error)),
-        "suspect": own,
+        "overdue": any(problem.is_overdue for problem in own_problems),
+        "failed": own_problems and (record.error or record.restore_error or (test and test.error)),
+        "suspect": own_problems,
         "partial": newest and uncovered,
         "ok": newest,
     }
+
     repository = repositories_of(snapshot.state).get(record.backups[-1].repository) if record.backups else None
     cluster_state = "saved"
     if repository and repository.value.state_outdated_at:
         cluster_state = "failed" if repository.value.state_error else "saving"
+
     return VolumeBackupsView.from_sources(
         record,
         cluster_state=cluster_state,
@@ -138,7 +148,7 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
         volume=record.name,
         schedule=volume.options.backup.schedule if volume and volume.options.backup else "",
         state=next((state for state, holds in states.items() if holds), "none"),
-        problem="; ".join(problem.message for problem in own),
+        problem="; ".join(problem.message for problem in own_problems),
         backups=[build_backup_view(snapshot, backup) for backup in record.backups],
         last_test=test and RestoreTestView.from_sources(test),
     )
@@ -148,7 +158,8 @@ def _build_view(snapshot: ClusterSnapshot, record: VolumeBackups, problems: list
 async def request_backup(call: Call[BackupRunRequest]) -> WriteReply:
     """Back up a volume and its placement group as soon as possible. Their services may be frozen briefly."""
     await call.catch_up()
-    name, request = call.path["volume"], call.body
+    name = call.path["volume"]
+    request = call.body
 
     def build(state: ClusterState) -> Transaction:
         return build_backup_request(state, name, BackupRequest(**dict(request)), call.now())
@@ -160,7 +171,8 @@ async def request_backup(call: Call[BackupRunRequest]) -> WriteReply:
 async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply:
     """Start to restore a backup: into a new volume, or in place of its group's content, which is kept as snapshots."""
     await call.catch_up()
-    name, request = call.path["volume"], call.body
+    name = call.path["volume"]
+    request = call.body
     started: dict[str, str] = {}
 
     def build(state: ClusterState) -> Transaction:
@@ -169,12 +181,9 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
         backup = require_backup(state, name, request.backup)[1]
         if request.name:
             restore = build_restore_as(inputs, name, backup.id, request.name, node)
-            if "~" in request.name or not may_create_volume(
-                state, call.principal, restore.operation.stack, request.name
-            ):
-                raise web.HTTPForbidden(
-                    text=f"choose a name that begins with '{restore.operation.stack}_' and has no '~'"
-                )
+            stack = restore.operation.stack
+            if "~" in request.name or not may_create_volume(state, call.principal, stack, request.name):
+                raise web.HTTPForbidden(text=f"choose a name that begins with '{stack}_' and has no '~'")
         else:
             restore = build_backup_restore(inputs, name, backup.id, node)
         started.update(operation=restore.operation.id, backup=backup.id)
@@ -188,7 +197,8 @@ async def restore_backup(call: Call[BackupRestoreRequest]) -> BackupRestoreReply
 async def request_test(call: Call[BackupTestRequest]) -> WriteReply:
     """Restore a backup into an isolated copy of its stack, and start the services that use it there."""
     await call.catch_up()
-    name, chosen = call.path["volume"], call.body
+    name = call.path["volume"]
+    chosen = call.body
 
     def build(state: ClusterState) -> Transaction:
         return build_test_request(call.agent.take_snapshot().reconcile_input, name, chosen.backup)
@@ -212,12 +222,14 @@ async def download_backup(call: Call[BackupDownloadRequest]) -> web.Response:
     """Stream a backup's dump, one of its files, or one of its directories as a tar archive."""
     from swarmlet.features.backups.repositories import DUMP_FILE, open_volume_repository
 
-    agent, name = call.agent, call.path["volume"]
+    agent = call.agent
+    name = call.path["volume"]
     await call.catch_up()
     state = call.state
     chosen = call.body
     record, backup = require_backup(state, name, chosen.backup)
     check_readable(agent.take_snapshot().reconcile_input, name, backup)
+
     if backup.method.is_dump and chosen.path:
         raise web.HTTPBadRequest(text=f"backup {backup.id} is a dump, which has no paths: download all of it")
     path = DUMP_FILE if backup.method.is_dump else f"data{normpath('/' + chosen.path.lstrip('/'))}".rstrip("/")
@@ -243,13 +255,17 @@ async def restore_stack(call: Call[StackRestoreRequest]) -> StackRestoreReply:
 @routes.view(endpoints.LIST_REPOSITORIES)
 def list_repositories(snapshot: ClusterSnapshot, _call: Call) -> list[RepositoryView]:
     """List the backup repositories."""
-    return [RepositoryView.from_sources(stored.value) for _, stored in sorted(repositories_of(snapshot.state).items())]
+    views = []
+    for _, stored in sorted(repositories_of(snapshot.state).items()):
+        views.append(RepositoryView.from_sources(stored.value))
+    return views
 
 
 @routes.handle(endpoints.SET_REPOSITORY)
 async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
     """Add a repository, or change its location or credentials. The responding voter tries them first."""
-    agent, name = call.agent, call.path["repository"]
+    agent = call.agent
+    name = call.path["repository"]
     requested = call.body.access
     if not re.fullmatch(REPOSITORY_NAME_PATTERN, name):
         raise web.HTTPBadRequest(text="a repository's name has only lower-case letters, digits, - and _")
@@ -257,24 +273,27 @@ async def set_repository(call: Call[RepositoryRequest]) -> WriteReply:
         raise web.HTTPBadRequest(text=f"the URL must be {URL_FORMS}")
     if 0 < len(requested.password) < PASSWORD_CHARACTERS_MIN:
         raise web.HTTPBadRequest(text=f"the password must have at least {PASSWORD_CHARACTERS_MIN} random characters")
-    generated = new_password()
+    generated_password = new_password()
 
     async def build(state: ClusterState) -> Transaction:
         stored = repositories_of(state).get(name)
         is_readable = stored is not None and not agent.vault.is_data_key_missing(state, stored.value.access)
-        former = decrypt_access(state, agent.vault, stored.value).password if stored and is_readable else ""
+        former_password = decrypt_access(state, agent.vault, stored.value).password if stored and is_readable else ""
         if stored is None and len(repositories_of(state)) >= REPOSITORIES_MAX:
             raise refuse(name, f"there are {REPOSITORIES_MAX} repositories already: remove one")
-        if is_used := bool(stored and has_backups(state, name)):
-            if former and requested.password not in ("", former):
+        is_used = bool(stored and has_backups(state, name))
+        if is_used:
+            if former_password and requested.password not in ("", former_password):
                 raise refuse(name, f"the backups in repository {name} need its present password: use another name")
             if stored and requested.url != stored.value.url and not requested.url.startswith(("s3:", "sftp:")):
                 raise refuse(name, f"repository {name} has backups at {stored.value.url}: use another name")
-        access = requested.model_copy(update={"password": requested.password or former or generated})
-        is_exported = bool(requested.password or (former and stored and stored.value.is_password_exported))
+
+        access = requested.model_copy(update={"password": requested.password or former_password or generated_password})
+        is_exported = bool(requested.password or (former_password and stored and stored.value.is_password_exported))
         outbound = call.agent.outbound
         is_single_node = len(state.nodes) == 1
         has_states = not call.is_dry_run and await _check_access(outbound, access, is_single_node=is_single_node)
+
         # The states in a new location are another cluster's, unless this one's backups were moved there.
         is_known = stored is not None and (is_used or stored.value.url == access.url)
         is_read_only = stored.value.is_read_only if stored and is_known else has_states
@@ -303,8 +322,9 @@ async def _check_access(outbound: OutboundRules, access: RepositoryAccess, *, is
     except TimeoutError:
         raise BackupFailed(f"{access.url} did not respond within {CHECK_TIMEOUT_S:g} s") from None
     except BackupFailed as error:
-        hint = ": it has backups already, so pass its --password-file" if "wrong password" in str(error) else ""
-        raise BackupFailed(f"{access.url} cannot be used{hint or f': {error}'}") from None
+        remedy = "it has backups already, so pass its --password-file"
+        cause = remedy if "wrong password" in str(error) else str(error)
+        raise BackupFailed(f"{access.url} cannot be used: {cause}") from None
 
 
 @routes.handle(endpoints.TAKE_OVER_REPOSITORY)
@@ -321,7 +341,8 @@ async def take_over_repository(call: Call) -> WriteReply:
 @routes.handle(endpoints.EXPORT_REPOSITORY_PASSWORD)
 async def export_password(call: Call) -> PasswordView:
     """Return a repository's main password, and record that it is known outside the cluster."""
-    agent, name = call.agent, call.path["repository"]
+    agent = call.agent
+    name = call.path["repository"]
 
     def build(state: ClusterState) -> Transaction:
         step = require_repository(state, name).build_update(is_password_exported=True)

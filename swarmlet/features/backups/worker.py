@@ -44,7 +44,8 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.volumes import VolumeOperation, VolumeRef
 from swarmlet.outbound.rules import OutboundRules
 
-RETRY_PAUSE_S, GRANT_ATTEMPTS = 2.0, 5
+RETRY_PAUSE_S = 2.0
+GRANT_ATTEMPTS = 5
 FAILED_RESTORES_MAX = 64
 LOADED_SIZE_FACTOR = 2
 """A low estimate of a database's size with its indexes and logs, relative to its dump."""
@@ -74,15 +75,19 @@ class BackupWorker:
         refresh: Callable[[VolumeId], None],
     ) -> None:
         """`refresh` is called after a volume's snapshot has been deleted."""
-        self._consensus, self._network, self._store, self._containers = consensus, network, store, containers
-        self._refresh, self._failed_restores = refresh, deque[str](maxlen=FAILED_RESTORES_MAX)
+        self._consensus = consensus
+        self._network = network
+        self._store = store
+        self._containers = containers
+        self._refresh = refresh
+        self._failed_restores = deque[str](maxlen=FAILED_RESTORES_MAX)
         self._outbound = outbound
         self.counters = Counter[str]()
 
     async def run(self) -> None:
         """Carry out this node's runs until cancelled."""
         running: dict[str, asyncio.Task[None]] = {}
-        known: set[str] | None = None
+        previous_ids: set[str] | None = None
         async with asyncio.TaskGroup() as group:
             with subscribe_to_signals(self._consensus.replica.changed) as changed:
                 while True:
@@ -91,18 +96,22 @@ class BackupWorker:
                     for id_ in running.keys() - runs.keys():
                         running.pop(id_).cancel()
                     for id_, parts in runs.items():
-                        if id_ not in running and not parts[0][1].operation:
+                        _, run = parts[0]
+                        is_taking_snapshot = bool(run.operation)
+                        if id_ not in running and not is_taking_snapshot:
                             running[id_] = group.create_task(self._report(parts))
-                    if known is None or known - runs.keys():
+                    if previous_ids is None or previous_ids - runs.keys():
                         group.create_task(self._remove_leftovers())
-                    known = set(runs)
+                    previous_ids = set(runs)
                     await changed.wait()
 
     async def restore(self, operation: VolumeOperation, ref: VolumeRef, progress: Progress) -> None:
         """Fill the incoming copy of a restore operation from its backup. Raises `SwarmletError`."""
-        if (found := find_assigned_restore(self._state, ref.name, self._network.node_id)) is None:
+        assigned = find_assigned_restore(self._state, ref.name, self._network.node_id)
+        if assigned is None:
             raise BackupFailed("the backup no longer exists")
-        record, backup = found
+        record, backup = assigned
+
         progress(0, backup.size_bytes)
         async with self._open(ref.name, record, backup.repository, backup.node) as (restic, grant):
             try:
@@ -116,6 +125,7 @@ class BackupWorker:
                     raise PermanentError(str(error)) from error
                 self._failed_restores.append(operation.id)
                 raise
+
         if not grant.database and operation.restore_from and operation.restore_from.is_compared:
             _compare(await self._store.compute_manifest(ref, operation=operation.id), backup)
 
@@ -124,9 +134,12 @@ class BackupWorker:
         return self._consensus.replica.state
 
     def _find_own_runs(self) -> dict[str, Parts]:
-        return {
-            id_: parts for id_, parts in find_runs(self._state).items() if parts[0][1].node == self._network.node_id
-        }
+        own_runs = {}
+        for id_, parts in find_runs(self._state).items():
+            _, run = parts[0]
+            if run.node == self._network.node_id:
+                own_runs[id_] = parts
+        return own_runs
 
     async def _request_grant(self, volume: str) -> Grant:
         for _ in range(GRANT_ATTEMPTS):
@@ -152,6 +165,7 @@ class BackupWorker:
             if not isinstance(error, SwarmletError):
                 log.exception("backup_crashed")
             result = RunResult(run=parts[0][1].id, error=(str(error) or type(error).__name__)[:ERROR_CHARACTERS_MAX])
+
         self.counters["failed" if result.error else "succeeded"] += 1
         log.info("backup_finished", volumes=[stored.value.name for stored, _ in parts], error=result.error)
         while True:
@@ -160,24 +174,36 @@ class BackupWorker:
             await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _back_up(self, parts: Parts) -> RunResult:
-        stored_parts, backups, listed = [], {}, {}
+        stored_parts = []
+        backups = {}
+        listed = {}
         async with AsyncExitStack() as sessions:
-            for record, run in ((stored.value, run) for stored, run in parts):
+            for stored, run in parts:
+                record = stored.value
                 opened = self._open(record.name, record, run.repository, run.repository_node)
                 session = await sessions.enter_async_context(opened)
                 snapshot, backup = await self._store_part(session, record.name, run, len(parts))
                 stored_parts.append((record.name, session.restic, snapshot, backup))
+
             for name, restic, snapshot, backup in stored_parts:
                 await restic.mark_complete(snapshot, f"set={backup.set_id}", format_backup_tag(backup))
-                found = await list_backups(restic, backup.repository, backup.node)
-                if not (own := [other for other in found if other.set_id == backup.set_id]):
+                listing = await list_backups(restic, backup.repository, backup.node)
+                new_backup = None
+                listed_ids = []
+                for other in listing:
+                    listed_ids.append(other.id)
+                    if other.set_id == backup.set_id:
+                        new_backup = other
+                if new_backup is None:
                     raise BackupFailed("the repository does not list the new backup")
-                backups[name], listed[name] = own[-1], tuple(other.id for other in found)
+                backups[name] = new_backup
+                listed[name] = tuple(listed_ids)
         return RunResult(run=parts[0][1].id, backups=backups, listed=listed)
 
     async def _store_part(self, session: Session, name: str, run: BackupRun, set_size: int) -> tuple[str, Backup]:
         """Store one volume of a set, and return its incomplete restic snapshot and its record."""
-        (restic, grant), notes = session, {}
+        restic, grant = session
+        notes = {}
         await restic.prepare()
         if grant.database:
             snapshot, manifest = await self._store_dump(restic, run, grant.database)
@@ -186,6 +212,7 @@ class BackupWorker:
             taken = await self._store.describe_snapshot(run.volume_id, run.snapshot)
             notes = {"warning": taken.warning[:ERROR_CHARACTERS_MAX], "pause_s": taken.pause_s}
         await restic.check()  # a new snapshot may refer to data that the repository has lost
+
         backup = Backup(
             id=UNKNOWN_ID,
             set_id=run.id,
@@ -206,7 +233,8 @@ class BackupWorker:
         return url == NODES_URL
 
     async def _store_dump(self, restic: Restic, run: BackupRun, database: Database) -> tuple[str, Manifest]:
-        in_task, stream = partial(self._containers.read_from_task, run.service, run.volume_id), _StreamManifest()
+        in_task = partial(self._containers.read_from_task, run.service, run.volume_id)
+        stream = _StreamManifest()
         snapshot, _ = await restic.store_stream(
             DUMP_FILE, run.volume_id, lambda write: dumps.dump(in_task, run, database, stream.tap(write))
         )
@@ -216,7 +244,12 @@ class BackupWorker:
         ref = VolumeRef(name=name, id=run.volume_id, epoch=run.epoch)
         exclusions = policy_of(require_volume(self._state, name)).exclusions
         manifest = await self._store.compute_manifest(ref, exclusions, snapshot=run.snapshot)
-        excluded = (f"--exclude=/data/{p.lstrip('/') if '/' in p else f'**/{p}'}" for p in exclusions)
+
+        excluded = []
+        for pattern in exclusions:
+            # As in the manifest, a pattern without a slash matches a name at any depth.
+            path = pattern.lstrip("/") if "/" in pattern else f"**/{pattern}"
+            excluded.append(f"--exclude=/data/{path}")
         arguments = ("backup", "--json", f"--host={run.volume_id}", *excluded, *restic.helper_options, "/data")
         start = self._store.run_restic(ref, arguments, restic.environment, snapshot=run.snapshot, files=restic.files)
         with restic.translate_errors():
@@ -232,7 +265,10 @@ class BackupWorker:
         try:
             await self._consensus.read_barrier()
             for copy in (await self._store.list_copies()).values():
-                for name in (info.name for info in copy.snapshots if info.name.startswith(BACKUP_SNAPSHOT_PREFIX)):
+                for info in copy.snapshots:
+                    name = info.name
+                    if not name.startswith(BACKUP_SNAPSHOT_PREFIX):
+                        continue
                     if name.removeprefix(BACKUP_SNAPSHOT_PREFIX) not in self._find_own_runs():
                         await self._store.delete_snapshot(copy.id, name)
                         self._refresh(copy.id)
@@ -244,7 +280,8 @@ class BackupWorker:
     async def _load_dump(
         self, restic: Restic, backup: Backup, database: Database, ref: VolumeRef, operation: str
     ) -> None:
-        command, stream = dumps.build_load_command(backup.method, database), _StreamManifest()
+        command = dumps.build_load_command(backup.method, database)
+        stream = _StreamManifest()
 
         async def produce(write: dumps.Write) -> None:
             await restic.read_stream(backup.id, DUMP_FILE, stream.tap(write))
@@ -256,9 +293,12 @@ class BackupWorker:
 
     async def _restore_files(self, restic: Restic, backup: Backup, ref: VolumeRef, operation: str) -> None:
         keeps_holes = backup.manifest.is_sparse and await restic.can_restore_sparse_files()
-        options = ("--no-lock", "--verify", "--target=/", *restic.helper_options, *(["--sparse"] * keeps_holes))
+        options = ["--no-lock", "--verify", "--target=/", *restic.helper_options]
+        if keeps_holes:
+            options.append("--sparse")
         async with self._store.fill_directory(ref.id, operation):  # frees the space of an earlier attempt
             await self._require_space(ref, 0 if keeps_holes else backup.size_bytes)
+
         arguments = ("restore", backup.id, *options)
         start = self._store.run_restic(ref, arguments, restic.environment, operation=operation, files=restic.files)
         with restic.translate_errors():
@@ -277,7 +317,8 @@ class _StreamManifest:
     """Computes the manifest of a dump while it passes."""
 
     def __init__(self) -> None:
-        self._digest, self._size_bytes = hashlib.sha256(), 0
+        self._digest = hashlib.sha256()
+        self._size_bytes = 0
 
     @property
     def manifest(self) -> Manifest:
@@ -300,9 +341,18 @@ async def _is_reachable(restic: Restic) -> bool:
     return True
 
 
-def _compare(found: Manifest, backup: Backup) -> None:
+def _compare(restored: Manifest, backup: Backup) -> None:
     """Raise `PermanentError` unless restored data has the manifest that was taken from its source."""
-    if found.digest != (expected := backup.manifest).digest:
-        counts = [f"{side.file_count:,} files with {side.size_bytes:,} bytes" for side in (found, expected)]
-        detail = "in contents, names, links or attributes" if counts[0] == counts[1] else " instead of ".join(counts)
-        raise PermanentError(f"backup {backup.id} differs from its source ({detail})")
+    if restored.digest == backup.manifest.digest:
+        return
+    actual_counts = _describe_counts(restored)
+    expected_counts = _describe_counts(backup.manifest)
+    if actual_counts == expected_counts:
+        detail = "in contents, names, links or attributes"
+    else:
+        detail = f"{actual_counts} instead of {expected_counts}"
+    raise PermanentError(f"backup {backup.id} differs from its source ({detail})")
+
+
+def _describe_counts(manifest: Manifest) -> str:
+    return f"{manifest.file_count:,} files with {manifest.size_bytes:,} bytes"

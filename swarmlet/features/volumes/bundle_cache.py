@@ -34,7 +34,9 @@ class BundleCache:
     """Unpacks the bundles that tasks mount read-only, and removes the unused ones."""
 
     def __init__(self, folder: Path, reader: BundleReader, bytes_max: int = NODE_BYTES_MAX) -> None:
-        self._folder, self._reader, self._bytes_max = folder, reader, bytes_max
+        self._folder = folder
+        self._reader = reader
+        self._bytes_max = bytes_max
         self._boot = BOOT_ID.read_text()[:8]
         self._lock = asyncio.Lock()
         """Makes the check for space and the unpacking one step."""
@@ -48,7 +50,12 @@ class BundleCache:
             OSError: If this node has no room for one.
             BlobError: If one cannot be fetched now.
         """
-        sources = [(file, await self._unpack(file, indexes[file.value])) for file in template.files if file.path]
+        sources = []
+        for file in template.files:
+            if file.path:
+                source = await self._unpack(file, indexes[file.value])
+                sources.append((file, source))
+
         for file, source in sources:
             await asyncio.to_thread(_create_mount_points, source, file, template)
         return sources
@@ -63,6 +70,7 @@ class BundleCache:
                 await self._fill(home, index)
             except (InvalidBundle, Refused) as error:
                 raise ContainerFailed(f"cannot unpack {file.path}: {error}; deploy the stack again") from None
+
         source = home if file.is_directory else home / SINGLE_FILE
         # The engine would mount what a link points to on this host.
         if await asyncio.to_thread(strict_paths.is_symlink, source):
@@ -81,9 +89,10 @@ class BundleCache:
     async def remove_all_except(self, values: Collection[str]) -> None:
         """Remove the bundles that are neither named nor pinned."""
         async with self._lock:
-            kept = {(value, self._boot) for value in (*values, *self._pinned)}
+            needed_bundles = {(value, self._boot) for value in (*values, *self._pinned)}
             for path in await asyncio.to_thread(self._list):
-                if tuple(path.name.split("-")[:-1]) not in kept:
+                value_and_boot = tuple(path.name.split("-")[:-1])
+                if value_and_boot not in needed_bundles:
                     # A partly removed directory must not keep its name.
                     trash = await asyncio.to_thread(path.rename, self._folder / f"{secrets.token_hex(8)}-0")
                     await asyncio.to_thread(remove_tree, trash)
@@ -91,6 +100,7 @@ class BundleCache:
     async def _fill(self, home: Path, index: BundleIndex) -> None:
         steps = MergePlanner().plan_first(await self._reader.read_listing(index), is_unused=True)
         await asyncio.to_thread(self._check_space, index.disk_bytes)
+
         # Downloading first keeps a slow peer from holding the lock.
         with tempfile.TemporaryFile(dir=self._folder) as contents:
             async for content in self._reader.read_contents(index):
@@ -128,10 +138,15 @@ class BundleCache:
 
 def _create_mount_points(source: Path, directory: FileMount, template: TaskTemplate) -> None:
     """Create the mount points inside a read-only directory, since the engine cannot."""
-    is_directory = {mount.target: not FILE_NAME_PATTERN.search(mount.target) for mount in template.mounts}
-    is_directory |= {file.target: file.is_directory for file in template.files}
+    is_directory = {}
+    for mount in template.mounts:
+        is_directory[mount.target] = not FILE_NAME_PATTERN.search(mount.target)
+    for file in template.files:
+        is_directory[file.target] = file.is_directory
+
     for target in is_directory:
-        names, path = relpath(target, directory.target).split("/"), source
+        names = relpath(target, directory.target).split("/")
+        path = source
         while directory.is_directory and names and names[0] not in (".", ".."):
             path /= names.pop(0)
             if strict_paths.is_symlink(path) or strict_paths.is_file(path):  # a link must not be followed on the host

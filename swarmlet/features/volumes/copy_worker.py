@@ -29,7 +29,8 @@ UNMOUNT_POLL_S = 1.0
 """A fallback: the end of a container normally arrives as an event."""
 PROGRESS_INTERVAL_S = 1.0
 FIRST_START_POLL_S = 1.0
-MEASURE_INTERVAL_S, MEASURE_SHARE = 60.0, 0.002
+MEASURE_INTERVAL_S = 60.0
+MEASURE_SHARE = 0.002
 """A copy is measured at most this often, and for at most this share of the time."""
 USAGE_TOLERANCE = 0.05
 EXPORT_KEPT_S = 600.0
@@ -57,12 +58,16 @@ class CopyWorker:
     """Keeps this node's copy of one volume in line with its assignment."""
 
     def __init__(self, id_: VolumeId, assignment: Assignment, context: WorkerContext) -> None:
-        self._id, self._context, self._planner = id_, context, CopyPlanner()
-        self._assignment, self._is_mounted = assignment, True
+        self._id = id_
+        self._context = context
+        self._planner = CopyPlanner()
+        self._assignment = assignment
+        self._is_mounted = True
         self._woken = ChangeSignal()
         self._writing = asyncio.Lock()
         """Held by the running action or upload."""
-        self._progress, self._progress_published_at = ("", 0, 0), 0.0
+        self._progress = ("", 0, 0)
+        self._progress_published_at = 0.0
         self._usage: Usage | None = None
         self._needs_measuring = asyncio.Event()
         self._promotable: SyncSnapshot | None = None
@@ -74,8 +79,9 @@ class CopyWorker:
         """Take the current assignment, and wake the worker if that or the use of the volume has changed."""
         is_waiting = assignment.is_deleted or (assignment.operation is not None and assignment.operation.blocks_tasks)
         is_mounted = not is_waiting or self._context.is_mounted(self._id)
-        if (assignment, is_mounted) != (self._assignment, self._is_mounted):
-            self._assignment, self._is_mounted = assignment, is_mounted
+        if assignment != self._assignment or is_mounted != self._is_mounted:
+            self._assignment = assignment
+            self._is_mounted = is_mounted
             self._woken.notify()
 
     def refresh(self) -> None:
@@ -122,9 +128,11 @@ class CopyWorker:
                     if not await wait_for_event(changed, QUICK_JOB_TIMEOUT_S):
                         raise TransferFailed("the node did not become ready for the upload: see its agent's log")
                     changed.clear()
+
             async with self._writing:
                 counted = count_bytes(chunks, partial(self._record_progress, operation))
-                store, volume = self._context.store, self._assignment.volume
+                store = self._context.store
+                volume = self._assignment.volume
                 guards = [store.watch_space(volume.volume_class)] if volume else []
                 await run_with_background(store.import_tar(self._id, operation, counted), *guards)
 
@@ -144,25 +152,33 @@ class CopyWorker:
                 self.assign(self._assignment)
                 woken.clear()
                 # The disk is read after the state, or a volume that was just provisioned would seem to be missing.
-                assignment, is_mounted = self._assignment, self._is_mounted
+                assignment = self._assignment
+                is_mounted = self._is_mounted
                 self._set_copy(await self._context.store.find_copy(self._id))
                 group = [member.id for member in assignment.group]
-                is_replica = self.copy is not None and self.copy.role is CopyRole.REPLICA
-                self._promotable = (
-                    await self._context.store.find_common_snapshot(self._id, group) if is_replica else None
-                )
+                if self.copy is not None and self.copy.role is CopyRole.REPLICA:
+                    self._promotable = await self._context.store.find_common_snapshot(self._id, group)
+                else:
+                    self._promotable = None
                 facts = self._build_facts(assignment, is_mounted)
                 if woken.is_set():
-                    continue
+                    continue  # something has changed while the disk was read
+
                 self._publish(self._planner.report(facts, _now()))
                 action = self._planner.plan(facts)
                 if action is None and self.report is None:
                     return assignment
-                if action and (wait_s := self._planner.due_at(action, assignment) - _now()) <= 0:
-                    await self._run_unless_superseded(action, assignment, woken)
-                    continue
-                is_waiting = assignment.is_deleted or (assignment.operation and assignment.operation.blocks_tasks)
-                await wait_for_event(woken, wait_s if action else UNMOUNT_POLL_S if is_waiting else RECHECK_S)
+
+                if action:
+                    wait_s = self._planner.due_at(action, assignment) - _now()
+                    if wait_s <= 0:
+                        await self._run_unless_superseded(action, assignment, woken)
+                        continue
+                elif assignment.is_deleted or (assignment.operation and assignment.operation.blocks_tasks):
+                    wait_s = UNMOUNT_POLL_S
+                else:
+                    wait_s = RECHECK_S
+                await wait_for_event(woken, wait_s)
 
     async def _run_unless_superseded(self, action: Action, assignment: Assignment, woken: asyncio.Event) -> None:
         async with asyncio.TaskGroup() as group:
@@ -185,12 +201,14 @@ class CopyWorker:
         return CopyFacts(assignment, self.copy, is_mounted, self._promotable, self._have_writers_started)
 
     def _is_replica(self, action: Action) -> bool:
-        assignment, volume = self._assignment, self._assignment.volume
+        assignment = self._assignment
+        volume = self._assignment.volume
         is_assigned = volume is not None and volume.epoch == action.epoch and assignment.node in volume.replica_nodes
         return is_assigned and assignment.operation is None
 
     async def _run_action(self, action: Action, assignment: Assignment) -> None:
-        context, kind = self._context, action.kind.name.lower()
+        context = self._context
+        kind = action.kind.name.lower()
         name = assignment.volume.name if assignment.volume else self._id
         async with self._writing:
             started_at = _now()
@@ -209,6 +227,7 @@ class CopyWorker:
                 return
             finally:
                 self._refresh_group(assignment)
+
         self._planner.record_success(action, started_at)
         context.counters["snapshots_replicated" if action.kind is ActionKind.REPLICATE else "actions"] += 1
         if action.kind is not ActionKind.REPLICATE:
@@ -216,10 +235,12 @@ class CopyWorker:
 
     def _refresh_group(self, assignment: Assignment) -> None:
         """Wake the workers of the volumes whose copies, or whose common snapshot, an action may have changed."""
-        operation = assignment.operation
-        origins = operation.restore_from.origins.values() if operation and operation.restore_from else ()
-        refs = (*operation.volumes, *origins) if operation else ()
-        for id_ in {*(member.id for member in assignment.group), *(ref.id for ref in refs)} - {self._id}:
+        affected_ids = {member.id for member in assignment.group}
+        if operation := assignment.operation:
+            affected_ids.update(ref.id for ref in operation.volumes)
+            if operation.restore_from:
+                affected_ids.update(ref.id for ref in operation.restore_from.origins.values())
+        for id_ in affected_ids - {self._id}:
             self._context.refresh(id_)
 
     async def _watch_first_start(self) -> None:
@@ -260,20 +281,23 @@ class CopyWorker:
 
     async def _expire_exports(self) -> None:
         """Delete the snapshots that killed exports have left. A download in progress keeps its files until it ends."""
-        seen = set[str]()
+        previous_names = set[str]()
         while True:
             await asyncio.sleep(EXPORT_KEPT_S)
-            operation = self._assignment.operation
-            names = {info.name for info in self.copy.snapshots} if self.copy and self._assignment.volume else set()
-            names = {name for name in names if name.startswith(EXPORT_SNAPSHOT_PREFIX)}
-            names -= {operation.snapshot} if operation else set()
-            for name in names & seen:
+            names = set[str]()
+            if self.copy and self._assignment.volume:
+                names = {info.name for info in self.copy.snapshots if info.name.startswith(EXPORT_SNAPSHOT_PREFIX)}
+            if operation := self._assignment.operation:
+                names.discard(operation.snapshot)
+
+            # A snapshot that the previous round saw too is at least `EXPORT_KEPT_S` old.
+            for name in names & previous_names:
                 try:
                     await self._context.store.delete_snapshot(self._id, name)
                 except SwarmletError as error:
                     log.warning("export_snapshot_not_removed", volume=self._id, error=str(error))
                 self.refresh()
-            seen = names
+            previous_names = names
 
     async def _measure(self) -> None:
         interval_s = MEASURE_INTERVAL_S

@@ -30,7 +30,9 @@ class VolumeServer:
     """Serves this node's copies to other nodes."""
 
     def __init__(self, consensus: Consensus, network: PeerNetwork, copies: LocalCopies) -> None:
-        self._consensus, self._copies, self._store = consensus, copies, copies.context.store
+        self._consensus = consensus
+        self._copies = copies
+        self._store = copies.context.store
         network.serve(calls.FETCH_DATA, self._send_data)
         network.serve(calls.FETCH_REPLICA, self._send_replica)
         network.serve(calls.FETCH_SNAPSHOT, self._send_snapshot)
@@ -47,10 +49,12 @@ class VolumeServer:
 
     async def _accept_fetch(self, caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
         await self._catch_up(request)
-        state, node = self._consensus.replica.state, self._consensus.node_id
+        state = self._consensus.replica.state
+        node = self._consensus.node_id
         refs = (request.ref, *request.group)
-        if not all(may_fetch_data(state, node, caller, ref, is_final=request.is_final) for ref in refs):
-            raise _refusal(request, caller)
+        for ref in refs:
+            if not may_fetch_data(state, node, caller, ref, is_final=request.is_final):
+                raise _refusal(request, caller)
         await channel.accept()
 
     async def _send_data(self, caller: NodeId, request: VolumeRequest, channel: Channel) -> None:
@@ -64,19 +68,25 @@ class VolumeServer:
         await self._store.send_replica(request.ref, channel, caller, name)
 
     async def _take_sync_snapshots(self, caller: NodeId, request: VolumeRequest) -> str:
-        state, refs = self._consensus.replica.state, (request.ref, *request.group)
+        state = self._consensus.replica.state
+        refs = (request.ref, *request.group)
         volumes = {ref: state.volumes[ref.name].value for ref in refs if ref.name in state.volumes}
+
         # A move may copy a database that is still initializing, since it ends with a copy of the stopped one.
-        is_move = any((found := state.operation_of(volume)) and found.target == caller for volume in volumes.values())
-        if not is_move and find_initializing_volumes(state) & {ref.id for ref in refs}:
+        operations = map(state.operation_of, volumes.values())
+        is_move = any(operation and operation.target == caller for operation in operations)
+        ids = [ref.id for ref in refs]
+        if not is_move and find_initializing_volumes(state).intersection(ids):
             raise TransferFailed(f"the services of volume {request.ref.name} have not finished their first start")
+
         group = {ref: {caller, *volume.replica_nodes} for ref, volume in volumes.items()}
-        freeze = partial(self._copies.context.runner.writers.freeze, [ref.id for ref in refs])
+        freeze = partial(self._copies.context.runner.writers.freeze, ids)
         return await self._store.take_sync_snapshots(group, caller, freeze)
 
     async def _send_snapshot(self, caller: NodeId, request: VolumeRequest) -> AsyncGenerator[bytes, None]:
         await self._catch_up(request)
-        state, node = self._consensus.replica.state, self._consensus.node_id
+        state = self._consensus.replica.state
+        node = self._consensus.node_id
         if not may_fetch_snapshot(state, node, caller, request.ref, request.name):
             raise _refusal(request, caller)
         async with aclosing(self._export(caller, request)) as chunks:
@@ -100,7 +110,8 @@ class VolumeServer:
         await self._catch_up(request)
         self._copies.update()
         stored = self._consensus.replica.state.volume_operations.get(request.name)
-        source, worker = stored and stored.value.restore_from, self._copies.workers.get(request.ref.id)
+        source = stored and stored.value.restore_from
+        worker = self._copies.workers.get(request.ref.id)
         if not (source and source.kind is RestoreSourceKind.UPLOAD and worker):
             raise TransferFailed(f"operation {request.name} is not waiting for an upload on this node")
         await channel.accept()

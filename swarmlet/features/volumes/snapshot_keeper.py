@@ -46,7 +46,9 @@ class SnapshotKeeper:
     """Takes and expires the automatic snapshots of this node's copies."""
 
     def __init__(self, consensus: Consensus, copies: LocalCopies) -> None:
-        self._consensus, self._copies, self._store = consensus, copies, copies.context.store
+        self._consensus = consensus
+        self._copies = copies
+        self._store = copies.context.store
         self._errors: dict[tuple[VolumeId, str], tuple[float, str]] = {}
         """The monotonic time and the message of each failure, by volume and purpose."""
         self._dropped_at: dict[VolumeId, float] = {}
@@ -70,8 +72,13 @@ class SnapshotKeeper:
     def problems(self) -> list[str]:
         """Return the reasons for which volumes lack their points in time or their size limit."""
         workers = self._copies.workers
-        problems = [message for (id_, _), (_, message) in self._errors.items() if id_ in workers and message]
-        for id_, volume in ((id_, worker.assignment.volume) for id_, worker in workers.items()):
+        problems = []
+        for (id_, _purpose), (_failed_at, message) in self._errors.items():
+            if id_ in workers and message:
+                problems.append(message)
+
+        for id_, worker in workers.items():
+            volume = worker.assignment.volume
             if volume and time.monotonic() - self._dropped_at.get(id_, -inf) < DROP_SHOWN_S:
                 problems.append(f"volume {volume.name} has lost old snapshots to free space: raise volumes.pool_size")
             if volume and (other := self._incomplete_groups.get(volume.name)):
@@ -85,7 +92,8 @@ class SnapshotKeeper:
         if is_primary and volume.volume_class is VolumeClass.BTRFS and not volume.operation:
             steps |= {"limit its size": self._limit_size, "take a point in time": self._take_point}
         for purpose, step in steps.items():
-            if time.monotonic() - self._errors.get((volume.id, purpose), (-inf, ""))[0] >= RETRY_S:
+            failed_at, _message = self._errors.get((volume.id, purpose), (-inf, ""))
+            if time.monotonic() - failed_at >= RETRY_S:
                 await self._attempt(volume, purpose, step(volume))
 
     async def _attempt(self, volume: Volume, purpose: str, work: Awaitable[None]) -> None:
@@ -101,14 +109,20 @@ class SnapshotKeeper:
             self._errors.pop(key, None)
 
     async def _expire(self, worker: CopyWorker, volume: Volume) -> None:
-        copy, counters = worker.copy, self._copies.context.counters
+        copy = worker.copy
+        counters = self._copies.context.counters
         if copy is None or copy.role is CopyRole.MISSING:
             return
+
         # Host clock: this node's disk records the times of its snapshots.
         names = select_expired(copy.snapshots, volume.options, time.time())
-        held = [*copy.partial_snapshots, *(info.name for info in copy.snapshots)]
-        names += [name for name in held if name.startswith(CLONE_SNAPSHOT_PREFIX)]
-        names += [name for name in copy.partial_snapshots if name == POINT_SNAPSHOT_PREFIX]
+        for name in copy.partial_snapshots:
+            if name.startswith(CLONE_SNAPSHOT_PREFIX) or name == POINT_SNAPSHOT_PREFIX:
+                names.append(name)
+        for info in copy.snapshots:
+            if info.name.startswith(CLONE_SNAPSHOT_PREFIX):
+                names.append(info.name)
+
         if copy.snapshots or copy.volume_class is VolumeClass.BTRFS:
             space = await self._store.read_space(copy.volume_class)
             worker.record_space(*space)
@@ -116,8 +130,11 @@ class SnapshotKeeper:
             if is_due and (dropped := select_for_space(copy.snapshots, *space)):
                 log.warning("snapshots_dropped_for_space", volume=volume.name, snapshots=dropped)
                 counters["snapshots_dropped"] += len(dropped)
-                self._dropped_at[volume.id], names = time.monotonic(), names + dropped
-        for name in set(names).difference(self._list_snapshots_in_use() if names else ()):
+                self._dropped_at[volume.id] = time.monotonic()
+                names = names + dropped
+
+        in_use = self._list_snapshots_in_use() if names else ()
+        for name in set(names).difference(in_use):
             await self._store.delete_snapshot(volume.id, name)
             worker.refresh()
 
@@ -136,22 +153,27 @@ class SnapshotKeeper:
 
     async def _take_point(self, volume: Volume) -> None:
         """Take a point in time of the volume's group, if the volume has none that is recent."""
-        options, worker = volume.options, self._copies.workers.get(volume.id)
+        options = volume.options
+        worker = self._copies.workers.get(volume.id)
         self._incomplete_groups.pop(volume.name, None)
         is_wanted = options.volume_class is VolumeClass.BTRFS and options.keep_snapshots_s
         if not (is_wanted and worker and worker.copy) or worker.assignment.is_initializing:
             return
         if not _is_due(list_points(worker.copy.snapshots), options.snapshot_interval_s):
             return
+
         group = self._find_group(volume)
-        if plain := [member.name for member in group if member.options.volume_class is not VolumeClass.BTRFS]:
-            if options.replicas == 1:  # a replicated volume already has a problem about that
-                self._incomplete_groups[volume.name] = plain[0]
-            return
+        for member in group:
+            if member.options.volume_class is not VolumeClass.BTRFS:
+                if options.replicas == 1:  # a replicated volume already has a problem about that
+                    self._incomplete_groups[volume.name] = member.name
+                return
+
         copy = await self._store.find_copy(volume.id)  # the worker may not have seen the group's last point yet
         is_busy = any(member.operation or member.volume_class is not VolumeClass.BTRFS for member in group)
         if is_busy or copy is None or not _is_due(list_points(copy.snapshots), options.snapshot_interval_s):
             return
+
         freeze = partial(self._copies.context.runner.writers.freeze, [member.id for member in group])
         try:
             request = SnapshotRequest(POINT_SNAPSHOT_PREFIX)

@@ -24,8 +24,10 @@ from swarmlet.node.runtime.interface import ContainerId, ContainerState, ExecRes
 from swarmlet.node.tasks import events
 from swarmlet.node.tasks.runner import TaskRunner
 
-FLUSH_TIMEOUT_S, CHECK_TIMEOUT_S = 900.0, 10.0
-SETTLE_TIMEOUT_S, SETTLE_POLL_S = 10.0, 0.1
+FLUSH_TIMEOUT_S = 900.0
+CHECK_TIMEOUT_S = 10.0
+SETTLE_TIMEOUT_S = 10.0
+SETTLE_POLL_S = 0.1
 FIRST_START_MAX_S = 900.0
 """A database that has been ready for this long has started, even if it listens where the check does not look."""
 PROCESSES_READ_MAX = 64
@@ -42,14 +44,18 @@ class VolumeWriters:
         freezer: Freezer,
         decrypt_template: Callable[[Task], Awaitable[TaskTemplate]],
     ) -> None:
-        self._tasks, self._runtime, self._freezer, self._decrypt_template = tasks, runtime, freezer, decrypt_template
+        self._tasks = tasks
+        self._runtime = runtime
+        self._freezer = freezer
+        self._decrypt_template = decrypt_template
         self._locks: WeakValueDictionary[TaskId, asyncio.Lock] = WeakValueDictionary()
 
     async def flush(self, volumes: Collection[VolumeId]) -> str:
         """Have known databases write their memory to disk. Return why the volumes may still lack data, if they may."""
         warnings = []
         for runner in await self._wait_until_settled(volumes):
-            task, container = runner.task_state.task, _running_container(runner)
+            task = runner.task_state.task
+            container = _running_container(runner)
             if task and container and not task.run and (cause := await self._flush(task, container)):
                 cause = " ".join(self._tasks.redact(cause, task).split())[-WARNING_CHARACTERS_MAX:]
                 warnings.append(f"it may lack data of {task.service} ({escape_unprintable(cause)})")
@@ -61,13 +67,18 @@ class VolumeWriters:
             runners = await self._wait_until_settled(volumes)
             for runner in runners:  # the end of one freeze would also end another
                 await frozen.enter_async_context(self._locks.setdefault(runner.task_state.task_id, asyncio.Lock()))
-            runs = _list_runs(runners)
+
+            runs_before = _list_runs(runners)
             running = [runner for runner in runners if _running_container(runner)]
             if not all(map(_is_settled, runners)):
                 raise StorageError("a task of the volumes is starting")
+
             cgroups = [await self._require_cgroup(runner) for runner in running]
-            tasks = filter(None, (runner.task_state.task for runner in running))
-            leased = [task.id for task in tasks if task.template.needs_lease]
+            leased = []
+            for runner in running:
+                task = runner.task_state.task
+                if task and task.template.needs_lease:
+                    leased.append(task.id)
             limit = time.monotonic() + limit_s
             for runner in running:
                 frozen.enter_context(runner.frozen_time.running())
@@ -76,21 +87,24 @@ class VolumeWriters:
                 await self._freezer.run_frozen(cgroups, work, lambda: min([limit, *map(self._tasks.lease_end, leased)]))
             else:
                 await work()
-            after = self._tasks.find_writers(volumes) or []
-            if not _list_runs(after) <= runs or not all(map(_is_settled, after)):
+
+            runners_after = self._tasks.find_writers(volumes) or []
+            if not _list_runs(runners_after) <= runs_before or not all(map(_is_settled, runners_after)):
                 raise StorageError("a task of the volumes has started during the snapshot")
 
     async def have_started(self, volume: VolumeId) -> bool:
         """Return whether a volume has writers, and all have finished their start."""
-        statuses, is_served = self._tasks.statuses(), False
+        statuses = self._tasks.statuses()
+        is_served = False
         for runner in self._tasks.find_writers([volume]) or ():
-            task, container = runner.task_state.task, _running_container(runner)
+            task = runner.task_state.task
+            container = _running_container(runner)
             status = statuses.get(runner.task_state.task_id)
             if task is None or task.run or not task.may_start or (status and status.phase is Phase.EXITED):
                 continue
-            if not (
-                container and status and status.ready and await self._has_database_started(runner, task, container)
-            ):
+            if not (container and status and status.ready):
+                return False
+            if not await self._has_database_started(runner, task, container):
                 return False
             is_served = True
         return is_served
@@ -153,8 +167,13 @@ def _is_settled(runner: TaskRunner) -> bool:
 
 
 def _list_runs(runners: Sequence[TaskRunner]) -> set[tuple[TaskId, int]]:
-    states = (runner.task_state for runner in runners)
-    return {(state.task_id, state.run.number) for state in states if state.run.number}
+    """Return the task and the number of the present run of each container that has been started."""
+    runs = set()
+    for runner in runners:
+        state = runner.task_state
+        if state.run.number:
+            runs.add((state.task_id, state.run.number))
+    return runs
 
 
 def _list_programs(cgroup: Path) -> list[str]:
@@ -163,8 +182,10 @@ def _list_programs(cgroup: Path) -> list[str]:
     with suppress(OSError):
         # With crun and systemd, the processes are one level below the container's cgroup.
         files = [cgroup / "cgroup.procs", *cgroup.glob("*/cgroup.procs")]
-        pids = sorted(int(pid) for file in files for pid in file.read_text().split())
-        for pid in pids[:PROCESSES_READ_MAX]:
+        pids = list[int]()
+        for file in files:
+            pids += map(int, file.read_text().split())
+        for pid in sorted(pids)[:PROCESSES_READ_MAX]:
             with suppress(OSError):
                 programs.append(Path(f"/proc/{pid}/comm").read_text(errors="replace").strip())
     return programs

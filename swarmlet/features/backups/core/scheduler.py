@@ -5,6 +5,7 @@ example while the cluster was down, causes one backup as soon as possible.
 """
 
 import hashlib
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import NamedTuple
@@ -54,10 +55,12 @@ from swarmlet.workloads.admission import AdmissionError
 from swarmlet.workloads.controllers.isolation import isolate_object
 from swarmlet.workloads.controllers.outcome import ReconcileInput
 
-RETRIES, RETRY_DELAY_S = 3, 600.0
+RETRIES = 3
+RETRY_DELAY_S = 600.0
 """Few, because each attempt may copy the volumes."""
 RUN_TIMEOUT_S = 24 * 3600.0
-NODE_RUNS_MAX, SLOT_HELD_S = 2, 300.0
+NODE_RUNS_MAX = 2
+SLOT_HELD_S = 300.0
 """Runs at once on a node, one for each stack. A run that has lasted longer no longer keeps other stacks waiting."""
 CLOCK_SKEW_MAX_S = 3600.0
 """A recorded time further in the future came from a wrong clock, and must not postpone backups or tests."""
@@ -92,25 +95,38 @@ class _Pass:
     """One pass over all records."""
 
     def __init__(self, inputs: ReconcileInput) -> None:
-        self._inputs, self._state, self._now = inputs, inputs.state, inputs.now
+        self._inputs = inputs
+        self._state = inputs.state
+        self._now = inputs.now
         self._policies = {volume.name: policy for volume, policy in scheduled_volumes(self._state)}
         self._runs = find_runs(self._state)
-        self._active = [(parts[0][0].value.stack, parts[0][1]) for parts in self._runs.values()]
+        self._active: list[tuple[StackName, BackupRun]] = []
         """The stack and the first part of each run, including those that this pass starts."""
-        self._wake_at = [run.started_at + RUN_TIMEOUT_S for _, run in self._active]
+        self._wake_at: list[float] = []
+        for parts in self._runs.values():
+            stored, run = parts[0]
+            self._active.append((stored.value.stack, run))
+            self._wake_at.append(run.started_at + RUN_TIMEOUT_S)
 
     def plan(self) -> BackupPlan:
-        inputs, steps, faults = self._inputs, list(self._create_records()), dict[str, Exception]()
+        inputs = self._inputs
+        steps = list(self._create_records())
+        faults = dict[str, Exception]()
         for _, test in sorted(tests_of(self._state).items()):
             with isolate_object(f"the test restore of {test.value.stack}", steps, faults):
                 steps += advance_test(inputs, test)
         for parts in self._runs.values():
-            with isolate_object(f"volume {parts[0][0].value.name}", steps, faults):
-                steps += filter(None, [_supervise(inputs, parts)])
+            first_record, _ = parts[0]
+            with isolate_object(f"volume {first_record.value.name}", steps, faults):
+                if step := _supervise(inputs, parts):
+                    steps.append(step)
         for name, stored in sorted(records_of(self._state).items()):
             with isolate_object(f"volume {name}", steps, faults):
-                steps += filter(None, [self._plan_record(stored)])
-        self._wake_at += [self._now + TEST_POLL_S] if tests_of(self._state) else []
+                if step := self._plan_record(stored):
+                    steps.append(step)
+
+        if tests_of(self._state):
+            self._wake_at.append(self._now + TEST_POLL_S)
         return BackupPlan(steps, min(self._wake_at, default=NEVER), faults)
 
     @cached_property
@@ -119,7 +135,8 @@ class _Pass:
 
     def _create_records(self) -> Iterator[Transaction]:
         for name in sorted(self._policies):
-            volume, current = self._state.volumes[name].value, records_of(self._state).get(name)
+            volume = self._state.volumes[name].value
+            current = records_of(self._state).get(name)
             if current is None or current.value.stack != volume.stack:
                 yield build_record_write(self._state, self._record_of(volume), f"schedule backups of volume {name}")
 
@@ -128,9 +145,10 @@ class _Pass:
         return record_of(self._state, volume) or new
 
     def _plan_record(self, stored: Versioned[VolumeBackups]) -> Transaction | None:
-        record, found = stored.value, self._state.volumes.get(stored.value.name)
+        record = stored.value
+        stored_volume = self._state.volumes.get(stored.value.name)
         # Another stack may have taken over the name, and must not get this record's backups or restores.
-        volume = found.value if found and found.value.stack == record.stack else None
+        volume = stored_volume.value if stored_volume and stored_volume.value.stack == record.stack else None
         if record.run:
             return None
         if record.restore_operation or record.pending_restore:
@@ -140,10 +158,12 @@ class _Pass:
         if volume is None:
             # The record outlives its volume, so that the backups can still be restored and deleted.
             return None if record.backups or record.discarded else stored.build_delete()
+
         repository = repositories_of(self._state).get(self._repository_name(record, volume))
         if record.request is None and repository and repository.value.is_read_only:
             return None
-        if (fields := self._find_due(record, volume)) is None:
+        fields = self._find_due(record, volume)
+        if fields is None:
             return None
         members = find_members(self._state, volume, self._usage)
         if not self._is_free(record.stack, members):
@@ -162,8 +182,10 @@ class _Pass:
             return {"request": None}
         if (policy := self._policies.get(volume.name)) is None:
             return None
+
         times = (record.scheduled_at, record.created_at, record.restored_at, volume.created_at)
-        scheduled_at = next_scheduled(policy, max((t for t in times if t <= self._now + CLOCK_SKEW_MAX_S), default=0.0))
+        plausible_times = [time for time in times if time <= self._now + CLOCK_SKEW_MAX_S]
+        scheduled_at = next_scheduled(policy, max(plausible_times, default=0.0))
         retry_at = record.finished_at + RETRY_DELAY_S if record.error and record.retries_left else NEVER
         if self._now >= scheduled_at or (not record.error and self._lacks_protection(record, volume, policy)):
             # Record the present, not the scheduled time, so that several missed times cause only one backup.
@@ -175,50 +197,72 @@ class _Pass:
 
     def _lacks_protection(self, record: VolumeBackups, volume: Volume, policy: BackupPolicy) -> bool:
         """Return whether a backup should not wait for the schedule: after a deploy, or a move onto its backups."""
-        newest, members = record.newest_of(volume.id), find_members(self._state, volume, self._usage)
+        newest = record.newest_of(volume.id)
+        members = find_members(self._state, volume, self._usage)
         if newest is None:
             # If the volume was removed by mistake, its owner is about to restore the latest backup.
             return not record.backups and self._has_settled(members)
+
         repository = repositories_of(self._state).get(policy.repository)
-        is_beside = newest.node == volume.node and repository is not None and repository.value.url == NODES_URL
-        is_beside &= newest.repository == policy.repository
-        left_out = ((self._record_of(member), member.id) for member in find_left_out(self._state, newest, members))
-        has_grown = any(other.newest_of(id_) or not other.backups for other, id_ in left_out)
-        return (is_beside or has_grown) and self._has_settled(members)
+        uses_other_nodes = repository is not None and repository.value.url == NODES_URL
+        is_beside_backups = uses_other_nodes and newest.repository == policy.repository and newest.node == volume.node
+
+        has_group_grown = False
+        for member in find_left_out(self._state, newest, members):
+            member_record = self._record_of(member)
+            if member_record.newest_of(member.id) or not member_record.backups:
+                has_group_grown = True
+                break
+        return (is_beside_backups or has_group_grown) and self._has_settled(members)
 
     def _has_settled(self, members: Sequence[Volume]) -> bool:
         """Return whether the deploy of the volumes' stack is over, and their services have started."""
         state = self._state
-        services = (stored.value for stored in state.services.values() if stored.value.stack == members[0].stack)
-        for service in (service for service in services if service.spec.job is None and not service.is_stopped):
+        for stored in state.services.values():
+            service = stored.value
+            if service.stack != members[0].stack or service.spec.job is not None or service.is_stopped:
+                continue
             rollout = state.rollouts.get(service.id)
             if rollout is None or rollout.value.state is RolloutState.RUNNING:
                 return False
+
         is_restored = not any(member.is_awaiting_restore for member in members)
         has_started = find_initializing_volumes(state).isdisjoint(member.id for member in members)
         return is_restored and has_started and is_available(self._inputs, members[0].node)
 
     def _is_free(self, stack: StackName, members: Sequence[Volume]) -> bool:
         """Return whether a run may start on the volumes and their node."""
-        if any(self._state.find_unsanitized_clone(member.stack) for member in members):
-            return False  # a backup would outlast the sanitizer
-        records = [self._record_of(member) for member in members]
-        if any(record.run or record.is_pruning or record.pending_restore for record in records):
-            return False
+        for member in members:
+            if self._state.find_unsanitized_clone(member.stack):
+                return False  # a backup would outlast the sanitizer
+            record = self._record_of(member)
+            if record.run or record.is_pruning or record.pending_restore:
+                return False
         if any(map(self._state.operation_of, members)):
             return False
-        on_node = [(owner, run) for owner, run in self._active if run.node == members[0].node]
-        young = [run.started_at + SLOT_HELD_S for _, run in on_node if self._now < run.started_at + SLOT_HELD_S]
-        self._wake_at += young
-        return len(young) < NODE_RUNS_MAX and all(owner != stack for owner, _ in on_node)
+
+        running_stacks = set()
+        slots_held_until = []
+        for owner, run in self._active:
+            if run.node == members[0].node:
+                running_stacks.add(owner)
+                if self._now < run.started_at + SLOT_HELD_S:
+                    slots_held_until.append(run.started_at + SLOT_HELD_S)
+        self._wake_at += slots_held_until
+        return len(slots_held_until) < NODE_RUNS_MAX and stack not in running_stacks
 
     def _start(self, members: Sequence[Volume], fields: dict[str, object]) -> Transaction:
-        state, volume, records = self._state, members[0], [self._record_of(member) for member in members]
-        request, repository = records[0].request or BackupRequest(), self._require_repository(records[0], members)
+        state = self._state
+        volume = members[0]
+        records = [self._record_of(member) for member in members]
+        request = records[0].request or BackupRequest()
+        repository = self._require_repository(records[0], members)
         has_dump_failed = request.avoids_dump or records[0].unusable_dumps_of == volume.id
         avoids_dump = has_dump_failed or choose_test_mode(members) is RestoreTestMode.NONE
         methods = [choose_method(state, member, members, avoids_dump=avoids_dump) for member in members]
-        fields = fields if has_dump_failed else {**fields, "dump_error": ""}
+        if not has_dump_failed:
+            fields = {**fields, "dump_error": ""}
+
         run = BackupRun(
             id=hashlib.sha256(f"{volume.id} {state.revision} {self._now!r}".encode()).hexdigest()[:8],
             started_at=self._now,
@@ -231,18 +275,27 @@ class _Pass:
             is_tested=request.is_tested or self._is_test_due(members, methods, repository.value.name),
             is_requested=records[0].request is not None and not request.avoids_dump,
         )
+
         steps = []
-        if copied := [member.name for member, method in zip(members, methods, strict=True) if not method.is_dump]:
+        copied = []
+        for member, method in zip(members, methods, strict=True):
+            if not method.is_dump:
+                copied.append(member.name)
+        if copied:
             snapshot = build_snapshot(self._inputs, copied, run.snapshot, is_temporary=True)
-            run, steps = run.model_copy(update={"operation": snapshot.operation.id}), [snapshot.transaction]
+            run = run.model_copy(update={"operation": snapshot.operation.id})
+            steps = [snapshot.transaction]
+
         for member, record, method in zip(members, records, methods, strict=True):
             changes = fields if member is volume else self._find_shared_attempt(record, member, run)
             part = record.model_copy(update={"run": self._build_part(run, member, method), **changes})
             steps.append(
                 build_record_write(state, part).with_preconditions(state.volumes[member.name].unchanged_precondition)
             )
+
         self._active.append((volume.stack, run))
-        reason = f"back up volume {', '.join(member.name for member in members)} ({', '.join(dict.fromkeys(methods))})"
+        volume_names = ", ".join(member.name for member in members)
+        reason = f"back up volume {volume_names} ({', '.join(dict.fromkeys(methods))})"
         return merge_all(steps, reason).with_preconditions(repository.unchanged_precondition)
 
     def _find_shared_attempt(self, record: VolumeBackups, member: Volume, run: BackupRun) -> dict[str, object]:
@@ -280,7 +333,8 @@ class _Pass:
         interval_s = policy_of(members[0]).test_interval_s
         for member, method in zip(members, methods, strict=True):
             record = self._record_of(member)
-            test, newest = record.last_test_of(member.id), record.newest_of(member.id)
+            test = record.last_test_of(member.id)
+            newest = record.newest_of(member.id)
             if method.is_dump and policy_of(member).method is BackupMethod.AUTO:
                 return True  # any change to a schema can make a dump unloadable, which only a load reveals
             if newest is None or (newest.repository, newest.method) != (repository, method):
@@ -301,31 +355,38 @@ class _Pass:
                 "no other node that its placement constraints allow is available to store it: add one, or use S3, SFTP "
                 "or a second disk with 'swarmlet volume backup repository set'"
             )
+
         pooled = {stored.value.node for stored in state.machines.values()}  # backups keep a pool from deleting a node
         last_used = {backup.node: backup.created_at for backup in record.backups}
-        load = [other.value.backups[-1] for other in records_of(state).values() if other.value.backups]
-        return min(
-            candidates,
-            key=lambda node: (
-                state.nodes[node].value.drain is not None,
-                node in pooled,
-                -last_used.get(node, 0),
-                node in volume.replica_nodes,
-                sum(backup.size_bytes for backup in load if backup.node == node),
-            ),
-        )
+        stored_bytes = Counter[NodeId]()
+        for other in records_of(state).values():
+            if other.value.backups:
+                newest = other.value.backups[-1]
+                stored_bytes[newest.node] += newest.size_bytes
+
+        def rank(node: NodeId) -> tuple[bool, bool, float, bool, int]:
+            is_draining = state.nodes[node].value.drain is not None
+            has_replica = node in volume.replica_nodes
+            return is_draining, node in pooled, -last_used.get(node, 0), has_replica, stored_bytes[node]
+
+        return min(candidates, key=rank)
 
 
 def _supervise(inputs: ReconcileInput, parts: Parts) -> Transaction | None:
-    state, now, run = inputs.state, inputs.now, parts[0][1]
+    """Fail a run that cannot complete, or release it to its node once its snapshot has been taken."""
+    state = inputs.state
+    now = inputs.now
+    _, run = parts[0]
     for stored, part in parts:
         volume = state.volumes.get(stored.value.name)
         if volume is None or (volume.value.id, volume.value.epoch) != (part.volume_id, part.epoch):
             return build_run_failure(parts, now, "the volume was moved, restored or removed during the backup")
+
     if is_lost(inputs, run.node, RUN_TIMEOUT_S):
         return build_run_failure(parts, now, f"its node {node_name(state, run.node)} was lost during the backup")
     if now >= run.started_at + RUN_TIMEOUT_S:
         return build_run_failure(parts, now, f"it did not finish within {format_duration(RUN_TIMEOUT_S)}")
+
     if not run.operation:
         return None
     operation = state.volume_operations.get(run.operation)
@@ -334,26 +395,32 @@ def _supervise(inputs: ReconcileInput, parts: Parts) -> Transaction | None:
         return build_run_failure(parts, now, f"no snapshot was taken: {cause}")
     if not operation.value.is_finished:
         return None
-    return merge_all(stored.build_update(run=part.model_copy(update={"operation": ""})) for stored, part in parts)
+    steps = []
+    for stored, part in parts:
+        steps.append(stored.build_update(run=part.model_copy(update={"operation": ""})))
+    return merge_all(steps)
 
 
 def _continue_restore(
     inputs: ReconcileInput, stored: Versioned[VolumeBackups], volume: Volume | None
 ) -> Transaction | None:
     """Follow a restore to its end, or start a pending one. It waits only while the volume has no data to serve."""
-    state, record = inputs.state, stored.value
+    state = inputs.state
+    record = stored.value
 
     def end(error: str, **fields: object) -> Transaction:
         return stored.build_update(pending_restore="", restore_operation="", restore_error=error, **fields)
 
     if record.restore_operation:
-        found = state.volume_operations.get(record.restore_operation)
-        if found is None or found.value.step is OperationStep.FAILED:
-            return end(found.value.error if found else "")
-        source, ref = found.value.restore_from, next(ref for ref in found.value.volumes if ref.name == record.name)
+        operation = state.volume_operations.get(record.restore_operation)
+        if operation is None or operation.value.step is OperationStep.FAILED:
+            return end(operation.value.error if operation else "")
+        source = operation.value.restore_from
+        ref = next(ref for ref in operation.value.volumes if ref.name == record.name)
         backup = record.find(source.names[ref.name]) if source else None
         heirs = record.heirs_after_restore(backup, ref.id) if backup else record.heirs
-        return end("", heirs=heirs, restored_at=inputs.now) if found.value.is_finished else None
+        return end("", heirs=heirs, restored_at=inputs.now) if operation.value.is_finished else None
+
     if volume is None or volume.epoch != record.pending_epoch:
         return end("the volume was changed or removed before its restore could start")
     if state.operation_of(volume):

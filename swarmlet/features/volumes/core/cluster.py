@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.objects import NodeStatus
 from swarmlet.model.observed import ZONE_LABEL, Liveness
-from swarmlet.model.service.placement import Placement
+from swarmlet.model.service.placement import Constraint, Placement
 from swarmlet.model.state import ClusterState
 from swarmlet.model.volume_claims import PlacementGroup
 from swarmlet.model.volumes import CopyReport, CopyRole, Volume
@@ -72,39 +72,57 @@ def is_missing(inputs: ReconcileInput, volume: Volume) -> bool:
 
 def zone_of(inputs: ReconcileInput, node: NodeId) -> str:
     """Return a node's failure domain; empty if it has none."""
-    stored, seen = inputs.state.nodes.get(node), inputs.observed.nodes.get(node)
-    declared = seen.facts.zone if seen and seen.facts else ""
-    return stored.value.labels.get(ZONE_LABEL, declared) if stored else declared
+    stored = inputs.state.nodes.get(node)
+    observed_node = inputs.observed.nodes.get(node)
+    declared_zone = observed_node.facts.zone if observed_node and observed_node.facts else ""
+    return stored.value.labels.get(ZONE_LABEL, declared_zone) if stored else declared_zone
 
 
 def volumes_beside(state: ClusterState, group: PlacementGroup, node: NodeId) -> list[Volume]:
     """Return the volumes of a group that have data on a node."""
-    stored = (state.volumes[name].value for name in group.volumes if name in state.volumes)
-    return [volume for volume in stored if volume.node == node and volume.is_provisioned]
+    volumes = []
+    for name in group.volumes:
+        stored = state.volumes.get(name)
+        if stored and stored.value.node == node and stored.value.is_provisioned:
+            volumes.append(stored.value)
+    return volumes
 
 
 def find_refusals(inputs: ReconcileInput, group: PlacementGroup) -> dict[NodeId, str]:
     """Return why each node could not run all replicas of a group. The reason is empty for a node that could."""
-    state, members = inputs.state, {(replica.service, replica.slot) for replica in group.replicas}
+    state = inputs.state
+    members = {(replica.service, replica.slot) for replica in group.replicas}
     accounts = {node: _build_account(inputs, node) for node in state.nodes}
-    for task in (stored.value for stored in state.tasks.values()):
+
+    # Reserve the resources of all tasks but the group's own, which would move with it.
+    for stored in state.tasks.values():
+        task = stored.value
         if task.may_start and task.node in accounts and (task.service, task.slot) not in members:
             service = state.services.get(task.service)
             request = build_placement_request(task.service, task.template, service.value.spec if service else None)
             accounts[task.node].update_reservations(replace(request, allocated=task.devices))
+
     rules = PreparedRules.for_request(_build_request(state, group), ClusterTopology(accounts.values()), _RULES)
-    return {node: rules.rejection_reason(account) or "" for node, account in accounts.items()}
+    refusals = {}
+    for node, account in accounts.items():
+        refusals[node] = rules.rejection_reason(account) or ""
+    return refusals
 
 
 def may_hold_data(inputs: ReconcileInput, group: PlacementGroup, node: NodeId) -> bool:
     """Return whether the placement constraints of all a group's services allow a node to have a copy of its data."""
     state = inputs.state
-    constraints = [rule for id_ in group.services for rule in state.services[id_].value.spec.placement.constraints]
+    constraints: list[Constraint] = []
+    for service in group.services:
+        placement = state.services[service].value.spec.placement
+        constraints.extend(placement.constraints)
     if not constraints or node not in state.nodes:
         return node in state.nodes
+
     account = _build_account(inputs, node)
     request = PlacementRequest(service=ServiceId(""), placement=Placement(constraints=tuple(constraints)))
-    return not PreparedRules.for_request(request, ClusterTopology([account]), _DATA_RULES).rejection_reason(account)
+    rules = PreparedRules.for_request(request, ClusterTopology([account]), _DATA_RULES)
+    return not rules.rejection_reason(account)
 
 
 def rank_targets(inputs: ReconcileInput, nodes: Iterable[NodeId], volumes: Sequence[Volume]) -> list[NodeId]:
@@ -118,9 +136,10 @@ def rank_targets(inputs: ReconcileInput, nodes: Iterable[NodeId], volumes: Seque
 
 
 def _build_account(inputs: ReconcileInput, node: NodeId) -> SchedulerNode:
-    state, seen = inputs.state, inputs.observed.nodes.get(node)
+    state = inputs.state
+    observed_node = inputs.observed.nodes.get(node)
     level = state.active_feature_level
-    return build_scheduler_node(state.nodes[node].value, seen, inputs.voters, inputs.now, level)
+    return build_scheduler_node(state.nodes[node].value, observed_node, inputs.voters, inputs.now, level)
 
 
 def _build_request(state: ClusterState, group: PlacementGroup) -> PlacementRequest:

@@ -32,7 +32,8 @@ class MergePlanner:
             if entry.is_database:
                 self._databases.add(entry.path)
         if is_last:
-            self._last, self._last_owner = {entry.path: entry for entry in listing.entries}, listing.owner
+            self._last = {entry.path: entry for entry in listing.entries}
+            self._last_owner = listing.owner
 
     def plan_first(self, listing: Listing, *, is_unused: bool) -> list[Step]:
         """Return the steps that fill a new or empty directory. `is_unused` means that no program can write to it."""
@@ -53,16 +54,21 @@ class MergePlanner:
         steps = []
         for entry, offset in _with_offsets(listing):
             last = self._last.get(entry.path)
-            others = {signature for signature, _ in self._sent.get(entry.path, ())} - {entry.signature}
+            other_signatures = {signature for signature, _ in self._sent.get(entry.path, ())} - {entry.signature}
             is_changed = last is None or last.signature != entry.signature or entry.path in conflicts
             changes = self._find_access_changes(entry, listing.owner)
-            if entry.is_database or not (is_changed or changes or others):
+            if entry.is_database or not (is_changed or changes or other_signatures):
                 continue
             # A file that a program has deleted comes back only if the user changes it.
-            replaces = self._list_replaceable(entry.path, is_rollback) + ([ABSENT] if is_changed else [])
-            replaces += others & {DIRECTORY}
+            replaces = self._list_replaceable(entry.path, is_rollback)
+            if is_changed:
+                replaces.append(ABSENT)
+            if DIRECTORY in other_signatures:
+                replaces.append(DIRECTORY)
             fields = offset, entry.size_bytes, entry.mtime_ns, _resolve_access(entry, None), changes
             steps.append(Step(entry.path, entry.signature, replaces, is_changed, *fields))
+
+        # Delete the paths that only earlier bundles had.
         for path in sorted(self._sent.keys() - {entry.path for entry in listing.entries}):
             is_changed = path in self._last or path in conflicts
             steps.append(Step(path, ABSENT, self._list_replaceable(path, is_rollback), is_changed))
@@ -70,16 +76,23 @@ class MergePlanner:
 
     def _list_replaceable(self, path: str, is_rollback: bool) -> list[str]:
         last = self._last.get(path)
-        has_content_only = last is not None and (last.signature == DIRECTORY or not is_rollback)
-        written = sorted(add_time(*version) for version in self._sent.get(path, ()))
-        return written + ([last.signature] if last and has_content_only else [])
+        replaceable = sorted(add_time(*version) for version in self._sent.get(path, ()))
+        # The last version may be replaced whatever its time, except for a file in a rollback.
+        if last is not None and (last.signature == DIRECTORY or not is_rollback):
+            replaceable.append(last.signature)
+        return replaceable
 
     def _find_access_changes(self, entry: Entry, owner: tuple[int, int] | None) -> list[tuple[int, int, int]]:
         if (last := self._last.get(entry.path)) is None:
             return []
         is_changed = (last.mode != entry.mode, last.uid != entry.uid, last.gid != entry.gid)
-        before, after = _resolve_access(last, self._last_owner), _resolve_access(entry, owner)
-        return [(index, before[index], after[index]) for index in range(3) if is_changed[index] and after[index] >= 0]
+        before = _resolve_access(last, self._last_owner)
+        after = _resolve_access(entry, owner)
+        changes = []
+        for index in range(len(after)):
+            if is_changed[index] and after[index] >= 0:
+                changes.append((index, before[index], after[index]))
+        return changes
 
 
 def count_allowed_deletions(listing: Listing) -> int:

@@ -53,7 +53,8 @@ if TYPE_CHECKING:
 PROVISIONING_STEPS_MAX = 3
 """Register the image's volumes, create the copies, and one more in case another task has interfered."""
 DELIVERY_TIMEOUT_S = 300.0
-CLEANUP_PAUSE_S, CLEANUP_RETRY_S = 1.0, 30.0
+CLEANUP_PAUSE_S = 1.0
+CLEANUP_RETRY_S = 30.0
 
 log = structlog.get_logger()
 
@@ -72,8 +73,13 @@ class VolumeMounter:
         seeds: SeedMerger,
         stager: HostPathStager,
     ) -> None:
-        self._node_name, self._state, self._node_loop = node_name, state, node_loop
-        self._store, self._runtime, self._leader, self._seeds = store, runtime, leader, seeds
+        self._node_name = node_name
+        self._state = state
+        self._node_loop = node_loop
+        self._store = store
+        self._runtime = runtime
+        self._leader = leader
+        self._seeds = seeds
         self._merged: dict[VolumeId, tuple[int, Delivery]] = {}
         """The last merge into each volume since the agent started, with the volume's epoch."""
         self._stager = stager
@@ -91,9 +97,9 @@ class VolumeMounter:
                 for mount in task.template.mounts:
                     await self._deliver(task, mount)
                 mounts = decisions.resolve_mounts(spec.template, task.slot, volumes)
-                self._mounted.update(
-                    mount.source for mount in mounts if mount.kind is MountKind.VOLUME and mount.source
-                )
+                for mount in mounts:
+                    if mount.kind is MountKind.VOLUME and mount.source:
+                        self._mounted.add(mount.source)
                 template = spec.template.model_copy(update={"mounts": mounts})
                 return replace(spec, template=template, volume_dirs=await self.check(task))
             await self._provision(task, spec.template, image_volumes, {volume.id for volume in volumes.values()})
@@ -125,7 +131,8 @@ class VolumeMounter:
 
     async def remove_disposable_volumes(self, changed: ChangeSignal) -> None:
         """Delete the engine's disposable volumes once no service and no local task names them, until cancelled."""
-        node_loop, is_swept = self._node_loop(), False
+        node_loop = self._node_loop()
+        is_swept = False
         with subscribe_to_signals(changed, node_loop.tasks_released) as woken:
             while True:
                 woken.clear()
@@ -133,7 +140,8 @@ class VolumeMounter:
                     names = decisions.named_volumes_in_use(self._state(), node_loop.local_tasks())
                     if self._mounted - names or not is_swept:
                         self._mounted &= names
-                        if not (is_swept := await self._remove_volumes_except(names)):
+                        is_swept = await self._remove_volumes_except(names)
+                        if not is_swept:
                             await asyncio.sleep(CLEANUP_RETRY_S)
                             continue
                     self._mounted |= names
@@ -161,13 +169,18 @@ class VolumeMounter:
                 await woken.wait()
 
     def _find_outdated_seeds(self) -> list[tuple[Task, Mount]]:
-        state, statuses, outdated = self._state(), self._node_loop().statuses(), []
+        state = self._state()
+        statuses = self._node_loop().statuses()
+        outdated = []
         for task in self._node_loop().local_tasks():
             is_running = task.may_start and task.id in statuses and statuses[task.id].phase is Phase.RUNNING
-            for mount in (mount for mount in task.template.mounts if mount.seed_value and is_running):
-                ref, seed = task.volumes.get(mount.target), find_desired_seed(state, mount.seed)
+            for mount in task.template.mounts:
+                if not (is_running and mount.seed_value):
+                    continue
+                ref = task.volumes.get(mount.target)
+                seed = find_desired_seed(state, mount.seed)
                 delivery = state.volumes[ref.name].value.delivery if ref and ref.name in state.volumes else None
-                if seed and delivery and seed.id == mount.seed_value != delivery.value:
+                if seed and delivery and seed.id == mount.seed_value and delivery.value != seed.id:
                     outdated.append((task, mount))
         return outdated
 
@@ -176,12 +189,16 @@ class VolumeMounter:
         if not mount.seed_value:
             return
         async with self._locks.setdefault(task.volumes[mount.target].id, asyncio.Lock()):
-            volume = self._check_state(task)[1][mount.target]
-            if (seed := find_desired_seed(self._state(), mount.seed)) is None:
+            _, volumes = self._check_state(task)
+            volume = volumes[mount.target]
+            seed = find_desired_seed(self._state(), mount.seed)
+            if seed is None:
                 return
+
             epoch, result = self._merged.pop(volume.id, (0, Delivery(value="")))
             try:
-                if (epoch, result.value) != (volume.epoch, seed.id) or result.conflicts or result.held_back:
+                is_merged = epoch == volume.epoch and result.value == seed.id
+                if not is_merged or result.conflicts or result.held_back:
                     result = await self._seeds.merge(task, volume, seed, _keep_owner)
                 self._merged[volume.id] = volume.epoch, result
                 if volume.delivery is None or volume.delivery.outcome != result.outcome:
@@ -212,14 +229,19 @@ class VolumeMounter:
         async with AsyncExitStack() as locks:
             for id_ in sorted(ids):
                 await locks.enter_async_context(self._locks.setdefault(id_, asyncio.Lock()))
+
             task, volumes = self._check_state(task)
-            new = {volume.id: volume for volume in volumes.values() if volume.id in ids and not volume.is_provisioned}
+            unprovisioned = {}
+            for volume in volumes.values():
+                if volume.id in ids and not volume.is_provisioned:
+                    unprovisioned[volume.id] = volume
             if unregistered_targets(self._state(), task, image_volumes):
-                new = {}  # the leader registers those first
-            for volume in new.values():
+                unprovisioned = {}  # the leader registers those first
+            for volume in unprovisioned.values():
                 await self._create(task, template, volume, _mounts_of(volume, template, volumes))
+
             try:
-                await self._leader.report(task.id, image_volumes, new)
+                await self._leader.report(task.id, image_volumes, unprovisioned)
             except SwarmletError as error:
                 raise VolumeUnavailable(f"the leader has not recorded its new volumes: {error}") from None
 
@@ -255,10 +277,10 @@ class VolumeMounter:
             await give_to_user(await self._store.mount_path(volume.ref))
 
     async def _exists(self, volume: Volume) -> bool:
-        found = await self.host_paths.probe(volume.path)
-        if found is PathState.UNKNOWN:
+        path_state = await self.host_paths.probe(volume.path)
+        if path_state is PathState.UNKNOWN:
             raise VolumeUnavailable(f"{volume.path} does not respond on {self._node_name}: check its file system")
-        return found is not PathState.MISSING
+        return path_state is not PathState.MISSING
 
     def _unusable(self, volume: Volume, cause: str) -> VolumeUnavailable:
         place = f"volume {volume.name} is not usable on {self._node_name}"

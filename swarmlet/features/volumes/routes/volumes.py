@@ -64,9 +64,12 @@ routes = Routes()
 @routes.view(endpoints.LIST_VOLUMES, in_thread=True)
 def list_volumes(snapshot: ClusterSnapshot, call: Call[None, StackQuery]) -> list[schema.VolumeView]:
     """List the volumes, or those of one stack, which may have been removed."""
-    stack, principal = call.query.stack, call.principal
-    volumes = (stored.value for _, stored in sorted(snapshot.state.volumes.items()))
-    selected = [volume for volume in volumes if stack in (None, volume.stack)]
+    stack = call.query.stack
+    principal = call.principal
+    selected = []
+    for _, stored in sorted(snapshot.state.volumes.items()):
+        if stack is None or stored.value.stack == stack:
+            selected.append(stored.value)
     return volume_views(snapshot, principal, selected)
 
 
@@ -86,15 +89,15 @@ async def create_volume(call: Call[VolumeCreateRequest]) -> VolumeOperationView:
 @routes.handle(endpoints.REMOVE_VOLUME)
 async def remove_volume(call: Call[None, VolumeRemovalQuery]) -> VolumeOperationView:
     """Delete a volume that no service uses, with its replicas and snapshots."""
-    only = call.query
+    conditions = call.query
 
     def build(inputs: ReconcileInput) -> NewOperation:
         volume = volume_from_path(call, inputs.state)
-        if only.id not in (None, volume.id):
+        if conditions.id not in (None, volume.id):
             raise web.HTTPConflict(text=f"volume {volume.name} was created again: see 'swarmlet volume ls'")
         if not all(call.principal.can_read(user.id) for user in users_of(inputs.state, volume).services):
             raise web.HTTPConflict(text=f"volume {volume.name} is used by another stack: ask an admin")
-        return builders.build_delete(inputs, volume.name, is_prune=only.prune, force=only.force)
+        return builders.build_delete(inputs, volume.name, is_prune=conditions.prune, force=conditions.force)
 
     return await start_operation(call, build)
 
@@ -102,14 +105,16 @@ async def remove_volume(call: Call[None, VolumeRemovalQuery]) -> VolumeOperation
 @routes.handle(endpoints.MOVE_VOLUME)
 async def move_volume(call: Call[VolumeNodeRequest]) -> VolumeOperationView:
     """Move a volume to another node, with the volumes and services that must stay beside it."""
-    name, node = call.path["volume"], call.body.node
+    name = call.path["volume"]
+    node = call.body.node
     return await start_operation(call, lambda inputs: builders.build_move(inputs, name, resolve_node(inputs, node)))
 
 
 @routes.handle(endpoints.PROMOTE_VOLUME)
 async def promote_volume(call: Call[VolumeNodeRequest]) -> VolumeOperationView:
     """Make another copy the primary of a lost volume. The dry run shows which writes that loses."""
-    name, node = call.path["volume"], call.body.node
+    name = call.path["volume"]
+    node = call.body.node
     return await start_operation(call, lambda inputs: builders.build_promote(inputs, name, resolve_node(inputs, node)))
 
 
@@ -144,16 +149,21 @@ async def take_snapshot(call: Call[VolumeSnapshotRequest]) -> VolumeOperationVie
 @routes.handle(endpoints.REMOVE_SNAPSHOT)
 async def remove_snapshot(call: Call) -> WriteReply:
     """Delete a snapshot, with those that the rest of the placement group took at the same instant."""
-    agent, name = call.agent, call.path["snapshot"]
+    agent = call.agent
+    name = call.path["snapshot"]
     volume, node = await locate_snapshot(call, name)
     inputs = agent.take_snapshot().reconcile_input
-    operation, names = inputs.state.operation_of(volume), builders.find_snapshot_set(inputs, volume, name, node)
+    operation = inputs.state.operation_of(volume)
+    names = builders.find_snapshot_set(inputs, volume, name, node)
+
     restored = operation.restore_from.names.get(volume.name) if operation and operation.restore_from else None
     if operation and name in (operation.snapshot, restored):
         raise web.HTTPConflict(text=f"a {operation.kind} is using it: see 'swarmlet volume inspect {volume.name}'")
     if call.is_dry_run:
         call.end_dry_run(f"delete the snapshot {name} of volume {', '.join(names)}")
-    for ref, snapshot in [(inputs.state.volumes[member].value.ref, names[member]) for member in reversed(names)]:
+
+    snapshots = [(inputs.state.volumes[member].value.ref, names[member]) for member in reversed(names)]
+    for ref, snapshot in snapshots:
         await agent.get(VolumeCalls).delete_snapshot(node, ref, snapshot)
     return WriteReply(revision=agent.consensus.store.revision)
 
@@ -161,7 +171,8 @@ async def remove_snapshot(call: Call) -> WriteReply:
 @routes.handle(endpoints.SET_VOLUME_LOCK)
 async def set_volume_lock(call: Call[VolumeLockRequest]) -> WriteReply:
     """Lock or unlock the volumes that only this stack uses. No task runs on a locked volume, even after a deploy."""
-    stack, request = StackName(call.path["stack"]), call.body
+    stack = StackName(call.path["stack"])
+    request = call.body
     return await call.commit(lambda state: builders.build_lock(state, stack, request.lock, request.expected))
 
 
@@ -174,10 +185,12 @@ def get_operation(snapshot: ClusterSnapshot, call: Call) -> VolumeOperationView:
 @routes.handle(endpoints.CANCEL_VOLUME_OPERATION)
 async def cancel_operation(call: Call) -> WriteReply:
     """Cancel an operation, which leaves its volumes as they were. A move or failover needs the `operate` permission."""
-    agent, principal = call.agent, call.principal
+    agent = call.agent
+    principal = call.principal
 
     def build(state: ClusterState) -> Transaction:
-        id_, why = call.path["operation"], f"{CANCELLED} by {principal.name}"
+        id_ = call.path["operation"]
+        why = f"{CANCELLED} by {principal.name}"
         transaction = builders.build_cancel(agent.take_snapshot().reconcile_input, id_, why)
         _authorize_operation(principal, state, operation_from_path(call, state))
         return transaction
@@ -187,7 +200,8 @@ async def cancel_operation(call: Call) -> WriteReply:
 
 async def start_operation(call: Call, build: Callable[[ReconcileInput], NewOperation]) -> VolumeOperationView:
     """Commit the operation that `build` derives from the cluster, and respond with it or with its plan."""
-    agent, started = call.agent, list[VolumeOperation]()
+    agent = call.agent
+    started = list[VolumeOperation]()
 
     def build_transaction(state: ClusterState) -> Transaction:
         new = build(agent.take_snapshot().reconcile_input)
@@ -206,14 +220,16 @@ def build_new_volume(
     source: RestoreSource | None = None,
 ) -> NewOperation:
     """Check that the caller may take a volume's name for its stack, and build the operation that creates it."""
-    name, principal = request.name, call.principal
+    name = request.name
+    principal = call.principal
     if not (match := CREATABLE_NAME.fullmatch(name)):
         raise web.HTTPUnprocessableEntity(text="only a deploy can create a volume with this name: deploy first")
     stack = StackName(match["stack"] or request.stack or _guess_stack(inputs.state, name))
     check_permission(principal, Permission.DEPLOY, stack)
     if not match["stack"] and not may_create_volume(inputs.state, principal, stack, name):
         raise web.HTTPForbidden(text=f"the name {name!r} may be another stack's: begin it with '{stack}_'")
-    node, options = resolve_node(inputs, request.node), VolumeOptions(replicas=request.replicas)
+    node = resolve_node(inputs, request.node)
+    options = VolumeOptions(replicas=request.replicas)
     return builders.build_create(inputs, name, stack, node=node, options=options, source=source)
 
 
@@ -229,7 +245,8 @@ def volume_from_path(call: Call, state: ClusterState) -> Volume:
 
 def operation_from_path(call: Call, state: ClusterState) -> VolumeOperation:
     """Return the path's volume operation. Raises `NotFound`."""
-    stored = state.volume_operations.get(id_ := call.path["operation"])
+    id_ = call.path["operation"]
+    stored = state.volume_operations.get(id_)
     if stored is None:
         raise NotFound(f"no volume operation has the id {id_!r}: see 'swarmlet volume ls'")
     return stored.value
@@ -256,19 +273,21 @@ async def locate_snapshot(call: Call, name: str) -> tuple[Volume, NodeId]:
 
 def _count_just_taken(agent: AgentContext, volume: Volume, name: str) -> int:
     """Return how many volumes a recent operation has given that snapshot, or 0 if there was none."""
-    operations = (stored.value for stored in agent.consensus.replica.state.volume_operations.values())
-    done = (operation for operation in operations if operation.step is OperationStep.DONE)
-    return max(
-        (len(found.volumes) for found in done if found.snapshot == name and volume.ref in found.volumes), default=0
-    )
+    set_size = 0
+    for stored in agent.consensus.replica.state.volume_operations.values():
+        operation = stored.value
+        if operation.step is OperationStep.DONE and operation.snapshot == name and volume.ref in operation.volumes:
+            set_size = max(set_size, len(operation.volumes))
+    return set_size
 
 
 def _authorize_operation(principal: Principal, state: ClusterState, operation: VolumeOperation) -> None:
     permission = Permission.OPERATE if operation.kind in OPERATORS_KINDS else Permission.DEPLOY
     check_permission(principal, permission, operation.stack)
-    stacks = {state.volumes[ref.name].value.stack for ref in operation.volumes if ref.name in state.volumes}
-    if not all(principal.has_permission(permission, stack) for stack in stacks):
-        raise web.HTTPForbidden(text=f"the {operation.kind} includes a volume of another stack: ask an admin")
+    for ref in operation.volumes:
+        stored = state.volumes.get(ref.name)
+        if stored and not principal.has_permission(permission, stored.value.stack):
+            raise web.HTTPForbidden(text=f"the {operation.kind} includes a volume of another stack: ask an admin")
 
 
 def _guess_stack(state: ClusterState, name: str) -> str:

@@ -12,13 +12,17 @@ END_OF_ARCHIVE = bytes(1024)
 
 async def extract(helper: HelperClient, tree: str, chunks: AsyncIterable[bytes], stall_timeout_s: float) -> None:
     """Extract a plain or gzipped archive into an empty tree, and sync it to disk."""
-    loop, source = asyncio.get_running_loop(), aiter(chunks)
+    loop = asyncio.get_running_loop()
+    source = aiter(chunks)
     try:
         async with asyncio.timeout(stall_timeout_s) as deadline:
             head = b""
             while len(head) < len(GZIP_MAGIC) and (chunk := await anext(source, None)) is not None:
                 head += chunk
-            is_gzip, tail, chunk = head.startswith(GZIP_MAGIC), b"", head
+
+            is_gzip = head.startswith(GZIP_MAGIC)
+            tail = b""
+            chunk = head
             async with helper.start("tar-extract", tree=tree, is_gzip=is_gzip) as job:
                 while chunk is not None:
                     tail = (tail + chunk[-len(END_OF_ARCHIVE) :])[-len(END_OF_ARCHIVE) :]
@@ -32,6 +36,7 @@ async def extract(helper: HelperClient, tree: str, chunks: AsyncIterable[bytes],
                 deadline.reschedule(loop.time() + stall_timeout_s)
     except TimeoutError:
         raise TransferFailed(f"the archive made no progress for {stall_timeout_s:g} s") from None
+
     # tar accepts an archive that was cut between two files. gzip has its own check.
     if chunk is None and not is_gzip and tail != END_OF_ARCHIVE:
         raise TransferFailed("the archive is incomplete: it lacks the end-of-archive marker")

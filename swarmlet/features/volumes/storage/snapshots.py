@@ -24,7 +24,9 @@ from swarmlet.features.volumes.storage.rsync import PASSES_MAX, QUICK_PASS_S, Pr
 from swarmlet.features.volumes.storage.space import watch_space
 from swarmlet.model.volumes import POINT_SNAPSHOT_PREFIX, VolumeRef
 
-FREEZE_LIMIT_MIN_S, FREEZE_LIMIT_MAX_S, FREEZE_LIMIT_FACTOR = 30.0, 600.0, 3
+FREEZE_LIMIT_MIN_S = 30.0
+FREEZE_LIMIT_MAX_S = 600.0
+FREEZE_LIMIT_FACTOR = 3
 """A freeze may last this many times as long as the last pass before it."""
 
 
@@ -49,7 +51,8 @@ class Snapshotter:
     """Takes the named snapshots of a node's volumes."""
 
     def __init__(self, disk: Disk, stall_timeout_s: float) -> None:
-        self._disk, self._stall_timeout_s = disk, stall_timeout_s
+        self._disk = disk
+        self._stall_timeout_s = stall_timeout_s
 
     async def take(
         self, refs: Sequence[VolumeRef], request: SnapshotRequest, freeze: Freeze, progress: Progress
@@ -58,12 +61,16 @@ class Snapshotter:
         earlier = (await self._disk.read(refs[0].id)).find(TreeKind.SNAPSHOT, request.name)
         if earlier and earlier.is_complete:
             return
+
         with ExitStack() as in_use:
-            parts = [await self._begin(ref, request, in_use) for ref in refs]
+            parts = []
+            for ref in refs:
+                parts.append(await self._begin(ref, request, in_use))
             copied = [part for part in parts if not part.data.is_btrfs]
             count = await self._check_space(parts, progress)
             guards = [watch_space(self._disk.directory)] if copied else []
             pause_s = await run_with_background(self._fill(parts, freeze, count), *guards)
+
             # Host clock: snapshots expire by it, also on a node that is cut off.
             created_at = time.time()
             fields = {"created_at": created_at, "warning": request.warning, "pause_s": pause_s}
@@ -97,9 +104,10 @@ class Snapshotter:
     async def _check_space(self, parts: Sequence[_Part], progress: Progress) -> Callable[[int], None]:
         """Raise `NotEnoughSpace` unless all copies fit. Return a function that counts copied bytes."""
         total_bytes = present_bytes = copied_bytes = 0
-        for part in (part for part in parts if not part.data.is_btrfs):
-            total_bytes += await self._disk.measure(part.ref.id, part.data)
-            present_bytes += await self._disk.measure(part.ref.id, part.tree)
+        for part in parts:
+            if not part.data.is_btrfs:
+                total_bytes += await self._disk.measure(part.ref.id, part.data)
+                present_bytes += await self._disk.measure(part.ref.id, part.tree)
         for is_btrfs in {part.data.is_btrfs for part in parts}:
             await self._disk.require_space(0 if is_btrfs else total_bytes - present_bytes, is_btrfs=is_btrfs)
 
@@ -136,7 +144,9 @@ class Snapshotter:
         self, parts: Sequence[_Part], freeze: Freeze, limit_s: float, count: Callable[[int], None]
     ) -> float:
         """Give every tree the content of one instant, and return for how long the writers were frozen."""
-        helper, locate, digests = self._disk.helper, self._disk.locate, dict[_Part, str]()
+        helper = self._disk.helper
+        locate = self._disk.locate
+        digests = dict[_Part, str]()
 
         async def capture(part: _Part, is_thorough: bool) -> None:
             if part.data.is_btrfs:
@@ -157,14 +167,20 @@ class Snapshotter:
             began = time.monotonic()
             await freeze(partial(capture_all, is_thorough), FREEZE_LIMIT_MAX_S if is_thorough else limit_s)
             pause_s += time.monotonic() - began
-            found = [await read_digest(helper, locate(p.ref.id, p.tree), is_final=True, syncs=True) for p in digests]
-            if found == list(digests.values()):
+
+            copy_digests = []
+            for part in digests:
+                copy_digests.append(
+                    await read_digest(helper, locate(part.ref.id, part.tree), is_final=True, syncs=True)
+                )
+            if copy_digests == list(digests.values()):
                 return pause_s
         raise TransferFailed("the copy differs from its source: check that no program of the host writes to the volume")
 
     async def _run_rsync(self, part: _Part, count: Callable[[int], None], *, is_thorough: bool) -> None:
         async def run(tree: Tree, channel: Channel) -> None:
-            name, is_sender = self._disk.locate(part.ref.id, tree), tree is part.data
+            name = self._disk.locate(part.ref.id, tree)
+            is_sender = tree is part.data
             async with open_link(channel, self._stall_timeout_s) as link:
                 await run_rsync(
                     link, self._disk.helper, name, count if is_sender else _ignore, is_sender, is_thorough=is_thorough

@@ -85,8 +85,11 @@ class VolumeStore:
 
     async def list_copies(self) -> dict[VolumeId, Copy]:
         """List all copies, including those of volumes that the cluster does not know."""
-        copies = [await self.find_copy(volume) for volume in await self._disk.list_ids()]
-        return {copy.id: copy for copy in copies if copy}
+        copies = {}
+        for volume in await self._disk.list_ids():
+            if copy := await self.find_copy(volume):
+                copies[copy.id] = copy
+        return copies
 
     async def find_copy(self, volume: VolumeId) -> Copy | None:
         """Describe the copy of a volume, or return None if this node has nothing of it."""
@@ -105,7 +108,8 @@ class VolumeStore:
         await self._disk.tidy(volume)
         marker = await self._disk.read(volume)
         tree = _find_current(marker) or marker.find(TreeKind.INCOMING)
-        path, used_bytes = self.directory, 0
+        path = self.directory
+        used_bytes = 0
         if tree:
             with self._disk.using(tree):
                 path = await self._disk.require_files(volume, tree)
@@ -288,7 +292,8 @@ class VolumeStore:
         """Receive one pass into an incoming copy, and return whether it is now complete, verified and synced."""
         async with open_link(channel, self._stall_timeout_s) as link, self._fill_incoming(volume, operation) as tree:
             name = self._disk.locate(volume, tree) if tree else None
-            admit, complete = partial(self._admit, volume, tree), partial(self._complete, volume, tree)
+            admit = partial(self._admit, volume, tree)
+            complete = partial(self._complete, volume, tree)
             return await receive_tree(link, self.helper, name, admit, complete, progress)
 
     async def copy_to_incoming(
@@ -383,7 +388,10 @@ class VolumeStore:
 
     async def find_common_snapshot(self, volume: VolumeId, group: Sequence[VolumeId]) -> SyncSnapshot | None:
         """Return a volume's newest sync snapshot that this node's replicas of a group have too."""
-        others = [await self.find_copy(member) for member in group if member != volume]
+        others = []
+        for member in group:
+            if member != volume:
+                others.append(await self.find_copy(member))
         return find_common_snapshot(await self.find_copy(volume), others)
 
     async def stage_replica(self, volume: VolumeId, operation: str, group: Sequence[VolumeId] = ()) -> None:
@@ -391,7 +399,8 @@ class VolumeStore:
         async with self._fill_incoming(volume, operation) as tree:
             if tree is None:
                 return
-            common, marker = await self.find_common_snapshot(volume, group), await self._disk.read(volume)
+            common = await self.find_common_snapshot(volume, group)
+            marker = await self._disk.read(volume)
             source = next((held for held in marker.sync_snapshots if common and held.name == common.name), None)
             if source is None or marker.role is not CopyRole.REPLICA:
                 raise CopyMissing(f"this node has no complete replica of volume {marker.name} and its group")
@@ -540,7 +549,8 @@ class VolumeStore:
         async def receive(channel: Channel) -> None:
             async with open_link(channel, self._stall_timeout_s) as link:
                 name = self._disk.locate(volume, tree)
-                admit, complete = partial(self._admit, volume, tree), partial(self._complete, volume, tree)
+                admit = partial(self._admit, volume, tree)
+                complete = partial(self._complete, volume, tree)
                 await receive_tree(link, self.helper, name, admit, complete, ignore_progress)
 
         await self._disk.create_files(volume, tree)
@@ -568,7 +578,18 @@ def _find_current(marker: Marker) -> Tree | None:
 
 def _describe(marker: Marker) -> Copy:
     incoming = marker.find(TreeKind.INCOMING)
-    snapshots = (tree for tree in marker.trees if tree.kind is TreeKind.SNAPSHOT and tree.is_complete)
+    snapshots = []
+    partial_snapshots = []
+    for tree in marker.trees:
+        if tree.kind is not TreeKind.SNAPSHOT:
+            continue
+        if tree.is_complete:
+            snapshots.append(
+                SnapshotInfo(name=tree.name, created_at=tree.created_at, epoch=tree.epoch, set_id=tree.set_id)
+            )
+        else:
+            partial_snapshots.append(tree.name)
+
     is_btrfs = (_find_current(marker) or incoming or marker.trees[-1]).is_btrfs
     return Copy(
         id=marker.id,
@@ -578,12 +599,7 @@ def _describe(marker: Marker) -> Copy:
         volume_class=VolumeClass.BTRFS if is_btrfs else VolumeClass.LOCAL,
         has_data=marker.find(TreeKind.DATA) is not None,
         sync_snapshots=tuple(SyncSnapshot(tree.name, tree.epoch, tree.created_at) for tree in marker.sync_snapshots),
-        snapshots=tuple(
-            SnapshotInfo(name=tree.name, created_at=tree.created_at, epoch=tree.epoch, set_id=tree.set_id)
-            for tree in snapshots
-        ),
-        partial_snapshots=tuple(
-            tree.name for tree in marker.trees if tree.kind is TreeKind.SNAPSHOT and not tree.is_complete
-        ),
+        snapshots=tuple(snapshots),
+        partial_snapshots=tuple(partial_snapshots),
         incoming=Incoming(incoming.name, incoming.epoch, incoming.is_complete) if incoming else None,
     )

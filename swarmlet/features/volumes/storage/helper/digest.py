@@ -32,7 +32,9 @@ def compute_digest(tree: Path, *, is_final: bool) -> str:
     if not is_final:
         _fill_cache(tree, cache)
         return ""
-    digest, first_links = hashlib.sha256(), dict[tuple[int, int], bytes]()
+
+    digest = hashlib.sha256()
+    first_links = dict[tuple[int, int], bytes]()
     for path, status in walk_tree(tree / "data", is_live=False):
         fields: list[object] = [path, status.st_mode]
         if os.geteuid() == 0:  # other users cannot preserve owners
@@ -103,5 +105,8 @@ def hash_file(path: bytes, expected_key: str | None = None) -> str:
 
 
 def _read_attributes(path: bytes) -> list[tuple[str, bytes]]:
-    names = sorted(name for name in os.listxattr(path, follow_symlinks=False) if name.startswith(COPIED_ATTRIBUTES))
-    return [(name, os.getxattr(path, name, follow_symlinks=False)) for name in names]
+    attributes = []
+    for name in sorted(os.listxattr(path, follow_symlinks=False)):
+        if name.startswith(COPIED_ATTRIBUTES):
+            attributes.append((name, os.getxattr(path, name, follow_symlinks=False)))
+    return attributes
