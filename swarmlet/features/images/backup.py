@@ -52,8 +52,11 @@ class FileStreamParser:
     """Splits the stream into files, and counts them."""
 
     def __init__(self) -> None:
-        self.size_bytes, self.missing = 0, list[str]()
-        self._line, self._digest, self._left_bytes = b"", "", 0
+        self.size_bytes = 0
+        self.missing = list[str]()
+        self._line = b""
+        self._digest = ""
+        self._left_bytes = 0
 
     def feed(self, chunk: bytes) -> list[tuple[str, bytes, bool]]:
         """Return a chunk's pieces of files, each with its digest and whether it is the last. Raises `BadBackup`."""
@@ -65,18 +68,21 @@ class FileStreamParser:
                 if newline or len(self._line) > LINE_BYTES_MAX:
                     self._start_file()
             if self._digest:
-                piece, chunk = chunk[: self._left_bytes], chunk[self._left_bytes :]
+                piece = chunk[: self._left_bytes]
+                chunk = chunk[self._left_bytes :]
                 self._left_bytes -= len(piece)
                 pieces.append((self._digest, piece, not self._left_bytes))
                 self._digest = self._digest if self._left_bytes else ""
         return pieces
 
     def _start_file(self) -> None:
-        (digest, _, size), self._line = self._line[:LINE_BYTES_MAX].decode(errors="replace").partition(" "), b""
+        (digest, _, size) = self._line[:LINE_BYTES_MAX].decode(errors="replace").partition(" ")
+        self._line = b""
         if size == "-1":
             self.missing.append(digest)
         elif digest and size.isascii() and size.isdigit():
-            self._digest, self._left_bytes = digest, int(size)
+            self._digest = digest
+            self._left_bytes = int(size)
             self.size_bytes += int(size)
         else:
             raise BadBackup("it is damaged: its images can't be read")
@@ -86,7 +92,9 @@ class FileRestorer:
     """Verifies the stream's files and writes them to a node's store: all, or only the wanted ones."""
 
     def __init__(self, store: "BlobStore", digests: Container[str] | None = None) -> None:
-        self._store, self._digests, self._parser = store, digests, FileStreamParser()
+        self._store = store
+        self._digests = digests
+        self._parser = FileStreamParser()
         self._upload: Upload | None = None
 
     async def write(self, chunk: bytes) -> None:

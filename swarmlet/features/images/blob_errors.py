@@ -10,7 +10,8 @@ from swarmlet.features.images.catalog.errors import ErrorCode
 class BlobError(ErrorWithStatus):
     """Base class of errors of storing and transferring blobs."""
 
-    status, title = 503, "Image content unavailable"
+    status = 503
+    title = "Image content unavailable"
 
 
 class BlobMissing(BlobError):
@@ -35,7 +36,8 @@ class TransferFailed(BlobError):
 class DigestMismatch(BlobError):
     """Content does not have the digest that it should have."""
 
-    status, title = 400, ErrorCode.DIGEST_INVALID
+    status = 400
+    title = ErrorCode.DIGEST_INVALID
 
     def __init__(self, expected: str, actual: str) -> None:
         super().__init__(f"the content has digest {actual}, not {expected}")
@@ -44,7 +46,8 @@ class DigestMismatch(BlobError):
 class UploadUnavailable(BlobError):
     """An upload has ended, or is in use by another request."""
 
-    status, title = 404, ErrorCode.BLOB_UPLOAD_UNKNOWN
+    status = 404
+    title = ErrorCode.BLOB_UPLOAD_UNKNOWN
 
     def __init__(self, *, is_busy: bool) -> None:
         super().__init__("another request is writing to this upload" if is_busy else "the upload has ended: push again")
@@ -54,7 +57,8 @@ class UploadUnavailable(BlobError):
 class TooManyTransfers(BlobError):
     """The limit on unfinished uploads and downloads is reached."""
 
-    status, title = 429, "Too busy"
+    status = 429
+    title = "Too busy"
 
     def __init__(self, limit: int) -> None:
         super().__init__(f"this node has {limit} unfinished image transfers: try again later")
@@ -63,7 +67,8 @@ class TooManyTransfers(BlobError):
 class StorageFailed(BlobError):
     """The image directory cannot be read or written."""
 
-    status, title = 500, "Disk failed"
+    status = 500
+    title = "Disk failed"
 
     @staticmethod
     def from_os_error(directory: Path, error: OSError) -> "StorageFailed":
@@ -77,7 +82,8 @@ class StorageFailed(BlobError):
 class DiskFull(StorageFailed):
     """The image directory's disk is full, or would have less than `images.min_free` left."""
 
-    status, title = 507, "Disk full"
+    status = 507
+    title = "Disk full"
 
     def __init__(self, directory: Path) -> None:
         super().__init__(f"the disk of {directory} is full: free some space, or run 'swarmlet image prune'")

@@ -75,7 +75,8 @@ def decode_listing(encoded: bytes, disk_bytes_max: int) -> Listing:
 
 def split_contents(listing: Listing, contents: bytes) -> dict[str, bytes]:
     """Return the contents of a small bundle's files by path."""
-    files, offset = {}, 0
+    files = {}
+    offset = 0
     for entry in listing.entries:
         if entry.signature.startswith(FILE):
             files[entry.path] = contents[offset : offset + entry.size_bytes]

@@ -35,7 +35,9 @@ class _Collector:
     """The collections of one term."""
 
     def __init__(self, term: Term, membership: Memberlist) -> None:
-        self._term, self._membership, self._collected_at = term, membership, -inf
+        self._term = term
+        self._membership = membership
+        self._collected_at = -inf
 
     async def step(self) -> StepResult:
         nodes = self._membership.observed().nodes.values()

@@ -26,7 +26,8 @@ from swarmlet.model.spec import parse_declared_health_check
 if TYPE_CHECKING:
     from swarmlet.features.images.services import ImageServices
 
-ACCOUNT_FILES, PROGRAM_DIRECTORIES = ("/etc/passwd", "/etc/group"), ("/bin", "/usr/bin")
+ACCOUNT_FILES = ("/etc/passwd", "/etc/group")
+PROGRAM_DIRECTORIES = ("/bin", "/usr/bin")
 FILE_BYTES_MAX = 1 << 20
 CACHED_IMAGES_MAX = 32
 """The number of cached inspections. One can take minutes, and a migration repeats them during its downtime."""
@@ -44,7 +45,8 @@ async def inspect_image(images: "ImageServices", name: str, *, needs_files: bool
     """
     if "@" not in name:
         return ImageFacts(problem="it is not pinned to a digest: push it to a registry, and deploy again")
-    facts, blobs = ImageFacts(), images.distributor
+    facts = ImageFacts()
+    blobs = images.distributor
     try:
         async with asyncio.timeout_at(deadline):
             manifest = (await images.resolver.resolve(name)).manifest
@@ -55,7 +57,8 @@ async def inspect_image(images: "ImageServices", name: str, *, needs_files: bool
             facts = await asyncio.to_thread(_parse_config, content)
             if not needs_files and not facts.volumes:
                 return facts
-            key, cache = tuple(blob.digest for blob in (config, *layers)), images.inspected
+            key = tuple(blob.digest for blob in (config, *layers))
+            cache = images.inspected
             if key in cache:
                 return cache[key]
             for layer in layers:
@@ -104,7 +107,8 @@ def _parse_config(content: bytes) -> ImageFacts:
 
 def _apply_layer(lower: dict[str, str], layer: Path, volumes: Sequence[str]) -> dict[str, str]:
     """Return the account files with their content, and the programs and volumes without it, after a layer's changes."""
-    added, removed = {}, []
+    added = {}
+    removed = []
     with tarfile.open(layer) as archive:
         for entry in archive:
             directory, name = split(path := normpath("/" + entry.name.lstrip("/")))

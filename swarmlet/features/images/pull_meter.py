@@ -39,7 +39,8 @@ class PullMeter:
                 self._has_started.clear()
                 await self._has_started.wait()
             await asyncio.sleep(PUBLISH_INTERVAL_S)
-            now, pulls = asyncio.get_running_loop().time(), self._measure()
+            now = asyncio.get_running_loop().time()
+            pulls = self._measure()
             seen_at = {key: at for key, at in seen_at.items() if now - at < LINGER_S} | dict.fromkeys(pulls, now)
             for key in seen_at.keys() - pulls.keys():
                 pulls[key] = published[key].model_copy(update={"has_ended": True})
@@ -50,7 +51,8 @@ class PullMeter:
     def _measure(self) -> dict[str, PullProgress]:
         pulls: dict[str, PullProgress] = {}
         for key, measure in self._running:
-            pull, others = measure(), pulls.get(key, PullProgress(done_bytes=0, total_bytes=0))
+            pull = measure()
+            others = pulls.get(key, PullProgress(done_bytes=0, total_bytes=0))
             pulls[key] = PullProgress(
                 done_bytes=pull.done_bytes + others.done_bytes, total_bytes=pull.total_bytes + others.total_bytes
             )

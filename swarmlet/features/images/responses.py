@@ -59,7 +59,8 @@ async def blob_response(
     response = web.StreamResponse(headers=content_headers(digest, end - start))
     if byte_range.start is not None:
         if start >= end:
-            message, headers = f"the blob has only {size_bytes} bytes", {"Content-Range": f"bytes */{size_bytes}"}
+            message = f"the blob has only {size_bytes} bytes"
+            headers = {"Content-Range": f"bytes */{size_bytes}"}
             return error_response(ErrorCode.SIZE_INVALID, message, HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE, headers)
         response.set_status(HTTPStatus.PARTIAL_CONTENT)
         response.headers["Content-Range"] = f"bytes {start}-{end - 1}/{size_bytes}"

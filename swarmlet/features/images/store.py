@@ -53,7 +53,8 @@ DISK_TIMEOUT_S = 120.0
 UPLOAD_IDLE_S = 3600.0
 UPLOAD_STALL_S = 60.0
 QUARANTINE_S = 7 * 86400.0
-_SIZE, _CRC = struct.Struct("!Q"), struct.Struct("!I")
+_SIZE = struct.Struct("!Q")
+_CRC = struct.Struct("!I")
 
 T = TypeVar("T")
 log = structlog.get_logger()
@@ -63,7 +64,8 @@ class BlobStore:
     """The blobs on this node's disk. All methods may raise `StorageFailed`, of which `DiskFull` is a kind."""
 
     def __init__(self, directory: Path, min_free_bytes: int = 0) -> None:
-        self.directory, self.min_free_bytes = directory, min_free_bytes
+        self.directory = directory
+        self.min_free_bytes = min_free_bytes
         self.uploads: dict[str, Upload] = {}
         """The unfinished uploads, by id."""
         self.changed = ChangeSignal()
@@ -141,7 +143,8 @@ class BlobStore:
         for upload in list(self.uploads.values()):
             if not upload.is_busy and time.monotonic() - upload.active_at > UPLOAD_IDLE_S:
                 await upload.discard()
-        uploads, quarantine = self.directory / "uploads", self.directory / "quarantine"
+        uploads = self.directory / "uploads"
+        quarantine = self.directory / "quarantine"
         stale = [uploads / name for name in await self.run(_list_files, uploads) if name not in self.uploads]
         quarantined = await self.run(_list_files, quarantine)
         stale += [quarantine / name for name, at in quarantined.items() if time.time() - at > QUARANTINE_S]
@@ -190,7 +193,8 @@ class BlobStore:
         return size_bytes
 
     def _read_chunk(self, digest: str, index: int) -> bytes:
-        path, checksums_path = self.path_of(digest), self.path_of(digest, "checksums")
+        path = self.path_of(digest)
+        checksums_path = self.path_of(digest, "checksums")
         chunk = _read_range(path, index * CHUNK_BYTES, CHUNK_BYTES)
         if chunk == b"" and index * CHUNK_BYTES > self._touch(digest):
             return b""
@@ -205,7 +209,8 @@ class BlobStore:
 
     def _verify(self, digest: str) -> bytes:
         """Hash a blob, and rewrite and return its checksums, or else quarantine it and raise `BlobMissing`."""
-        hasher, path = _Hasher(), self.path_of(digest)
+        hasher = _Hasher()
+        path = self.path_of(digest)
         while chunk := _read_range(path, hasher.size_bytes, CHUNK_BYTES):
             hasher.update(chunk)
         if chunk is not None and hasher.digest == digest:
@@ -227,7 +232,8 @@ class Upload:
     """A blob that is being written. It is discarded if the disk fails, or if it is left idle for an hour."""
 
     def __init__(self, store: BlobStore, repository: str) -> None:
-        self.id, self.repository = secrets.token_hex(16), repository
+        self.id = secrets.token_hex(16)
+        self.repository = repository
         self.size_bytes = 0
         """How much was accepted, and so the offset at which a client resumes."""
         self.digest = ""
@@ -236,7 +242,9 @@ class Upload:
         self.active_at = time.monotonic()
         self.changed = ChangeSignal()
         """Notified when more can be read, and when the upload is finished or discarded."""
-        self._store, self._path, self._hasher = store, store.directory / "uploads" / self.id, _Hasher()
+        self._store = store
+        self._path = store.directory / "uploads" / self.id
+        self._hasher = _Hasher()
         self._buffer: list[bytes] = []
         self._flushed_bytes = 0
         self._writing: asyncio.Task[StorageFailed | None] | None = None
@@ -256,7 +264,8 @@ class Upload:
             TransferFailed: If the stream stalls, or the upload would exceed `size_bytes_max`.
         """
         self._check_available()
-        self.is_busy, source = True, aiter(chunks)
+        self.is_busy = True
+        source = aiter(chunks)
         self._store.writer_count += 1
         try:
             while True:
@@ -328,7 +337,9 @@ class Upload:
     async def _flush(self) -> None:
         await self._wait_written()
         if self._buffer and self.is_open:
-            pieces, self._buffer, self._flushed_bytes = self._buffer, [], self.size_bytes
+            pieces = self._buffer
+            self._buffer = []
+            self._flushed_bytes = self.size_bytes
             self._writing = asyncio.create_task(self._write_in_thread(pieces))
 
     async def _wait_written(self) -> None:
@@ -388,7 +399,9 @@ class _Hasher:
 
     def __init__(self) -> None:
         self.size_bytes = 0
-        self._sha256, self._crcs, self._crc = hashlib.sha256(), bytearray(), 0
+        self._sha256 = hashlib.sha256()
+        self._crcs = bytearray()
+        self._crc = 0
 
     @property
     def digest(self) -> str:
@@ -403,7 +416,8 @@ class _Hasher:
         self._sha256.update(content)
         rest = memoryview(content)
         while piece := rest[: CHUNK_BYTES - self.size_bytes % CHUNK_BYTES]:
-            self._crc, rest = zlib.crc32(piece, self._crc), rest[len(piece) :]
+            self._crc = zlib.crc32(piece, self._crc)
+            rest = rest[len(piece) :]
             self.size_bytes += len(piece)
             if self.size_bytes % CHUNK_BYTES == 0:
                 self._crcs += _CRC.pack(self._crc)

@@ -28,7 +28,9 @@ class VisibleImages:
     """The images of one snapshot, as one caller may see them."""
 
     def __init__(self, snapshot: ClusterSnapshot, principal: Principal) -> None:
-        self._snapshot, self._state, self._principal = snapshot, snapshot.state, principal
+        self._snapshot = snapshot
+        self._state = snapshot.state
+        self._principal = principal
 
     def find(self, name: str) -> tuple[ImageManifest, str]:
         """Return the manifest that a full or short name refers to, and its tag if the name has no digest.

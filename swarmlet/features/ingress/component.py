@@ -38,8 +38,10 @@ class CertificatesComponent(AgentComponent):
         cluster = agent.get(ClusterComponent)
         config = cluster.config
         secrets = agent.get(SecretsComponent)
-        consensus, vault = cluster.consensus, cluster.vault
-        self._cluster, self._data_plane = cluster, agent.get(DataPlaneController)
+        consensus = cluster.consensus
+        vault = cluster.vault
+        self._cluster = cluster
+        self._data_plane = agent.get(DataPlaneController)
         self._controller = CertificateController(vault, config.cluster)
         self._acme = AcmeSettings()
         self._outbound = agent.outbound
@@ -88,7 +90,8 @@ def acme_ordering_factory(
         return AcmeClient(outbound, acme.directory, key, account, acme.ca_file)
 
     def made(records: CertificateStore) -> AcmeOrderManager:
-        settings, dns = AcmeOptions(acme.directory, acme.dns_command is not None), DnsChallengeRecords(acme.dns_command)
+        settings = AcmeOptions(acme.directory, acme.dns_command is not None)
+        dns = DnsChallengeRecords(acme.dns_command)
         return AcmeOrderManager(settings, acme.email, connect, dns, records, vault, clock, SystemRandom())
 
     return made

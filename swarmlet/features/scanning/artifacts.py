@@ -11,10 +11,12 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
 DATABASE_REPOSITORY = f"{SYSTEM_NAMESPACE}/vulnerability-database"
-CURRENT_TAG, CANDIDATE_TAG = "current", "candidate"
+CURRENT_TAG = "current"
+CANDIDATE_TAG = "candidate"
 """They protect the archives from garbage collection."""
 SYFT_JSON = "application/vnd.syft+json"
-REPORT, DATABASE = "application/vnd.swarmlet.vulnerabilities.v1+json", "application/vnd.swarmlet.grype-database.v6"
+REPORT = "application/vnd.swarmlet.vulnerabilities.v1+json"
+DATABASE = "application/vnd.swarmlet.grype-database.v6"
 
 
 async def read_layer(distributor: Distributor, state: ClusterState, repository: str, digest: str, index: int) -> bytes:

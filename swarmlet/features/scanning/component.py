@@ -27,16 +27,20 @@ class ScanningComponent(AgentComponent):
 
     def __init__(self, agent: AgentContext) -> None:
 
-        self._agent, self._cluster = agent, agent.get(ClusterComponent)
+        self._agent = agent
+        self._cluster = agent.get(ClusterComponent)
         self._config = self._cluster.config
         self._scanner: Scanner | None = None
 
     @override
     def configure(self, config: Config) -> None:
-        self._config, settings = config, config.scanning
+        self._config = config
+        settings = config.scanning
         if self._scanner is not None:
-            self._scanner.url, tools = settings.database_url, self._scanner.tools
-            tools.syft_image, tools.grype_image = settings.syft_image, settings.grype_image
+            self._scanner.url = settings.database_url
+            tools = self._scanner.tools
+            tools.syft_image = settings.syft_image
+            tools.grype_image = settings.grype_image
 
     @override
     def loops(self) -> list[Loop]:
@@ -71,7 +75,9 @@ class ScanningComponent(AgentComponent):
         from swarmlet.features.scanning.tools import ScanTools
         from swarmlet.node.runtime.podman.runtime import PodmanRuntime
 
-        cluster, runtime, settings = self._cluster, self._agent.get(Runtime), self._config.scanning
+        cluster = self._cluster
+        runtime = self._agent.get(Runtime)
+        settings = self._config.scanning
         assert isinstance(runtime, PodmanRuntime)
         tools = ScanTools(
             self._config.images.dir / "scanning",

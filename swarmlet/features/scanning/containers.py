@@ -51,7 +51,8 @@ async def _pull_tool(runtime: Runtime, image: str) -> None:
 async def run_tool(runtime: PodmanRuntime, node: NodeId, run: ToolRun, memory_bytes: int) -> str:
     """Run a tool to its end, and return its last lines. Raises `ScanFailed` or `ScannerUnavailable`."""
     await _pull_tool(runtime, run.image)
-    engine, name = runtime.engine, f"swarmlet-scan-{node}"
+    engine = runtime.engine
+    name = f"swarmlet-scan-{node}"
     local_image = await resolve_image_name(engine, run.image)
     try:
         with suppress(NoSuchContainer):

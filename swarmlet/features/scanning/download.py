@@ -21,7 +21,8 @@ from swarmlet.outbound.rules import OutboundRules
 
 TIMEOUT_S = 3600.0
 STALL_S = 30.0
-LISTING_BYTES_MAX, ARCHIVE_BYTES_MAX = 64 << 10, 4 << 30
+LISTING_BYTES_MAX = 64 << 10
+ARCHIVE_BYTES_MAX = 4 << 30
 
 
 class _Listing(msgspec.Struct):

@@ -71,10 +71,12 @@ def may_scan(state: ClusterState, observed: ObservedState, node: NodeId) -> bool
 
     Gossip differs between nodes, so it only decides who takes over. The store decides who scans.
     """
-    scanner, candidates = get_scanner_state(state), list_scanners(state, observed)
+    scanner = get_scanner_state(state)
+    candidates = list_scanners(state, observed)
 
     def rate(candidate: NodeId) -> int:
-        facts, usage = observed.nodes[candidate].facts, observed.usage.get(candidate, NodeUsage())
+        facts = observed.nodes[candidate].facts
+        usage = observed.usage.get(candidate, NodeUsage())
         assert facts is not None
         used_bytes = sum(kibibytes for _, kibibytes in usage.tasks.values()) * 1024
         room_bytes = facts.memory_bytes - used_bytes - count_unused_reservations(state, observed, candidate)
@@ -90,7 +92,8 @@ def count_unused_reservations(state: ClusterState, observed: ObservedState, node
     """Return the bytes of memory that the scheduler has promised to a node's tasks, and that they do not use yet."""
     unused_bytes = 0
     for task in state.tasks_on(node):
-        status, usage = observed.status(node, task.id), observed.usage_of(node, task.id)
+        status = observed.status(node, task.id)
+        usage = observed.usage_of(node, task.id)
         if task.desired is DesiredTaskState.RUN and (status is None or status.phase is not Phase.EXITED):
             unused_bytes += max(0, task.template.reservations.memory_bytes - (usage.memory_bytes if usage else 0))
     return unused_bytes
@@ -98,7 +101,8 @@ def count_unused_reservations(state: ClusterState, observed: ObservedState, node
 
 def describe_shortage(state: ClusterState, observed: ObservedState) -> str:
     """Return what each voter lacks if none of them has room to scan, or else an empty string."""
-    shortages, candidates = get_scanner_state(state).shortages, list_scanners(state, observed)
+    shortages = get_scanner_state(state).shortages
+    candidates = list_scanners(state, observed)
     if not shortages.keys() >= set(candidates):
         return ""
     return "; ".join(f"{observed.nodes[node].name} {shortages[node]}" for node in candidates)
@@ -135,7 +139,8 @@ def end_turn(turns: Mapping[str, float], stack: str, started_at: float, now: flo
 
 def build_scan_request(state: ClusterState, image: str, stack: str, now: float) -> Transaction:
     """Request a scan of a pinned image unless its result is current, and end any backoff that would delay it."""
-    assessment, scanner = assess_image(state, image, now), get_scanner_state(state)
+    assessment = assess_image(state, image, now)
+    scanner = get_scanner_state(state)
     if (scan := assessment.scan) is None:
         return Transaction((), ())
     if assessment.status in (ScanStatus.CLEAN, ScanStatus.VULNERABLE) and has_referrers(state, scan):
@@ -181,7 +186,8 @@ def count_failure(previous: ScanFailure | None, reason: str, now: float) -> Scan
 
 def _list_steps(state: ClusterState, architectures: tuple[str, ...]) -> Iterator[Step]:
     """Yield all steps, the most urgent first."""
-    scanner, desired = get_scanner_state(state), list[tuple[ImageScan, str]]()
+    scanner = get_scanner_state(state)
+    desired = list[tuple[ImageScan, str]]()
     for scan in (stored.value for stored in state.tables[IMAGE_SCANS].objects.values()):
         if scan.digest not in state.image_manifests.get(scan.repository, ()):
             yield Step(Action.FORGET, scan=scan)

@@ -7,7 +7,8 @@ from swarmlet.workloads.admission.policies import vulnerabilities
 
 def list_scanner_problems(snapshot: ClusterSnapshot) -> list[str]:
     """Return the problems for `swarmlet status`. A missing database is none: many clusters do without."""
-    shortage, too_old = find_shortage(snapshot), vulnerabilities.get_scanner_state(snapshot.state).version_problem
+    shortage = find_shortage(snapshot)
+    too_old = vulnerabilities.get_scanner_state(snapshot.state).version_problem
     return list(filter(None, (shortage and f"vulnerability scans are waiting: {shortage}", too_old)))
 
 

@@ -117,7 +117,8 @@ def list_vulnerabilities(groups: Iterable[FindingGroup]) -> list[str]:
 
 
 def _to_finding(match: _Match, platform: str) -> Finding:
-    vulnerability, package = match.vulnerability, match.artifact
+    vulnerability = match.vulnerability
+    package = match.artifact
     severity = vulnerability.severity.lower()
     return Finding(
         id=vulnerability.id,

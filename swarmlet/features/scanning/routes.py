@@ -42,10 +42,12 @@ routes = Routes()
 @routes.view(endpoints.LIST_SCANS, in_thread=True)
 def list_scans(snapshot: ClusterSnapshot, call: Call[None, VulnerabilityQuery]) -> list[schema.ScanSummary]:
     """List the vulnerability status of each image that a service runs."""
-    requested, rows = call.query.vulnerability.upper(), []
+    requested = call.query.vulnerability.upper()
+    rows = []
     for service, images in sorted(vulnerabilities.list_running_images(snapshot.state).items()):
         for image in images:
-            row, scan = _summarize(snapshot, image, service), vulnerabilities.get_scan(snapshot.state, image)
+            row = _summarize(snapshot, image, service)
+            scan = vulnerabilities.get_scan(snapshot.state, image)
             names = (group.vulnerabilities.upper().replace("/", " ").split() for group in (scan.groups if scan else ()))
             if requested and any(requested in group for group in names):
                 row.is_affected = True
@@ -58,7 +60,8 @@ def list_scans(snapshot: ClusterSnapshot, call: Call[None, VulnerabilityQuery]) 
 @routes.handle(endpoints.REQUEST_SCAN)
 async def request_scan(call: Call[ScanRequest]) -> WriteReply:
     """Scan an image unless its result is current. A failed scan or download is retried at once."""
-    agent, request = call.agent, call.body
+    agent = call.agent
+    request = call.body
     await agent.consensus.read_barrier()
     image, _ = _resolve(call, snapshot := agent.take_snapshot(), request.image, Permission.DEPLOY)
     if request.stack:
@@ -75,10 +78,13 @@ async def get_report(snapshot: ClusterSnapshot, call: Call[None, ScanQuery]) -> 
     """Return the findings of an image's latest scan."""
     distributor = call.agent.get(ImageServices).distributor
     image, service = _resolve(call, snapshot, call.query.image, Permission.READ)
-    summary, scan = _summarize(snapshot, image, service), vulnerabilities.get_scan(snapshot.state, image)
-    contents, platforms = [], []
+    summary = _summarize(snapshot, image, service)
+    scan = vulnerabilities.get_scan(snapshot.state, image)
+    contents = []
+    platforms = []
     if scan is not None and not has_referrers(snapshot.state, scan):
-        summary.status, summary.reason = ScanStatus.PENDING, "waiting for the scan, because its report was deleted"
+        summary.status = ScanStatus.PENDING
+        summary.reason = "waiting for the scan, because its report was deleted"
     elif scan is not None and summary.status is not ScanStatus.PENDING:  # clients poll meanwhile
         platforms = [part.platform for part in scan.platforms]
         read = partial(artifacts.read_layer, distributor, snapshot.state, scan.repository)
@@ -97,14 +103,16 @@ async def get_report(snapshot: ClusterSnapshot, call: Call[None, ScanQuery]) -> 
 async def get_sbom(snapshot: ClusterSnapshot, call: Call[None, SbomQuery]) -> web.StreamResponse:
     """Return the CycloneDX SBOM of a scanned image."""
     query = call.query
-    state, (image, _) = snapshot.state, _resolve(call, snapshot, query.image, Permission.INSPECT)
+    state = snapshot.state
+    (image, _) = _resolve(call, snapshot, query.image, Permission.INSPECT)
     scan = vulnerabilities.get_scan(state, image)
     parts = [part for part in (scan.platforms if scan else ()) if query.platform in ("", part.platform)]
     if len({part.platform for part in parts}) > 1:
         raise web.HTTPConflict(text=f"pass --platform with one of {', '.join(part.platform for part in parts)}")
     if scan is None or not parts or (manifest := find_manifest(state, scan.repository, parts[0].sbom)) is None:
         raise NotFound(f"{quote_for_message(query.image)} has no such SBOM: see 'swarmlet image scan IMAGE'")
-    distributor, layer = call.agent.get(ImageServices).distributor, manifest.blobs[1].digest
+    distributor = call.agent.get(ImageServices).distributor
+    layer = manifest.blobs[1].digest
     await distributor.ensure(scan.repository, layer)
     async with (
         stream_response(call.request, {"Content-Type": schema.CYCLONEDX}) as response,
@@ -119,7 +127,8 @@ async def get_sbom(snapshot: ClusterSnapshot, call: Call[None, SbomQuery]) -> we
 def get_database(snapshot: ClusterSnapshot, _call: Call) -> schema.DatabaseView:
     """Return the age of the vulnerability database, and any problem with it or with the scanner."""
     scanner = vulnerabilities.get_scanner_state(snapshot.state)
-    database, problem = scanner.database, scanner.tool_failure.reason if scanner.tool_failure else ""
+    database = scanner.database
+    problem = scanner.tool_failure.reason if scanner.tool_failure else ""
     has_scanner = bool(list_scanners(snapshot.state, snapshot.observed))
     return schema.DatabaseView(
         digest=database.digest if database else None,
@@ -143,7 +152,8 @@ async def upload_database_part(call: Call) -> DatabasePartView:
 @routes.handle(endpoints.IMPORT_VULNERABILITY_DATABASE)
 async def import_database(call: Call[DatabaseImportRequest]) -> DatabasePartView:
     """Make uploaded parts the candidate database, and return its digest. It is used once grype has accepted it."""
-    agent, request = call.agent, call.body
+    agent = call.agent
+    request = call.body
     await agent.consensus.read_barrier()
     blobs = agent.consensus.replica.state.image_blobs
     if not all(part in blobs and artifacts.DATABASE_REPOSITORY in blobs[part].value.uploads for part in request.parts):
@@ -156,7 +166,8 @@ async def import_database(call: Call[DatabaseImportRequest]) -> DatabasePartView
 
 def _resolve(call: Call, snapshot: ClusterSnapshot, name: str, permission: Permission) -> tuple[str, str]:
     """Return the image that a name or a service refers to, pinned if it is in the registry, and the service if any."""
-    principal, service = call.principal, snapshot.state.services.get(ServiceId(name))
+    principal = call.principal
+    service = snapshot.state.services.get(ServiceId(name))
     if service is not None and principal.can_read(name):
         check_permission(principal, permission, service.value.stack)
         return service.value.spec.template.image, name
@@ -170,9 +181,13 @@ def _resolve(call: Call, snapshot: ClusterSnapshot, name: str, permission: Permi
 
 
 def _summarize(snapshot: ClusterSnapshot, image: str, service: str) -> schema.ScanSummary:
-    state, assessment = snapshot.state, vulnerabilities.assess_image(snapshot.state, image, snapshot.now)
-    status, reason, scan = assessment.status, assessment.reason, assessment.scan
-    counts, violations = Counter[Severity](), []
+    state = snapshot.state
+    assessment = vulnerabilities.assess_image(snapshot.state, image, snapshot.now)
+    status = assessment.status
+    reason = assessment.reason
+    scan = assessment.scan
+    counts = Counter[Severity]()
+    violations = []
     if scan is not None:
         subject = ServiceId(service or owning_stack(scan.repository) or CLUSTER_SCOPE)
         violations = vulnerabilities.find_violations(state, subject, scan, snapshot.now)
@@ -181,9 +196,11 @@ def _summarize(snapshot: ClusterSnapshot, image: str, service: str) -> schema.Sc
         action = vulnerabilities.get_vulnerability_policy(state, subject.partition(".")[0]).action
         is_scan_expected = scan.requested_by or (service and action is not VulnerabilityAction.IGNORE)
         if status is ScanStatus.PENDING and not list_scanners(state, snapshot.observed):
-            status, reason = ScanStatus.UNKNOWN, NO_SCANNER
+            status = ScanStatus.UNKNOWN
+            reason = NO_SCANNER
         elif status is ScanStatus.PENDING and not is_scan_expected:
-            status, reason = ScanStatus.UNKNOWN, "it has no current scan: run 'swarmlet image scan IMAGE'"
+            status = ScanStatus.UNKNOWN
+            reason = "it has no current scan: run 'swarmlet image scan IMAGE'"
         elif status is ScanStatus.PENDING and (shortage := planning.describe_shortage(state, snapshot.observed)):
             reason = f"waiting for room to scan: {shortage}"
     return schema.ScanSummary(

@@ -53,7 +53,8 @@ from swarmlet.workloads.admission.policies.vulnerabilities import get_scanner_st
 
 PLANNING_PAUSE_S = 0.5
 """Limits the cost of planning in a busy cluster."""
-IDLE_S, INTERRUPTED_PAUSE_S = 60.0, 10.0
+IDLE_S = 60.0
+INTERRUPTED_PAUSE_S = 10.0
 """`IDLE_S` bounds the time to take over from a scanner that has failed."""
 COMMIT_ATTEMPTS_MAX = 10
 PLATFORMS_MAX = 8
@@ -79,10 +80,13 @@ class Scanner:
         url: str,
     ) -> None:
         """`url` is where the database is downloaded from. Empty disables downloads."""
-        self._consensus, self._membership, self._distributor = consensus, membership, distributor
+        self._consensus = consensus
+        self._membership = membership
+        self._distributor = distributor
         self._clocks = clocks
         self._outbound = outbound
-        self.tools, self.url = tools, url
+        self.tools = tools
+        self.url = url
         self.counters = {"steps": 0, "failures": 0}
         self._turns: dict[str, float] = {}
 
@@ -124,7 +128,9 @@ class Scanner:
 
     async def _take(self, step: Step) -> None:
         self.counters["steps"] += 1
-        scan, candidate, started_at = step.scan, self._scanner.candidate, time.monotonic()
+        scan = step.scan
+        candidate = self._scanner.candidate
+        started_at = time.monotonic()
         takeover = build_takeover(self._state, node := self._consensus.node_id, self.tools.grype_image)
         try:
             if step.action is not Action.FORGET and (self.url or step.action is not Action.CHECK_DATABASE):
@@ -156,7 +162,9 @@ class Scanner:
                 self._turns = end_turn(self._turns, step.stack, started_at, time.monotonic())
 
     async def _record_failure(self, step: Step, candidate: VulnerabilityDatabase | None, error: Exception) -> None:
-        scanner, now, reason = self._scanner, self._clocks.now(), str(error) or type(error).__name__
+        scanner = self._scanner
+        now = self._clocks.now()
+        reason = str(error) or type(error).__name__
         if isinstance(error, ScannerUnavailable):
             await self._update(tool_failure=count_failure(scanner.tool_failure, reason, now))
         elif step.scan is not None:
@@ -188,7 +196,8 @@ class Scanner:
         database = candidate.model_copy(update={"built_at": unpacked.built_at})
 
         def build(state: ClusterState) -> Transaction:
-            waiting, now = get_scanner_state(state).candidate, self._clocks.now()
+            waiting = get_scanner_state(state).candidate
+            now = self._clocks.now()
             manifest = require_manifest(state, DATABASE_REPOSITORY, database.digest)
             return build_scanner_update(
                 state,
@@ -232,7 +241,9 @@ class Scanner:
 
     async def _scan_platforms(self, scan: ImageScan, database: VulnerabilityDatabase | None) -> None:
         architectures = list_architectures(self._membership.observed())
-        platforms, reports, referrers = [], [], []
+        platforms = []
+        reports = []
+        referrers = []
         for image in await self._select_images(scan, architectures):
             await self.tools.reset()
             sbom, inventory = await self._ensure_sbom(scan, image)

@@ -27,7 +27,8 @@ FREE_BYTES_MIN = 512 << 20
 """A tool is stopped when it leaves less on the disk. A small layer can unpack to any size."""
 DATABASE_BYTES = 2 << 30
 """An unpacked database with its archive and temporary files, and some growth."""
-MEMORY_BYTES_MIN, HEADROOM_BYTES = 320 << 20, 64 << 20
+MEMORY_BYTES_MIN = 320 << 20
+HEADROOM_BYTES = 64 << 20
 """The least memory with which a tool starts, and the free memory that its limit leaves to the node."""
 POLL_S = 0.25
 ARCHIVE_SUFFIXES = {b"\x28\xb5\x2f\xfd": ".tar.zst", b"\x1f\x8b": ".tar.gz", b"\xfd7zXZ": ".tar.xz", b"SQLite": ".db"}
@@ -91,8 +92,11 @@ class ScanTools:
     ) -> None:
         """`free_memory` returns the bytes that are available on this node and that no task has reserved."""
         self._free_memory = free_memory
-        self._run_tool, self.syft_image, self.grype_image = run, syft_image, grype_image
-        self._scratch, self._databases = directory / "scratch", directory / "databases"
+        self._run_tool = run
+        self.syft_image = syft_image
+        self.grype_image = grype_image
+        self._scratch = directory / "scratch"
+        self._databases = directory / "databases"
         self.input, self._output, self._temporary = (self._scratch / name for name in ("input", "output", "tmp"))
         self._tested_database = ""
         """The last database with which grype has reported an unsupported distribution."""
@@ -143,7 +147,8 @@ class ScanTools:
         environment = {**GRYPE_ENVIRONMENT, "GRYPE_LOG_LEVEL": "debug", "GRYPE_LOG_FILE": "/output/log"}
         arguments = ("sbom:/input/syft.json", "-o", "json=/output/grype.json")
         await self._run(self.grype_image, arguments, environment, read_only={"/db": self._path_of(database)})
-        output, debug_log = await self._read_output("grype.json"), await self._read_output("log")
+        output = await self._read_output("grype.json")
+        debug_log = await self._read_output("log")
         try:
             return await asyncio.to_thread(parse_report, inventory, output, debug_log, platform)
         except ValueError as error:
@@ -164,7 +169,8 @@ class ScanTools:
                 raise ScanFailed("it is neither a .tar.zst, .tar.gz or .tar.xz archive nor a vulnerability.db")
             return archive.rename(self.input / f"vulnerability{suffix}").name
 
-        name, mount = await asyncio.to_thread(prepare), {"/db": self._output}
+        name = await asyncio.to_thread(prepare)
+        mount = {"/db": self._output}
         too_old = f"{self.grype_image} is too old for the vulnerability database"
         try:
             await self._run(self.grype_image, ("db", "import", f"/input/{name}"), GRYPE_ENVIRONMENT, writable=mount)
@@ -174,9 +180,11 @@ class ScanTools:
                 raise DatabaseTooNew(f"{too_old}, and cannot load it: {UPGRADE_HINT} ({error})") from error
             raise
         try:
-            described, imported = json.loads(status), json.loads(await self._read_output("6/import.json"))
+            described = json.loads(status)
+            imported = json.loads(await self._read_output("6/import.json"))
             built_at = datetime.fromisoformat(described["built"]).timestamp()
-            schema, known = _parse_schema(described["schemaVersion"]), _parse_schema(imported["client_version"])
+            schema = _parse_schema(described["schemaVersion"])
+            known = _parse_schema(imported["client_version"])
         except (ValueError, KeyError, TypeError) as error:
             raise ScanFailed("grype did not report its age and schema") from error
         versions = ", not ".join(".".join(map(str, version)) for version in (known, schema))

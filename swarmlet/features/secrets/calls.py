@@ -32,7 +32,8 @@ from swarmlet.model.state import ClusterState
 from swarmlet.workloads.encryption.templates import decrypt_template_field
 from swarmlet.workloads.seeds import list_bundle_versions
 
-CAUGHT_UP_WITHIN_S, CALL_TIMEOUT_S = 2.0, 5.0
+CAUGHT_UP_WITHIN_S = 2.0
+CALL_TIMEOUT_S = 5.0
 VOTERS_TRIED_MAX = 3
 AUDITED_TARGETS_MAX = 50
 T = TypeVar("T", bound=Sequence[str])
@@ -74,11 +75,9 @@ def _own_task(state: ClusterState, node: NodeId, task_id: TaskId) -> Task:
 def authorized_secret_values(state: ClusterState, node: NodeId, task_id: TaskId) -> list[SecretValue]:
     """Return the secret values that a node may decrypt for one of its tasks. Raises `KeysRefused`."""
     task = _own_task(state, node, task_id)
-    values, secrets, stack = (
-        state.tables[SECRET_VALUES].objects,
-        state.tables[SECRETS].objects,
-        task.service.split(".")[0],
-    )
+    values = state.tables[SECRET_VALUES].objects
+    secrets = state.tables[SECRETS].objects
+    stack = task.service.split(".")[0]
     for file in task.template.files:
         if file.value and (file.value not in values or not secrets[file.secret_id].value.is_mountable_by(stack)):
             raise KeysRefused(f"the {file.kind} {file.source} was removed, or the stack's access was revoked")
@@ -91,8 +90,11 @@ class VoterKeyRpc:
     def __init__(
         self, consensus: Consensus, membership: Memberlist, network: PeerNetwork, vault: Vault, audit: AuditLog
     ) -> None:
-        self._consensus, self._membership, self._network = consensus, membership, network
-        self._vault, self._audit = vault, audit
+        self._consensus = consensus
+        self._membership = membership
+        self._network = network
+        self._vault = vault
+        self._audit = audit
         self.node_id = network.node_id
 
     @property
@@ -158,7 +160,9 @@ class TaskKeyProvider:
     """Gets the keys and private fields of this node's tasks: from the local vault on a voter, else from a voter."""
 
     def __init__(self, calls: VoterKeyRpc, vault: Vault, cache: KeyCache) -> None:
-        self._calls, self._vault, self._cache = calls, vault, cache
+        self._calls = calls
+        self._vault = vault
+        self._cache = cache
         calls.serve(VALUE_KEYS_RPC, self._value_keys)
         for field, rpc in ENCRYPTED_FIELD_RPCS.items():
             calls.serve(rpc, partial(self._decrypt_field, field))

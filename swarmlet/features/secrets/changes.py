@@ -41,7 +41,9 @@ class SecretWrites:
     """A collector of the secrets and secret values that one transaction writes."""
 
     def __init__(self, state: ClusterState, vault: Vault, now: float) -> None:
-        self._state, self._vault, self._now = state, vault, now
+        self._state = state
+        self._vault = vault
+        self._now = now
         self._secrets: dict[str, Secret] = {}
         self._read: dict[str, Versioned[Secret] | None] = {}
         """Each secret as first read, since the state may change while a deploy waits."""
@@ -55,7 +57,8 @@ class SecretWrites:
 
     def find_identical_value(self, secret: str, envelope: SecretEnvelope) -> str | None:
         """Return the id of the secret's latest value with the same content, or None."""
-        state, vault = self._state, self._vault
+        state = self._state
+        vault = self._vault
         candidates = [value for value in self._values if value[0].secret == secret]
         readable = (
             value for value in secret_values_of(state, secret) if not vault.is_data_key_missing(state, value.value_key)

@@ -23,8 +23,10 @@ from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 from swarmlet.workloads.seeds import find_seeds_in_use
 
-PAUSE_S, INTERVAL_S = 1.0, 60.0
-VALUES_AT_ONCE, FORGOTTEN_AT_ONCE = 8, 100
+PAUSE_S = 1.0
+INTERVAL_S = 60.0
+VALUES_AT_ONCE = 8
+FORGOTTEN_AT_ONCE = 100
 """Limits for one transaction: values of each secret, and secrets."""
 
 log = structlog.get_logger()
@@ -34,7 +36,8 @@ class SecretController:
     """The controller that shares the data key among voters and garbage-collects secret values."""
 
     def __init__(self, consensus: Consensus, vault: Vault) -> None:
-        self._consensus, self._vault = consensus, vault
+        self._consensus = consensus
+        self._vault = vault
 
     def build_duty(self) -> LeaderDuty:
         """Return the duty that deletes unused values."""
@@ -71,7 +74,8 @@ class SecretController:
 
     def problems(self) -> list[str]:
         """Return warnings about secrets whose encryption key is lost."""
-        state, vault = self._consensus.replica.state, self._vault
+        state = self._consensus.replica.state
+        vault = self._vault
         if not vault.is_ready(state):
             return []
         values = state.tables[SECRET_VALUES].objects

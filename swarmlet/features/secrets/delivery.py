@@ -25,7 +25,8 @@ from swarmlet.model.state import ClusterState
 from swarmlet.node.runtime.interface import ContainerFailed, HostResourcesExhausted
 from swarmlet.node.runtime.secret_files import SecretFiles, secret_file_path
 
-MIN_INTERVAL_S, RETRY_S = 0.2, 2.0
+MIN_INTERVAL_S = 0.2
+RETRY_S = 2.0
 SendSignal = Callable[[TaskId, int], Awaitable[None]]
 
 log = structlog.get_logger()
@@ -41,7 +42,10 @@ class SecretDelivery:
         state: Callable[[], ClusterState],
         value_keys: Callable[[TaskId], Awaitable[Mapping[str, bytes]]],
     ) -> None:
-        self._files, self._bundles, self._state, self._value_keys = files, bundles, state, value_keys
+        self._files = files
+        self._bundles = bundles
+        self._state = state
+        self._value_keys = value_keys
         self._running: dict[TaskId, dict[str, int]] = {}
         """For each running task, its versions by value id."""
         self._started = ChangeSignal()

@@ -41,7 +41,9 @@ class SecretEndpoints:
 
     def __init__(self, kind: SecretKind) -> None:
         self.kind = kind
-        path, shown_by, operate = f"/v1/{kind}s/{{name}}", f"swarmlet {kind} ls", in_cluster(Permission.OPERATE)
+        path = f"/v1/{kind}s/{{name}}"
+        shown_by = f"swarmlet {kind} ls"
+        operate = in_cluster(Permission.OPERATE)
         self.list = Endpoint(f"GET /v1/{kind}s", in_any_stack(Permission.READ), reply=list[SecretView])
         self.create = Endpoint(f"POST {path}", operate, body=SecretCreation, dry_run=DryRun.PLAN, shown_by=shown_by)
         self.rotate = Endpoint(
@@ -58,4 +60,5 @@ class SecretEndpoints:
         )
 
 
-SECRETS, CONFIGS = SecretEndpoints(SecretKind.SECRET), SecretEndpoints(SecretKind.CONFIG)
+SECRETS = SecretEndpoints(SecretKind.SECRET)
+CONFIGS = SecretEndpoints(SecretKind.CONFIG)

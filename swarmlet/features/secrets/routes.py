@@ -68,7 +68,8 @@ async def encryption_keys(call: Call) -> EncryptionKeysView:
 @routes.view(endpoints.SECRETS.list)
 def list_secrets(snapshot: ClusterSnapshot, call: Call) -> list[SecretView]:
     """List secrets or configs, with their versions and the services that mount them."""
-    state, principal = snapshot.state, call.principal
+    state = snapshot.state
+    principal = call.principal
     users: dict[str, set[str]] = {}
     for id_ in filter(principal.can_read, state.services):
         for file in state.services[id_].value.spec.template.files:
@@ -102,7 +103,8 @@ def _view(state: ClusterState, secret: Secret, users: dict[str, set[str]], lost:
 @routes.handle(endpoints.SECRETS.create)
 async def create_secret(call: Call[SecretCreation]) -> WriteReply:
     """Create an external secret or config."""
-    vault, request = call.agent.vault, call.body
+    vault = call.agent.vault
+    request = call.body
     if not re.fullmatch(EXTERNAL_NAME_PATTERN, call.path["name"]):
         raise web.HTTPBadRequest(text="not a valid name: use letters, digits and _ . - (a letter or digit first)")
     secret = Secret(kind=_kind(call), name=call.path["name"], stacks=tuple(request.stacks))
@@ -118,7 +120,9 @@ async def rotate_secret(call: Call[SecretRotation]) -> SecretRotationReply:
     """Store a new version of a secret or config, and update all services that mount it."""
     owner = secret_owner_stack(call.path["name"])
     check_permission(call.principal, Permission.OPERATE if owner is None else Permission.DEPLOY, owner)
-    vault, id_, request = call.agent.vault, _id(call), call.body
+    vault = call.agent.vault
+    id_ = _id(call)
+    request = call.body
     envelope = parse_secret_value(vault, id_, request.value)
     if call.is_dry_run:
         # Use a random value: "nothing would change" would confirm a guess without an audit record.
@@ -157,7 +161,8 @@ async def remove_secret(call: Call) -> WriteReply:
 def reveal_secret(snapshot: ClusterSnapshot, call: Call[None, RecipientQuery]) -> EncryptedSecretValue:
     """Return the current value, encrypted for the X25519 public key in `for`."""
     check_permission(call.principal, Permission.READ_SECRETS, secret_owner_stack(call.path["name"]))
-    state, public = snapshot.state, call.query.for_
+    state = snapshot.state
+    public = call.query.for_
     secret = changes.require_secret(state, _id(call)).value
     envelope = call.agent.vault.load_envelope(state, state.tables[SECRET_VALUES].objects[secret.current].value)
     return EncryptedSecretValue(text=envelope.text, keys={public: envelope.wrap_key_for(public, secret.id)})
@@ -174,7 +179,8 @@ async def set_recipients(call: Call[BackupRecipientsRequest]) -> WriteReply:
     """Set the age public keys that can decrypt future backups."""
     from swarmlet.cluster.pki.age import validate_age_recipient
 
-    vault, request = call.agent.vault, call.body
+    vault = call.agent.vault
+    request = call.body
     recipients = tuple(sorted(set(map(validate_age_recipient, request.recipients))))
 
     def make(state: ClusterState) -> transaction.Transaction:

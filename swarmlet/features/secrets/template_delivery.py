@@ -28,7 +28,8 @@ from swarmlet.model.spec import Probe, TaskTemplate
 from swarmlet.model.state import ClusterState
 from swarmlet.node.runtime.interface import HostResourcesExhausted
 
-MIN_INTERVAL_S, RETRY_S = 0.5, 5.0
+MIN_INTERVAL_S = 0.5
+RETRY_S = 5.0
 
 log = structlog.get_logger()
 
@@ -37,7 +38,8 @@ class DecryptedTemplateCache:
     """In-memory cache of the decrypted template fields of local tasks."""
 
     def __init__(self, fetch: Callable[[TaskId, SensitiveField], Awaitable[FieldValue]], texts: TextSource) -> None:
-        self._fetch, self._texts = fetch, texts
+        self._fetch = fetch
+        self._texts = texts
         self._decrypted: dict[str, FieldValue] = {}
         """Plaintext values by ciphertext."""
 

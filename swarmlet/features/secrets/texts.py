@@ -24,7 +24,9 @@ class TextDecryptor:
 
     def __init__(self, calls: VoterKeyRpc, vault: Vault, cache: KeyCache) -> None:
         self.ingress_nodes: Sequence[str] = ()
-        self._calls, self._vault, self._cache = calls, vault, cache
+        self._calls = calls
+        self._vault = vault
+        self._cache = cache
         self._fetched = {text: plaintext.decode() for text, plaintext in cache.entries.items()}
         calls.serve(TEXTS_RPC, self._respond)
 
@@ -69,7 +71,8 @@ class TextDecryptor:
 
 
 def _select_batch(texts: Collection[str]) -> list[str]:
-    batch, length = [], 0
+    batch = []
+    length = 0
     for text in texts:
         batch.append(text)
         if (length := length + len(text)) >= BATCH_CHARACTERS_MAX:

@@ -55,7 +55,9 @@ class BuildContext:
             variables: The client's variables.
             private: The files that hold build secrets, of any service.
         """
-        self.spec, self._folder, self._variables = spec, folder, variables
+        self.spec = spec
+        self._folder = folder
+        self._variables = variables
         self._root = (folder / Path(spec.context).expanduser()).resolve()
         if not strict_paths.is_dir(self._root):
             remedy = "correct 'build', or remove it to run 'image' as it is"
@@ -105,7 +107,8 @@ class BuildContext:
 
     def render_dockerfile(self, platforms: Platforms, replace: Replace, *, is_podman: bool = False) -> str:
         """Return the Dockerfile for an engine, with its images replaced."""
-        spec, (target, native) = self.spec, platforms
+        spec = self.spec
+        (target, native) = platforms
         replacer = ImageReplacer(platforms, replace, spec.contexts, pins_platforms=is_podman and target != native)
         dockerfile = replacer.rewrite(self.dockerfile, self.args, spec.target)
         if not is_podman:
@@ -125,11 +128,13 @@ class BuildContext:
         with tarfile.open(fileobj=output, mode="w") as archive:
             for name, content in added.items():
                 member = tarfile.TarInfo(name)
-                member.size, member.mode = len(content), 0o600
+                member.size = len(content)
+                member.mode = 0o600
                 archive.addfile(member, io.BytesIO(content))
             for name, (status, text) in self._entries.items():
                 member = tarfile.TarInfo(name)
-                member.mode, member.mtime = stat.S_IMODE(status.st_mode), int(status.st_mtime)
+                member.mode = stat.S_IMODE(status.st_mode)
+                member.mtime = int(status.st_mtime)
                 if stat.S_ISREG(status.st_mode):
                     with open_regular_file(self._root / name) as file:
                         member.size = os.fstat(file.fileno()).st_size
@@ -137,7 +142,8 @@ class BuildContext:
                         after = os.fstat(file.fileno())
                     self.is_unchanged &= (after.st_ctime_ns, after.st_size) == (status.st_ctime_ns, status.st_size)
                 else:
-                    member.type, member.linkname = tarfile.SYMTYPE if text else tarfile.DIRTYPE, text
+                    member.type = tarfile.SYMTYPE if text else tarfile.DIRTYPE
+                    member.linkname = text
                     archive.addfile(member)
         output.seek(0)
 
@@ -157,7 +163,8 @@ class BuildContext:
 
     def _walk(self, prefix: str) -> Iterator[tuple[str, _Entry]]:
         for path in sorted((self._root / prefix).iterdir()):
-            name, status = prefix + path.name, path.lstat()
+            name = prefix + path.name
+            status = path.lstat()
             is_excluded = self._rules.excludes(name)
             if stat.S_ISDIR(status.st_mode):
                 is_read = not is_excluded or self._rules.may_include_below(name)

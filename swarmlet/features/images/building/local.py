@@ -32,7 +32,9 @@ class LocalEngine:
     """A working container engine on this machine. Its methods pass output to `show`, and raise `ActionFailed`."""
 
     def __init__(self, name: str, platform: str) -> None:
-        self.name, self.platform, self.is_podman = name, platform, name == "podman"
+        self.name = name
+        self.platform = platform
+        self.is_podman = name == "podman"
         self._temporary_tags: list[str] = []
 
     def prepare_base(self, image: str, platform: str, show: Show, *, checks_for_newer: bool) -> str:
@@ -75,7 +77,8 @@ class LocalEngine:
                 Path(private, str(index)).write_bytes(secret)
                 options.append(f"--secret=id={id_},src={private}/{index}")
             # Docker's containerd store does not know the id that buildx reports (docker/buildx#3952).
-            id_file, tag = Path(private, "id"), "" if self.is_podman else self._make_tag(spec.repository)
+            id_file = Path(private, "id")
+            tag = "" if self.is_podman else self._make_tag(spec.repository)
             switches = {
                 f"--target={spec.target}": spec.target,
                 f"--platform={platform}": platform != self.platform,
@@ -117,7 +120,8 @@ class LocalEngine:
     def _run(self, arguments: list[str], show: Show) -> None:
         # With an attestation, Docker's result is an index whose id differs with every build.
         environment = {**os.environ, "BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
-        pipe, command = subprocess.PIPE, [self.name, *arguments]
+        pipe = subprocess.PIPE
+        command = [self.name, *arguments]
         with subprocess.Popen(  # nosec B603
             command, stdin=subprocess.DEVNULL, stdout=pipe, stderr=subprocess.STDOUT, env=environment
         ) as process:

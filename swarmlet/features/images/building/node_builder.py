@@ -37,10 +37,14 @@ if TYPE_CHECKING:
     from swarmlet.node.runtime.podman.build_inputs import BuildInputs
     from swarmlet.node.runtime.podman.streams import EngineStreams
 
-BUILD_TIMEOUT_S, PRUNE_TIMEOUT_S = 3600.0, 30.0
-BUILDS_WAITING_MAX, LAYERS_REMEMBERED_MAX = 8, 1024
+BUILD_TIMEOUT_S = 3600.0
+PRUNE_TIMEOUT_S = 30.0
+BUILDS_WAITING_MAX = 8
+LAYERS_REMEMBERED_MAX = 1024
 CACHE_AGE_MAX = "168h"
-CPU_PERIOD_US, READ_BYTES, COMPRESSION_LEVEL = 100_000, 1024 * 1024, 3
+CPU_PERIOD_US = 100_000
+READ_BYTES = 1024 * 1024
+COMPRESSION_LEVEL = 3
 _HASH = "[0-9a-f]{64}"
 Show = Callable[[str], Awaitable[None]]
 
@@ -49,8 +53,11 @@ class ImageBuilder:
     """Runs builds on this node, one at a time."""
 
     def __init__(self, config: Config, distributor: Distributor, inputs: "BuildInputs") -> None:
-        self._config, self._distributor, self._inputs = config, distributor, inputs
-        self._lock, self._builds = asyncio.Lock(), 0
+        self._config = config
+        self._distributor = distributor
+        self._inputs = inputs
+        self._lock = asyncio.Lock()
+        self._builds = 0
         self._compressed: dict[str, str] = {}
         """The blobs of recently built layers, by the digest of their uncompressed content."""
 
@@ -92,7 +99,8 @@ class ImageBuilder:
         self, engine: "EngineStreams", request: BuildRequest, context: AsyncIterator[bytes], show: Show
     ) -> str:
         """Run the build and return the image's id, which is the last line of its output."""
-        image, bases = "", {}
+        image = ""
+        bases = {}
         for name in request.images:
             await show(f"getting {name}\n")
             bases[name] = await self._inputs.ensure_base(name, checks_for_newer=request.pull)
@@ -137,7 +145,8 @@ class ImageBuilder:
 
     async def _store_image(self, repository: str, image: str, archive: aiohttp.StreamReader) -> BuiltImage:
         """Store the layers of a Docker archive, in which Podman names each file after its digest."""
-        config, layers = b"", {}
+        config = b""
+        layers = {}
         while (header := await archive.readexactly(tarfile.BLOCKSIZE)).strip(b"\0"):
             member = tarfile.TarInfo.frombuf(header, "utf-8", "replace")
             content = _read_member(archive, member.size)
@@ -153,12 +162,14 @@ class ImageBuilder:
         return BuiltImage(id=image, config=config.decode(), layers=layers)
 
     async def _store_layer(self, repository: str, diff_id: str, content: AsyncIterator[bytes]) -> ImageDescriptor:
-        blob, distributor = None, self._distributor
+        blob = None
+        distributor = self._distributor
         if digest := self._compressed.pop(diff_id, ""):
             with suppress(SwarmletError):  # it was collected since
                 blob = await distributor.commit(repository, digest)
         if blob is None:
-            upload, compressor = distributor.start_upload(repository), zlib.compressobj(COMPRESSION_LEVEL, wbits=31)
+            upload = distributor.start_upload(repository)
+            compressor = zlib.compressobj(COMPRESSION_LEVEL, wbits=31)
             try:
                 async for chunk in content:
                     await upload.write(await asyncio.to_thread(compressor.compress, chunk))

@@ -114,7 +114,8 @@ def build_tag_removal(state: ClusterState, repository: str, tag: str) -> Transac
 def build_manifest_removal(state: ClusterState, repository: str, digest: str) -> Transaction:
     """Delete a manifest and its tags. Raises `CatalogError` if it is unknown, in use or part of a pushed index."""
     manifest = require_manifest(state, repository, digest)
-    name, manifests = f"{repository}@{manifest.digest}", state.image_manifests[repository]
+    name = f"{repository}@{manifest.digest}"
+    manifests = state.image_manifests[repository]
     used = (manifests[key[1]].value for key in images_in_use(state) if key[0] == repository)
     if any(part.digest == manifest.digest for part in walk_manifests(state, used)):
         message = f"a service or a retained revision uses {name}: see 'swarmlet image inspect', or remove only its tag"

@@ -41,4 +41,5 @@ class CatalogError(ErrorWithStatus):
     def __init__(self, code: ErrorCode, message: str, status: int = 0) -> None:
         super().__init__(message)
         self.code = code
-        self.status, self.title = status or _STATUSES.get(code, 400), code
+        self.status = status or _STATUSES.get(code, 400)
+        self.title = code

@@ -17,7 +17,8 @@ from swarmlet.features.images.catalog.errors import CatalogError, ErrorCode
 from swarmlet.model.image_reference import DIGEST_PATTERN
 from swarmlet.model.images import DOCKER_CONFIG, DOCKER_MANIFEST, MANIFEST_BYTES_MAX, ImageDescriptor, ImageManifest
 
-OCI_MANIFEST, OCI_INDEX = "application/vnd.oci.image.manifest.v1+json", "application/vnd.oci.image.index.v1+json"
+OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
+OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 DOCKER_INDEX = "application/vnd.docker.distribution.manifest.list.v2+json"
 INDEX_TYPES = (OCI_INDEX, DOCKER_INDEX)
 MANIFEST_TYPES = (OCI_MANIFEST, DOCKER_MANIFEST, *INDEX_TYPES)

@@ -88,7 +88,8 @@ def walk_manifests(
 
     `with_referrers` adds referrers, and signatures that are attached by cosign's tag `sha256-….sig`.
     """
-    pending, seen = list(roots), set[ManifestKey]()
+    pending = list(roots)
+    seen = set[ManifestKey]()
     while pending:
         manifest = pending.pop()
         repository, digest = key = manifest.repository, manifest.digest

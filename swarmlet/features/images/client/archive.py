@@ -22,7 +22,8 @@ from swarmlet.model.images import MANIFEST_BYTES_MAX
 
 GZIP_MAGIC = b"\x1f\x8b"
 DECOMPRESSORS: dict[bytes, Callable[[Path], Any]] = {GZIP_MAGIC: gzip.open, b"BZ": bz2.open, b"\xfd7": lzma.open}
-DOCKER_LISTING, OCI_LISTING = "manifest.json", "index.json"
+DOCKER_LISTING = "manifest.json"
+OCI_LISTING = "index.json"
 
 
 class BadArchive(SwarmletError):

@@ -26,7 +26,8 @@ from swarmlet.node.exec.frames import SessionFailed
 class _RedactedArchive(ImageArchive):
     def __init__(self, path: Path, config_name: str, args: Mapping[str, str]) -> None:
         super().__init__(path)
-        self._config_name, self._args = config_name, args
+        self._config_name = config_name
+        self._args = args
 
     def read(self, name: str) -> bytes:
         content = super().read(name)
@@ -48,7 +49,8 @@ def build_on_node(
     client: ApiClient, context: BuildContext, dockerfile: str, show: Callable[[str], None], **options: object
 ) -> BuiltImage:
     """Build an image on a node, and pass each line of output to `show`. `options` are fields of `BuildRequest`."""
-    spec, secrets = context.spec, context.read_secrets()
+    spec = context.spec
+    secrets = context.read_secrets()
     _, stack, name = spec.repository.split("/")
     options |= {"target": spec.target, "labels": dict(spec.labels), "no_cache": spec.no_cache, "pull": spec.pull}
     request = BuildRequest.model_validate({"name": name, "secrets": tuple(secrets), **options})

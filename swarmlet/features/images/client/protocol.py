@@ -20,9 +20,11 @@ from swarmlet.model.images import CLUSTER_REGISTRY
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 DOCKER_INDEX = "application/vnd.docker.distribution.manifest.list.v2+json"
 CHUNK_BYTES = 8 * 1024 * 1024
-ATTEMPTS_MAX, BACKOFF = 7, Backoff(0.25, 5.0)
+ATTEMPTS_MAX = 7
+BACKOFF = Backoff(0.25, 5.0)
 """Together they outlast an election or an agent's restart."""
-SILENCE_S, TRANSFER_BYTES_PER_S_MIN = 60.0, 1024 * 1024
+SILENCE_S = 60.0
+TRANSFER_BYTES_PER_S_MIN = 1024 * 1024
 T = TypeVar("T")
 Progress = Callable[[str, str, int, int], None]
 """Receives a layer's digest, the current step, and the bytes done and in total. Several threads may call it."""
@@ -61,7 +63,8 @@ class Repository:
     """One repository of the cluster's registry. Threads may share it."""
 
     def __init__(self, client: ApiClient, name: str) -> None:
-        self.client, self.name = client, name
+        self.client = client
+        self.name = name
         self._path = f"/v2/{name.removeprefix(f'{CLUSTER_REGISTRY}/')}"
 
     def has_blob(self, digest: str) -> bool:
@@ -88,7 +91,8 @@ class Repository:
             nonlocal started
             offset = _find_upload_offset(self.client, started) if started else None
             if started is None or offset is None:
-                started, offset = _send(self.client, ApiRequest("POST", f"{self._path}/blobs/uploads/")), 0
+                started = _send(self.client, ApiRequest("POST", f"{self._path}/blobs/uploads/"))
+                offset = 0
             node = self.client.at(started.address)
             file.seek(offset)
             while chunk := file.read(CHUNK_BYTES):
@@ -105,7 +109,8 @@ class Repository:
 
     def put_manifest(self, manifest: Descriptor, content: bytes, tag: str = "") -> None:
         """Store a manifest whose blobs or child manifests the repository has."""
-        path, headers = f"{self._path}/manifests/{tag or manifest.digest}", {"Content-Type": manifest.media_type}
+        path = f"{self._path}/manifests/{tag or manifest.digest}"
+        headers = {"Content-Type": manifest.media_type}
         retry(lambda: _send(self.client, ApiRequest("PUT", path, {}, content, headers)))
 
     def delete_tag(self, tag: str) -> None:
@@ -118,7 +123,8 @@ class Repository:
 
     def read_blob(self, blob: Descriptor) -> Iterator[bytes]:
         """Yield a blob or a manifest, resuming after failures. It is verified only once the iteration has ended."""
-        offset, hasher = 0, hashlib.sha256()
+        offset = 0
+        hasher = hashlib.sha256()
         for attempt in itertools.count(1):
             headers = {"Range": f"bytes={offset}-"} if offset else {}
             path = f"{self._path}/blobs/{blob.digest}"
@@ -139,7 +145,8 @@ class Repository:
 def parse_pushed_name(name: str) -> ImageReference:
     """Parse `[swarmlet.internal/]STACK/NAME[:TAG]`. Raises `ActionFailed`."""
     full_name = f"{CLUSTER_REGISTRY}/{name.removeprefix(f'{CLUSTER_REGISTRY}/')}"
-    reference, given = ImageReference.parse(full_name), ImageReference.parse(name)
+    reference = ImageReference.parse(full_name)
+    given = ImageReference.parse(name)
     if not (reference and given) or "/" not in reference.path or given.registry not in ("", CLUSTER_REGISTRY):
         raise ActionFailed("BadImageName", f"{name} is not a name in the cluster's registry: use STACK/NAME:TAG")
     return reference

@@ -44,7 +44,9 @@ from swarmlet.model.images import DOCKER_CONFIG, DOCKER_LAYER, DOCKER_MANIFEST, 
 
 COMPRESSION_LEVEL = 3
 """Twice as fast as the usual 6, for layers that are about 6 % larger. Changing it changes digests."""
-THREADS, READ_BYTES, INDEX_DEPTH_MAX = 3, 1024 * 1024, 4
+THREADS = 3
+READ_BYTES = 1024 * 1024
+INDEX_DEPTH_MAX = 4
 EARLIER_IMAGES_MAX = 6
 """How many of the stack's images are searched for layers to reuse."""
 T = TypeVar("T")
@@ -78,7 +80,9 @@ class ArchivePusher:
     """Pushes images from one archive to one repository."""
 
     def __init__(self, repository: Repository, archive: ImageArchive, progress: Progress) -> None:
-        self._repository, self._archive, self._progress = repository, archive, progress
+        self._repository = repository
+        self._archive = archive
+        self._progress = progress
         self._sent: list[Descriptor] = []
 
     def describe(self, image: str, manifest: Descriptor) -> PushResult:
@@ -131,7 +135,8 @@ class ArchivePusher:
 
     def push_docker_manifest(self, content: bytes, layers: dict[str, Descriptor], tag: str) -> Descriptor:
         """Push an image's configuration and manifest, given the pushed layers by diff id."""
-        config, diff_ids = Descriptor.of(DOCKER_CONFIG, content), json.loads(content)["rootfs"].get("diff_ids") or []
+        config = Descriptor.of(DOCKER_CONFIG, content)
+        diff_ids = json.loads(content)["rootfs"].get("diff_ids") or []
         self._upload(config, io.BytesIO(content), "")
         fields = {
             "schemaVersion": 2,
@@ -149,7 +154,8 @@ class ArchivePusher:
 
         The image that the tag names now takes precedence, so that pushing it again gives the same digest.
         """
-        client, name = self._repository.client, self._repository.name
+        client = self._repository.client
+        name = self._repository.name
         images = sorted(
             retry(lambda: client.call(LIST_IMAGES, query=StackQuery(stack=owning_stack(name) or name))),
             key=lambda image: (image.repository != name, image.tag != tag, -image.updated_at),
@@ -224,7 +230,8 @@ def _read_layers(repository: Repository, digest: str) -> dict[str, _KnownLayer]:
 
 def _compress(source: IO[bytes], target: IO[bytes], progress: Callable[[str, int, int], None]) -> str:
     """Compress a file, with no name or time in the result, and return the digest of its content."""
-    hasher, total_bytes = hashlib.sha256(), source.seek(0, io.SEEK_END)
+    hasher = hashlib.sha256()
+    total_bytes = source.seek(0, io.SEEK_END)
     with gzip.GzipFile("", "wb", COMPRESSION_LEVEL, target, mtime=0) as compressor:
         for chunk in _read_from_start(source):
             hasher.update(chunk)

@@ -55,9 +55,11 @@ def load_archive(client: ApiClient, path: Path, progress: Progress = ignore_prog
             ]
         else:
             entries = [(_name_of(entry), entry) for entry in archive.read_json(OCI_LISTING)["manifests"]]
-        named, results = [(_parse_archived_name(name), entry) for name, entry in entries], []
+        named = [(_parse_archived_name(name), entry) for name, entry in entries]
+        results = []
         for reference, entry in named:
-            tag, is_own = reference.effective_tag, is_pushed(reference.repository)
+            tag = reference.effective_tag
+            is_own = is_pushed(reference.repository)
             repository = Repository(client, reference.repository if is_own else LOAD_REPOSITORY)
             pusher = ArchivePusher(repository, archive, progress)
             if is_docker:
@@ -117,7 +119,8 @@ def _parse_archived_name(name: str) -> ImageReference:
 
 def _list_parts(archive: ImageArchive, root: Descriptor) -> tuple[list[Descriptor], list[Descriptor]]:
     """Return the manifests of an image that an OCI layout has, beginning with its own, and their blobs."""
-    manifests, blobs = [root], []
+    manifests = [root]
+    blobs = []
     for manifest in manifests:
         fields = archive.read_json(blob_path(manifest.digest))
         children = map(Descriptor.parse, fields.get("manifests") or ())

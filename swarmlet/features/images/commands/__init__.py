@@ -79,7 +79,8 @@ def pull(
     ] = None,
 ) -> None:
     """Fetch an image and its signatures into the cluster, so that a later deploy does not wait for its registry."""
-    client, progress = connect(), ProgressPrinter()
+    client = connect()
+    progress = ProgressPrinter()
     request = build_validated_request(ImagePullRequest, name=image, nodes=nodes or [])
     for reply in poll_until_timeout(lambda: client.call(PULL_IMAGE, body=request), None, progress):
         request.name = reply.image  # the tag may move meanwhile

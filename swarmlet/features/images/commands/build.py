@@ -50,7 +50,8 @@ def build(
         raise ActionFailed("NothingToBuild", "no service has 'build': add 'build: DIRECTORY' to one")
     if unknown := sorted(set(services or ()) - parsed.builds.keys()):
         raise ActionFailed("NothingToBuild", f"{unknown[0]} has no 'build': choose from {', '.join(parsed.builds)}")
-    builder, results = StackBuilder(connect(), parsed, given, ProgressPrinter(), is_remote=remote), []
+    builder = StackBuilder(connect(), parsed, given, ProgressPrinter(), is_remote=remote)
+    results = []
     chosen = {service: parsed.builds[service] for service in services or parsed.builds}
     for service, spec in chosen.items():
         builder.force(service, replace(spec, pull=pull or spec.pull, no_cache=no_cache or spec.no_cache))

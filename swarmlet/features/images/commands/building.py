@@ -41,8 +41,10 @@ from swarmlet.model.images import UNBUILT_DIGEST
 from swarmlet.model.quantities import format_size
 from swarmlet.model.service.placement import split_platform
 
-SOURCE_TAG_PREFIX, SOURCE_TAG_DIGITS = "source-", 24
-KILLED_BY_PODMAN, KILLED_RETRIES_MAX = "while running runtime: signal: killed", 2
+SOURCE_TAG_PREFIX = "source-"
+SOURCE_TAG_DIGITS = 24
+KILLED_BY_PODMAN = "while running runtime: signal: killed"
+KILLED_RETRIES_MAX = 2
 """Older Podman services kill a step if the thread that started it ends (containers/podman#17918)."""
 
 
@@ -60,8 +62,12 @@ class StackBuilder:
         is_dry_run: bool = False,
     ) -> None:
         self._progress = progress
-        self._client, self._stack, self._is_remote, self._is_dry_run = client, parsed.name, is_remote, is_dry_run
-        self._folder, self._builds = Path(given.folder), parsed.all_builds
+        self._client = client
+        self._stack = parsed.name
+        self._is_remote = is_remote
+        self._is_dry_run = is_dry_run
+        self._folder = Path(given.folder)
+        self._builds = parsed.all_builds
         self._variables = load_variables(self._folder, {**fetch_stored_variables(client, parsed.name), **os.environ})
         self._forced: set[str] = set()
         self._digests: dict[str, str] = {}
@@ -161,7 +167,8 @@ class StackBuilder:
         is_usable: bool,
     ) -> str:
         """Add platforms to `manifests` and tag the result. `is_usable` means that a node can run it already."""
-        started, repository = time.monotonic(), Repository(self._client, context.spec.repository)
+        started = time.monotonic()
+        repository = Repository(self._client, context.spec.repository)
         self._warn_of_dot_env(service, context)
         left_out = {}
         for platform in platforms:
@@ -191,7 +198,8 @@ class StackBuilder:
         return manifest.digest
 
     def _build_platform(self, service: str, context: BuildContext, platform: str, repository: Repository) -> Descriptor:
-        engine, causes = self._engine, list[ActionFailed]()
+        engine = self._engine
+        causes = list[ActionFailed]()
         native, node = (engine.platform, "") if engine else self._choose_node(platform)
         platforms = Platforms(platform, native)
 
@@ -226,7 +234,8 @@ class StackBuilder:
             return image
 
         if (context, platform) not in self._local_names:
-            platforms, mask = Platforms(platform, engine.platform), context.redactor().redact
+            platforms = Platforms(platform, engine.platform)
+            mask = context.redactor().redact
             dockerfile = context.render_dockerfile(platforms, replace, is_podman=engine.is_podman)
             image = engine.build(context, dockerfile, platform, lambda line: show(mask(line)))
             self._local_names[context, platform] = image
@@ -235,7 +244,8 @@ class StackBuilder:
     def _build_on_node(
         self, context: BuildContext, platforms: Platforms, node: str, show: Show, *, is_stored: bool = True
     ) -> BuiltImage:
-        images, mask = list[str](), context.redactor().redact
+        images = list[str]()
+        mask = context.redactor().redact
 
         def replace(name: str, platform: str) -> str:
             source = self._find_source(context.spec, name)

@@ -28,12 +28,14 @@ def upload_bundle(client: ApiClient, stack: str, folder: Path, key: str, salt: s
 
     Returns its description with the index.
     """
-    request, repository = BundleRequest.from_key(key), Repository(client, bundle_repository(stack))
+    request = BundleRequest.from_key(key)
+    repository = Repository(client, bundle_repository(stack))
     project = ProjectPaths(folder)
     bundle, listing = project.scan(request)
     if bundle.fingerprint is None:
         return bundle
-    blobs, sent = list[Descriptor](), list[Descriptor]()
+    blobs = list[Descriptor]()
+    sent = list[Descriptor]()
 
     def upload(content: bytes) -> Chunk:
         blob, chunk_key = encrypt_chunk(salt, content)
@@ -45,7 +47,8 @@ def upload_bundle(client: ApiClient, stack: str, folder: Path, key: str, salt: s
 
     encoded = msgspec.msgpack.encode(listing)
     listed = [upload(encoded[start : start + CHUNK_BYTES_MAX]) for start in range(0, len(encoded), CHUNK_BYTES_MAX)]
-    contents, done_bytes = [], 0
+    contents = []
+    done_bytes = 0
     for content in project.read_chunks(request, listing):
         progress(request.path, "sending", done_bytes, bundle.size_bytes)
         contents.append(upload(content))

@@ -79,7 +79,8 @@ def load(source: SourceArgument) -> None:
 def _fetch_source(source: str) -> Iterator[Path]:
     """Yield the path of a source's archive, which is temporary if it comes from an engine or a pipe."""
     engine, _, image = source.partition(":")
-    is_engine, path = engine in ENGINES and image != "", Path(source)
+    is_engine = engine in ENGINES and image != ""
+    path = Path(source)
     if not is_engine and source != "-":
         if not strict_paths.exists(path):
             hint = f"for an image of a local engine, use docker:{source} or podman:{source}"
@@ -95,7 +96,8 @@ def _fetch_source(source: str) -> Iterator[Path]:
         elif shutil.which(engine) is None:
             raise ActionFailed("SourceFailed", f"{engine} is not installed on this machine")
         else:
-            command, probe = [engine, "save", "--", image], [engine, "manifest", "exists", "--", image]
+            command = [engine, "save", "--", image]
+            probe = [engine, "manifest", "exists", "--", image]
             # `podman save` would take only this machine's platform from a list.
             if engine == "podman" and subprocess.run(probe, capture_output=True, check=False).returncode == 0:  # nosec B603
                 command = [

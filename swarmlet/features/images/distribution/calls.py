@@ -41,7 +41,9 @@ class BlobCalls:
     """This node's view of its peers, and the client side of the RPCs."""
 
     def __init__(self, consensus: Consensus, membership: Memberlist, network: PeerNetwork, clocks: VoterClocks) -> None:
-        self.consensus, self.membership, self.network = consensus, membership, network
+        self.consensus = consensus
+        self.membership = membership
+        self.network = network
         self.clocks = clocks
         self.node_id = consensus.node_id
 
@@ -57,7 +59,8 @@ class BlobCalls:
 
     def reachable_nodes(self) -> set[NodeId]:
         """Return this node and the members that are not known to be dead or stopped."""
-        observed, absent = self.membership.observed(), (Liveness.DEAD, Liveness.LEFT)
+        observed = self.membership.observed()
+        absent = (Liveness.DEAD, Liveness.LEFT)
         members = (node for node in self.state.identities if self.state.role_of(node))
         return {self.node_id, *(node for node in members if observed.liveness(node) not in absent)}
 

@@ -35,7 +35,8 @@ class Distributor:
     def __init__(
         self, store: BlobStore, consensus: Consensus, membership: Memberlist, network: PeerNetwork, clocks: VoterClocks
     ) -> None:
-        self.store, self.calls = store, BlobCalls(consensus, membership, network, clocks)
+        self.store = store
+        self.calls = BlobCalls(consensus, membership, network, clocks)
         self.counters = dict.fromkeys((*COUNTERS, "repaired", "repairs_failed"), 0)
         self._scope = TaskScope("images")
         self.downloads = Downloads(store, self.calls, self._scope, self.counters)
@@ -88,13 +89,15 @@ class Distributor:
 
         The last chunk is held back until the digest is verified, so a reader never gets all of a wrong blob.
         """
-        held, offset = b"", 0
+        held = b""
+        offset = 0
         with suppress(BlobMissing):  # the local copy is corrupt, and `read` replaces it
             async with aclosing(self.downloads.follow(repository, digest)) as chunks:
                 async for chunk in chunks:
                     if chunk and held:
                         yield held
-                    held, offset = chunk or held, offset + len(chunk)
+                    held = chunk or held
+                    offset = offset + len(chunk)
         async with aclosing(self.read(repository, digest, offset - len(held))) as chunks:
             async for chunk in chunks:
                 yield chunk
@@ -165,7 +168,8 @@ class Distributor:
 
     async def replicate(self, digest: str, count: int, nodes: Sequence[NodeId]) -> tuple[list[NodeId], list[str]]:
         """Ask nodes in order until `count` have a synced copy. Return these, and why the others failed."""
-        confirmed, reasons = [], []
+        confirmed = []
+        reasons = []
         for node in nodes[:CANDIDATES_MAX]:
             try:
                 await self.copy_to(node, "", digest)
@@ -203,7 +207,8 @@ class Distributor:
 
     def _adopt(self, repository: str, digest: str, size_bytes: int) -> None:
         """Become the holder of an upstream blob that has none. Pulls do not wait for this, so they need no quorum."""
-        state, node = self.calls.state, self.calls.node_id
+        state = self.calls.state
+        node = self.calls.node_id
         if not is_upstream(repository) or state.role_of(node) is not NodeRole.VOTER or digest in self._adopting:
             return
         stored = state.image_blobs.get(digest)

@@ -99,7 +99,8 @@ class Download(Struct):
         try:
             yield
         finally:
-            self.waiter_count, self.awaited_at = self.waiter_count - 1, time.monotonic()
+            self.waiter_count = self.waiter_count - 1
+            self.awaited_at = time.monotonic()
 
     async def until_abandoned(self, chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
         """Pass on a source's chunks. Raises `DownloadAbandoned`, so that a slow source is not read forever."""
@@ -126,7 +127,10 @@ class Downloads:
     """This node's running downloads. They continue for a while when their callers are cancelled."""
 
     def __init__(self, store: BlobStore, calls: BlobCalls, scope: TaskScope, counters: dict[str, int]) -> None:
-        self._store, self._calls, self._scope, self._counters = store, calls, scope, counters
+        self._store = store
+        self._calls = calls
+        self._scope = scope
+        self._counters = counters
         self.open_upstream: UpstreamSource | None = None
         self._running: dict[tuple[str, str], tuple[Download, asyncio.Task[int | SwarmletError]]] = {}
         self._slots: WeakValueDictionary[tuple[SourceKind, str], asyncio.Semaphore] = WeakValueDictionary()
@@ -183,7 +187,8 @@ class Downloads:
                     if is_fetcher and download.upstream_error:
                         raise BlobUnavailable(download.upstream_error)
                     if chunk := await upload.read_unverified(offset):
-                        followed, offset = upload, offset + len(chunk)
+                        followed = upload
+                        offset = offset + len(chunk)
                         yield chunk
                     elif not await wait_for_event(changed, HEARTBEAT_S) and download.kind is SourceKind.UPSTREAM:
                         yield HEARTBEAT
@@ -209,8 +214,11 @@ class Downloads:
         return self._running[key]
 
     def _list_sources(self, repository: str, digest: str, first: NodeId | None, *, is_fetcher: bool) -> deque[Source]:
-        state, this_node, reachable = self._calls.state, self._calls.node_id, self._calls.reachable_nodes()
-        stored, sources = state.image_blobs.get(digest), []
+        state = self._calls.state
+        this_node = self._calls.node_id
+        reachable = self._calls.reachable_nodes()
+        stored = state.image_blobs.get(digest)
+        sources = []
         if self.may_use_stored(repository, digest):
             holders = [node for node in (stored.value.holders if stored else ()) if node in reachable]
             SystemRandom().shuffle(holders)
@@ -269,7 +277,9 @@ class Downloads:
         raise BlobUnavailable(f"cannot get blob {download.digest[:19]} ({shown or 'no other node has it'}){advice}")
 
     async def _transfer(self, download: Download, source: Source) -> int:
-        repository, digest, upload = download.repository, download.digest, download.upload
+        repository = download.repository
+        digest = download.digest
+        upload = download.upload
         if source.kind is not SourceKind.UPSTREAM:
             may_fetch = source.kind is SourceKind.FETCHER
             request = self._calls.build_request(
@@ -281,7 +291,8 @@ class Downloads:
         else:
             chunks = self.open_upstream(repository, digest, upload.size_bytes)
         # The expected size keeps an endless source from filling the disk.
-        stored, offset = self._calls.state.image_blobs.get(digest), upload.size_bytes
+        stored = self._calls.state.image_blobs.get(digest)
+        offset = upload.size_bytes
         size_bytes = stored.value.size_bytes if stored else linked_size(self._calls.state, repository, digest)
         slots = self._slots.setdefault((source.kind, repository), asyncio.Semaphore(TRANSFERS_MAX))
         try:

@@ -24,7 +24,8 @@ PAUSE_S = 0.5
 INTERVAL_S = 30.0
 UNRECORDED_GRACE_S = 24 * 3600.0
 """How long a file without a record is kept, unless this node saw the record deleted. The state may be restored."""
-CACHE_S, CACHE_UNDER_PRESSURE_S = 3600.0, 60.0
+CACHE_S = 3600.0
+CACHE_UNDER_PRESSURE_S = 60.0
 PRESSURE_FREE_FRACTION = 0.1
 SCRUB_BYTES_PER_S = 256 << 10
 
@@ -35,7 +36,9 @@ class BlobMaintenance:
     """The background work on this node's blobs."""
 
     def __init__(self, distributor: Distributor) -> None:
-        self._distributor, self._store, self._calls = distributor, distributor.store, distributor.calls
+        self._distributor = distributor
+        self._store = distributor.store
+        self._calls = distributor.calls
         self.problems: list[str] = []
         self._recorded: set[str] = set()
         """The files whose records this process has seen."""
@@ -45,14 +48,17 @@ class BlobMaintenance:
 
     async def run_sweeps(self) -> None:
         """Sweep after each change of the files, blobs or nodes, and when it is due, until cancelled."""
-        consensus, seen, due_at = self._calls.consensus, None, 0.0
+        consensus = self._calls.consensus
+        seen = None
+        due_at = 0.0
         with (
             subscribe_to_signals(self._store.changed) as signalled,
             subscribe_to_signals(consensus.replica.changed, self._store.changed) as woken,
         ):
             while True:
                 woken.clear()
-                blobs, nodes = self._calls.state.image_blobs, self._calls.state.nodes
+                blobs = self._calls.state.image_blobs
+                nodes = self._calls.state.nodes
                 tables = (blobs, nodes, self._calls.state.identities) if blobs else ()
                 current = [(len(table), max((row.revision for row in table.values()), default=0)) for table in tables]
                 if signalled.is_set() or current != seen or 0 < due_at <= time.monotonic():
@@ -62,18 +68,24 @@ class BlobMaintenance:
                     except (SwarmletError, TimeoutError) as error:
                         log.info("blob_maintenance_interrupted", error=str(error))
                         delay_s = STALL_S
-                    seen, due_at = current, 0.0 if delay_s is None else time.monotonic() + delay_s
+                    seen = current
+                    due_at = 0.0 if delay_s is None else time.monotonic() + delay_s
                 if due_at or blobs:
                     await asyncio.sleep(PAUSE_S)
                 await (wait_for_event(woken, due_at - time.monotonic()) if due_at else woken.wait())
 
     async def sweep(self, unrecorded_grace_s: float = UNRECORDED_GRACE_S) -> float | None:
         """Check this node's files once, and return the seconds until the next check is due, if ever."""
-        calls, store = self._calls, self._store
+        calls = self._calls
+        store = self._store
         held = {digest for digest, blob in calls.state.image_blobs.items() if calls.node_id in blob.value.holders}
-        files, has_leftovers, cache_s, self.problems = {}, False, CACHE_S, []
+        files = {}
+        has_leftovers = False
+        cache_s = CACHE_S
+        self.problems = []
         try:
-            files, has_leftovers = await store.list_blobs(), await store.delete_leftovers()
+            files = await store.list_blobs()
+            has_leftovers = await store.delete_leftovers()
             if (files or has_leftovers) and (free := await store.free_fraction()) < PRESSURE_FREE_FRACTION:
                 cache_s = CACHE_UNDER_PRESSURE_S
                 self.problems += [] if free else [str(DiskFull(store.directory))]
@@ -94,7 +106,9 @@ class BlobMaintenance:
 
     def _find_unneeded(self, files: dict[str, float], cache_s: float, grace_s: float) -> Iterator[str]:
         """Yield the files to delete, each decided from the state at that moment."""
-        state, now, claims = self._calls.state, time.monotonic(), self._distributor.server.claims
+        state = self._calls.state
+        now = time.monotonic()
+        claims = self._distributor.server.claims
         self._recorded = {digest for digest in files if digest in self._recorded or digest in state.image_blobs}
         unrecorded = files.keys() - state.image_blobs.keys()
         self._unrecorded_since = {digest: self._unrecorded_since.get(digest, now) for digest in unrecorded}

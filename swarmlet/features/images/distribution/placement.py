@@ -72,7 +72,8 @@ def needs_repair(blob: ImageBlob, stable: set[NodeId]) -> bool:
 
 def count_leaving_blobs(state: ClusterState, node: NodeId, now: float) -> int:
     """Return how many pushed blobs of a draining node still wait for a copy on another node."""
-    stable, blobs = find_stable_nodes(state, now), (stored.value for stored in state.image_blobs.values())
+    stable = find_stable_nodes(state, now)
+    blobs = (stored.value for stored in state.image_blobs.values())
     return sum(blob.copies > 1 and node in blob.holders and needs_repair(blob, stable) for blob in blobs)
 
 

@@ -13,7 +13,8 @@ from swarmlet.features.images.distribution.distributor import Distributor
 from swarmlet.model.ids import NodeId
 from swarmlet.model.images import ImageBlob
 
-PAUSE_S, INTERVAL_S = 0.5, 30.0
+PAUSE_S = 0.5
+INTERVAL_S = 30.0
 REPAIRS_MAX = 4
 REPAIR_RETRY_S_MAX = 600.0
 
@@ -37,7 +38,8 @@ class _Repairs:
     """The repairs of one term."""
 
     def __init__(self, term: Term, distributor: Distributor) -> None:
-        self._term, self._distributor = term, distributor
+        self._term = term
+        self._distributor = distributor
         self._retries: dict[str, tuple[float, float]] = {}
         """The time of the next attempt and the current delay, for each blob whose repair failed."""
         self._candidates: set[NodeId] = set()

@@ -44,8 +44,11 @@ class BlobServer:
         adopt: Callable[[str, str, int], None],
         release: Callable[[NodeId, str], Awaitable[None]],
     ) -> None:
-        self._store, self._calls, self._downloads = store, calls, downloads
-        self._adopt, self._release = adopt, release
+        self._store = store
+        self._calls = calls
+        self._downloads = downloads
+        self._adopt = adopt
+        self._release = release
         self.claims: dict[str, Claim] = {}
         """By digest. Garbage collection may delete a blob's old record while the blob is being pushed again."""
         self._grants: Counter[tuple[NodeId, str]] = Counter()
@@ -79,7 +82,8 @@ class BlobServer:
                     yield chunk[start : start + MESSAGE_BYTES]
 
     async def _read(self, request: BlobRequest) -> AsyncGenerator[bytes, None]:
-        repository, digest = request.repository, request.digest
+        repository = request.repository
+        digest = request.digest
         is_voter = self._calls.state.role_of(self._calls.node_id) is NodeRole.VOTER
         may_fetch = request.may_fetch and is_voter and is_upstream(repository)
         if await self._downloads.find_local(repository, digest) is None and not may_fetch:

@@ -44,7 +44,8 @@ class PullEndpoint:
         self.sent_bytes: Counter[str] = Counter()
         """By layer."""
         self.on_progress: Callable[[], None] = lambda: None
-        self._image, self._read_layer = image, read_layer
+        self._image = image
+        self._read_layer = read_layer
 
     @asynccontextmanager
     async def listen(self) -> AsyncIterator["PullEndpoint"]:
@@ -65,7 +66,8 @@ class PullEndpoint:
             return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="swarmlet"'})
         if request.method != "GET":
             return web.Response(status=405)
-        path, image = request.path.removeprefix(f"/v2/{LOOPBACK_REPOSITORY}/"), self._image
+        path = request.path.removeprefix(f"/v2/{LOOPBACK_REPOSITORY}/")
+        image = self._image
         if path == f"manifests/{TAG}":
             return web.Response(body=image.manifest, content_type=DOCKER_MANIFEST)
         if (digest := path.removeprefix("blobs/")) == compute_digest(image.config):

@@ -40,7 +40,8 @@ def accepts_anything(policy: Mapping[str, Any], image: ImageReference) -> bool:
 def _scopes(image: ImageReference) -> Iterator[str]:
     """Yield the image's scopes, most specific first. As in Podman, a digest overrides the tag."""
     yield f"{image.repository}@{image.digest}" if image.digest else f"{image.repository}:{image.effective_tag}"
-    parts, labels = image.repository.split("/"), image.registry.partition(":")[0].split(".")
+    parts = image.repository.split("/")
+    labels = image.registry.partition(":")[0].split(".")
     yield from ("/".join(parts[:end]) for end in range(len(parts), 0, -1))
     yield from (".".join(("*", *labels[start:])) for start in range(1, len(labels)))
     yield ""

@@ -41,7 +41,8 @@ class ImageSource:
 
         Leaving the block raises if the repository lacks a layer that Podman took from its cache.
         """
-        distributor, repository = self._services.distributor, image.repository
+        distributor = self._services.distributor
+        repository = image.repository
         if not is_pushed(repository):
             await asyncio.to_thread(check_host_policy, image)
         root = await self._find_manifest(image)
@@ -78,7 +79,8 @@ class ImageSource:
 
     async def _find_manifest(self, image: ImageReference) -> ImageManifest:
         """Return a recorded manifest or else, as without a quorum, one that this node has fetched itself."""
-        resolver, repository = self._services.resolver, image.repository
+        resolver = self._services.resolver
+        repository = image.repository
         name = f"{repository}@{image.digest}" if image.digest else f"{repository}:{image.effective_tag}"
         try:
             manifest = (await resolver.resolve(name)).manifest
@@ -86,7 +88,8 @@ class ImageSource:
                 self._services.distributor.calls.state, repository, manifest.digest
             ):
                 return manifest
-            image, reason = replace(image, digest=manifest.digest), "it could not be recorded"
+            image = replace(image, digest=manifest.digest)
+            reason = "it could not be recorded"
         except UpstreamError as error:
             if is_pushed(repository):
                 raise

@@ -30,7 +30,8 @@ from swarmlet.model.images import is_pushed, owning_stack
 from swarmlet.model.state import ClusterState
 from swarmlet.model.transaction import Transaction
 
-BLOB_PATH, MANIFEST_PATH = REPOSITORY_PATH + "/blobs/{digest}", REPOSITORY_PATH + "/manifests/{reference}"
+BLOB_PATH = REPOSITORY_PATH + "/blobs/{digest}"
+MANIFEST_PATH = REPOSITORY_PATH + "/manifests/{reference}"
 
 routes = web.RouteTableDef()
 
@@ -39,7 +40,8 @@ routes = web.RouteTableDef()
 @requires(in_any_stack(Permission.INSPECT), by_voter=True)
 async def read_blob(request: web.Request) -> web.StreamResponse:
     """Send a blob that the repository links, or a range of it."""
-    agent, repository = request.app[AGENT], authorize_repository(request, Permission.INSPECT)
+    agent = request.app[AGENT]
+    repository = authorize_repository(request, Permission.INSPECT)
     digest = queries.check_digest(request.match_info["digest"])
     if not queries.is_linked(agent.consensus.replica.state, repository, digest):
         await catch_up_with_leader(agent)
@@ -56,7 +58,8 @@ async def read_blob(request: web.Request) -> web.StreamResponse:
 @requires(in_any_stack(Permission.INSPECT), by_voter=True)
 async def read_manifest(request: web.Request) -> web.Response:
     """Send the manifest that a tag or digest names."""
-    agent, repository = request.app[AGENT], authorize_repository(request, Permission.INSPECT)
+    agent = request.app[AGENT]
+    repository = authorize_repository(request, Permission.INSPECT)
     reference = _parse_reference(request)
     # A tag may just have moved, and a digest that another node has just resolved must not be unknown here.
     if reference not in agent.consensus.replica.state.image_manifests.get(repository, ()):
@@ -73,13 +76,12 @@ async def read_manifest(request: web.Request) -> web.Response:
 @requires(in_any_stack(Permission.DEPLOY))
 async def put_manifest(request: web.Request) -> web.Response:
     """Store a manifest whose blobs and children the repository has, and bind the tag in the path to it."""
-    agent, repository = request.app[AGENT], authorize_repository(request, Permission.DEPLOY)
+    agent = request.app[AGENT]
+    repository = authorize_repository(request, Permission.DEPLOY)
     changes.check_not_managed(repository)
-    reference, content, distributor = (
-        _parse_reference(request),
-        await request.read(),
-        agent.get(ImageServices).distributor,
-    )
+    reference = _parse_reference(request)
+    content = await request.read()
+    distributor = agent.get(ImageServices).distributor
     tags = [] if ":" in reference else [changes.check_tag(reference)]
     now = agent.clocks.now()
     manifest = await asyncio.to_thread(parse_manifest, repository, content, request.content_type, now)
@@ -100,7 +102,8 @@ async def put_manifest(request: web.Request) -> web.Response:
 @requires(in_any_stack(Permission.DEPLOY))
 async def delete_manifest(request: web.Request) -> web.Response:
     """Delete a tag, or by digest a manifest that is not in use, with its tags."""
-    repository, reference = authorize_repository(request, Permission.DEPLOY), _parse_reference(request)
+    repository = authorize_repository(request, Permission.DEPLOY)
+    reference = _parse_reference(request)
     changes.check_not_managed(repository)
     build = changes.build_manifest_removal if ":" in reference else changes.build_tag_removal
     await request.app[AGENT].consensus.read_barrier()
@@ -126,7 +129,8 @@ def _parse_reference(request: web.Request) -> str:
 
 async def _confirm_for_push(request: web.Request, repository: str, digest: str) -> bool:
     """Renew the upload of linked content if the caller may push, and return False if the content is lost."""
-    agent, principal = request.app[AGENT], principal_of(request)
+    agent = request.app[AGENT]
+    principal = principal_of(request)
     if not is_pushed(repository) or not principal.has_permission(Permission.DEPLOY, owning_stack(repository)):
         return True
     if agent.consensus.has_recent_leader_contact:

@@ -34,7 +34,8 @@ async def check_version(_request: web.Request) -> web.Response:
 @requires(in_any_stack(Permission.READ))
 async def list_repositories(request: web.Request) -> web.Response:
     """List the repositories that the caller may read."""
-    principal, state = principal_of(request), await _read_state(request)
+    principal = principal_of(request)
+    state = await _read_state(request)
     visible = (name for name in state.image_manifests if principal.has_permission(Permission.READ, owning_stack(name)))
     page, headers = _paginate(request, (name.removeprefix(f"{CLUSTER_REGISTRY}/") for name in visible))
     return web.json_response({"repositories": page}, headers=headers)
@@ -44,7 +45,8 @@ async def list_repositories(request: web.Request) -> web.Response:
 @requires(in_any_stack(Permission.READ))
 async def list_tags(request: web.Request) -> web.Response:
     """List a repository's tags."""
-    repository, state = authorize_repository(request, Permission.READ), await _read_state(request)
+    repository = authorize_repository(request, Permission.READ)
+    state = await _read_state(request)
     if repository not in state.image_manifests:
         raise CatalogError(ErrorCode.NAME_UNKNOWN, f"{repository} has no images: see 'swarmlet image ls'")
     page, headers = _paginate(request, state.image_tags.get(repository, ()))
@@ -55,7 +57,8 @@ async def list_tags(request: web.Request) -> web.Response:
 @requires(in_any_stack(Permission.READ), by_voter=True)  # the annotations are encrypted
 async def list_referrers(request: web.Request) -> web.Response:
     """List the repository's manifests whose subject is a digest, optionally only those of one `artifactType`."""
-    repository, digest = authorize_repository(request, Permission.READ), check_digest(request.match_info["digest"])
+    repository = authorize_repository(request, Permission.READ)
+    digest = check_digest(request.match_info["digest"])
     artifact_type = request.query.get("artifactType", "").replace(" ", "+")  # not all clients escape the plus sign
     referrers = {
         manifest.digest: manifest
@@ -80,7 +83,8 @@ def _paginate(
     request: web.Request, names: Iterable[str], count_max: int = NAMES_PER_PAGE_MAX
 ) -> tuple[list[str], dict[str, str]]:
     """Return the sorted names that the parameters `last` and `n` select, and the header that links to the rest."""
-    count_text, last = request.query.get("n", str(count_max)), request.query.get("last", "")
+    count_text = request.query.get("n", str(count_max))
+    last = request.query.get("last", "")
     if not (count_text.isascii() and count_text.isdecimal() and len(count_text) < 20):
         raise CatalogError(ErrorCode.UNSUPPORTED, "the parameter 'n' must be a number, at least 0", 400)
     remaining = sorted(name for name in names if name > last)

@@ -39,7 +39,8 @@ from swarmlet.workloads.admission.policies.enforcement import effective_policy
 
 UPLOADS_PATH = REPOSITORY_PATH + "/blobs/uploads/"
 UPLOAD_PATH = UPLOADS_PATH + "{upload_node:[^/_]+}{upload:[^/]*}"
-STACK_UPLOADS_MAX, CLIENT_UPLOADS_MAX = 64, 256
+STACK_UPLOADS_MAX = 64
+CLIENT_UPLOADS_MAX = 256
 """The limits on a node's open uploads, for one stack and for all. They leave room for the node's own downloads."""
 SHARE_CHECK_BYTES = 16 << 20
 
@@ -85,7 +86,8 @@ async def append_to_upload(request: web.Request) -> web.Response:
 @streams_body
 async def finish_upload(request: web.Request) -> web.Response:
     """Append the body to an upload, verify its `digest`, and respond once enough nodes have synced it."""
-    upload, digest = _find_upload(request), check_digest(request.query.get("digest", ""))
+    upload = _find_upload(request)
+    digest = check_digest(request.query.get("digest", ""))
     return await _append(request, upload) or await _finish(request, upload, digest)
 
 
@@ -113,12 +115,16 @@ async def _try_mount(request: web.Request, repository: str, digest: str) -> bool
 
 async def _open_upload(request: web.Request, repository: str) -> Upload:
     """Start an upload. At a limit, it replaces the oldest one that seems abandoned, as many are after a mount."""
-    images, stack, now = request.app[AGENT].get(ImageServices), owning_stack(repository), time.monotonic()
+    images = request.app[AGENT].get(ImageServices)
+    stack = owning_stack(repository)
+    now = time.monotonic()
     of_clients = [upload for upload in images.store.uploads.values() if upload.repository]
     of_stack = [upload for upload in of_clients if owning_stack(upload.repository) == stack]
-    rivals, limit = (of_stack, STACK_UPLOADS_MAX)
+    rivals = of_stack
+    limit = STACK_UPLOADS_MAX
     if len(of_stack) < STACK_UPLOADS_MAX:
-        rivals, limit = of_clients, CLIENT_UPLOADS_MAX
+        rivals = of_clients
+        limit = CLIENT_UPLOADS_MAX
     abandoned = [
         upload
         for upload in rivals
@@ -171,7 +177,8 @@ async def _append(request: web.Request, upload: Upload) -> web.Response | None:
 
 async def _read_within_share(request: web.Request, upload: Upload) -> AsyncIterator[bytes]:
     """Yield the request's body, checking the stack's limit and its share of the disk at intervals."""
-    stack, check_at = owning_stack(upload.repository), 0
+    stack = owning_stack(upload.repository)
+    check_at = 0
     async for chunk in request.content.iter_any():
         if stack and upload.size_bytes >= check_at:
             check_at = upload.size_bytes + SHARE_CHECK_BYTES
@@ -182,7 +189,8 @@ async def _read_within_share(request: web.Request, upload: Upload) -> AsyncItera
 
 def _check_limit(agent: AgentContext, stack: str, added_bytes: int) -> None:
     state = agent.consensus.replica.state
-    limit, pending_bytes = effective_policy(state, stack).image_bytes_max, _measure_uploads(agent, stack) + added_bytes
+    limit = effective_policy(state, stack).image_bytes_max
+    pending_bytes = _measure_uploads(agent, stack) + added_bytes
     assert limit is not None
     if pending_bytes + sum(blob.value.size_bytes for blob in state.image_blobs.values()) <= limit:
         return  # this sum is much cheaper than the stack's own

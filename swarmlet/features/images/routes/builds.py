@@ -46,7 +46,8 @@ class _AcceptedChannel:
     """A client's session, which has begun before the building node accepts it."""
 
     def __init__(self, client: Channel) -> None:
-        self.send, self.receive = client.send, client.receive
+        self.send = client.send
+        self.receive = client.receive
 
     async def accept(self) -> None:
         pass
@@ -55,7 +56,8 @@ class _AcceptedChannel:
 @routes.handle(endpoints.BUILD_IMAGE)
 async def build_image(call: Call[BuildRequest]) -> web.Response:
     """Build the session's input, a tar archive, and store the image's layers. Also requires `deploy`."""
-    stack, request = StackName(call.path["stack"]), call.body
+    stack = StackName(call.path["stack"])
+    request = call.body
     repository = f"{CLUSTER_REGISTRY}/{stack}/{request.name}"
     if ImageReference.parse(repository) is None or owning_stack(repository) != stack:
         raise web.HTTPBadRequest(text=f"{repository!r} is not a valid image name: use another stack name")

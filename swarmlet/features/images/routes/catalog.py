@@ -77,9 +77,11 @@ async def remove_image(call: Call[None, ImageQuery]) -> WriteReply:
 @routes.handle(endpoints.PRUNE_IMAGES)
 async def prune_images(call: Call[ImagePruneRequest]) -> ImagePruneReply:
     """Delete untagged and cached images that no service, retained revision or task uses."""
-    agent, age_s = call.agent, call.body.older_than_s
+    agent = call.agent
+    age_s = call.body.older_than_s
     await agent.consensus.read_barrier()
-    now, retention = call.now(), Retention(upload_s=age_s, cache_s=age_s)
+    now = call.now()
+    retention = Retention(upload_s=age_s, cache_s=age_s)
 
     async def build_next(state: ClusterState) -> Transaction:
         remaining = await asyncio.to_thread(find_garbage, state.copy(), now, retention)

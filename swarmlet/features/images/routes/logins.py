@@ -34,7 +34,8 @@ def list_registry_logins(snapshot: ClusterSnapshot, _call: Call) -> list[Registr
 @routes.handle(endpoints.SET_REGISTRY_LOGIN)
 async def set_registry_login(call: Call[RegistryLoginRequest]) -> RegistryLoginReply:
     """Store the credentials with which the cluster pulls from a registry, unless the registry rejects them."""
-    registry, vault = normalize_registry(call.path["registry"]), call.agent.vault
+    registry = normalize_registry(call.path["registry"])
+    vault = call.agent.vault
     request = call.body
     warning = await _check_login(call.agent.get(ImageServices).resolver.cache.registries, registry, request)
     await call.commit(lambda state: build_login(state, vault, registry, request.username, request.password))

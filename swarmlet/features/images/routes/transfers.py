@@ -43,10 +43,12 @@ routes = Routes()
 @routes.handle(endpoints.PULL_IMAGE)
 async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
     """Fetch an image with its signatures, and copy it to some nodes. Transfers continue after the response."""
-    agent, request = call.agent, call.body
+    agent = call.agent
+    request = call.body
     nodes = {find_stored_node(agent.consensus.replica.state, name).value.id for name in request.nodes}
     resolved = await agent.get(ImageServices).resolver.resolve(request.name, timeout_s=PULL_STEP_S)
-    image, warnings = resolved.manifest, []
+    image = resolved.manifest
+    warnings = []
     architectures = set(map(normalize_architecture, agent.get(ImageServices).resolver.list_machines()))
     if (supported := list_architectures(image)) is not None and architectures.isdisjoint(supported):
         warnings.append(f"no node can run it, because it is built for {', '.join(platforms_of(image))}")
@@ -79,13 +81,16 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
 @routes.handle(endpoints.LOAD_IMAGE)
 async def load_image(call: Call[ImageLoadRequest]) -> WriteReply:
     """Record manifests under an upstream name, as if its registry had delivered them."""
-    agent, request, now = call.agent, call.body, call.now()
+    agent = call.agent
+    request = call.body
+    now = call.now()
     reference = ImageReference.parse(request.repository)
     is_full_name = reference and reference.registry and reference.repository == request.repository
     if not is_full_name or is_pushed(request.repository):
         raise web.HTTPBadRequest(text="expected the full name of an upstream repository: docker.io/library/nginx")
     await agent.consensus.read_barrier()
-    read, parts = partial(agent.get(ImageServices).distributor.read_bytes, LOAD_REPOSITORY), []
+    read = partial(agent.get(ImageServices).distributor.read_bytes, LOAD_REPOSITORY)
+    parts = []
     for digest, media_type in request.manifests.items():
         _check_uploaded(agent.consensus.replica.state, digest)
         part = manifests.parse_manifest(request.repository, await read(digest), media_type, now)

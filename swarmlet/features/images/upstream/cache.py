@@ -42,7 +42,9 @@ class UpstreamCache:
     """The connection between upstream registries and the cluster's registry."""
 
     def __init__(self, distributor: Distributor, vault: Vault) -> None:
-        self._distributor, self._calls, self._vault = distributor, distributor.calls, vault
+        self._distributor = distributor
+        self._calls = distributor.calls
+        self._vault = vault
         self.registries = UpstreamRegistries()
         distributor.set_upstream(self.stream_blob)
 
@@ -66,8 +68,10 @@ class UpstreamCache:
 
     async def fetch(self, client: UpstreamClient, image: ImageReference, machines: Collection[str]) -> FetchedImage:
         """Look up an image, downloading only what is not recorded. Raises `UpstreamError`."""
-        repository, files = image.repository, list[bytes]()
-        digest, state = image.digest, self._calls.state
+        repository = image.repository
+        files = list[bytes]()
+        digest = image.digest
+        state = self._calls.state
         if not digest and find_manifest(state, repository, image.effective_tag):
             digest = await client.peek_digest(image.effective_tag)
         known = state.image_manifests.get(repository, {}).get(digest)

@@ -75,7 +75,8 @@ class UpstreamRegistries:
     async def _load_access(self, image: ImageReference, find_login: FindLogin) -> _Access:
         try:
             settings = await asyncio.to_thread(lambda: HostSettings(self.read_engine_environment()))
-            sources, locations = await asyncio.to_thread(settings.list_sources, image), []
+            sources = await asyncio.to_thread(settings.list_sources, image)
+            locations = []
             for source in sources:
                 login = find_login(source.location.registry) or ""
                 try:
@@ -95,7 +96,8 @@ class UpstreamClient:
     """A read-only client for one repository. All methods raise `UpstreamError`."""
 
     def __init__(self, connections: HttpClient, locations: Sequence[RepositoryLocation], limits: _Limits) -> None:
-        self._connections, self._limits = connections, limits
+        self._connections = connections
+        self._limits = limits
         *self._mirrors, self._origin = locations
         self._registry = self._origin.registry
 

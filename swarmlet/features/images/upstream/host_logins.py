@@ -36,7 +36,8 @@ def load_host_login(settings: HostSettings, image: ImageReference) -> str:
 
 
 def _read_files(settings: HostSettings, image: ImageReference) -> str:
-    environment, home = settings.environment, Path.home()
+    environment = settings.environment
+    home = Path.home()
     files = list_readable(
         environment.get("REGISTRY_AUTH_FILE", ""),
         Path(environment.get("XDG_RUNTIME_DIR", f"/run/user/{os.geteuid()}"), "containers/auth.json"),

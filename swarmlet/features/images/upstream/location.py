@@ -46,7 +46,8 @@ REDIRECTS_MAX = 10
 RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
 RETRY_WAIT_S_MAX = 20.0
 """A rate limit that lasts longer is reported, since a user is waiting."""
-RATE_LIMIT_S, RATE_LIMIT_S_MAX = 60.0, 3600.0
+RATE_LIMIT_S = 60.0
+RATE_LIMIT_S_MAX = 3600.0
 """How long a rate limit is assumed to last if the registry does not say, and at most."""
 DOCKER_HUB_API = "registry-1.docker.io"
 HEADERS = {"Accept": ", ".join(MANIFEST_TYPES), "Accept-Encoding": "identity"}
@@ -62,9 +63,11 @@ class RepositoryLocation:
     """A repository in a registry or a mirror, with the scheme and the authorization that it has accepted."""
 
     def __init__(self, source: RegistrySource, login_base64: str) -> None:
-        self._source, self._login = source, login_base64
+        self._source = source
+        self._login = login_base64
         self._username, _, self._password = base64.b64decode(login_base64).decode().partition(":")
-        self.registry, self.identity = source.location.registry, (source.location.repository, login_base64)
+        self.registry = source.location.registry
+        self.identity = (source.location.repository, login_base64)
         self.has_failed = False
         """Set for a mirror, so that it delays no further request."""
         self._base: URL | None = None
@@ -159,7 +162,8 @@ class RepositoryLocation:
         authorization: str,
         form: Mapping[str, str] = {},
     ) -> aiohttp.ClientResponse:
-        url, is_ping = start, start.path == "/v2/"
+        url = start
+        is_ping = start.path == "/v2/"
         for _ in range(REDIRECTS_MAX + 1):
             if url.scheme not in ("http", "https"):
                 raise UpstreamError(f"{self.registry} refers to an address that is neither HTTP nor HTTPS")
@@ -179,7 +183,8 @@ class RepositoryLocation:
         raise UpstreamError(f"{self.registry} redirects more than {REDIRECTS_MAX} times")
 
     def _check_status(self, response: aiohttp.ClientResponse) -> aiohttp.ClientResponse:
-        status, registry = response.status, self.registry
+        status = response.status
+        registry = self.registry
         if status in (HTTPStatus.OK, HTTPStatus.PARTIAL_CONTENT):
             return response
         response.release()

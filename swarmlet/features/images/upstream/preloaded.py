@@ -38,12 +38,14 @@ class PreloadedImages:
 
     def is_advertised(self, name: str) -> bool:
         """Return whether some node's gossip lists the name, under `localhost/` or Docker Hub if it is short."""
-        key, nodes = image_name_hash(name), self._calls.membership.observed().nodes.values()
+        key = image_name_hash(name)
+        nodes = self._calls.membership.observed().nodes.values()
         return any(node.facts and key in node.facts.images for node in nodes)
 
     async def is_on_any_node(self, name: str) -> bool:
         """Ask the live Podman nodes for an image, first those that advertise it."""
-        key, nodes = image_name_hash(name), self._calls.membership.observed().nodes.values()
+        key = image_name_hash(name)
+        nodes = self._calls.membership.observed().nodes.values()
         ranked = sorted(
             (key not in node.facts.images, node.id)
             for node in nodes

@@ -47,7 +47,8 @@ from swarmlet.node.registries.short_names import parse_remote_name
 
 TIMEOUT_S = 45.0
 """Enough for a brief rate limit, or for a dead name server that delays each of three hosts by 5 s or more."""
-CATCH_UP_S, RECORD_TIMEOUT_S = 2.0, 5.0
+CATCH_UP_S = 2.0
+RECORD_TIMEOUT_S = 5.0
 CALL_TIMEOUT_S = TIMEOUT_S + 2 * CATCH_UP_S + RECORD_TIMEOUT_S
 VOTERS_TRIED_MAX = 3
 CONCURRENT_LOOKUPS_MAX = 16
@@ -92,7 +93,8 @@ class ImageResolver:
     """Resolves the names of upstream and pushed images. It does not check whether a user may read them."""
 
     def __init__(self, distributor: Distributor, vault: Vault) -> None:
-        self._distributor, self._calls = distributor, distributor.calls
+        self._distributor = distributor
+        self._calls = distributor.calls
         self.cache = UpstreamCache(distributor, vault)
         self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._calls.network.serve(RESOLVE, self._on_resolve)
@@ -145,7 +147,8 @@ class ImageResolver:
 
     async def cache_signatures(self, manifest: ImageManifest) -> None:
         """Record the artifacts that hold an upstream image's signatures, so that they can be saved with it."""
-        image, names = ImageReference.parse(f"{manifest.repository}@{manifest.digest}"), list[str]()
+        image = ImageReference.parse(f"{manifest.repository}@{manifest.digest}")
+        names = list[str]()
         assert image is not None, "it was resolved"
         async with self._find_slots(image), self.cache.open(image) as client:
 
@@ -273,7 +276,8 @@ class ImageResolver:
         return _ResolveResponse(image=image, revision=self._calls.state.revision)
 
     def _may_resolve(self, caller: NodeId, request: _ResolveRequest) -> bool:
-        state, image = self._calls.state, ImageReference.parse(request.name)
+        state = self._calls.state
+        image = ImageReference.parse(request.name)
         if image is None:
             return False
         # A recorded image, such as that of a debug container, is no secret from a node: it replicates the records.
@@ -288,7 +292,8 @@ class ImageResolver:
     # On workers
 
     async def _ask_voter(self, name: str, keys: Sequence[str]) -> ResolvedImage:
-        calls, failure = self._calls, "none is reachable"
+        calls = self._calls
+        failure = "none is reachable"
         voters = [node for node in calls.reachable_nodes() if self._is_voter(node)]
         random.SystemRandom().shuffle(voters)
         request = _ResolveRequest(name=name, keys=tuple(keys), revision=calls.state.revision)

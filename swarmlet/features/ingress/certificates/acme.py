@@ -41,7 +41,9 @@ AUTHORIZATIONS_MAX = 100
 """Each is a request, and an order has one for each name."""
 HEADERS = {"User-Agent": f"swarmlet/{swarmlet.__version__}", "Content-Type": "application/jose+json"}
 ERROR_TYPE_PREFIX = "urn:ietf:params:acme:error:"
-NO_ACCOUNT, BAD_NONCE, ALREADY_REPLACED = "accountDoesNotExist", "badNonce", "alreadyReplaced"
+NO_ACCOUNT = "accountDoesNotExist"
+BAD_NONCE = "badNonce"
+ALREADY_REPLACED = "alreadyReplaced"
 T = TypeVar("T")
 
 
@@ -61,7 +63,9 @@ class CaRejectedRequest(SwarmletError):
 
     def __init__(self, kind: str, detail: str, names: Mapping[str, str], not_before_s: float) -> None:
         super().__init__(escape_unprintable(detail))
-        self.kind, self.names, self.not_before_s = kind, names, not_before_s
+        self.kind = kind
+        self.names = names
+        self.not_before_s = not_before_s
 
 
 # ACME resources, reduced to the fields in use
@@ -164,7 +168,9 @@ class AcmeClient:
     ) -> None:
         """`account` is the account URL, or empty before registration."""
         self.account = account
-        self._url, self._key, self._ca_file = directory, key, ca_file
+        self._url = directory
+        self._key = key
+        self._ca_file = ca_file
         self._directory: _Directory | None = None
         self._nonces: list[str] = []
         self._outbound = outbound.trust_configured_url(directory)

@@ -43,7 +43,8 @@ REISSUE_AFTER_S = 300 * DAY_S
 REFRESH_INTERVAL_S = 60.0
 """Certificates become valid and expire without any state change."""
 FETCH_BATCH_SIZE = 50
-RETRY_S, RETRY_S_MAX = 0.5, 10.0
+RETRY_S = 0.5
+RETRY_S_MAX = 10.0
 LOOPBACK_NAMES = ("localhost", "127.0.0.1", "::1")
 
 HostCertificate = tuple[bytes, bool]
@@ -67,7 +68,8 @@ class IngressCertificates:
     # Host clock: each node checks the validity of the certificates that it serves, as TLS does.
     def __init__(self, vault: Vault, own_names: Collection[str], clock: Callable[[], float] = time.time) -> None:
         """`own_names` are this node's own host names and addresses."""
-        self._vault, self._clock = vault, clock
+        self._vault = vault
+        self._clock = clock
         self._own_names = tuple(dict.fromkeys((*LOOPBACK_NAMES, *own_names)))
         self._prepared: dict[str, _PreparedCertificate] = {}
         self._inputs: tuple[object, ...] = ()
@@ -75,7 +77,8 @@ class IngressCertificates:
         self._proofs: dict[Challenge, bytes] = {}
         self._missing: dict[str, Certificate] = {}
         """Certificates that a worker still has to fetch."""
-        self._needs_fetch, self._failure = asyncio.Event(), ""
+        self._needs_fetch = asyncio.Event()
+        self._failure = ""
         self.reset_sent_state()
 
     def reset_sent_state(self) -> None:
@@ -94,24 +97,25 @@ class IngressCertificates:
         """
         self._refresh(state, hosts)
         has_all = is_certain and not self._missing
-        current, is_whole = (
-            {host: prepared.message for host, prepared in self._prepared.items()},
-            has_all and not self._has_sent_all,
-        )
+        current = {host: prepared.message for host, prepared in self._prepared.items()}
+        is_whole = has_all and not self._has_sent_all
         if changes := {host: current.get(host) for host in (current if is_whole else diff_keys(self._sent, current))}:
             yield ControlKind.HOST_CERTIFICATES, changes, is_whole
         if is_certain and (challenges := self._challenges(state)) != self._sent_challenges:
             self._sent_challenges = challenges
             yield ControlKind.CHALLENGES, *challenges
-        self._sent, self._has_sent_all = current, has_all or (is_certain and self._has_sent_all)
+        self._sent = current
+        self._has_sent_all = has_all or (is_certain and self._has_sent_all)
 
     def _refresh(self, state: ClusterState, hosts: Collection[str]) -> None:
         """Refresh the certificates, keeping the same objects for those that are unchanged."""
-        now, tables = self._clock(), state.tables
+        now = self._clock()
+        tables = state.tables
         inputs = frozenset(hosts), dict(tables[CERTIFICATES].objects), dict(tables[DATA_KEYS].objects)
         if inputs == self._inputs and now < self._refresh_at:
             return
-        self._inputs, self._refresh_at = inputs, now + REFRESH_INTERVAL_S
+        self._inputs = inputs
+        self._refresh_at = now + REFRESH_INTERVAL_S
         issuers = self._issuers(state, hosts, now)
         self._missing = {host: issuer for host, issuer in issuers.items() if self._cached(host, issuer, now) is None}
         self._prepared = {host: prepared for host, prepared in self._prepared.items() if host in issuers}
@@ -135,9 +139,11 @@ class IngressCertificates:
         delay_s = RETRY_S
         while True:
             await self._needs_fetch.wait()
-            desired, received = dict(islice(self._missing.items(), FETCH_BATCH_SIZE)), FetchedCertificates()
+            desired = dict(islice(self._missing.items(), FETCH_BATCH_SIZE))
+            received = FetchedCertificates()
             try:
-                received, self._failure = await fetch(list(desired)) if desired else {}, ""
+                received = await fetch(list(desired)) if desired else {}
+                self._failure = ""
             except SwarmletError as error:
                 self._failure = str(error)
             for host, (certificate, for_s) in received.items():
@@ -176,7 +182,8 @@ class IngressCertificates:
                 else certificate
             )
 
-        selected, own = select_certificates(state, hosts, now), readable(find_internal_ca(state))
+        selected = select_certificates(state, hosts, now)
+        own = readable(find_internal_ca(state))
         return {
             host: issuer
             for host in {*hosts, *selected, ANY_HOST_NAME}
@@ -210,7 +217,8 @@ class IngressCertificates:
         return texts, {challenge.name: pem for challenge, pem in self._proofs.items()}, self._thumbprints(state)
 
     def _thumbprints(self, state: ClusterState) -> dict[str, str]:
-        accounts, now = state.tables[ACCOUNTS].objects, self._clock()
+        accounts = state.tables[ACCOUNTS].objects
+        now = self._clock()
         return {
             name: accounts[order.value.directory].value.thumbprint
             for order in state.tables[ORDERS].objects.values()

@@ -58,7 +58,8 @@ class CertificateImporter:
     """Importer that stores user-supplied certificates, with encrypted keys, in the cluster state."""
 
     def __init__(self, records: CertificateStore, vault: Vault) -> None:
-        self._records, self._vault = records, vault
+        self._records = records
+        self._vault = vault
 
     async def import_certificate(
         self, host: str, certificates: bytes, private_key: bytes, now: float
@@ -115,7 +116,8 @@ class CertificateFileWatcher:
 
     def __init__(self, files: Sequence[tuple[Path, Path]], imports: CertificateImporter) -> None:
         """`files` are pairs of certificate path and key path."""
-        self._files, self._imports = files, imports
+        self._files = files
+        self._imports = imports
         self._seen: dict[Path, tuple[bytes, bytes]] = {}
         """File contents that have already been imported."""
         self._problems: dict[Path, str] = {}

@@ -36,7 +36,8 @@ DIGEST_IN_DER = b"\x04\x20"
 
 def create_ingress_ca(cluster: str) -> tuple[str, bytes]:
     """Create a self-signed ingress CA and return its certificate and private key as PEM."""
-    key, name = generate_server_key(), _name(f"swarmlet cluster {cluster}")
+    key = generate_server_key()
+    name = _name(f"swarmlet cluster {cluster}")
     return _root_builder(name, key).sign(key, SHA256()).public_bytes(Encoding.PEM).decode(), key_pem(key)
 
 
@@ -59,7 +60,8 @@ class IngressCa:
 
     def issue_certificate(self, hosts: Sequence[str], now: float) -> bytes:
         """Issue a server certificate and return it with its key as PEM. It is backdated a day for clock skew."""
-        key, begins = generate_server_key(), datetime.datetime.fromtimestamp(now, datetime.UTC) - DAY
+        key = generate_server_key()
+        begins = datetime.datetime.fromtimestamp(now, datetime.UTC) - DAY
         certificate = (
             _builder(_name(hosts[0]), self._name, key, begins, begins + CERTIFICATE_LIFETIME)
             .add_extension(build_subject_alt_names(hosts), False)
@@ -73,7 +75,8 @@ class IngressCa:
 
 def create_alpn_challenge_certificate(host: str, answer: str) -> bytes:
     """Create a TLS-ALPN-01 challenge certificate (RFC 8737, 3) and return it with its key as PEM."""
-    key, name = generate_server_key(), _name(host)
+    key = generate_server_key()
+    name = _name(host)
     proof = x509.UnrecognizedExtension(ACME_IDENTIFIER, DIGEST_IN_DER + hashlib.sha256(answer.encode()).digest())
     builder = _builder(name, name, key, VALID_FROM, VALID_UNTIL)
     certificate = (

@@ -33,7 +33,10 @@ class CertificateKeyRpc:
     """Client and handler of the RPC that gives workers their ingress certificates and keys."""
 
     def __init__(self, calls: VoterKeyRpc, membership: Memberlist, vault: Vault, cache: KeyCache) -> None:
-        self._calls, self._membership, self._vault, self._cache = calls, membership, vault, cache
+        self._calls = calls
+        self._membership = membership
+        self._vault = vault
+        self._cache = cache
         self.ingress_nodes: Sequence[str] = ()
         calls.serve(HTTPS_KEYS_RPC, self._respond)
 

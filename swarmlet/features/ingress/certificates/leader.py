@@ -29,7 +29,8 @@ class CertificateController:
     """Maintains data keys, the internal CA and ACME certificates."""
 
     def __init__(self, vault: Vault, cluster: str) -> None:
-        self._vault, self._cluster = vault, cluster
+        self._vault = vault
+        self._cluster = cluster
         self._make_ordering: OrderingFactory | None = None
         self._reconfigured = ChangeSignal()
 
@@ -54,7 +55,8 @@ class CertificateController:
 
     async def _step(self, term: Term, current: "_CurrentOrdering") -> StepResult:
         ordering = await current.follow(self._make_ordering)
-        state, can_decrypt = term.state, self._vault.is_ready(term.state)
+        state = term.state
+        can_decrypt = self._vault.is_ready(term.state)
         if change := self._vault.plan_key_maintenance(state) or (
             self._plan_internal_ca(state) if can_decrypt else None
         ):
@@ -105,7 +107,8 @@ class _CurrentOrdering:
         if factory is not self._ordering_factory:
             if self._ordering is not None:
                 await self._ordering.close()
-            self._ordering_factory, self._ordering = factory, factory(self._term) if factory else None
+            self._ordering_factory = factory
+            self._ordering = factory(self._term) if factory else None
         return self._ordering
 
 

@@ -122,8 +122,14 @@ class AcmeOrderManager:
         rng: Random,
     ) -> None:
         """`connect` creates a CA client from an account's key and URL. `clock` and all times are Unix time."""
-        self._acme, self._email, self._connect, self._dns = acme, email, connect, dns
-        self._records, self._vault, self._clock, self._rng = records, vault, clock, rng
+        self._acme = acme
+        self._email = email
+        self._connect = connect
+        self._dns = dns
+        self._records = records
+        self._vault = vault
+        self._clock = clock
+        self._rng = rng
         self._authority: AcmeCa | None = None
         self._proved: set[str] = set()
         """URLs of the challenges that the CA was asked to validate."""
@@ -131,7 +137,8 @@ class AcmeOrderManager:
         """When each order is next polled."""
         self._renewal_at: dict[str, float] = {}
         """When each certificate's renewal information is next polled."""
-        self._failures, self._backoff_until = 0, 0.0
+        self._failures = 0
+        self._backoff_until = 0.0
 
     async def close(self) -> None:
         """Close the client for the CA."""
@@ -141,7 +148,8 @@ class AcmeOrderManager:
 
     async def reconcile(self) -> float:
         """Advance all due orders and renewals by one step. Return the seconds until the next pass."""
-        state, now = self._records.state, self._clock()
+        state = self._records.state
+        now = self._clock()
         names = planning.names_needing_acme(state, list_ingress_hosts(state), self._acme, now)
         account: Versioned[AcmeAccount] | None = state.tables[ACCOUNTS].objects.get(self._acme.directory)
         if changes := self._plan_state_changes(state, names, account, now):
@@ -179,7 +187,8 @@ class AcmeOrderManager:
 
     def _new_account(self, state: ClusterState) -> AcmeAccount:
         key = generate_server_key()
-        encrypted_key, thumbprint = self._vault.encrypt(state, key_pem(key)), jwk_thumbprint(key)
+        encrypted_key = self._vault.encrypt(state, key_pem(key))
+        thumbprint = jwk_thumbprint(key)
         return AcmeAccount(directory=self._acme.directory, private_key=encrypted_key, thumbprint=thumbprint)
 
     def _new_order(self, state: ClusterState, names: tuple[str, ...]) -> CertificateOrder:
@@ -253,7 +262,8 @@ class AcmeOrderManager:
         stored: Versioned[CertificateOrder],
     ) -> None:
         """Advance an order by one step."""
-        order, wait_s = stored.value, 0.0
+        order = stored.value
+        wait_s = 0.0
         try:
             if order.url:
                 status = await authority.fetch_order(order.url)
@@ -364,7 +374,8 @@ class AcmeOrderManager:
 
     async def _update_renewal_time(self, authority: AcmeCa, stored: Versioned[Certificate]) -> None:
         """Move a renewal into the CA's suggested window, which may be early because of a revocation."""
-        certificate, (least_s, most_s) = stored.value, RENEWAL_POLL_BOUNDS_S
+        certificate = stored.value
+        (least_s, most_s) = RENEWAL_POLL_BOUNDS_S
         info = None
         with suppress(CaRejectedRequest):  # the CA may no longer know this certificate
             info = await authority.fetch_renewal_info(acme_renewal_id(certificate.chain))

@@ -29,7 +29,8 @@ routes = Routes()
 @routes.view(endpoints.LIST_CERTIFICATES)
 def list_certificates(snapshot: ClusterSnapshot, call: Call) -> list[CertificateView]:
     """List the certificate status of each host that a route or certificate names."""
-    state, hosts = snapshot.state, list_ingress_hosts(snapshot.state)
+    state = snapshot.state
+    hosts = list_ingress_hosts(snapshot.state)
     by_host = select_certificates(state, hosts, snapshot.now)
     acme = call.agent.config.current.ingress.acme
     return [_view(snapshot, acme, host, by_host.get(host)) for host in sorted({*hosts, *by_host})]
@@ -68,7 +69,8 @@ def explain_no_certificate(state: ClusterState, acme: AcmeSettings, host: str) -
 @routes.handle(endpoints.IMPORT_CERTIFICATE)
 async def import_certificate(call: Call[CertificateImport]) -> WriteReply:
     """Import a certificate and private key for a host."""
-    agent, request = call.agent, call.body
+    agent = call.agent
+    request = call.body
     host = call.path["host"].lower()
     if call.is_dry_run:
         ValidatedCertificate.from_pem((host,), request.certificate.encode(), request.key.encode(), call.now())
@@ -97,7 +99,8 @@ async def renew_certificate(call: Call) -> WriteReply:
 @routes.view(endpoints.GET_INGRESS_CA, by_voter=lambda request: bool(DomainsQuery.parse(request.query).domains))
 def show_authority(snapshot: ClusterSnapshot, call: Call[None, DomainsQuery]) -> IngressCaView:
     """Return the certificate of the cluster's internal ingress CA. With `domains`, it is valid only for those."""
-    domains, state = call.query.domains, snapshot.state
+    domains = call.query.domains
+    state = snapshot.state
     authority = find_internal_ca(state)
     if authority is None:
         raise NotFound("the internal CA is created with the first ingress, and no service has one yet")

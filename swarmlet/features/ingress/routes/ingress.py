@@ -38,7 +38,8 @@ def show_ingress(snapshot: ClusterSnapshot, call: Call) -> IngressView:
     drained = {id_ for id_, node in snapshot.state.nodes.items() if node.value.drain}
     reachable = (node for node in nodes if not node.connectivity.is_outbound_only)
     serving = [node for node in reachable if node.id not in drained and not _port_problems(snapshot, node)]
-    vips, https_port = tuple(_floating_ip_views(nodes)), snapshot.https_port
+    vips = tuple(_floating_ip_views(nodes))
+    https_port = snapshot.https_port
     public = [vip.address for vip in vips if not is_private_address(vip.address)]
     public += [address for node in serving for address in list_public_addresses(node)]
     return IngressView(

@@ -105,7 +105,9 @@ def import_database(
     file: Annotated[Path, typer.Argument(exists=True, dir_okay=False, help="An archive of grype's database.")],
 ) -> None:
     """Import a vulnerability database, for a cluster that cannot download one."""
-    client, progress, parts = connect(), ProgressPrinter(), list[str]()
+    client = connect()
+    progress = ProgressPrinter()
+    parts = list[str]()
     with file.open("rb") as archive:
         for content in iter(partial(archive.read, DATABASE_PART_BYTES), b""):
             progress.update(f"uploading: {10 * (10 * len(parts) * DATABASE_PART_BYTES // file.stat().st_size)} %")

@@ -36,7 +36,8 @@ def wait_for_scan(client: ApiClient, image: str, *, may_request: bool = True) ->
     view = client.latest.call(GET_SCAN, query=ScanQuery(image=image))
     if may_request and view.status in (ScanStatus.PENDING, ScanStatus.UNKNOWN):
         _request_scan(client, image)
-    progress, shown = ProgressPrinter(), set[str]()
+    progress = ProgressPrinter()
+    shown = set[str]()
     for view in poll_until_timeout(
         lambda: client.latest.call(GET_SCAN, query=ScanQuery(image=image)), None, progress, SCAN_TIMEOUT_S
     ):
@@ -68,7 +69,8 @@ def _request_scan(client: ApiClient, image: str, stack: str = "") -> None:
 
 def format_sarif(view: "ScanView") -> dict[str, object]:
     """Return a scan as a SARIF log. An incomplete scan is an unsuccessful invocation, so it does not pass for clean."""
-    rules, results = {}, []
+    rules = {}
+    results = []
     for finding in view.findings:
         level, score = SARIF_RATINGS[finding.severity]
         names = ", ".join((finding.id, *finding.aliases))

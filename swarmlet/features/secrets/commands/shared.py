@@ -130,7 +130,8 @@ def create(
     """Store a value that Compose files can mount with 'external: true'."""
     if generate and (file is not None or command is not None):
         raise typer.BadParameter("--generate makes the value, so omit --file and --command")
-    client, kind = connect(), _secret_kind(context)
+    client = connect()
+    kind = _secret_kind(context)
     value = _encrypt_value(client, kind, name, token_hex(32).encode() if generate else _read_value(file, command))
     # The agent validates it, so that no error here quotes a value.
     request = SecretCreation.model_construct(value=value, stacks=stacks)
@@ -157,7 +158,9 @@ def rotate(
         raise typer.BadParameter(
             f"{signal} is not a valid signal, expected a name like HUP or USR1", param_hint="--signal"
         )
-    client, kind, progress = connect(), _secret_kind(context), ProgressPrinter()
+    client = connect()
+    kind = _secret_kind(context)
+    progress = ProgressPrinter()
     value = _encrypt_value(client, kind, name, _read_value(file, command))
     request = SecretRotation.model_construct(value=value, signal=number)
     reply = client.call(_select_endpoints(context).rotate, name, body=request)

@@ -64,12 +64,14 @@ class Instruction(NamedTuple):
 
     def map_flags(self, change: Callable[[str], str]) -> "Instruction":
         """Return the instruction with each flag changed in place."""
-        done, rest = "", self.command
+        done = ""
+        rest = self.command
         for flag in self.flags:
             # The first alternative skips comments between the lines.
             matches = re.finditer(rf"(?m)^\s*#.*|({re.escape(flag)})", rest)
             if found := next((match for match in matches if match[1]), None):
-                done, rest = done + rest[: found.start()] + change(flag), rest[found.end() :]
+                done = done + rest[: found.start()] + change(flag)
+                rest = rest[found.end() :]
         return self._replace(command=done + rest)
 
 
@@ -83,10 +85,12 @@ def adapt_to_podman(dockerfile: str, scope: str, platform: str, hash_sources: Ca
         hash_sources: Returns a hash of the context's files at a path, or of all the build's inputs for "".
     """
 
-    parts, stage = list[str](), ""
+    parts = list[str]()
+    stage = ""
     workdirs: dict[str, str] = {}  # by stage, and empty as long as the base image decides
     for instruction in split_instructions(dockerfile):
-        keyword, first = instruction.keyword, "".join(instruction.operands[:1]).strip("\"'")
+        keyword = instruction.keyword
+        first = "".join(instruction.operands[:1]).strip("\"'")
         if keyword == "FROM":
             stage = instruction.stage_name
             workdirs[stage] = workdirs.get(first, "")
@@ -151,7 +155,9 @@ def split_instructions(dockerfile: str) -> Iterator[Instruction]:
         if _is_blank(line):
             yield Instruction("", line, "")
             continue
-        command, last, heredocs = line, line, ""
+        command = line
+        last = line
+        heredocs = ""
         while (last.rstrip().endswith("\\") or _is_blank(last)) and (last := next(lines, "")):
             command += last
         keyword = line.split()[0].upper()

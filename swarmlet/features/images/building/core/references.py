@@ -41,7 +41,8 @@ class ImageReplacer:
 
     def rewrite(self, dockerfile: str, args: Mapping[str, str], target: str = "") -> str:
         """Return a Dockerfile with the images of a stage, by default the last, replaced. Raises `ActionFailed`."""
-        self._instructions, self._visited = list(split_instructions(dockerfile)), set[int]()
+        self._instructions = list(split_instructions(dockerfile))
+        self._visited = set[int]()
         self._starts = [index for index, found in enumerate(self._instructions) if found.keyword == "FROM"]
         if not self._starts:
             return dockerfile
@@ -101,7 +102,8 @@ class ImageReplacer:
         """Substitute the global arguments. Pattern substitutions such as `${A%b}` are left to the engine."""
 
         def substitute(match: re.Match[str]) -> str:
-            name, operator = match[1] or match[2], match[3] or ""
+            name = match[1] or match[2]
+            operator = match[3] or ""
             value = self._variables.get(name, "")
             is_set = bool(value) if operator.startswith(":") else name in self._variables
             if operator.endswith("+"):

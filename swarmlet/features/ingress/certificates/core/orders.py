@@ -173,7 +173,8 @@ def plan_order_retry(
 
     Each name at fault backs off in an order of its own. The other names become due again.
     """
-    order, at_fault = stored.value, [name for name in stored.value.names if name in why.problems]
+    order = stored.value
+    at_fault = [name for name in stored.value.names if name in why.problems]
     failures = order.failures + 1
     current = select_certificates(state, at_fault, now)
     are_unreachable = at_fault and not any(name in current and now < current[name].expires_at for name in at_fault)
