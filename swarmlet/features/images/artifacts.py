@@ -30,5 +30,6 @@ async def upload_artifact(
         "layers": [describe(*layer) for layer in layers],
         **({"subject": describe(subject.media_type, subject)} if subject else {}),
     }
-    await distributor.add(repository, content := json.dumps(document).encode())
+    content = json.dumps(document).encode()
+    await distributor.add(repository, content)
     return parse_manifest(repository, content, OCI_MANIFEST, distributor.calls.clocks.now())

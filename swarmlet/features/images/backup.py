@@ -72,7 +72,8 @@ class FileStreamParser:
                 chunk = chunk[self._left_bytes :]
                 self._left_bytes -= len(piece)
                 pieces.append((self._digest, piece, not self._left_bytes))
-                self._digest = self._digest if self._left_bytes else ""
+                if not self._left_bytes:
+                    self._digest = ""
         return pieces
 
     def _start_file(self) -> None:
@@ -113,12 +114,12 @@ def build_cluster_restore(state: ClusterState, node: NodeId, present: Container[
 
     A pushed image that lacks a file stays recorded, so that it is reported as lost and can be pushed again.
     """
-    operations: list[Operation] = [
-        put(stored.key, stored.value.model_copy(update={"holders": (node,)}))
-        if digest in present
-        else Delete(stored.key)
-        for digest, stored in state.image_blobs.items()
-    ]
+    operations: list[Operation] = []
+    for digest, stored in state.image_blobs.items():
+        if digest in present:
+            operations.append(put(stored.key, stored.value.model_copy(update={"holders": (node,)})))
+        else:
+            operations.append(Delete(stored.key))
     operations += map(Delete, _list_own_artifacts(state))
     return Transaction((), tuple(operations), reason="restore the images")
 

@@ -61,6 +61,8 @@ def decode_listing(encoded: bytes, disk_bytes_max: int) -> Listing:
     signatures = {root.path: root.signature}
     if signatures != {"": DIRECTORY}:
         raise InvalidBundle("its root is not a directory")
+
+    # Each entry must be new and lie in a listed directory, so that none is written through a link.
     for entry in others:
         parts = entry.path.split("/")
         is_plain = {"", ".", ".."}.isdisjoint(parts) and "\0" not in entry.path and len(parts) <= BUNDLE_DEPTH_MAX
@@ -68,6 +70,7 @@ def decode_listing(encoded: bytes, disk_bytes_max: int) -> Listing:
         if not (is_plain and is_new_child):
             raise InvalidBundle(f"it has the invalid entry {quote_for_message(entry.path)}")
         signatures[entry.path] = entry.signature
+
     if sum(entry.disk_bytes for entry in listing.entries) > disk_bytes_max:
         raise InvalidBundle("it expands to more than its deploy declared")
     return listing

@@ -41,9 +41,9 @@ class _Collector:
 
     async def step(self) -> StepResult:
         nodes = self._membership.observed().nodes.values()
-        is_pressed = any(node.liveness is Liveness.ALIVE and node.node_problems.readings.disk for node in nodes)
-        if is_pressed or time.monotonic() - self._collected_at >= COLLECTION_INTERVAL_S:
-            await self._collect(SHORT_RETENTION if is_pressed else Retention())
+        has_disk_pressure = any(node.liveness is Liveness.ALIVE and node.node_problems.readings.disk for node in nodes)
+        if has_disk_pressure or time.monotonic() - self._collected_at >= COLLECTION_INTERVAL_S:
+            await self._collect(SHORT_RETENTION if has_disk_pressure else Retention())
         return StepResult()
 
     async def _collect(self, retention: Retention) -> None:

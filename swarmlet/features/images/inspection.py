@@ -46,27 +46,29 @@ async def inspect_image(images: "ImageServices", name: str, *, needs_files: bool
     if "@" not in name:
         return ImageFacts(problem="it is not pinned to a digest: push it to a registry, and deploy again")
     facts = ImageFacts()
-    blobs = images.distributor
+    distributor = images.distributor
     try:
         async with asyncio.timeout_at(deadline):
             manifest = (await images.resolver.resolve(name)).manifest
             repository = manifest.repository
-            children = (find_manifest(blobs.calls.state, repository, child.digest) for child in manifest.children)
+            children = (find_manifest(distributor.calls.state, repository, child.digest) for child in manifest.children)
             config, *layers = next(filter(None, children), manifest).blobs
-            content = await blobs.read_bytes(repository, config.digest, FILE_BYTES_MAX)
+            content = await distributor.read_bytes(repository, config.digest, FILE_BYTES_MAX)
             facts = await asyncio.to_thread(_parse_config, content)
             if not needs_files and not facts.volumes:
                 return facts
-            key = tuple(blob.digest for blob in (config, *layers))
+
+            cache_key = tuple(blob.digest for blob in (config, *layers))
             cache = images.inspected
-            if key in cache:
-                return cache[key]
+            if cache_key in cache:
+                return cache[cache_key]
+
             for layer in layers:
-                await blobs.ensure(repository, layer.digest)
+                await distributor.ensure(repository, layer.digest)
             paths = [images.store.path_of(layer.digest) for layer in layers]
             facts = await _PROCESS.call(repository, partial(read_layers, facts, paths))
             if not facts.problem:
-                cache[key] = facts
+                cache[cache_key] = facts
                 if len(cache) > CACHED_IMAGES_MAX:
                     del cache[next(iter(cache))]
             return facts
@@ -84,18 +86,21 @@ def read_layers(facts: ImageFacts, layers: Sequence[Path]) -> ImageFacts:
             files = _apply_layer(files, layer, facts.volumes)
     except (tarfile.TarError, OSError, EOFError, zlib.error):
         return replace(facts, problem="a layer is damaged, or compressed with zstd")
+
+    # The entries are read backwards, so that the first for a name wins. A numeric name must not redefine an ID.
     passwd, group = (files.get(path, "") for path in ACCOUNT_FILES)
-    # The first entry for a name wins.
-    users = reversed(re.findall(r"(?m)^([^:\n]+):[^:\n]*:([0-9]{1,10}):([0-9]{1,10}):", passwd))
-    groups = reversed(re.findall(r"(?m)^([^:\n]+):[^:\n]*:([0-9]{1,10}):", group))
-    return replace(
-        facts,
-        # A numeric name must not redefine an ID.
-        users={key: (int(uid), int(gid)) for name, uid, gid in users if not name.isdecimal() for key in (name, uid)},
-        groups={name: int(gid) for name, gid in groups if not name.isdecimal()},
-        programs=frozenset(split(path)[1] for path in files if split(path)[0] in PROGRAM_DIRECTORIES),
-        missing_volumes=frozenset(facts.volumes).difference(files),
-    )
+    users = {}
+    for name, uid, gid in reversed(re.findall(r"(?m)^([^:\n]+):[^:\n]*:([0-9]{1,10}):([0-9]{1,10}):", passwd)):
+        if not name.isdecimal():
+            users[name] = users[uid] = (int(uid), int(gid))
+    groups = {}
+    for name, gid in reversed(re.findall(r"(?m)^([^:\n]+):[^:\n]*:([0-9]{1,10}):", group)):
+        if not name.isdecimal():
+            groups[name] = int(gid)
+
+    programs = frozenset(name for directory, name in map(split, files) if directory in PROGRAM_DIRECTORIES)
+    missing_volumes = frozenset(facts.volumes).difference(files)
+    return replace(facts, users=users, groups=groups, programs=programs, missing_volumes=missing_volumes)
 
 
 def _parse_config(content: bytes) -> ImageFacts:
@@ -111,14 +116,20 @@ def _apply_layer(lower: dict[str, str], layer: Path, volumes: Sequence[str]) -> 
     removed = []
     with tarfile.open(layer) as archive:
         for entry in archive:
-            directory, name = split(path := normpath("/" + entry.name.lstrip("/")))
+            path = normpath("/" + entry.name.lstrip("/"))
+            directory, name = split(path)
             if name.startswith(".wh."):
-                removed.append(f"{directory.rstrip('/')}/" + ("" if name == ".wh..wh..opq" else f"{name[4:]}/"))
+                # A whiteout hides one name of the lower layers, and an opaque one their whole directory.
+                hidden_name = "" if name == ".wh..wh..opq" else f"{name.removeprefix('.wh.')}/"
+                removed.append(f"{directory.rstrip('/')}/{hidden_name}")
             elif path in ACCOUNT_FILES or directory in PROGRAM_DIRECTORIES:
                 file = archive.extractfile(entry) if path in ACCOUNT_FILES and entry.isfile() else None
                 added[path] = file.read(FILE_BYTES_MAX).decode(errors="replace") if file else ""
             for volume in volumes:
-                if f"{path}/".startswith(f"{volume}/") or (entry.issym() and volume.startswith(f"{path}/")):
+                is_in_volume = f"{path}/".startswith(f"{volume}/")
+                is_link_above_volume = entry.issym() and volume.startswith(f"{path}/")
+                if is_in_volume or is_link_above_volume:
                     added.setdefault(volume, "")
+
     hidden = tuple(removed)
     return {path: text for path, text in lower.items() if not f"{path}/".startswith(hidden)} | added

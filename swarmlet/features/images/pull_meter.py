@@ -39,11 +39,14 @@ class PullMeter:
                 self._has_started.clear()
                 await self._has_started.wait()
             await asyncio.sleep(PUBLISH_INTERVAL_S)
+
             now = asyncio.get_running_loop().time()
             pulls = self._measure()
-            seen_at = {key: at for key, at in seen_at.items() if now - at < LINGER_S} | dict.fromkeys(pulls, now)
+            seen_at = {key: at for key, at in seen_at.items() if now - at < LINGER_S}
+            seen_at |= dict.fromkeys(pulls, now)
             for key in seen_at.keys() - pulls.keys():
                 pulls[key] = published[key].model_copy(update={"has_ended": True})
+
             if pulls != published:
                 publish(NodePulls(items=pulls) if pulls else None)
                 published = pulls

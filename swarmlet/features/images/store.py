@@ -115,7 +115,8 @@ class BlobStore:
             except BlobMissing:
                 self.changed.notify()
                 raise
-            if piece := chunk[skip_bytes : None if end is None else skip_bytes + end - start]:
+            stop = None if end is None else skip_bytes + end - start
+            if piece := chunk[skip_bytes:stop]:
                 self.counters["bytes_read"] += len(piece)
                 yield piece
             if len(chunk) < CHUNK_BYTES:
@@ -124,8 +125,13 @@ class BlobStore:
 
     async def list_blobs(self) -> dict[str, float]:
         """Return the Unix time of each blob's last use, by digest."""
-        found = await self.run(_list_files, self.directory / "blobs")
-        return {f"sha256:{name}": at for name, at in found.items() if re.fullmatch(DIGEST_PATTERN, f"sha256:{name}")}
+        modified_times = await self.run(_list_files, self.directory / "blobs")
+        used_at_by_digest = {}
+        for name, modified_at in modified_times.items():
+            digest = f"sha256:{name}"
+            if re.fullmatch(DIGEST_PATTERN, digest):
+                used_at_by_digest[digest] = modified_at
+        return used_at_by_digest
 
     async def delete(self, digest: str, unused_since: float) -> None:
         """Delete a blob, unless it was used after a Unix time."""
@@ -143,6 +149,7 @@ class BlobStore:
         for upload in list(self.uploads.values()):
             if not upload.is_busy and time.monotonic() - upload.active_at > UPLOAD_IDLE_S:
                 await upload.discard()
+
         uploads = self.directory / "uploads"
         quarantine = self.directory / "quarantine"
         stale = [uploads / name for name in await self.run(_list_files, uploads) if name not in self.uploads]
@@ -198,6 +205,7 @@ class BlobStore:
         chunk = _read_range(path, index * CHUNK_BYTES, CHUNK_BYTES)
         if chunk == b"" and index * CHUNK_BYTES > self._touch(digest):
             return b""
+
         crc = _CRC.pack(zlib.crc32(chunk or b""))
         position = _SIZE.size + index * _CRC.size
         if chunk is None or _read_range(checksums_path, position, _CRC.size) != crc:
@@ -217,6 +225,8 @@ class BlobStore:
             with suppress(OSError):
                 _write_checksums(self.path_of(digest, "checksums"), hasher.checksums)
             return hasher.checksums
+
+        # A corrupt blob is kept for a while, for manual recovery.
         if strict_paths.exists(path):
             with suppress(FileNotFoundError):
                 (self.directory / "quarantine").mkdir(0o700, exist_ok=True)
@@ -443,9 +453,9 @@ def _write_checksums(path: Path, checksums: bytes) -> None:
 
 
 def _list_files(directory: Path) -> dict[str, float]:
-    found = {}
+    modified_times = {}
     with suppress(FileNotFoundError), os.scandir(directory) as entries:
         for entry in entries:
             with suppress(FileNotFoundError):
-                found[entry.name] = entry.stat().st_mtime
-    return found
+                modified_times[entry.name] = entry.stat().st_mtime
+    return modified_times

@@ -37,34 +37,45 @@ class VisibleImages:
 
         Raises `NotFound`, or `HTTPConflict` if a short name matches several repositories.
         """
-        found = []
-        base, _, prefix = name.partition("@")
-        is_shortened = re.fullmatch("sha256:[0-9a-f]{12,63}", prefix) is not None  # as in tables
-        if reference := ImageReference.parse(base if is_shortened else name):
+        matches = []
+        base, _, digest_prefix = name.partition("@")
+        is_short_digest = re.fullmatch("sha256:[0-9a-f]{12,63}", digest_prefix) is not None  # as in tables
+        if reference := ImageReference.parse(base if is_short_digest else name):
             for repository, manifests in self._state.image_manifests.items():
-                is_short = not reference.registry and repository.partition("/")[2] in _paths_of(reference)
-                if is_short or repository == reference.repository:
-                    keys = [key for key in manifests if key.startswith(prefix)] if prefix else [reference.effective_tag]
-                    images = (queries.find_manifest(self._state, repository, key) for key in keys)
-                    found += [image for image in images if image and self._is_visible(image)]
-        if not (reference and found):
+                matches_short_name = not reference.registry and repository.partition("/")[2] in _paths_of(reference)
+                if matches_short_name or repository == reference.repository:
+                    if digest_prefix:
+                        keys = [key for key in manifests if key.startswith(digest_prefix)]
+                    else:
+                        keys = [reference.effective_tag]
+                    for key in keys:
+                        image = queries.find_manifest(self._state, repository, key)
+                        if image and self._is_visible(image):
+                            matches.append(image)
+
+        if not (reference and matches):
             raise NotFound(f"the cluster has no image {quote_for_message(name)}: see 'swarmlet image ls'")
-        if len(found) > 1:
-            candidates = " or ".join(sorted(f"{image.repository}@{image.digest}" for image in found))
+        if len(matches) > 1:
+            candidates = " or ".join(sorted(f"{image.repository}@{image.digest}" for image in matches))
             raise web.HTTPConflict(text=f"{name} is ambiguous: use the full name, {candidates}")
-        return found[0], "" if prefix else reference.effective_tag
+        return matches[0], "" if digest_prefix else reference.effective_tag
 
     def list(self, stack: str | None) -> Iterator[ImageView]:
         """Yield the tags, except those of attached artifacts, and the images in use that have no tag."""
         for repository, manifests in sorted(self._state.image_manifests.items()):
             is_internal = repository == RELEASE_REPOSITORY or is_bundle_repository(repository)
-            if not is_internal and stack in (None, owning_stack(repository)):
-                tags = sorted(self._state.image_tags.get(repository, {}).items())
-                named = [(tag.value.digest, name) for name, tag in tags if not name.startswith("sha256-")]
-                untagged = {digest for digest in manifests if (repository, digest) in self._users} - dict(named).keys()
-                for digest, name in (*named, *((digest, "") for digest in sorted(untagged))):
-                    if digest in manifests and self._is_visible(manifests[digest].value):
-                        yield self._summarize(manifests[digest].value, name)
+            if is_internal or stack not in (None, owning_stack(repository)):
+                continue
+
+            tags = sorted(self._state.image_tags.get(repository, {}).items())
+            rows = [(tag.value.digest, name) for name, tag in tags if not name.startswith("sha256-")]
+            tagged_digests = {digest for digest, _ in rows}
+            used_digests = {digest for digest in manifests if (repository, digest) in self._users}
+            rows += [(digest, "") for digest in sorted(used_digests - tagged_digests)]
+
+            for digest, name in rows:
+                if digest in manifests and self._is_visible(manifests[digest].value):
+                    yield self._summarize(manifests[digest].value, name)
 
     def describe(self, image: ImageManifest, tag: str) -> ImageDetails:
         """Describe an image with all its parts."""
@@ -85,7 +96,12 @@ class VisibleImages:
 
     def _summarize(self, image: ImageManifest, tag: str) -> ImageView:
         binding = self._state.image_tags[image.repository][tag].value if tag else None
-        origin = "pushed" if is_pushed(image.repository) else "loaded" if binding and binding.is_loaded else "cached"
+        if is_pushed(image.repository):
+            origin = "pushed"
+        elif binding and binding.is_loaded:
+            origin = "loaded"
+        else:
+            origin = "cached"
         copies = count_copies(self._state, image)
         return ImageView(
             name=f"{image.repository}:{tag}" if tag else f"{image.repository}@{image.digest}",

@@ -62,13 +62,17 @@ class BuildContext:
         if not strict_paths.is_dir(self._root):
             remedy = "correct 'build', or remove it to run 'image' as it is"
             raise ActionFailed("BuildFailed", f"the build context {self._root} is not a directory: {remedy}")
+
+        # An argument without a value takes the client's variable, and is left out if that is not set.
         values = {name: variables.get(name) if value is None else value for name, value in spec.args.items()}
         self.args = {name: value for name, value in values.items() if value is not None}
+
         names = [spec.dockerfile] if spec.dockerfile else ["Dockerfile", "Containerfile"]
         dockerfile = self._find_file(names) or self._root / names[0]
         self.dockerfile = spec.dockerfile_inline or dockerfile.read_text("utf-8-sig", "replace")
         ignore_file = self._find_file([f"{dockerfile}.dockerignore", *IGNORE_FILES])
         self._rules = IgnoreRules(ignore_file.read_text("utf-8-sig", "replace") if ignore_file else "")
+
         # By inode, so that no other name for the file gets through.
         private_statuses = [path.stat() for path in private if strict_paths.exists(path)]
         self._private = {(status.st_dev, status.st_ino) for status in private_statuses}
@@ -121,16 +125,17 @@ class BuildContext:
     def pack(self, output: IO[bytes], dockerfile: str, secrets: Iterable[bytes] = ()) -> None:
         """Write the context as a tar archive, with the Dockerfile and the secrets under names that `COPY` ignores."""
         # The directories of those copies have random names, which would defeat the cache.
-        temporary = {"tmp", "var", *Path(tempfile.gettempdir()).parts[1:2]} - self._entries.keys()
-        hidden = "\n".join((*_HIDDEN, *sorted(temporary)))
-        added = {PACKED_DOCKERFILE: dockerfile.encode(), ".dockerignore": hidden.encode()}
-        added |= {PACKED_SECRET.format(index): secret for index, secret in enumerate(secrets)}
+        temporary_directories = {"tmp", "var", *Path(tempfile.gettempdir()).parts[1:2]} - self._entries.keys()
+        ignore_text = "\n".join((*_HIDDEN, *sorted(temporary_directories)))
+        added_files = {PACKED_DOCKERFILE: dockerfile.encode(), ".dockerignore": ignore_text.encode()}
+        added_files |= {PACKED_SECRET.format(index): secret for index, secret in enumerate(secrets)}
         with tarfile.open(fileobj=output, mode="w") as archive:
-            for name, content in added.items():
+            for name, content in added_files.items():
                 member = tarfile.TarInfo(name)
                 member.size = len(content)
                 member.mode = 0o600
                 archive.addfile(member, io.BytesIO(content))
+
             for name, (status, text) in self._entries.items():
                 member = tarfile.TarInfo(name)
                 member.mode = stat.S_IMODE(status.st_mode)
@@ -139,8 +144,9 @@ class BuildContext:
                     with open_regular_file(self._root / name) as file:
                         member.size = os.fstat(file.fileno()).st_size
                         archive.addfile(member, file)
-                        after = os.fstat(file.fileno())
-                    self.is_unchanged &= (after.st_ctime_ns, after.st_size) == (status.st_ctime_ns, status.st_size)
+                        packed_status = os.fstat(file.fileno())
+                    is_same_size = packed_status.st_size == status.st_size
+                    self.is_unchanged &= is_same_size and packed_status.st_ctime_ns == status.st_ctime_ns
                 else:
                     member.type = tarfile.SYMTYPE if text else tarfile.DIRTYPE
                     member.linkname = text
@@ -167,10 +173,10 @@ class BuildContext:
             status = path.lstat()
             is_excluded = self._rules.excludes(name)
             if stat.S_ISDIR(status.st_mode):
-                is_read = not is_excluded or self._rules.may_include_below(name)
-                below = list(self._walk(f"{name}/")) if is_read else []
-                if below or not is_excluded:
-                    yield from ((name, _Entry(status, "")), *below)
+                may_have_included_files = not is_excluded or self._rules.may_include_below(name)
+                children = list(self._walk(f"{name}/")) if may_have_included_files else []
+                if children or not is_excluded:
+                    yield from ((name, _Entry(status, "")), *children)
             elif is_excluded or name in _LEFT_OUT or (status.st_dev, status.st_ino) in self._private:
                 continue
             elif stat.S_ISLNK(status.st_mode):

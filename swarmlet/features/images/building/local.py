@@ -46,14 +46,19 @@ class LocalEngine:
             image = LOCAL + image if self._read_architecture(LOCAL + image) else qualify_as_docker(image)
         if checks_for_newer and not image.startswith(LOCAL):
             self._run(["pull", "--quiet", f"--platform={platform}", "--", image], show)
+
         # Engines label a result with the requested platform even if its base has another. And Podman keeps one platform
         # per name, which it replaces only if told the platform.
-        accepted = ("", split_platform(platform)[1])
-        if platform != self.platform or (self.is_podman and self._read_architecture(image) not in accepted):
+        accepted_architectures = ("", split_platform(platform)[1])
+        needs_probe = platform != self.platform
+        if not needs_probe and self.is_podman:
+            needs_probe = self._read_architecture(image) not in accepted_architectures
+        if needs_probe:
             with tempfile.TemporaryDirectory(prefix="swarmlet-build-") as folder:
                 Path(folder, "Dockerfile").write_text(f"FROM --platform={platform} {image}\n")
-                self._run(["build", "--quiet", f"--tag={(tag := self._make_tag(PROBE_REPOSITORY))}", folder], show)
-            if (actual := self._read_architecture(tag)) not in accepted:
+                tag = self._make_tag(PROBE_REPOSITORY)
+                self._run(["build", "--quiet", f"--tag={tag}", folder], show)
+            if (actual := self._read_architecture(tag)) not in accepted_architectures:
                 raise ActionFailed(
                     PLATFORM_UNAVAILABLE, f"{image} is for {actual}, not {platform}: use another base image"
                 )
@@ -76,6 +81,7 @@ class LocalEngine:
             for index, (id_, secret) in enumerate(context.read_secrets().items()):
                 Path(private, str(index)).write_bytes(secret)
                 options.append(f"--secret=id={id_},src={private}/{index}")
+
             # Docker's containerd store does not know the id that buildx reports (docker/buildx#3952).
             id_file = Path(private, "id")
             tag = "" if self.is_podman else self._make_tag(spec.repository)
@@ -89,6 +95,7 @@ class LocalEngine:
                 f"--tag={tag}": tag,
             }
             options += [option for option, is_set in switches.items() if is_set]
+
             _unpack(context, dockerfile, folder)
             self._run(["build", *options, f"--file={folder}/{PACKED_DOCKERFILE}", folder], show)
             return tag or id_file.read_text().strip().removeprefix("sha256:")

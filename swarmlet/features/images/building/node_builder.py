@@ -104,15 +104,17 @@ class ImageBuilder:
         for name in request.images:
             await show(f"getting {name}\n")
             bases[name] = await self._inputs.ensure_base(name, checks_for_newer=request.pull)
-        async with engine.build(self._query(request, bases, await self._inputs.ensure_network()), context) as output:
+
+        network = await self._inputs.ensure_network()
+        async with engine.build(self._query(request, bases, network), context) as output:
             while line := await output.readline():
                 message = json.loads(line)
                 if error := message.get("error"):
                     await show(error)  # it may quote an argument, which only the client can mask
                     raise self._failure("see its output above")
                 text = message.get("stream", "")
-                if found := re.search(rf"(?m)^({_HASH})\n\Z", text):
-                    image = found[1]
+                if id_match := re.search(rf"(?m)^({_HASH})\n\Z", text):
+                    image = id_match[1]
                 await show(text)
         if not image:
             raise self._failure("Podman ended without an image: see its log on the node")
@@ -147,7 +149,10 @@ class ImageBuilder:
         """Store the layers of a Docker archive, in which Podman names each file after its digest."""
         config = b""
         layers = {}
-        while (header := await archive.readexactly(tarfile.BLOCKSIZE)).strip(b"\0"):
+        while True:
+            header = await archive.readexactly(tarfile.BLOCKSIZE)
+            if not header.strip(b"\0"):  # a block of zeros ends the archive
+                break
             member = tarfile.TarInfo.frombuf(header, "utf-8", "replace")
             content = _read_member(archive, member.size)
             if re.fullmatch(rf"{_HASH}\.tar", member.name):
@@ -155,9 +160,13 @@ class ImageBuilder:
                 layers[diff_id] = await self._store_layer(repository, diff_id, content)
             elif member.name == f"{image}.json" and member.size <= MANIFEST_BYTES_MAX:
                 config = b"".join([chunk async for chunk in content])
-            async for _ in content:
+            async for _ in content:  # skip what is left of the member, to reach the next header
                 pass
-        if not config or not layers.keys() >= set(json.loads(config)["rootfs"].get("diff_ids") or ()):
+
+        if not config:
+            raise tarfile.ReadError
+        diff_ids = json.loads(config)["rootfs"].get("diff_ids") or ()
+        if not layers.keys() >= set(diff_ids):
             raise tarfile.ReadError
         return BuiltImage(id=image, config=config.decode(), layers=layers)
 

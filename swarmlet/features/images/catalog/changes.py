@@ -39,16 +39,20 @@ def build_manifest_record(state: ClusterState, manifest: ImageManifest, tags: It
 
     In a pushed repository, its own content must have been uploaded like a blob. Raises `CatalogError`.
     """
-    compares = check_manifest_parts(state, manifest) if is_pushed(manifest.repository) else []
+    preconditions = check_manifest_parts(state, manifest) if is_pushed(manifest.repository) else []
     if is_pushed(manifest.repository):
-        compares.append(_require_blob(state, manifest.repository, manifest.digest, manifest.size_bytes))
+        preconditions.append(_require_blob(state, manifest.repository, manifest.digest, manifest.size_bytes))
     if before := state.image_manifests.get(manifest.repository, {}).get(manifest.digest):
-        kept = {name: getattr(manifest, name) or getattr(before.value, name) for name in ("signatures", "was_loaded")}
-        manifest = manifest.model_copy(update=kept)
+        # Recording a manifest again must not forget its accepted signatures, or that it was loaded.
+        signatures = manifest.signatures or before.value.signatures
+        was_loaded = manifest.was_loaded or before.value.was_loaded
+        manifest = manifest.model_copy(update={"signatures": signatures, "was_loaded": was_loaded})
+
     bindings = [_bind(manifest, tag, manifest.created_at) for tag in tags]
     writes = tuple(put(record.key, record) for record in (manifest, *bindings))
-    name = f"{manifest.repository}{''.join(f':{binding.tag}' for binding in bindings[:1])}@{manifest.digest}"
-    return Transaction(tuple(compares), writes, reason=f"image {name} recorded").merge(roots_changed())
+    first_tag = f":{bindings[0].tag}" if bindings else ""
+    name = f"{manifest.repository}{first_tag}@{manifest.digest}"
+    return Transaction(tuple(preconditions), writes, reason=f"image {name} recorded").merge(roots_changed())
 
 
 def check_manifest_parts(state: ClusterState, manifest: ImageManifest) -> list[RevisionPrecondition]:
@@ -57,13 +61,13 @@ def check_manifest_parts(state: ClusterState, manifest: ImageManifest) -> list[R
     Raises `CatalogError`, which does not reveal whether another repository has the missing part.
     """
     repository = manifest.repository
-    compares = [_require_blob(state, repository, blob.digest, blob.size_bytes) for blob in manifest.blobs]
+    preconditions = [_require_blob(state, repository, blob.digest, blob.size_bytes) for blob in manifest.blobs]
     for child in manifest.children:
         if (stored := state.image_manifests.get(repository, {}).get(child.digest)) is None:
             raise _part_unknown(repository, child.digest)
         _check_size(child.digest, child.size_bytes, stored.value.size_bytes)
-        compares.append(stored.unchanged_precondition)
-    return compares
+        preconditions.append(stored.unchanged_precondition)
+    return preconditions
 
 
 def build_use(state: ClusterState, manifest: ImageManifest) -> Transaction:
@@ -86,7 +90,7 @@ def build_tag(state: ClusterState, manifest: ImageManifest, repository: str, tag
     stored in the cluster, as is usual for the other platforms of an upstream index.
     """
     copies: list[ImageManifest | ImageBlob] = []
-    compares = []
+    preconditions = []
     if repository != manifest.repository:
         for part in walk_manifests(state, [manifest], with_referrers=True):
             copies.append(part.model_copy(update={"repository": repository, "created_at": now}))
@@ -96,13 +100,14 @@ def build_tag(state: ClusterState, manifest: ImageManifest, repository: str, tag
                 if not has_content(state, part.repository, digest):
                     raise blob_unknown(part.repository, digest)
                 blob = state.image_blobs[digest]
-                compares.append(blob.unchanged_precondition)
+                preconditions.append(blob.unchanged_precondition)
                 if blob.value.copies < PUSHED_COPIES:
                     copies.append(blob.value.model_copy(update={"copies": PUSHED_COPIES}))
+
     binding = _bind(manifest.model_copy(update={"repository": repository}), tag, now)
     writes = tuple(put(record.key, record) for record in (*copies, binding))
     reason = f"image {repository}:{tag} tagged"
-    return Transaction(tuple(compares), writes, reason=reason).merge(build_use(state, manifest))
+    return Transaction(tuple(preconditions), writes, reason=reason).merge(build_use(state, manifest))
 
 
 def build_tag_removal(state: ClusterState, repository: str, tag: str) -> Transaction:
@@ -116,13 +121,20 @@ def build_manifest_removal(state: ClusterState, repository: str, digest: str) ->
     manifest = require_manifest(state, repository, digest)
     name = f"{repository}@{manifest.digest}"
     manifests = state.image_manifests[repository]
-    used = (manifests[key[1]].value for key in images_in_use(state) if key[0] == repository)
-    if any(part.digest == manifest.digest for part in walk_manifests(state, used)):
+    used_manifests = []
+    for used_repository, used_digest in images_in_use(state):
+        if used_repository == repository:
+            used_manifests.append(manifests[used_digest].value)
+    if any(part.digest == manifest.digest for part in walk_manifests(state, used_manifests)):
         message = f"a service or a retained revision uses {name}: see 'swarmlet image inspect', or remove only its tag"
         raise CatalogError(ErrorCode.DENIED, message, 409)
-    for index in manifests.values() if is_pushed(repository) else ():
-        if any(child.digest == manifest.digest for child in index.value.children):
-            raise CatalogError(ErrorCode.DENIED, f"{name} is part of {index.value.digest}: remove that first", 409)
+
+    # A pushed index must have all its children. An upstream one may lack some.
+    if is_pushed(repository):
+        for index in manifests.values():
+            if any(child.digest == manifest.digest for child in index.value.children):
+                raise CatalogError(ErrorCode.DENIED, f"{name} is part of {index.value.digest}: remove that first", 409)
+
     keys = [state.image_tags[repository][tag].key for tag in tags_of(state, manifest)]
     deletions = tuple(Delete(key) for key in (*keys, manifest.key))
     return Transaction((roots_unchanged(state),), deletions, reason=f"image {name} removed")

@@ -41,6 +41,10 @@ _MARKED_KINDS = (
 )
 
 
+_SweepStep = tuple[Operation, tuple[RevisionPrecondition, ...]]
+"""An operation with its preconditions."""
+
+
 class Retention(Struct, frozen=True):
     """How long content that nothing refers to is kept."""
 
@@ -73,15 +77,19 @@ def find_garbage(state: ClusterState, now: float, retention: Retention) -> Garba
     """Return what a collection would delete: nothing if a record that may be a root is unreadable."""
     if any(key.startswith(_MARKED_KINDS) for key in state.unreadable):
         return Garbage()
-    marked = list(walk_manifests(state, _find_roots(state, now, retention), with_referrers=True))
-    live = {(manifest.repository, manifest.digest) for manifest in marked}
-    live_digests = {digest for manifest in marked for digest in digests_of(manifest)}
+
+    # Mark everything that the roots reach.
+    live_manifests: set[ManifestKey] = set()
+    live_digests: set[str] = set()
+    for manifest in walk_manifests(state, _find_roots(state, now, retention), with_referrers=True):
+        live_manifests.add((manifest.repository, manifest.digest))
+        live_digests.update(digests_of(manifest))
+
+    # Sweep tags, then manifests, then blobs, so that no record outlives one that it names.
     all_tags = (stored.value for stored in state.tables[IMAGE_TAGS].objects.values())
-    tags = tuple(tag for tag in all_tags if (tag.repository, tag.digest) not in live)
-    manifests = _sort_unmarked(state, live)
-    steps: list[tuple[Operation, tuple[RevisionPrecondition, ...]]] = [
-        (Delete(record.key), ()) for record in (*tags, *manifests)
-    ]
+    tags = tuple(tag for tag in all_tags if (tag.repository, tag.digest) not in live_manifests)
+    manifests = _sort_unmarked(state, live_manifests)
+    steps: list[_SweepStep] = [(Delete(record.key), ()) for record in (*tags, *manifests)]
     blobs = []
     for digest, stored in state.image_blobs.items():
         blob = stored.value
@@ -93,16 +101,20 @@ def find_garbage(state: ClusterState, now: float, retention: Retention) -> Garba
             steps.append(
                 (put(blob.key, blob.model_copy(update={"uploads": uploads})), (stored.unchanged_precondition,))
             )
-    batches = (steps[start : start + BATCH_OPERATIONS_MAX] for start in range(0, len(steps), BATCH_OPERATIONS_MAX))
-    transactions = tuple(
-        Transaction(
-            (roots_unchanged(state), *(compare for _, compares in batch for compare in compares)),
-            tuple(operation for operation, _ in batch),
-            reason="unused images collected",
-        )
-        for batch in batches
-    )
-    return Garbage(tags, manifests, tuple(blobs), transactions)
+    return Garbage(tags, manifests, tuple(blobs), _build_batches(state, steps))
+
+
+def _build_batches(state: ClusterState, steps: list[_SweepStep]) -> tuple[Transaction, ...]:
+    """Split a sweep into transactions, each of which fails if any content has become reachable since."""
+    transactions = []
+    for start in range(0, len(steps), BATCH_OPERATIONS_MAX):
+        operations = []
+        preconditions = [roots_unchanged(state)]
+        for operation, step_preconditions in steps[start : start + BATCH_OPERATIONS_MAX]:
+            operations.append(operation)
+            preconditions += step_preconditions
+        transactions.append(Transaction(tuple(preconditions), tuple(operations), reason="unused images collected"))
+    return tuple(transactions)
 
 
 def _upload_retention_s(repository: str, retention: Retention) -> float:
@@ -119,22 +131,26 @@ def _find_roots(state: ClusterState, now: float, retention: Retention) -> Iterat
                 continue  # a signature lives as long as its image
             if pushed or tag.value.is_loaded or now - tag.value.updated_at < retention.cache_s:
                 yield from filter(None, [find_manifest(state, repository, name)])
+
         for digest, stored in manifests.items():
             # A client that finds a manifest present does not push it again, but renews the upload of its content.
             content = state.image_blobs.get(digest)
-            touched_at = max(stored.value.created_at, content.value.uploads.get(repository, 0.0) if content else 0.0)
-            if now - touched_at < (retention.upload_s if pushed else retention.cache_s):
+            uploaded_at = content.value.uploads.get(repository, 0.0) if content else 0.0
+            touched_at = max(stored.value.created_at, uploaded_at)
+            retention_s = retention.upload_s if pushed else retention.cache_s
+            if now - touched_at < retention_s:
                 yield stored.value
 
 
 def _sort_unmarked(state: ClusterState, live: set[ManifestKey]) -> tuple[ImageManifest, ...]:
     """Return the unmarked manifests, each index before its children and other manifests before referrers."""
     records = (stored.value for stored in state.tables[IMAGE_MANIFESTS].objects.values())
-    dead = {
-        key: manifest
-        for manifest in sorted(records, key=lambda manifest: bool(manifest.subject))
-        if (key := (manifest.repository, manifest.digest)) not in live
-    }
+    dead: dict[ManifestKey, ImageManifest] = {}
+    for manifest in sorted(records, key=lambda manifest: bool(manifest.subject)):
+        key = (manifest.repository, manifest.digest)
+        if key not in live:
+            dead[key] = manifest
+
     sorter = TopologicalSorter[ManifestKey](dict.fromkeys(dead, ()))
     for key, manifest in dead.items():
         for child in manifest.children:

@@ -32,7 +32,10 @@ class ImageCopies(NamedTuple):
 def stored_files(state: ClusterState, image: ImageManifest) -> dict[str, int]:
     """Return the size of every file of an image, by digest, except the unfetched manifests of an upstream index."""
     parts = list(walk_manifests(state, [image]))
-    sizes = {blob.digest: blob.size_bytes for part in parts for blob in part.blobs}
+    sizes = {}
+    for part in parts:
+        for blob in part.blobs:
+            sizes[blob.digest] = blob.size_bytes
     return sizes | {part.digest: part.size_bytes for part in parts}
 
 
@@ -45,11 +48,12 @@ def count_file_copies(state: ClusterState, digest: str) -> ImageCopies:
     """Count the copies of one file."""
     blob = state.image_blobs.get(digest)
     holders = tuple(node for node in (blob.value.holders if blob else ()) if node in state.nodes)
-    takers = (
+    possible_holders = (
         node for node in state.nodes.values() if node.value.status is not NodeStatus.DOWN and not node.value.drain
     )
     available = sum(state.nodes[node].value.status is not NodeStatus.DOWN for node in holders)
-    return ImageCopies(available, len(list(islice(takers, PUSHED_COPIES))), holders)
+    desired = len(list(islice(possible_holders, PUSHED_COPIES)))
+    return ImageCopies(available, desired, holders)
 
 
 def is_bundle_lost(state: ClusterState, bundle: StoredBundle) -> bool:
@@ -60,15 +64,18 @@ def is_bundle_lost(state: ClusterState, bundle: StoredBundle) -> bool:
 
 def find_irreplaceable_images(state: ClusterState) -> Iterator[tuple[str, ImageManifest]]:
     """Yield the name and manifest of each pushed or loaded image that has a tag or is in use."""
-    names = {
-        (repository, digest): f"{repository}@{digest}"
-        for repository, digest in (images_in_use(state) if state.image_manifests else ())
-        if is_pushed(repository) or state.image_manifests[repository][digest].value.was_loaded
-    }
+    names = {}
+    if state.image_manifests:
+        for repository, digest in images_in_use(state):
+            if is_pushed(repository) or state.image_manifests[repository][digest].value.was_loaded:
+                names[repository, digest] = f"{repository}@{digest}"
+
+    # An image that has a tag is named by it.
     for repository, tags in state.image_tags.items():
         for name, tag in sorted(tags.items()):
             if is_pushed(repository) or tag.value.is_loaded:
                 names[repository, tag.value.digest] = f"{repository}:{name}"
+
     for key, name in sorted(names.items()):
         if manifest := find_manifest(state, *key):
             yield name, manifest

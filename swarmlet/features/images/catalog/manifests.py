@@ -84,20 +84,25 @@ def parse_manifest(repository: str, content: bytes, content_type: str, now: floa
     if len(content) > MANIFEST_BYTES_MAX:
         raise manifest_too_large()
     document = _decode(content)
+
     sent_as = content_type if content_type in MANIFEST_TYPES else ""
     media_type = document.media_type or sent_as or (OCI_MANIFEST if document.config else OCI_INDEX)
     if media_type not in MANIFEST_TYPES:
         raise _invalid(f"the media type {quote_for_message(media_type)} is not supported")
     if sent_as not in ("", media_type):
         raise _invalid(f"its mediaType is {media_type}, but it was sent as {sent_as}")
+
     if media_type in INDEX_TYPES:
         if document.config or document.layers:
             raise _invalid("an index must have neither 'config' nor 'layers'")
     elif document.config is None or document.manifests:
         raise _invalid("an image manifest must have 'config', and no 'manifests'")
+
+    # Only a referrer's annotations are recorded, for the referrers API.
     annotations = (document.annotations or {}) if document.subject else {}
     if sum(len(key) + len(value) for key, value in annotations.items()) > ANNOTATION_CHARS_MAX:
         raise _invalid(f"a manifest with a subject may have {ANNOTATION_CHARS_MAX} characters of annotations")
+
     config = document.config
     # Docker 1.10 gave its configurations no specific type.
     config_types = (*IMAGE_CONFIG_TYPES, *(["application/octet-stream"] if media_type == DOCKER_MANIFEST else []))
@@ -144,9 +149,13 @@ def _decode(content: bytes) -> _Document:
         msgspec.json.encode(document.annotations)  # fails for lone surrogates, which the store cannot encode
     except (ValueError, msgspec.ValidationError, RecursionError) as error:
         raise _invalid(str(error)[:200]) from None
+
+    # An engine would fetch `urls` from any address that its host can reach.
     parts = (plain.get("config") or {}, *(plain.get("layers") or ()), *(plain.get("manifests") or ()))
     if any(part.get("urls") for part in parts):
         raise _invalid("foreign layers, which have 'urls', are not supported")
+
+    # Go's JSON decoder ignores case, so an engine would read a key that the checks here have overlooked.
     for part in (plain, *parts, *(part.get("platform") or {} for part in parts)):
         for key in part:
             if (expected := _CHECKED_KEYS.get(key.casefold(), key)) != key:
@@ -155,7 +164,8 @@ def _decode(content: bytes) -> _Document:
 
 
 def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    if len(mapping := dict(pairs)) != len(pairs):
+    mapping = dict(pairs)
+    if len(mapping) != len(pairs):
         raise ValueError("an object has the same key twice")
     return mapping
 

@@ -92,16 +92,21 @@ def walk_manifests(
     seen = set[ManifestKey]()
     while pending:
         manifest = pending.pop()
-        repository, digest = key = manifest.repository, manifest.digest
+        repository = manifest.repository
+        digest = manifest.digest
+        key = (repository, digest)
         if key in seen:
             continue
         seen.add(key)
         yield manifest
+
         names = [child.digest for child in manifest.children]
         if with_referrers:
             pending += referrers_of(state, repository, digest)
             names += (digest.replace(":", "-") + suffix for suffix in ("", ".sig"))
-        pending += filter(None, (find_manifest(state, repository, name) for name in names))
+        for name in names:
+            if linked_manifest := find_manifest(state, repository, name):
+                pending.append(linked_manifest)
 
 
 def digests_of(manifest: ImageManifest) -> dict[str, int]:
@@ -112,21 +117,23 @@ def digests_of(manifest: ImageManifest) -> dict[str, int]:
 
 def stored_bytes_of(state: ClusterState, stack: str) -> int:
     """Return the size of the distinct blobs that a stack's repositories have uploaded or name in a manifest."""
-    sizes = {
-        digest: blob.value.size_bytes
-        for digest, blob in state.image_blobs.items()
-        if any(owning_stack(repository) == stack for repository in blob.value.uploads)
-    }
+    sizes = {}
+    for digest, blob in state.image_blobs.items():
+        if any(owning_stack(repository) == stack for repository in blob.value.uploads):
+            sizes[digest] = blob.value.size_bytes
     for repository, manifests in state.image_manifests.items():
-        for manifest in manifests.values() if owning_stack(repository) == stack else ():
-            sizes |= digests_of(manifest.value)
+        if owning_stack(repository) == stack:
+            for manifest in manifests.values():
+                sizes |= digests_of(manifest.value)
     return sum(sizes.values())
 
 
 def closure_of(state: ClusterState, manifest: ImageManifest, *, with_referrers: bool = False) -> dict[str, int]:
     """Return the size of every file of an image (manifests, configurations and layers), by digest."""
-    manifests = walk_manifests(state, [manifest], with_referrers=with_referrers)
-    return {digest: size_bytes for part in manifests for digest, size_bytes in digests_of(part).items()}
+    sizes: dict[str, int] = {}
+    for part in walk_manifests(state, [manifest], with_referrers=with_referrers):
+        sizes |= digests_of(part)
+    return sizes
 
 
 def linked_size(state: ClusterState, repository: str, digest: str) -> int | None:
@@ -168,8 +175,12 @@ def has_content(state: ClusterState, repository: str, digest: str) -> bool:
 
 def loaded_manifests(state: ClusterState) -> Iterator[ImageManifest]:
     """Yield the manifests of the upstream images that were loaded from archives, with their referrers."""
-    tags = (stored.value for tags in state.image_tags.values() for stored in tags.values() if stored.value.is_loaded)
-    roots = filter(None, (find_manifest(state, tag.repository, tag.digest) for tag in tags))
+    roots = []
+    for tags in state.image_tags.values():
+        for stored in tags.values():
+            tag = stored.value
+            if tag.is_loaded and (manifest := find_manifest(state, tag.repository, tag.digest)):
+                roots.append(manifest)
     return walk_manifests(state, roots, with_referrers=True)
 
 
@@ -191,22 +202,26 @@ def images_in_use(state: ClusterState) -> dict[ManifestKey, set[ServiceId]]:
 
     The stored bundles of relative paths are included, without services.
     """
-    names = {(service.value.spec.template.image, "", service.value.id) for service in state.services.values()}
+    # Each entry is an image's name, the digest that was pulled for it (if known), and the service.
+    references = {(service.value.spec.template.image, "", service.value.id) for service in state.services.values()}
     for task in state.tasks.values():
-        names.add((task.value.template.image, task.value.image_digest, task.value.service))
+        references.add((task.value.template.image, task.value.image_digest, task.value.service))
     for service, history in state.history.items():
         for entry in history.values():
-            pulled = entry.value.image_digests.values()
-            names.update((entry.value.spec.template.image, digest, service) for digest in ("", *pulled))
-    for revision in (stored.value for stored in state.tables[STACK_REVISIONS].objects.values()):
-        specs = revision.services.items()
-        names.update((spec.template.image, "", service_id(revision.stack, name)) for name, spec in specs)
+            pulled_digests = entry.value.image_digests.values()
+            references.update((entry.value.spec.template.image, digest, service) for digest in ("", *pulled_digests))
+    for stored in state.tables[STACK_REVISIONS].objects.values():
+        revision = stored.value
+        for name, spec in revision.services.items():
+            references.add((spec.template.image, "", service_id(revision.stack, name)))
+
     users: dict[ManifestKey, set[ServiceId]] = {}
-    for name, pulled_digest, service in names:
+    for name, pulled_digest, service in references:
         if (parsed := ImageReference.parse(name)) is not None:
-            desired = parsed.digest or pulled_digest or parsed.effective_tag
-            if (manifest := find_manifest(state, parsed.repository, desired)) is not None:
+            tag_or_digest = parsed.digest or pulled_digest or parsed.effective_tag
+            if (manifest := find_manifest(state, parsed.repository, tag_or_digest)) is not None:
                 users.setdefault((manifest.repository, manifest.digest), set()).add(service)
+
     for value in state.tables[SECRET_VALUES].objects.values():
         if (bundle := value.value.bundle) and find_manifest(state, bundle.repository, bundle.manifest):
             users.setdefault((bundle.repository, bundle.manifest), set())

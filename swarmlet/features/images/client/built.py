@@ -89,10 +89,11 @@ def combine_platforms(repository: Repository, manifests: Mapping[str, Descriptor
     if len(manifests) == 1:
         (manifest,) = manifests.values()
         return manifest, repository.read_manifest(manifest.digest)
-    children = [
-        {**manifest.as_json(), "platform": dict(zip(("os", "architecture", "variant"), name.split("/"), strict=False))}
-        for name, manifest in sorted(manifests.items())
-    ]
+
+    children = []
+    for name, manifest in sorted(manifests.items()):
+        platform = dict(zip(("os", "architecture", "variant"), name.split("/"), strict=False))
+        children.append({**manifest.as_json(), "platform": platform})
     content = json.dumps({"schemaVersion": 2, "mediaType": DOCKER_INDEX, "manifests": children}).encode()
     return Descriptor.of(DOCKER_INDEX, content), content
 

@@ -85,25 +85,28 @@ class Repository:
 
     def upload_blob(self, blob: Descriptor, file: IO[bytes], progress: Callable[[int], None]) -> None:
         """Upload a seekable file. After a failure it resumes on the same node, or else starts again on any node."""
-        started: _Response | None = None
+        upload: _Response | None = None
 
         def attempt() -> None:
-            nonlocal started
-            offset = _find_upload_offset(self.client, started) if started else None
-            if started is None or offset is None:
-                started = _send(self.client, ApiRequest("POST", f"{self._path}/blobs/uploads/"))
+            nonlocal upload
+            offset = _find_upload_offset(self.client, upload) if upload else None
+            if upload is None or offset is None:
+                upload = _send(self.client, ApiRequest("POST", f"{self._path}/blobs/uploads/"))
                 offset = 0
-            node = self.client.at(started.address)
+
+            # An upload is a file on one node, so all its requests go there.
+            node = self.client.at(upload.address)
             file.seek(offset)
             while chunk := file.read(CHUNK_BYTES):
                 headers = {
                     "Content-Type": "application/octet-stream",
                     "Content-Range": f"{offset}-{offset + len(chunk) - 1}",
                 }
-                started = _send(node, _follow("PATCH", started)._replace(content=chunk, headers=headers))
-                progress(offset := offset + len(chunk))
+                upload = _send(node, _follow("PATCH", upload)._replace(content=chunk, headers=headers))
+                offset += len(chunk)
+                progress(offset)
             # The node responds once another node has a copy.
-            _send(node, _follow("PUT", started, digest=blob.digest)._replace(silence_s=_patience_s(blob)))
+            _send(node, _follow("PUT", upload, digest=blob.digest)._replace(silence_s=_patience_s(blob)))
 
         retry(attempt)
 

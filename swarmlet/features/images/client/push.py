@@ -103,12 +103,13 @@ class ArchivePusher:
             raise BadArchive(f"the manifest {manifest.digest} is damaged, or nested too deeply")
         fields = json.loads(content)
         # Docker's containerd store saves an index with only the platforms that it has pulled.
-        if self._archive.has(DOCKER_LISTING) and (saved := _list_saved(self._archive, fields)) != fields.get(
-            "manifests", []
-        ):
-            fields["manifests"] = saved
-            content = json.dumps(fields).encode()
-            manifest = Descriptor.of(manifest.media_type, content)
+        if self._archive.has(DOCKER_LISTING):
+            saved_children = _list_saved(self._archive, fields)
+            if saved_children != fields.get("manifests", []):
+                fields["manifests"] = saved_children
+                content = json.dumps(fields).encode()
+                manifest = Descriptor.of(manifest.media_type, content)
+
         for child in fields.get("manifests") or ():
             self.push_manifest(Descriptor.parse(child), depth=depth + 1)
         self.push_blobs(list_blobs(fields))
@@ -156,13 +157,23 @@ class ArchivePusher:
         """
         client = self._repository.client
         name = self._repository.name
-        images = sorted(
-            retry(lambda: client.call(LIST_IMAGES, query=StackQuery(stack=owning_stack(name) or name))),
-            key=lambda image: (image.repository != name, image.tag != tag, -image.updated_at),
+        images = retry(lambda: client.call(LIST_IMAGES, query=StackQuery(stack=owning_stack(name) or name)))
+        ranked_images = sorted(
+            images, key=lambda image: (image.repository != name, image.tag != tag, -image.updated_at)
         )
-        recent = list(dict.fromkeys((image.repository, image.digest) for image in images))[:EARLIER_IMAGES_MAX]
-        found = _map_in_threads(lambda image: _read_layers(Repository(client, image[0]), image[1]), recent)
-        return {diff_id: layer for layers in reversed(found) for diff_id, layer in layers.items()}
+        distinct_images = dict.fromkeys((image.repository, image.digest) for image in ranked_images)
+        recent_images = list(distinct_images)[:EARLIER_IMAGES_MAX]
+
+        def read_layers(image: tuple[str, str]) -> dict[str, _KnownLayer]:
+            repository, digest = image
+            return _read_layers(Repository(client, repository), digest)
+
+        layers_by_image = _map_in_threads(read_layers, recent_images)
+
+        known_layers: dict[str, _KnownLayer] = {}
+        for layers in reversed(layers_by_image):  # the preferred image comes last, and overwrites the others
+            known_layers |= layers
+        return known_layers
 
     def _push_layer(self, diff_id: str, name: str, known: _KnownLayer | None) -> Descriptor:
         repository = self._repository
@@ -172,10 +183,12 @@ class ArchivePusher:
         ):
             self._progress(diff_id, "exists", known.blob.size_bytes, known.blob.size_bytes)
             return known.blob
+
         with self._archive.open(name) as source, tempfile.TemporaryFile(prefix="swarmlet-layer-") as compressed:
             is_compressed = source.read(len(GZIP_MAGIC)) == GZIP_MAGIC
             if not is_compressed and _compress(source, compressed, partial(self._progress, diff_id)) != diff_id:
                 raise BadArchive(f"the layer {name} is damaged, or compressed with something other than gzip")
+
             file = source if is_compressed else compressed
             hasher = hashlib.sha256()
             for chunk in _read_from_start(file):

@@ -50,6 +50,7 @@ def build(
         raise ActionFailed("NothingToBuild", "no service has 'build': add 'build: DIRECTORY' to one")
     if unknown := sorted(set(services or ()) - parsed.builds.keys()):
         raise ActionFailed("NothingToBuild", f"{unknown[0]} has no 'build': choose from {', '.join(parsed.builds)}")
+
     builder = StackBuilder(connect(), parsed, given, ProgressPrinter(), is_remote=remote)
     results = []
     chosen = {service: parsed.builds[service] for service in services or parsed.builds}
@@ -59,5 +60,6 @@ def build(
         for service, spec in chosen.items():
             digest = "" if DRY_RUN.get() else f"@{builder.update(service)}"
             results.append(BuildResult(service=service, image=f"{spec.repository}:{BUILT_TAG}{digest}"))
+
     prefix = "dry run: would build " if DRY_RUN.get() else ""
     print_result(results, (prefix + result.image for result in results))

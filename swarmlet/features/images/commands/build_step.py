@@ -25,7 +25,9 @@ def with_built_images(
     client: ApiClient, stack: str, given: ComposeInputs, *, is_dry_run: bool, is_remote: bool = False
 ) -> ComposeInputs:
     """Build the images whose sources have changed, and return the inputs with the digests of all built images."""
-    if not any("build" in text for text in (*(source.text for source in given.sources), *given.files.values())):
+    texts = [source.text for source in given.sources]
+    texts += given.files.values()
+    if not any("build" in text for text in texts):
         return given  # saves a parse
     parsed = check_stack(stack, given)
     if parsed.errors or not parsed.builds:  # the agent reports the errors

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import cached_property, partial
+from itertools import chain
 from pathlib import Path
 
 from swarmlet.api.queries import StackQuery
@@ -100,25 +101,30 @@ class StackBuilder:
         spec = self._builds[service]
         context = self._read_context(spec, SERVICE_CONTEXT + service)
         platforms = spec.platforms or self._status.platforms
+        # Rendering visits each base image, which updates it and adds it to the fingerprint.
         for platform in platforms:
             context.render_dockerfile(Platforms(platform, platform), partial(self._update_base, context))
+
         is_forced = service in self._forced or spec.no_cache or spec.pull
         existing = None if is_forced else self._list_tags(spec).get(_source_tag(context))
-        built = {split_platform(platform) for platform in existing.platforms} if existing else set()
+        built_platforms = {split_platform(platform) for platform in existing.platforms} if existing else set()
         # Explicit platforms are part of the fingerprint. The cluster's can grow, or were left out last time.
-        missing = [platform for platform in platforms if split_platform(platform) not in built]
-        if existing and not missing:
+        missing_platforms = [platform for platform in platforms if split_platform(platform) not in built_platforms]
+        if existing and not missing_platforms:
             self._show(service, f"the sources are unchanged, using {shorten_digest(existing.digest)}", is_done=True)
             return existing.digest
         if self._is_dry_run:
             return UNBUILT_DIGEST
         if not platforms:
             raise ActionFailed("BuildFailed", "no node has reported its platform yet: try again")
+
         parts = self._client.call(GET_IMAGE, query=ImageQuery(name=existing.name)).manifests if existing else []
-        kept = {
+        existing_manifests = {
             part.platform: Descriptor(part.media_type, part.digest, part.size_bytes) for part in parts if part.platform
         }
-        return self._build(service, context, missing, kept, is_usable=len(missing) < len(platforms))
+        return self._build(
+            service, context, missing_platforms, existing_manifests, is_usable=len(missing_platforms) < len(platforms)
+        )
 
     def _update_base(self, context: BuildContext, name: str, _platform: str) -> str:
         source = self._find_source(context.spec, name)
@@ -150,11 +156,13 @@ class StackBuilder:
             spec = BuildSpec(f"{user.repository}-context", source, dockerfile_inline="FROM scratch\nCOPY . /")
             if source.startswith(SERVICE_CONTEXT):
                 spec = self._builds[source.removeprefix(SERVICE_CONTEXT)]
-            secrets = [secret for build in self._builds.values() for secret in build.secrets.values()]
-            private = [self._folder / Path(secret.file).expanduser() for secret in secrets if secret.file]
+
+            # The files of all services' build secrets stay out of every context.
+            secrets = list(chain.from_iterable(build.secrets.values() for build in self._builds.values()))
+            private_files = [self._folder / Path(secret.file).expanduser() for secret in secrets if secret.file]
             if any(secret.variable in load_variables(self._folder, {}) for secret in secrets):
-                private.append(self._folder / ".env")
-            self._contexts[source] = BuildContext(spec, self._folder, self._variables, private)
+                private_files.append(self._folder / ".env")
+            self._contexts[source] = BuildContext(spec, self._folder, self._variables, private_files)
         return self._contexts[source]
 
     def _build(
@@ -170,6 +178,8 @@ class StackBuilder:
         started = time.monotonic()
         repository = Repository(self._client, context.spec.repository)
         self._warn_of_dot_env(service, context)
+
+        # A platform that cannot be built is left out, unless the service names its platforms.
         left_out = {}
         for platform in platforms:
             try:
@@ -183,15 +193,18 @@ class StackBuilder:
             if not is_usable:
                 raise cause
             _report(f"warning: {service} cannot run on the nodes with {platform}, because {cause}")
+
         manifest, content = combine_platforms(repository, manifests)
         tags = [BUILT_TAG, _source_tag(context)] if context.is_unchanged else [BUILT_TAG]
         for tag in tags:
             repository.put_manifest(manifest, content, tag)
+
         # Older builds then last only as long as a revision uses them.
         for tag in self._list_tags(context.spec):
             if tag.startswith(SOURCE_TAG_PREFIX) and tag not in tags:
                 with suppress(ApiError):  # the next build tries again
                     repository.delete_tag(tag)
+
         outcome = "still using" if len(left_out) == len(platforms) else "built and pushed"
         took_s = time.monotonic() - started
         self._show(service, f"{outcome} {shorten_digest(manifest.digest)} in {took_s:.1f} s", is_done=True)

@@ -39,27 +39,35 @@ def upload_bundle(client: ApiClient, stack: str, folder: Path, key: str, salt: s
 
     def upload(content: bytes) -> Chunk:
         blob, chunk_key = encrypt_chunk(salt, content)
-        blobs.append(descriptor := Descriptor.of(CHUNK_TYPE, blob))
+        descriptor = Descriptor.of(CHUNK_TYPE, blob)
+        blobs.append(descriptor)
         if not repository.has_blob(descriptor.digest):
             repository.upload_blob(descriptor, io.BytesIO(blob), lambda _done_bytes: None)
             sent.append(descriptor)
         return Chunk(digest=descriptor.digest, key=chunk_key)
 
     encoded = msgspec.msgpack.encode(listing)
-    listed = [upload(encoded[start : start + CHUNK_BYTES_MAX]) for start in range(0, len(encoded), CHUNK_BYTES_MAX)]
-    contents = []
+    listing_chunks = [
+        upload(encoded[start : start + CHUNK_BYTES_MAX]) for start in range(0, len(encoded), CHUNK_BYTES_MAX)
+    ]
+    content_chunks = []
     done_bytes = 0
     for content in project.read_chunks(request, listing):
         progress(request.path, "sending", done_bytes, bundle.size_bytes)
-        contents.append(upload(content))
+        content_chunks.append(upload(content))
         done_bytes += len(content)
+
+    # Garbage collection keeps the blobs that a manifest names. The first stands in for its configuration.
     config, *layers = (blob.as_json() for blob in blobs)
     document = json.dumps({"schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": config, "layers": layers}).encode()
     manifest = Descriptor.of(OCI_MANIFEST, document)
     repository.put_manifest(manifest, document)
+
     sent_bytes = sum(blob.size_bytes for blob in sent)
     progress(request.path, "sent", sent_bytes, sent_bytes)
-    index = BundleIndex(manifest=manifest.digest, salt=salt, listing=tuple(listed), contents=tuple(contents))
+    index = BundleIndex(
+        manifest=manifest.digest, salt=salt, listing=tuple(listing_chunks), contents=tuple(content_chunks)
+    )
     return bundle.model_copy(update={"index": index})
 
 
@@ -69,7 +77,10 @@ def download_bundle(client: ApiClient, encoded_index: bytes) -> dict[str, bytes]
     repository = Repository(client, index.repository)
 
     def read(chunks: Iterable[Chunk]) -> bytes:
-        blobs = ((chunk, b"".join(repository.read_blob(Descriptor(CHUNK_TYPE, chunk.digest, 0)))) for chunk in chunks)
-        return b"".join(decrypt_chunk(chunk, blob) for chunk, blob in blobs)
+        contents = []
+        for chunk in chunks:
+            blob = b"".join(repository.read_blob(Descriptor(CHUNK_TYPE, chunk.digest, 0)))
+            contents.append(decrypt_chunk(chunk, blob))
+        return b"".join(contents)
 
     return split_contents(decode_listing(read(index.listing), index.disk_bytes), read(index.contents))

@@ -35,11 +35,14 @@ def login(
         raise ActionFailed(
             "NoPassword", "there is no terminal to ask for the password: pipe it in, with --password-stdin"
         )
-    if not (username := username or ("" if password_stdin else input("Username: "))):
+    if not username and not password_stdin:
+        username = input("Username: ")
+    if not username:
         raise ActionFailed("NoUsername", "the user name is missing: pass --username NAME")
     password = sys.stdin.read().rstrip("\r\n") if password_stdin else getpass("Password: ")
     if not password:
         raise ActionFailed("NoPassword", "the password is empty: nothing was stored")
+
     reply = connect().call(
         SET_REGISTRY_LOGIN, registry, body=RegistryLoginRequest(username=username, password=password)
     )

@@ -17,11 +17,16 @@ def may_read_blob(state: ClusterState, node: NodeId, repository: str, digest: st
         return digest in state.image_blobs and node in state.image_blobs[digest].value.holders
     if repository == RELEASE_REPOSITORY or is_bundle_repository(repository):  # bundles are encrypted
         return is_linked(state, repository, digest)
+
     tasks = state.tasks_on(node)
     names = {pin_image_digest(task.template.image, task.image_digest) for task in tasks}
     # A node pulls a service's new image before its old task is replaced.
-    names |= {stored.value.spec.template.image for task in tasks if (stored := state.services.get(task.service))}
-    images = filter(None, (find_image(state, name) for name in names))
-    return any(
-        image.repository == repository and digest in closure_of(state, image, with_referrers=True) for image in images
-    )
+    for task in tasks:
+        if service := state.services.get(task.service):
+            names.add(service.value.spec.template.image)
+
+    for name in names:
+        image = find_image(state, name)
+        if image and image.repository == repository and digest in closure_of(state, image, with_referrers=True):
+            return True
+    return False

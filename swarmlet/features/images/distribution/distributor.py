@@ -89,16 +89,17 @@ class Distributor:
 
         The last chunk is held back until the digest is verified, so a reader never gets all of a wrong blob.
         """
-        held = b""
+        held_chunk = b""
         offset = 0
         with suppress(BlobMissing):  # the local copy is corrupt, and `read` replaces it
             async with aclosing(self.downloads.follow(repository, digest)) as chunks:
                 async for chunk in chunks:
-                    if chunk and held:
-                        yield held
-                    held = chunk or held
+                    if chunk and held_chunk:
+                        yield held_chunk
+                    held_chunk = chunk or held_chunk
                     offset = offset + len(chunk)
-        async with aclosing(self.read(repository, digest, offset - len(held))) as chunks:
+        # The rest, beginning with the chunk that was held back, comes from the verified copy.
+        async with aclosing(self.read(repository, digest, offset - len(held_chunk))) as chunks:
             async for chunk in chunks:
                 yield chunk
 
@@ -136,12 +137,13 @@ class Distributor:
         copies = 1 if is_upstream(repository) and not is_loaded else PUSHED_COPIES
         if is_upstream(repository):
             self.downloads.mark_from_upstream(digest)
-        required = placement.count_required_copies(self.calls.state, copies)
+
+        required_copies = placement.count_required_copies(self.calls.state, copies)
         nodes = placement.rank_holders(self.calls.state, digest, self.calls.reachable_nodes(), [self.calls.node_id])
-        confirmed, reasons = await self.replicate(digest, required, nodes)
-        if len(confirmed) < required:
+        confirmed, reasons = await self.replicate(digest, required_copies, nodes)
+        if len(confirmed) < required_copies:
             raise NotReplicated(
-                f"blob {digest[:19]} must be stored on {required} nodes, but {len(confirmed)} took it "
+                f"blob {digest[:19]} must be stored on {required_copies} nodes, but {len(confirmed)} took it "
                 f"({'; '.join(reasons) or 'no other node is reachable'}): see 'swarmlet node ls'"
             )
 
@@ -194,6 +196,7 @@ class Distributor:
             if (before := stored.value if stored else new) is None:
                 return None
             blob = before.model_copy(update=change(before))
+
             stable = placement.find_stable_nodes(state, self.calls.clocks.now())
             blob = blob.model_copy(update={"holders": placement.merge_holders(state, blob, confirmed, stable)})
             if stored and blob == before:

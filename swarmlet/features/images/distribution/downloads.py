@@ -99,7 +99,7 @@ class Download(Struct):
         try:
             yield
         finally:
-            self.waiter_count = self.waiter_count - 1
+            self.waiter_count -= 1
             self.awaited_at = time.monotonic()
 
     async def until_abandoned(self, chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
@@ -182,7 +182,10 @@ class Downloads:
         if await self.find_local(repository, digest) is None:
             download, task = self.start(repository, digest, is_fetcher=is_fetcher)
             with download.awaited(), subscribe_to_signals(download.changed) as changed:
-                while not task.done() and followed in (None, upload := download.upload):
+                while not task.done():
+                    upload = download.upload
+                    if followed not in (None, upload):
+                        break  # the download has started again, so the offset no longer applies
                     changed.clear()
                     if is_fetcher and download.upstream_error:
                         raise BlobUnavailable(download.upstream_error)
@@ -193,6 +196,7 @@ class Downloads:
                     elif not await wait_for_event(changed, HEARTBEAT_S) and download.kind is SourceKind.UPSTREAM:
                         yield HEARTBEAT
                 result = await asyncio.shield(task)
+
             if isinstance(result, SwarmletError) and download.repository == repository:
                 raise BlobUnavailable(download.upstream_error) if is_fetcher and download.upstream_error else result
             if followed and followed.digest != digest:
@@ -219,15 +223,21 @@ class Downloads:
         reachable = self._calls.reachable_nodes()
         stored = state.image_blobs.get(digest)
         sources = []
+
+        # First the holders, the nearest first and equally near ones in random order.
         if self.may_use_stored(repository, digest):
             holders = [node for node in (stored.value.holders if stored else ()) if node in reachable]
             SystemRandom().shuffle(holders)
             holders.sort(key=partial(self._calls.membership.observed().distance_ms, this_node))
             sources += [Source(SourceKind.COPY, node) for node in (first, *holders) if node and node != this_node]
         if is_upstream(repository):
-            for node in (*(() if is_fetcher else rank_fetchers(state, digest, reachable)), this_node):
-                sources.append(Source(SourceKind.UPSTREAM if node == this_node else SourceKind.FETCHER, node))
+            # Then the voters that fetch it for the cluster, and finally the registry itself.
+            fetchers = () if is_fetcher else rank_fetchers(state, digest, reachable)
+            for node in (*fetchers, this_node):
+                kind = SourceKind.UPSTREAM if node == this_node else SourceKind.FETCHER
+                sources.append(Source(kind, node))
         if stored and self.may_use_stored(repository, digest):
+            # Any other node may still have a cached copy.
             others = rank_nodes(digest, reachable - {this_node})[:OTHER_NODES_MAX]
             sources += [Source(SourceKind.COPY, node) for node in others]
         return deque(dict.fromkeys(sources))
@@ -262,16 +272,23 @@ class Downloads:
             except SwarmletError as error:
                 name = self._calls.name_of(source.node)
                 log.info("blob_source_failed", digest=download.digest, source=name, error=str(error))
-                self._counters["digest_mismatches" if isinstance(error, DigestMismatch) else "sources_failed"] += 1
-                reasons.setdefault(f"upstream, from {name}" if source.kind is SourceKind.UPSTREAM else name, str(error))
-                # After a mismatch, an earlier source may be the one to blame.
-                may_retry = offset > 0 if isinstance(error, DigestMismatch) else download.upload.size_bytes > offset
-                if may_retry and (resumes_left := resumes_left - 1) >= 0:
-                    is_next = source.kind is SourceKind.UPSTREAM or isinstance(error, DigestMismatch)
-                    sources.insert(0 if is_next else len(sources), source)
-                elif source.kind is SourceKind.UPSTREAM:
+                is_mismatch = isinstance(error, DigestMismatch)
+                is_upstream_source = source.kind is SourceKind.UPSTREAM
+                self._counters["digest_mismatches" if is_mismatch else "sources_failed"] += 1
+                reasons.setdefault(f"upstream, from {name}" if is_upstream_source else name, str(error))
+
+                # A source that made progress gets another turn. After a mismatch, an earlier source may be to blame.
+                may_retry = offset > 0 if is_mismatch else download.upload.size_bytes > offset
+                if may_retry and resumes_left > 0:
+                    resumes_left -= 1
+                    if is_upstream_source or is_mismatch:
+                        sources.appendleft(source)
+                    else:
+                        sources.append(source)
+                elif is_upstream_source:
                     download.upstream_error = str(error)
                     download.changed.notify()
+
         shown = "; ".join(f"{name}: {reason}" for name, reason in list(reasons.items())[:REASONS_SHOWN_MAX])
         advice = "" if is_upstream(download.repository) else ": start the nodes that hold it, or push the image again"
         raise BlobUnavailable(f"cannot get blob {download.digest[:19]} ({shown or 'no other node has it'}){advice}")
@@ -290,6 +307,7 @@ class Downloads:
             raise BlobUnavailable("this node has no client for upstream registries")
         else:
             chunks = self.open_upstream(repository, digest, upload.size_bytes)
+
         # The expected size keeps an endless source from filling the disk.
         stored = self._calls.state.image_blobs.get(digest)
         offset = upload.size_bytes
@@ -302,6 +320,7 @@ class Downloads:
         finally:
             counter = "bytes_from_upstream" if source.kind is SourceKind.UPSTREAM else "bytes_from_peers"
             self._counters[counter] += upload.size_bytes - offset
+
         await upload.finish(digest)
         if is_upstream(repository):
             self.mark_from_upstream(digest)

@@ -49,36 +49,52 @@ class BlobMaintenance:
     async def run_sweeps(self) -> None:
         """Sweep after each change of the files, blobs or nodes, and when it is due, until cancelled."""
         consensus = self._calls.consensus
-        seen = None
+        swept_versions = None
         due_at = 0.0
         with (
-            subscribe_to_signals(self._store.changed) as signalled,
+            subscribe_to_signals(self._store.changed) as files_changed,
             subscribe_to_signals(consensus.replica.changed, self._store.changed) as woken,
         ):
             while True:
                 woken.clear()
                 blobs = self._calls.state.image_blobs
-                nodes = self._calls.state.nodes
-                tables = (blobs, nodes, self._calls.state.identities) if blobs else ()
-                current = [(len(table), max((row.revision for row in table.values()), default=0)) for table in tables]
-                if signalled.is_set() or current != seen or 0 < due_at <= time.monotonic():
-                    signalled.clear()
+                versions = self._read_table_versions()
+                is_due = 0 < due_at <= time.monotonic()
+                if files_changed.is_set() or versions != swept_versions or is_due:
+                    files_changed.clear()
                     try:
                         delay_s = await self.sweep()
                     except (SwarmletError, TimeoutError) as error:
                         log.info("blob_maintenance_interrupted", error=str(error))
                         delay_s = STALL_S
-                    seen = current
+                    swept_versions = versions
                     due_at = 0.0 if delay_s is None else time.monotonic() + delay_s
+
                 if due_at or blobs:
                     await asyncio.sleep(PAUSE_S)
-                await (wait_for_event(woken, due_at - time.monotonic()) if due_at else woken.wait())
+                if due_at:
+                    await wait_for_event(woken, due_at - time.monotonic())
+                else:
+                    await woken.wait()
+
+    def _read_table_versions(self) -> list[tuple[int, int]]:
+        """Return the size and the latest revision of each table that a sweep depends on. Any write changes one."""
+        state = self._calls.state
+        if not state.image_blobs:
+            return []
+        versions = []
+        for table in (state.image_blobs, state.nodes, state.identities):
+            latest_revision = max((row.revision for row in table.values()), default=0)
+            versions.append((len(table), latest_revision))
+        return versions
 
     async def sweep(self, unrecorded_grace_s: float = UNRECORDED_GRACE_S) -> float | None:
         """Check this node's files once, and return the seconds until the next check is due, if ever."""
         calls = self._calls
         store = self._store
-        held = {digest for digest, blob in calls.state.image_blobs.items() if calls.node_id in blob.value.holders}
+        held_digests = {
+            digest for digest, blob in calls.state.image_blobs.items() if calls.node_id in blob.value.holders
+        }
         files = {}
         has_leftovers = False
         cache_s = CACHE_S
@@ -86,22 +102,26 @@ class BlobMaintenance:
         try:
             files = await store.list_blobs()
             has_leftovers = await store.delete_leftovers()
-            if (files or has_leftovers) and (free := await store.free_fraction()) < PRESSURE_FREE_FRACTION:
+            if (files or has_leftovers) and (free_fraction := await store.free_fraction()) < PRESSURE_FREE_FRACTION:
                 cache_s = CACHE_UNDER_PRESSURE_S
-                self.problems += [] if free else [str(DiskFull(store.directory))]
+                if not free_fraction:
+                    self.problems.append(str(DiskFull(store.directory)))
         except StorageFailed as error:
             self.problems.append(str(error))
-        lost = held - files.keys()
-        if lost or any(self._find_unneeded(files, cache_s, unrecorded_grace_s)):
+
+        # Catch up with the leader first, since a stale replica must not decide that a file is unneeded.
+        lost_digests = held_digests - files.keys()
+        if lost_digests or any(self._find_unneeded(files, cache_s, unrecorded_grace_s)):
             await calls.consensus.read_barrier()
             for digest in self._find_unneeded(files, cache_s, unrecorded_grace_s):
                 # Host clock: it is compared with a file's modification time.
                 await store.delete(digest, unused_since=time.time())
-        for digest in lost:
+
+        for digest in lost_digests:
             log.warning("blob_copy_lost", digest=digest)
             leader = calls.consensus.leader_id or calls.node_id
             await calls.network.call(leader, RELEASE, calls.build_request(digest))
-        await self._scrub(held - lost)
+        await self._scrub(held_digests - lost_digests)
         return INTERVAL_S if files or has_leftovers or self.problems else None
 
     def _find_unneeded(self, files: dict[str, float], cache_s: float, grace_s: float) -> Iterator[str]:
@@ -112,9 +132,13 @@ class BlobMaintenance:
         self._recorded = {digest for digest in files if digest in self._recorded or digest in state.image_blobs}
         unrecorded = files.keys() - state.image_blobs.keys()
         self._unrecorded_since = {digest: self._unrecorded_since.get(digest, now) for digest in unrecorded}
+
+        # A claim ends once its blob's record has been written, or when it expires.
         for digest, claim in list(claims.items()):
             if state.revision_of(IMAGE_BLOBS + digest) > claim.revision or now > claim.expires_at:
                 del claims[digest]
+
+        # An unreadable record may be that of any file.
         if any(key.startswith(IMAGE_BLOBS) for key in state.unreadable):
             return
         stable = placement.find_stable_nodes(state, self._calls.clocks.now()) if files else set()
@@ -123,7 +147,8 @@ class BlobMaintenance:
                 continue
             if stored := self._calls.state.image_blobs.get(digest):
                 holders = stored.value.holders
-                is_spare = self._calls.node_id not in holders and len(stable & {*holders}) >= stored.value.copies
+                has_enough_copies = len(stable.intersection(holders)) >= stored.value.copies
+                is_spare = self._calls.node_id not in holders and has_enough_copies
                 # Host clock: it is compared with a file's modification time.
                 if is_spare and time.time() - used_at > cache_s:
                     yield digest

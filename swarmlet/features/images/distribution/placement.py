@@ -79,9 +79,14 @@ def count_leaving_blobs(state: ClusterState, node: NodeId, now: float) -> int:
 
 def count_last_copies(state: ClusterState) -> Counter[NodeId]:
     """Return how many pushed blobs each member is the only holder of."""
-    pushed = (stored.value for stored in state.image_blobs.values() if stored.value.copies > 1)
-    members = ([node for node in blob.holders if state.role_of(node)] for blob in pushed)
-    return Counter(holders[0] for holders in members if len(holders) == 1)
+    counts: Counter[NodeId] = Counter()
+    for stored in state.image_blobs.values():
+        blob = stored.value
+        if blob.copies > 1:  # a cached upstream blob has one copy, and can be fetched again
+            holders = [node for node in blob.holders if state.role_of(node)]
+            if len(holders) == 1:
+                counts[holders[0]] += 1
+    return counts
 
 
 def merge_holders(
@@ -89,5 +94,5 @@ def merge_holders(
 ) -> tuple[NodeId, ...]:
     """Add the nodes that have just confirmed a copy. Other holders are released only if enough stable ones remain."""
     holders = [node for node in dict.fromkeys((*confirmed, *blob.holders)) if state.role_of(node)]
-    kept = [node for node in holders if node in stable][: blob.copies]
-    return tuple(sorted(kept if len(kept) == blob.copies else holders))
+    stable_holders = [node for node in holders if node in stable][: blob.copies]
+    return tuple(sorted(stable_holders if len(stable_holders) == blob.copies else holders))

@@ -3,6 +3,7 @@
 import time
 from collections import deque
 from math import inf
+from typing import NamedTuple
 
 import structlog
 
@@ -34,14 +35,21 @@ def build_repair_duty(distributor: Distributor) -> LeaderDuty:
     )
 
 
+class _Retry(NamedTuple):
+    """The backoff of one blob's repair."""
+
+    due_at: float
+    delay_s: float
+
+
 class _Repairs:
     """The repairs of one term."""
 
     def __init__(self, term: Term, distributor: Distributor) -> None:
         self._term = term
         self._distributor = distributor
-        self._retries: dict[str, tuple[float, float]] = {}
-        """The time of the next attempt and the current delay, for each blob whose repair failed."""
+        self._retries: dict[str, _Retry] = {}
+        """By digest, for each blob that needs a repair."""
         self._candidates: set[NodeId] = set()
 
     async def step(self) -> StepResult:
@@ -49,13 +57,19 @@ class _Repairs:
         stable = placement.find_stable_nodes(state, self._term.now())
         blobs = [blob.value for blob in state.image_blobs.values() if placement.needs_repair(blob.value, stable)]
         candidates = stable & self._distributor.calls.reachable_nodes()
-        known = self._retries if candidates == self._candidates else {}  # a node that has returned may have a copy
-        self._retries = {blob.digest: known.get(blob.digest, (0.0, 1.0)) for blob in blobs}
+
+        # All backoffs end when the candidates change, since a node that has returned may have a copy.
+        previous_retries = self._retries if candidates == self._candidates else {}
+        first_attempt = _Retry(due_at=0.0, delay_s=1.0)
+        self._retries = {blob.digest: previous_retries.get(blob.digest, first_attempt) for blob in blobs}
         self._candidates = candidates
-        due = (blob for blob in blobs if self._retries[blob.digest][0] <= time.monotonic())
+
+        # Pushed blobs, which need more copies than cached ones, go first.
+        due = (blob for blob in blobs if self._retries[blob.digest].due_at <= time.monotonic())
         queue = deque(sorted(due, key=lambda blob: -blob.copies))
         await run_all(*(self._repair_queue(queue) for _ in range(min(REPAIRS_MAX, len(queue)))))
-        retry_at = min((at for at, _ in self._retries.values()), default=inf)
+
+        retry_at = min((retry.due_at for retry in self._retries.values()), default=inf)
         return StepResult(wake_at=self._term.now() + max(PAUSE_S, retry_at - time.monotonic()))
 
     async def _repair_queue(self, queue: deque[ImageBlob]) -> None:
@@ -66,8 +80,8 @@ class _Repairs:
             await self._record_holders(blob.digest, confirmed)
             log.info("blob_repair_ended", digest=blob.digest, copies=len(confirmed), failures=reasons)
             self._distributor.counters["repaired" if len(confirmed) == blob.copies else "repairs_failed"] += 1
-            delay_s = min(2 * self._retries[blob.digest][1], REPAIR_RETRY_S_MAX)
-            self._retries[blob.digest] = time.monotonic() + delay_s, delay_s
+            delay_s = min(2 * self._retries[blob.digest].delay_s, REPAIR_RETRY_S_MAX)
+            self._retries[blob.digest] = _Retry(time.monotonic() + delay_s, delay_s)
 
     async def _record_holders(self, digest: str, confirmed: list[NodeId]) -> None:
         state = self._term.state

@@ -66,6 +66,7 @@ class PullEndpoint:
             return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="swarmlet"'})
         if request.method != "GET":
             return web.Response(status=405)
+
         path = request.path.removeprefix(f"/v2/{LOOPBACK_REPOSITORY}/")
         image = self._image
         if path == f"manifests/{TAG}":
@@ -74,6 +75,7 @@ class PullEndpoint:
             return web.Response(body=image.config)
         if digest not in image.layer_sizes:
             return web.Response(status=200 if path == "/v2/" else 404)
+
         response = web.StreamResponse(headers=content_headers(digest, image.layer_sizes[digest]))
         try:
             self.failure = await send_content(request, response, self._count_layer(digest)) or self.failure

@@ -41,7 +41,10 @@ def _scopes(image: ImageReference) -> Iterator[str]:
     """Yield the image's scopes, most specific first. As in Podman, a digest overrides the tag."""
     yield f"{image.repository}@{image.digest}" if image.digest else f"{image.repository}:{image.effective_tag}"
     parts = image.repository.split("/")
+    for end in range(len(parts), 0, -1):
+        yield "/".join(parts[:end])  # the repository, each namespace above it, and the registry
+
     labels = image.registry.partition(":")[0].split(".")
-    yield from ("/".join(parts[:end]) for end in range(len(parts), 0, -1))
-    yield from (".".join(("*", *labels[start:])) for start in range(1, len(labels)))
+    for start in range(1, len(labels)):
+        yield ".".join(("*", *labels[start:]))
     yield ""

@@ -84,9 +84,8 @@ class ImageSource:
         name = f"{repository}@{image.digest}" if image.digest else f"{repository}:{image.effective_tag}"
         try:
             manifest = (await resolver.resolve(name)).manifest
-            if is_pushed(repository) or find_manifest(
-                self._services.distributor.calls.state, repository, manifest.digest
-            ):
+            state = self._services.distributor.calls.state
+            if is_pushed(repository) or find_manifest(state, repository, manifest.digest):
                 return manifest
             image = replace(image, digest=manifest.digest)
             reason = "it could not be recorded"
@@ -94,6 +93,7 @@ class ImageSource:
             if is_pushed(repository):
                 raise
             reason = str(error)
+
         log.warning("fetching_image_on_this_node", image=name, reason=reason)
         try:
             return await resolver.cache.fetch_unrecorded(image)

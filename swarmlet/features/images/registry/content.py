@@ -87,6 +87,7 @@ async def put_manifest(request: web.Request) -> web.Response:
     manifest = await asyncio.to_thread(parse_manifest, repository, content, request.content_type, now)
     if not tags and reference != manifest.digest:
         raise DigestMismatch(reference, manifest.digest)
+
     await agent.consensus.read_barrier()
     changes.check_manifest_parts(agent.consensus.replica.state, manifest)  # before its configuration is read
     if (config := config_of(manifest)) is not None:

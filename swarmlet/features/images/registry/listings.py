@@ -60,11 +60,12 @@ async def list_referrers(request: web.Request) -> web.Response:
     repository = authorize_repository(request, Permission.READ)
     digest = check_digest(request.match_info["digest"])
     artifact_type = request.query.get("artifactType", "").replace(" ", "+")  # not all clients escape the plus sign
-    referrers = {
-        manifest.digest: manifest
-        for manifest in referrers_of(await _read_state(request), repository, digest)
-        if artifact_type in ("", manifest.artifact_type)
-    }
+    state = await _read_state(request)
+    referrers = {}
+    for manifest in referrers_of(state, repository, digest):
+        if artifact_type in ("", manifest.artifact_type):
+            referrers[manifest.digest] = manifest
+
     page, headers = _paginate(request, referrers, REFERRERS_PER_PAGE_MAX)
     if artifact_type:
         headers["OCI-Filters-Applied"] = "artifactType"

@@ -118,20 +118,21 @@ async def _open_upload(request: web.Request, repository: str) -> Upload:
     images = request.app[AGENT].get(ImageServices)
     stack = owning_stack(repository)
     now = time.monotonic()
-    of_clients = [upload for upload in images.store.uploads.values() if upload.repository]
-    of_stack = [upload for upload in of_clients if owning_stack(upload.repository) == stack]
-    rivals = of_stack
+    client_uploads = [upload for upload in images.store.uploads.values() if upload.repository]
+    stack_uploads = [upload for upload in client_uploads if owning_stack(upload.repository) == stack]
+    competing_uploads = stack_uploads
     limit = STACK_UPLOADS_MAX
-    if len(of_stack) < STACK_UPLOADS_MAX:
-        rivals = of_clients
+    if len(stack_uploads) < STACK_UPLOADS_MAX:
+        competing_uploads = client_uploads
         limit = CLIENT_UPLOADS_MAX
-    abandoned = [
-        upload
-        for upload in rivals
-        if not upload.is_busy
-        and (now - upload.active_at > UPLOAD_STALL_S or (upload in of_stack and not upload.size_bytes))
-    ]
-    if len(rivals) >= limit:
+
+    abandoned = []
+    for upload in competing_uploads:
+        is_stalled = now - upload.active_at > UPLOAD_STALL_S
+        is_unused = upload in stack_uploads and not upload.size_bytes
+        if not upload.is_busy and (is_stalled or is_unused):
+            abandoned.append(upload)
+    if len(competing_uploads) >= limit:
         if not abandoned:
             raise TooManyTransfers(limit)
         await min(abandoned, key=lambda upload: upload.active_at).discard()
@@ -169,6 +170,7 @@ async def _append(request: web.Request, upload: Upload) -> web.Response | None:
         ) from None
     except (TransferFailed, web.RequestPayloadError) as error:
         raise CatalogError(ErrorCode.BLOB_UPLOAD_INVALID, f"the upload was interrupted: {error}") from None
+
     if end not in (None, upload.size_bytes):
         await upload.discard()
         raise CatalogError(ErrorCode.SIZE_INVALID, "the body's size does not match its Content-Range: push again")

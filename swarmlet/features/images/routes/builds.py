@@ -61,11 +61,13 @@ async def build_image(call: Call[BuildRequest]) -> web.Response:
     repository = f"{CLUSTER_REGISTRY}/{stack}/{request.name}"
     if ImageReference.parse(repository) is None or owning_stack(repository) != stack:
         raise web.HTTPBadRequest(text=f"{repository!r} is not a valid image name: use another stack name")
+
     agent = call.agent
     await call.catch_up()
     snapshot = agent.take_snapshot()
     for name in request.images:
         _check_base(snapshot.state, call.principal, stack, name)
+
     builders = {snapshot.node_name(node): node for node in list_builders(snapshot)}
     if (name := request.node or agent.name) not in builders:
         raise web.HTTPConflict(text=f"{name} is not a live voter with Podman: use Docker or Podman on your machine")
@@ -82,12 +84,12 @@ async def build_image(call: Call[BuildRequest]) -> web.Response:
 
 def list_builders(snapshot: ClusterSnapshot) -> dict[NodeId, str]:
     """Return the platforms of the nodes that can build. Workers are not trusted with sources and secrets."""
-    return {
-        id_: f"linux/{normalize_architecture(node.facts.architecture)}"
-        for id_, node in sorted(snapshot.observed.nodes.items())
-        if node.liveness is Liveness.ALIVE and node.facts and node.facts.runtime == "podman"
-        if snapshot.state.role_of(id_) is NodeRole.VOTER
-    }
+    platforms = {}
+    for node_id, node in sorted(snapshot.observed.nodes.items()):
+        is_live_voter = node.liveness is Liveness.ALIVE and snapshot.state.role_of(node_id) is NodeRole.VOTER
+        if is_live_voter and node.facts and node.facts.runtime == "podman":
+            platforms[node_id] = f"linux/{normalize_architecture(node.facts.architecture)}"
+    return platforms
 
 
 async def serve_build(

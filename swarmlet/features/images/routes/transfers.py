@@ -48,6 +48,7 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
     nodes = {find_stored_node(agent.consensus.replica.state, name).value.id for name in request.nodes}
     resolved = await agent.get(ImageServices).resolver.resolve(request.name, timeout_s=PULL_STEP_S)
     image = resolved.manifest
+
     warnings = []
     architectures = set(map(normalize_architecture, agent.get(ImageServices).resolver.list_machines()))
     if (supported := list_architectures(image)) is not None and architectures.isdisjoint(supported):
@@ -60,10 +61,13 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
                 await agent.get(ImageServices).resolver.cache_signatures(image)
         except (SwarmletError, TimeoutError) as error:
             warnings.append(f"its signatures, if it has any, were not fetched: {error or 'timed out'}")
+
+    # Copy files until the time is up. The client repeats the request while any are pending.
     state = agent.consensus.replica.state
     files = closure_of(state, require_manifest(state, image.repository, image.digest), with_referrers=True)
     recorded = list_files(walk_manifests(state, [image], with_referrers=True))
-    pending = {node: {digest: files[digest] for digest in recorded} for node in {agent.node_id, *nodes}}
+    recorded_sizes = {digest: files[digest] for digest in recorded}
+    pending = {node: dict(recorded_sizes) for node in {agent.node_id, *nodes}}
     with suppress(TimeoutError):
         async with asyncio.timeout(PULL_STEP_S):
             for digest in recorded:
@@ -74,7 +78,11 @@ async def pull_image(call: Call[ImagePullRequest]) -> ImagePullReply:
                     if node != agent.node_id:
                         await agent.get(ImageServices).distributor.copy_to(node, image.repository, digest)
                     del sizes[digest]
-    pending_bytes = sum(max(size_bytes, 1) for sizes in pending.values() for size_bytes in sizes.values())
+
+    pending_bytes = 0
+    for sizes in pending.values():
+        # An empty file counts too, because zero tells the client that the pull is complete.
+        pending_bytes += sum(max(size_bytes, 1) for size_bytes in sizes.values())
     return schema.ImagePullReply(image=resolved.name, pending_bytes=pending_bytes, warnings=warnings)
 
 
@@ -88,6 +96,7 @@ async def load_image(call: Call[ImageLoadRequest]) -> WriteReply:
     is_full_name = reference and reference.registry and reference.repository == request.repository
     if not is_full_name or is_pushed(request.repository):
         raise web.HTTPBadRequest(text="expected the full name of an upstream repository: docker.io/library/nginx")
+
     await agent.consensus.read_barrier()
     read = partial(agent.get(ImageServices).distributor.read_bytes, LOAD_REPOSITORY)
     parts = []
@@ -98,18 +107,19 @@ async def load_image(call: Call[ImageLoadRequest]) -> WriteReply:
             _check_uploaded(agent.consensus.replica.state, blob.digest)
         config = manifests.config_of(part)
         parts.append(manifests.with_platform(part, await read(config.digest)) if config else part)
+
     # A tag keeps the image, and the image keeps its signatures.
-    untagged = {f"loaded-{part.digest[7:19]}": part.digest for part in parts[:1] if not part.subject}
-    tags = [
-        ImageTag(
+    default_tags = {f"loaded-{part.digest[7:19]}": part.digest for part in parts[:1] if not part.subject}
+    tags = []
+    for name, digest in (request.tags or default_tags).items():
+        tag = ImageTag(
             repository=request.repository,
-            tag=changes.check_tag(tag),
+            tag=changes.check_tag(name),
             digest=check_digest(digest),
             updated_at=now,
-            is_loaded=not tag.startswith("sha256-"),
+            is_loaded=not name.startswith("sha256-"),
         )
-        for tag, digest in (request.tags or untagged).items()
-    ]
+        tags.append(tag)
     return await record_images(call, parts, tags)
 
 
@@ -126,7 +136,9 @@ async def record_images(call: Call, parts: Sequence[ImageManifest], tags: Sequen
         await call.commit(partial(changes.build_manifest_record, manifest=record))
 
     def bind_tags(state: ClusterState) -> Transaction:
-        step = Transaction((), tuple(put(tag.key, tag) for tag in tags), reason=", ".join(tag.key for tag in tags[:3]))
+        writes = tuple(put(tag.key, tag) for tag in tags)
+        reason = ", ".join(tag.key for tag in tags[:3])
+        step = Transaction((), writes, reason=reason)
         for tag in tags:
             step = step.merge(changes.build_use(state, require_manifest(state, tag.repository, tag.digest)))
         return step

@@ -108,6 +108,7 @@ def describe_payload_mismatch(payload: bytes, image: ImageReference, digest: str
         claims = msgspec.json.decode(payload, type=_SignedPayload).critical
     except (msgspec.DecodeError, ValueError, RecursionError):
         return "the signed payload is not an image signature"
+
     name = claims.identity.docker_reference
     signed = ImageReference.parse(name)
     if claims.image.docker_manifest_digest != digest:

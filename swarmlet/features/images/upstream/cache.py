@@ -74,18 +74,20 @@ class UpstreamCache:
         state = self._calls.state
         if not digest and find_manifest(state, repository, image.effective_tag):
             digest = await client.peek_digest(image.effective_tag)
-        known = state.image_manifests.get(repository, {}).get(digest)
-        if known:
-            manifest = known.value
+        recorded = state.image_manifests.get(repository, {}).get(digest)
+        if recorded:
+            manifest = recorded.value
         else:
             manifest = await self._download(client, repository, image.digest or image.effective_tag, files)
-        desired = [child.digest for child in select_children(manifest, machines)]
-        missing = [child for child in desired if find_manifest(state, repository, child) is None]
+
+        # Of an index, only the platforms that the nodes run are fetched.
+        needed_digests = [child.digest for child in select_children(manifest, machines)]
+        missing_digests = [child for child in needed_digests if find_manifest(state, repository, child) is None]
         children = []
-        for child in missing:
+        for child in missing_digests:
             with suppress(ImageNotFound):  # a mirror may have copied only some platforms
                 children.append(await self._download(client, repository, child, files))
-        if desired and missing == desired and not children:
+        if needed_digests and missing_digests == needed_digests and not children:
             raise ImageNotFound(f"{image.registry} lacks the image's parts for the nodes' platforms")
         return FetchedImage(manifest, children, files)
 
@@ -106,9 +108,13 @@ class UpstreamCache:
         now = self._calls.clocks.now()
         manifest = fetched.manifest
         tags = [] if image.digest else [image.effective_tag]
-        bound = state.image_tags.get(image.repository, {}).get(image.effective_tag)
-        is_bound = bound and bound.value.digest == manifest.digest and now - bound.value.updated_at < REFRESH_AFTER_S
-        if fetched.files or (tags and not is_bound):
+        stored_tag = state.image_tags.get(image.repository, {}).get(image.effective_tag)
+        is_tag_current = (
+            stored_tag
+            and stored_tag.value.digest == manifest.digest
+            and now - stored_tag.value.updated_at < REFRESH_AFTER_S
+        )
+        if fetched.files or (tags and not is_tag_current):
             steps = [build_manifest_record(state, child) for child in fetched.children]
             steps.append(build_manifest_record(state, manifest.model_copy(update={"created_at": now}), tags))
             await self._calls.consensus.submit(reduce(Transaction.merge, reversed(steps)))

@@ -60,11 +60,19 @@ class UpstreamRegistries:
             is_shared: Reuse the settings and the token of recent shared clients, unless one of them has failed.
         """
         now = time.monotonic()
-        self._shared = {key: entry for key, entry in self._shared.items() if now < entry[0]}
-        self._limits = {key: times for key, times in self._limits.items() if now < times[0]}
+        self._shared = {
+            key: (expires_at, access) for key, (expires_at, access) in self._shared.items() if now < expires_at
+        }
+        self._limits = {
+            key: (recheck_at, ends_at) for key, (recheck_at, ends_at) in self._limits.items() if now < recheck_at
+        }
+
         entry = self._shared.get(image.repository) if is_shared else None
-        entry = entry or (now + SHARED_S, await self._load_access(image, find_login))
-        _, (rules, locations) = self._shared.setdefault(image.repository, entry) if is_shared else entry
+        if entry is None:
+            entry = (now + SHARED_S, await self._load_access(image, find_login))
+        if is_shared:
+            entry = self._shared.setdefault(image.repository, entry)  # another client may have stored one meanwhile
+        _, (rules, locations) = entry
         try:
             async with open_client(rules, UPSTREAM_STALL_S) as connections:
                 yield UpstreamClient(connections, locations, self._limits)
@@ -133,13 +141,16 @@ class UpstreamClient:
                     to_skip = max(0, to_skip - len(chunk))
 
     async def _open(self, method: str, kind: str, name: str, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
-        for mirror in (mirror for mirror in self._mirrors if not mirror.has_failed):
+        for mirror in self._mirrors:
+            if mirror.has_failed:
+                continue
             try:
                 return await mirror.open(self._connections, method, f"{kind}/{name}", headers)
             except ImageNotFound:
                 continue
             except UpstreamError:
                 mirror.has_failed = True
+
         # By repository, so that a limit on one stack's image does not stop another's. A new login lifts it.
         key = (*self._origin.identity, method, kind)
         recheck_at, ends_at = self._limits.get(key, (0.0, 0.0))

@@ -51,7 +51,8 @@ def _read_files(settings: HostSettings, image: ImageReference) -> str:
         if helper and (login := _run_helper(settings, helper, image.registry)):
             return login
         entries = {_normalize_scope(key): entry for key, entry in (content.get("auths") or {}).items()}
-        entry = entries.get(max(filter(image.is_within, entries), key=len, default=""), {})
+        most_specific_scope = max(filter(image.is_within, entries), key=len, default="")
+        entry = entries.get(most_specific_scope, {})
         if token := entry.get("identitytoken"):
             return _encode(IDENTITY_TOKEN_USER, token)
         if entry.get("auth"):
@@ -68,7 +69,7 @@ def _normalize_scope(key: str) -> str:
 def _run_helper(settings: HostSettings, helper: str, registry: str) -> str:
     program = f"docker-credential-{helper}"
     try:
-        done = subprocess.run(  # nosec B603
+        process = subprocess.run(  # nosec B603
             [program, "get"],
             input=registry,
             env=settings.environment,
@@ -77,12 +78,12 @@ def _run_helper(settings: HostSettings, helper: str, registry: str) -> str:
             timeout=HELPER_TIMEOUT_S,
             check=False,
         )
-        if done.returncode == 0:
-            credentials = {key.lower(): value for key, value in json.loads(done.stdout).items()}
+        if process.returncode == 0:
+            credentials = {key.lower(): value for key, value in json.loads(process.stdout).items()}
             return _encode(credentials["username"], credentials["secret"]) if credentials["secret"] else ""
-        if NOT_FOUND_MESSAGE in done.stdout:
+        if NOT_FOUND_MESSAGE in process.stdout:
             return ""
-        reason = f"status {done.returncode}: {redact(done.stderr or done.stdout)[-300:]}"
+        reason = f"status {process.returncode}: {redact(process.stderr or process.stdout)[-300:]}"
     except (OSError, ValueError, KeyError, subprocess.SubprocessError) as error:
         reason = f"{type(error).__name__}: {getattr(error, 'strerror', '')}"
     log.warning("credential_helper_failed", program=program, registry=registry, reason=reason)

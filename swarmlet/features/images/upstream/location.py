@@ -97,11 +97,11 @@ class RepositoryLocation:
         with translate_errors(self.registry):
             self._base = self._base or await self._ping(connections, bool(path))
             url = self._base / self._source.location.path / path if path else self._base / ""
-            sent = self._authorization
-            response = await self._follow(connections, method, url, headers, sent)
+            sent_authorization = self._authorization
+            response = await self._follow(connections, method, url, headers, sent_authorization)
             if response.status == HTTPStatus.UNAUTHORIZED:
                 response.release()
-                await self._renew(connections, response, sent, bool(path))
+                await self._renew(connections, response, sent_authorization, bool(path))
                 response = await self._follow(connections, method, url, headers, self._authorization)
             return self._check_status(response)
 
@@ -133,19 +133,25 @@ class RepositoryLocation:
         if challenge.get("scheme") != "bearer":
             self._authorization = basic
             return
+
+        # The challenge names a token service, which exchanges the login for a bearer token.
         realm = URL(challenge.get("realm", ""), encoded=True)
         if realm.scheme == "http" and self._source.tls is not None and realm.host != refusal.url.host:
             raise UpstreamError(f"{self.registry} asks for a login on another host without TLS")
         parameters = [("service", challenge["service"])] if challenge.get("service") else []
-        parameters += [("scope", f"repository:{self._source.location.path}:pull")] if is_scoped else []
+        if is_scoped:
+            parameters.append(("scope", f"repository:{self._source.location.path}:pull"))
         if challenge.get("error") == "insufficient_scope":
             parameters += [("scope", scope) for scope in challenge.get("scope", "").split()]
+
         if self._username == IDENTITY_TOKEN_USER:
             grant = {"grant_type": "refresh_token", "refresh_token": self._password, "client_id": "swarmlet"}
             response = await self._follow(connections, "POST", realm, {}, "", dict(parameters) | grant)
         else:
-            parameters += [("account", self._username)] if self._username else []
+            if self._username:
+                parameters.append(("account", self._username))
             response = await self._follow(connections, "GET", realm.extend_query(parameters), {}, basic)
+
         if response.status == HTTPStatus.NOT_FOUND:  # this says nothing about the image
             response.release()
             raise UnexpectedStatus(f"the token service of {self.registry} returned status 404")
@@ -167,12 +173,21 @@ class RepositoryLocation:
         for _ in range(REDIRECTS_MAX + 1):
             if url.scheme not in ("http", "https"):
                 raise UpstreamError(f"{self.registry} refers to an address that is neither HTTP nor HTTPS")
+
+            # Credentials follow a redirect only to the same origin or, over TLS, to a subdomain.
             is_subdomain = url.scheme == "https" and f".{url.host}".endswith(f".{start.host}")
-            is_own = is_subdomain or url.origin() == start.origin()
-            sent = {**HEADERS, **headers, **({"Authorization": authorization} if authorization and is_own else {})}
-            content = form if form and is_own else None
-            response = await connections.request(method, url, sent, self._source.tls or False, content)
-            if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN) and not is_own and not is_ping:
+            is_trusted_host = is_subdomain or url.origin() == start.origin()
+            request_headers = {**HEADERS, **headers}
+            if authorization and is_trusted_host:
+                request_headers["Authorization"] = authorization
+            content = form if form and is_trusted_host else None
+
+            response = await connections.request(method, url, request_headers, self._source.tls or False, content)
+            if (
+                response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+                and not is_trusted_host
+                and not is_ping
+            ):
                 response.release()
                 raise UnexpectedStatus(f"{self.registry} redirects to a server that returned status {response.status}")
             if response.status // 100 != 3:

@@ -12,7 +12,8 @@ _PREFERRED_VARIANTS = {"amd64": ("", "v1"), "arm64": ("", "v8"), "arm": ("v7", "
 
 def select_children(index: ImageManifest, machines: Collection[str]) -> list[ImageDescriptor]:
     """Return the children of an index that these machines run."""
-    return list(dict.fromkeys(filter(None, (choose_child(index, machine) for machine in sorted(machines)))))
+    children = (choose_child(index, machine) for machine in sorted(machines))
+    return list(dict.fromkeys(filter(None, children)))
 
 
 def choose_child(index: ImageManifest, machine: str) -> ImageDescriptor | None:
@@ -25,9 +26,8 @@ def choose_child(index: ImageManifest, machine: str) -> ImageDescriptor | None:
         return not child.platform, variants.index(variant) if variant in variants else len(variants)
 
     platforms = (("linux", architecture), ("", ""))
-    return min(
-        (child for child in index.children if split_platform(child.platform) in platforms), key=rank, default=None
-    )
+    candidates = [child for child in index.children if split_platform(child.platform) in platforms]
+    return min(candidates, key=rank, default=None)
 
 
 def list_architectures(manifest: ImageManifest) -> tuple[str, ...] | None:

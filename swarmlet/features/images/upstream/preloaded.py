@@ -46,19 +46,21 @@ class PreloadedImages:
         """Ask the live Podman nodes for an image, first those that advertise it."""
         key = image_name_hash(name)
         nodes = self._calls.membership.observed().nodes.values()
-        ranked = sorted(
-            (key not in node.facts.images, node.id)
-            for node in nodes
-            if node.liveness is Liveness.ALIVE and node.facts and node.facts.runtime == "podman"
-        )
-        asking = [asyncio.create_task(self._ask(node, name)) for _, node in ranked[:NODES_QUERIED_MAX]]
+        candidates = []
+        for node in nodes:
+            if node.liveness is Liveness.ALIVE and node.facts and node.facts.runtime == "podman":
+                is_unadvertised = key not in node.facts.images
+                candidates.append((is_unadvertised, node.id))
+        candidates.sort()
+
+        queries = [asyncio.create_task(self._ask(node_id, name)) for _, node_id in candidates[:NODES_QUERIED_MAX]]
         try:
-            for response in asyncio.as_completed(asking):
+            for response in asyncio.as_completed(queries):
                 if await response:
                     return True
             return False
         finally:
-            for task in asking:
+            for task in queries:
                 task.cancel()
 
     async def _ask(self, node: NodeId, name: str) -> bool:

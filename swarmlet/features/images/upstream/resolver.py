@@ -120,9 +120,11 @@ class ImageResolver:
             return await self._ask_voter(name, keys)
         if is_pushed(image.repository):
             return await self._resolve_pushed(image, keys, is_dry_run, timeout_s)
+
         deadline = asyncio.get_running_loop().time() + timeout_s
         failure: UpstreamError = ImageNotFound("no registry is searched for it")
-        for candidate in [image] if image.registry else await self.expand(image):
+        candidates = [image] if image.registry else await self.expand(image)
+        for candidate in candidates:
             try:
                 return await self._resolve_upstream(candidate, keys, is_dry_run, deadline)
             except (ImageNotFound, UpstreamDenied) as error:  # an outage must not hand the name to the next registry
@@ -154,7 +156,8 @@ class ImageResolver:
 
             async def fetch(kind: str, name: str) -> bytes:
                 content = await client.fetch(kind, name)
-                names.extend([name] if kind == "manifests" else [])
+                if kind == "manifests":
+                    names.append(name)
                 return content
 
             await find_signatures(fetch, manifest.digest)
@@ -183,7 +186,10 @@ class ImageResolver:
         state = self._calls.state
         manifest = find_image(state, image) if image.digest else None
         children = select_children(manifest, self.list_machines()) if manifest and manifest.children else ()
-        return manifest if all(find_manifest(state, image.repository, child.digest) for child in children) else None
+        for child in children:
+            if not find_manifest(state, image.repository, child.digest):
+                return None
+        return manifest
 
     async def _catch_up(self, revision: int | None = None) -> None:
         """Try to reach a store revision, or else the leader's. Without a quorum, continue with what is known."""
@@ -206,10 +212,12 @@ class ImageResolver:
             except TimeoutError:
                 raise UpstreamUnavailable(f"{image.registry} did not respond in time") from None
         except UpstreamError as error:
+            # Fall back on the cached image. If there is none, report the registry's error.
             with suppress(ImageUnverified, UpstreamError):
                 result = await self._resolve_cached(image, keys, is_dry_run)
                 return result.model_copy(update={"stale_reason": str(error)})
             raise
+
         result = await _verify(image, fetched.manifest, signatures, keys)
         if not is_dry_run:
             await self._record(image, result, fetched)
@@ -286,8 +294,8 @@ class ImageResolver:
         templates = [service.value.spec.template for service in state.services.values()]
         templates += [task.value.template for task in state.tasks.values() if task.value.node == caller]
         # A task of an unpinned name may have the digest that the service's first task pulled.
-        used = map(ImageReference.parse, {template.image for template in templates})
-        return any(other and other.repository == image.repository for other in used)
+        used_images = map(ImageReference.parse, {template.image for template in templates})
+        return any(used_image and used_image.repository == image.repository for used_image in used_images)
 
     # On workers
 

@@ -58,12 +58,12 @@ class _Bundle(Struct, rename="camel"):
 
 async def find_signatures(fetch: Fetch, digest: str) -> list[ImageSignature]:
     """Return the signatures that are attached to a digest. Raises `UpstreamError` and `ImageUnverified`."""
-    found = [pair for find in (_find_simple, _find_bundles) async for pair in find(fetch, digest)]
-    return [
-        ImageSignature(payload=base64.b64encode(payload).decode(), signature=signature)
-        for payload, signature in found
-        if len(payload) + len(signature) <= SIGNATURE_BYTES_MAX
-    ]
+    signatures = []
+    for find_in_format in (_find_simple, _find_bundles):
+        async for payload, signature in find_in_format(fetch, digest):
+            if len(payload) + len(signature) <= SIGNATURE_BYTES_MAX:
+                signatures.append(ImageSignature(payload=base64.b64encode(payload).decode(), signature=signature))
+    return signatures
 
 
 async def _find_simple(fetch: Fetch, digest: str) -> AsyncIterator[tuple[bytes, str]]:
@@ -81,9 +81,11 @@ async def _find_bundles(fetch: Fetch, digest: str) -> AsyncIterator[tuple[bytes,
         index = _OciManifest()
     if not index.manifests:
         index = await _fetch_manifest(fetch, "manifests", digest.replace(":", "-"))
+
     referrers = [entry for entry in reversed(index.manifests or ()) if entry.artifact_type in _POSSIBLE_BUNDLE_TYPES]
     for referrer in referrers[:SIGNATURES_MAX]:
-        for layer in _select_layers(await _fetch_manifest(fetch, "manifests", referrer.digest), BUNDLE_TYPE)[:1]:
+        manifest = await _fetch_manifest(fetch, "manifests", referrer.digest)
+        for layer in _select_layers(manifest, BUNDLE_TYPE)[:1]:
             with suppress(msgspec.DecodeError, ValueError, RecursionError):
                 envelope = msgspec.json.decode(await _fetch_small(fetch, layer), type=_Bundle).dsse_envelope
                 yield encode_statement(envelope.payload), envelope.signatures[0].sig
@@ -96,7 +98,8 @@ def _select_layers(manifest: _OciManifest, media_type: str) -> list[_OciDescript
 
 async def _fetch_small(fetch: Fetch, layer: _OciDescriptor) -> bytes:
     with suppress(ImageNotFound):
-        if len(content := await fetch("blobs", layer.digest)) <= SIGNATURE_BYTES_MAX:
+        content = await fetch("blobs", layer.digest)
+        if len(content) <= SIGNATURE_BYTES_MAX:
             return content
     return b""
 

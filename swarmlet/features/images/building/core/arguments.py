@@ -32,10 +32,14 @@ def remove_arguments(content: bytes, args: Mapping[str, str]) -> bytes:
     """Return an image's configuration without the values of its build arguments. Equal inputs give equal bytes."""
     redactor = create_build_redactor(args)
     config = json.loads(content)
-    ((config.get("config") or {}).get("Labels") or {}).pop(CACHE_LABEL, None)  # nodes would prune the image
+    container_config = config.get("config") or {}
+    labels = container_config.get("Labels") or {}
+    labels.pop(CACHE_LABEL, None)  # nodes would prune the image
+
     history = config.get("history") or []
     for step in history:
         for key in step.keys() & {"created_by", "comment"}:
             step[key] = redactor.redact(step[key])
+
     standard_fields = {key: config[key] for key in _CONFIG_KEYS if key in config}
     return json.dumps({**standard_fields, "history": history}, sort_keys=True, separators=(",", ":")).encode()

@@ -64,15 +64,15 @@ class Instruction(NamedTuple):
 
     def map_flags(self, change: Callable[[str], str]) -> "Instruction":
         """Return the instruction with each flag changed in place."""
-        done = ""
+        rewritten = ""
         rest = self.command
         for flag in self.flags:
             # The first alternative skips comments between the lines.
             matches = re.finditer(rf"(?m)^\s*#.*|({re.escape(flag)})", rest)
-            if found := next((match for match in matches if match[1]), None):
-                done = done + rest[: found.start()] + change(flag)
-                rest = rest[found.end() :]
-        return self._replace(command=done + rest)
+            if flag_match := next((match for match in matches if match[1]), None):
+                rewritten = rewritten + rest[: flag_match.start()] + change(flag)
+                rest = rest[flag_match.end() :]
+        return self._replace(command=rewritten + rest)
 
 
 def adapt_to_podman(dockerfile: str, scope: str, platform: str, hash_sources: Callable[[str], str]) -> str:
@@ -90,22 +90,35 @@ def adapt_to_podman(dockerfile: str, scope: str, platform: str, hash_sources: Ca
     workdirs: dict[str, str] = {}  # by stage, and empty as long as the base image decides
     for instruction in split_instructions(dockerfile):
         keyword = instruction.keyword
-        first = "".join(instruction.operands[:1]).strip("\"'")
+        first_operand = "".join(instruction.operands[:1]).strip("\"'")
+
+        # Track the working directory, because Podman 4.3 needs absolute mount targets.
         if keyword == "FROM":
             stage = instruction.stage_name
-            workdirs[stage] = workdirs.get(first, "")
+            workdirs[stage] = workdirs.get(first_operand, "")
         workdir = workdirs.get(stage, "")
         if keyword == "WORKDIR":
-            workdirs[stage] = first if first.startswith(("/", "$")) else workdir and _join_paths(workdir, first)
-        inputs = [instruction.heredocs] if instruction.heredocs and keyword == "RUN" else []
-        for options in (_parse_mount(flag) for flag in instruction.flags if flag.startswith("--mount=")):
+            if first_operand.startswith(("/", "$")):
+                workdirs[stage] = first_operand
+            else:
+                workdirs[stage] = _join_paths(workdir, first_operand) if workdir else ""
+
+        # Podman's cache overlooks heredocs and bind mounts, so their hash goes into an argument.
+        hidden_inputs = [instruction.heredocs] if instruction.heredocs and keyword == "RUN" else []
+        for flag in instruction.flags:
+            if not flag.startswith("--mount="):
+                continue
+            options = _parse_mount(flag)
             if options.get("type", "bind") == "bind":
                 source = options.get("source") or options.get("src") or "."
-                inputs.append(hash_sources("" if "from" in options or re.search("[$'\"]", source) else source))
-        if inputs:
-            parts.append(f"ARG {CACHE_KEY_ARG}_{len(parts)}={_hash(' '.join(inputs))}\n")
-        parts.append(instruction.map_flags(partial(_adapt_flag, scope, workdir)).command + instruction.heredocs)
-        if keyword == "FROM" and first == "scratch":
+                is_plain_path = "from" not in options and not re.search("[$'\"]", source)
+                hidden_inputs.append(hash_sources(source if is_plain_path else ""))
+        if hidden_inputs:
+            parts.append(f"ARG {CACHE_KEY_ARG}_{len(parts)}={_hash(' '.join(hidden_inputs))}\n")
+
+        adapted = instruction.map_flags(partial(_adapt_flag, scope, workdir))
+        parts.append(adapted.command + instruction.heredocs)
+        if keyword == "FROM" and first_operand == "scratch":
             parts.append(f"ARG {CACHE_KEY_ARG}_{_hash(platform)}=1\n")
     return "".join(parts)
 
@@ -131,6 +144,7 @@ def prepare_for_node(dockerfile: str, args: Mapping[str, str], stack: str) -> st
             raise ActionFailed(
                 "BuildFailed", f"{problem}: download it with RUN, write ./$NAME, or build on your machine"
             )
+
         if keyword == "ARG":
             for token in instruction.words:
                 name = token.partition("=")[0]
@@ -156,17 +170,29 @@ def split_instructions(dockerfile: str) -> Iterator[Instruction]:
             yield Instruction("", line, "")
             continue
         command = line
-        last = line
-        heredocs = ""
-        while (last.rstrip().endswith("\\") or _is_blank(last)) and (last := next(lines, "")):
-            command += last
+        last_line = line
+        # A backslash continues the command, also across comments and empty lines.
+        while last_line.rstrip().endswith("\\") or _is_blank(last_line):
+            last_line = next(lines, "")
+            if not last_line:
+                break
+            command += last_line
+
         keyword = line.split()[0].upper()
-        for tabs, _, end in _HEREDOC.findall(_join_lines(command)) if keyword in ("RUN", "COPY", "ADD") else ():
-            while body := next(lines, ""):
-                heredocs += body
-                if (body.lstrip("\t") if tabs else body) == f"{end}\n":
-                    break
+        heredocs = _read_heredocs(command, lines) if keyword in ("RUN", "COPY", "ADD") else ""
         yield Instruction(keyword, command, heredocs)
+
+
+def _read_heredocs(command: str, lines: Iterator[str]) -> str:
+    """Consume and return the lines of a command's heredocs, including their delimiters."""
+    heredocs = ""
+    for strips_tabs, _, delimiter in _HEREDOC.findall(_join_lines(command)):
+        for line in lines:
+            heredocs += line
+            content = line.lstrip("\t") if strips_tabs else line
+            if content == f"{delimiter}\n":
+                break
+    return heredocs
 
 
 def _adapt_flag(scope: str, workdir: str, flag: str) -> str:
@@ -177,6 +203,8 @@ def _adapt_flag(scope: str, workdir: str, flag: str) -> str:
     options = _parse_mount(flag)
     if options.get("type") != "cache":
         return flag
+
+    # All builds of an engine share its cache mounts, so the id gets a scope.
     name = options.get("id") or options.get("target") or options.get("dst") or options.get("destination")
     others = (option for option in flag.removeprefix("--mount=").split(",") if not option.startswith("id="))
     return "--mount=" + ",".join((*others, f"id={_hash(f'{scope} {name}')}"))
@@ -187,7 +215,11 @@ def _is_blank(line: str) -> bool:
 
 
 def _join_lines(command: str) -> str:
-    return "".join(re.sub(r"\\\s*$", "", line) for line in command.split("\n") if not _is_blank(line))
+    joined = ""
+    for line in command.split("\n"):
+        if not _is_blank(line):
+            joined += re.sub(r"\\\s*$", "", line)
+    return joined
 
 
 def _join_paths(directory: str, path: str) -> str:
@@ -195,8 +227,11 @@ def _join_paths(directory: str, path: str) -> str:
 
 
 def _parse_mount(flag: str) -> dict[str, str]:
-    options = flag.removeprefix("--mount=").split(",")
-    return {name: value for name, _, value in (option.partition("=") for option in options)}
+    options = {}
+    for option in flag.removeprefix("--mount=").split(","):
+        name, _, value = option.partition("=")
+        options[name] = value
+    return options
 
 
 def _hash(text: str) -> str:

@@ -26,7 +26,10 @@ class IgnoreRules:
 
     def excludes(self, path: str) -> bool:
         """Return whether a path, relative to the context, is left out."""
-        return next((not rule.is_exception for rule in reversed(self._rules) if rule.pattern.fullmatch(path)), False)
+        for rule in reversed(self._rules):
+            if rule.pattern.fullmatch(path):
+                return not rule.is_exception
+        return False
 
     def may_include_below(self, directory: str) -> bool:
         """Return whether an exception could match something inside an excluded directory."""
@@ -37,10 +40,14 @@ class IgnoreRules:
 
 def _parse_rule(line: str) -> _Rule:
     text = posixpath.normpath(line.removeprefix("!").strip()).lstrip("/")
-    expression = "".join(
-        _WILDCARDS.get(token) or (token if token[0] == "[" and token[-1] == "]" else re.escape(token[-1]))
-        for token in _TOKEN.findall(text)
-    )
+    expression = ""
+    for token in _TOKEN.findall(text):
+        if token in _WILDCARDS:
+            expression += _WILDCARDS[token]
+        elif token.startswith("[") and token.endswith("]"):
+            expression += token
+        else:
+            expression += re.escape(token[-1])  # a literal character, possibly after a backslash
     try:
         pattern = re.compile(f"{expression}(?:/.*)?", re.DOTALL)
     except re.error as error:

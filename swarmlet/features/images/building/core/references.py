@@ -43,17 +43,22 @@ class ImageReplacer:
         """Return a Dockerfile with the images of a stage, by default the last, replaced. Raises `ActionFailed`."""
         self._instructions = list(split_instructions(dockerfile))
         self._visited = set[int]()
-        self._starts = [index for index, found in enumerate(self._instructions) if found.keyword == "FROM"]
+        self._starts = [index for index, instruction in enumerate(self._instructions) if instruction.keyword == "FROM"]
         if not self._starts:
             return dockerfile
         self._names = [self._instructions[start].stage_name for start in self._starts]
+
+        # A `FROM` sees only the platform's variables and the arguments before the first stage.
         self._variables = _describe_platform("TARGET", self.platforms.target)
         self._variables |= _describe_platform("BUILD", self.platforms.native)
         for instruction in self._instructions[: self._starts[0]]:
-            for token in instruction.words if instruction.keyword == "ARG" else ():
+            if instruction.keyword != "ARG":
+                continue
+            for token in instruction.words:
                 name, equals, default = token.partition("=")
                 if name in args or equals:
                     self._variables[name] = args.get(name, self._expand(default))
+
         stage = self._find_stage(target, len(self._starts))
         self._visit(len(self._starts) - 1 if stage is None else stage)
         return "".join(instruction.command + instruction.heredocs for instruction in self._instructions)
@@ -62,7 +67,9 @@ class ImageReplacer:
         if stage in self._visited:
             return
         self._visited.add(stage)
-        start, end = [*self._starts, len(self._instructions)][stage : stage + 2]
+        boundaries = [*self._starts, len(self._instructions)]
+        start = boundaries[stage]
+        end = boundaries[stage + 1]
         self._instructions[start] = self._rewrite_from(self._instructions[start], stage)
         for index in range(start + 1, end):
             if (instruction := self._instructions[index]).keyword in ("COPY", "RUN"):
@@ -72,6 +79,7 @@ class ImageReplacer:
         written, *rest = instruction.operands or [""]
         if not (name := self._expand(written)):
             raise ActionFailed("BuildFailed", f"'FROM {written}' names no image: give its ARG a value")
+
         platform = self._expand("".join(instruction.flags).removeprefix("--platform=")) or self.platforms.target
         flags = instruction.flags
         if (parent := self._find_stage(name, stage)) is not None and name not in self.contexts:
@@ -92,7 +100,10 @@ class ImageReplacer:
         return name if name == "scratch" else self.replace(name, self.platforms.target)
 
     def _find_stage(self, name: str, before: int) -> int | None:
-        return next((stage for stage in range(before) if name and self._names[stage].lower() == name.lower()), None)
+        for stage in range(before):
+            if name and self._names[stage].lower() == name.lower():
+                return stage
+        return None
 
     def _use_stage(self, stage: int) -> str:
         self._visit(stage)
