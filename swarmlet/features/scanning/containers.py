@@ -74,6 +74,7 @@ async def run_tool(runtime: PodmanRuntime, node: NodeId, run: ToolRun, memory_by
         raise ScanFailed(f"{run.image} did not finish within {RUN_TIMEOUT_S} s") from None
     except ContainerRuntimeError as error:
         raise ScannerUnavailable(f"{run.image} did not run ({error}): see 'swarmlet doctor'") from error
+
     if exit_code == KILLED_EXIT_CODE:
         cause = "scanning.memory" if memory_bytes < run.memory_bytes else "all that the node could spare"
         raise ScanFailed(f"{run.image} was killed, probably at its limit of {format_size(memory_bytes)} ({cause})")
@@ -105,13 +106,15 @@ def _build_payload(name: str, run: ToolRun, image: str, memory_bytes: int, host:
         limits=Resources(cpus=0 if host.is_rootless else 1, memory_bytes=min(memory_bytes, host.limits.memory_bytes)),
         options=ContainerOptions(network=NetworkMode.NONE, oom_score_adj=1000, cpu_shares=shares),
     )
-    mounts = [
-        {"type": "bind", "source": str(source), "destination": target, "options": ["bind", "noexec", "z", access]}
-        for access, directories in (("ro", run.read_only), ("rw", run.writable))
-        for target, source in directories.items()
-    ]
+
+    mounts: list[dict[str, object]] = []
+    for access, directories in (("ro", run.read_only), ("rw", run.writable)):
+        for target, source in directories.items():
+            options = ["bind", "noexec", "z", access]
+            mounts.append({"type": "bind", "source": str(source), "destination": target, "options": options})
+
     spec = ContainerSpec(TaskId(""), ServiceId(""), name, apply_container_defaults(template, host.limits))
     # Blank the identity labels, or the image's could make it pass for a task's container.
     labels = {CLUSTER_LABEL: "", NODE_LABEL: "", **declared_annotations_label(template)}
-    own = {"labels": labels, "image_volume_mode": "ignore", "timeout": 2 * RUN_TIMEOUT_S}
-    return container_payload(spec, "", NodeId(""), "", mounts) | own
+    overrides = {"labels": labels, "image_volume_mode": "ignore", "timeout": 2 * RUN_TIMEOUT_S}
+    return container_payload(spec, "", NodeId(""), "", mounts) | overrides

@@ -58,12 +58,13 @@ class Step(Struct, frozen=True):
 
 def list_scanners(state: ClusterState, observed: ObservedState) -> list[NodeId]:
     """Return the nodes that could scan: the live voters with Podman."""
-    candidates = (
-        id_
-        for id_, node in observed.nodes.items()
-        if node.liveness in (Liveness.ALIVE, Liveness.SUSPECT) and node.facts and node.facts.runtime == "podman"
-    )
-    return sorted(id_ for id_ in candidates if state.role_of(id_) is NodeRole.VOTER)
+    scanners = []
+    for node_id, node in observed.nodes.items():
+        is_live = node.liveness in (Liveness.ALIVE, Liveness.SUSPECT)
+        has_podman = node.facts and node.facts.runtime == "podman"
+        if is_live and has_podman and state.role_of(node_id) is NodeRole.VOTER:
+            scanners.append(node_id)
+    return sorted(scanners)
 
 
 def may_scan(state: ClusterState, observed: ObservedState, node: NodeId) -> bool:
@@ -80,9 +81,9 @@ def may_scan(state: ClusterState, observed: ObservedState, node: NodeId) -> bool
         assert facts is not None
         used_bytes = sum(kibibytes for _, kibibytes in usage.tasks.values()) * 1024
         room_bytes = facts.memory_bytes - used_bytes - count_unused_reservations(state, observed, candidate)
-        steps = room_bytes // ROOM_STEP_BYTES
+        room_steps = room_bytes // ROOM_STEP_BYTES
         # A successor must unpack the database again, so it needs far more room.
-        return 2 * max(steps, 2) if candidate == scanner.node else steps
+        return 2 * max(room_steps, 2) if candidate == scanner.node else room_steps
 
     best = max((id_ for id_ in candidates if id_ not in scanner.shortages), key=rate, default=None)
     return node in candidates and (best is None or node in (scanner.node, best))
@@ -164,7 +165,9 @@ def build_takeover(state: ClusterState, node: NodeId, grype_image: str) -> Trans
     scanner = get_scanner_state(state)
     if (scanner.node, scanner.grype_image) == (node, grype_image) and node not in scanner.shortages:
         return None
-    shortages = {other: lack for other, lack in scanner.shortages.items() if other != node and state.role_of(other)}
+    shortages = {
+        other: shortage for other, shortage in scanner.shortages.items() if other != node and state.role_of(other)
+    }
     fields: dict[str, object] = {"node": node, "shortages": shortages, "grype_image": grype_image}
     if scanner.grype_image not in ("", grype_image):  # it may accept the database that its predecessor rejected
         fields |= {"checked_at": 0.0, "database_failure": None, "tool_failure": None, "version_problem": ""}
@@ -174,7 +177,11 @@ def build_takeover(state: ClusterState, node: NodeId, grype_image: str) -> Trans
 def has_referrers(state: ClusterState, scan: ImageScan) -> bool:
     """Return whether a scan's SBOMs and reports are still in the registry. Users can delete them."""
     manifests = state.image_manifests.get(scan.repository, {})
-    return all(digest in manifests for part in scan.platforms for digest in (part.sbom, part.report) if digest)
+    for platform in scan.platforms:
+        for digest in (platform.sbom, platform.report):
+            if digest and digest not in manifests:
+                return False
+    return True
 
 
 def count_failure(previous: ScanFailure | None, reason: str, now: float) -> ScanFailure:
@@ -187,28 +194,35 @@ def count_failure(previous: ScanFailure | None, reason: str, now: float) -> Scan
 def _list_steps(state: ClusterState, architectures: tuple[str, ...]) -> Iterator[Step]:
     """Yield all steps, the most urgent first."""
     scanner = get_scanner_state(state)
-    desired = list[tuple[ImageScan, str]]()
-    for scan in (stored.value for stored in state.tables[IMAGE_SCANS].objects.values()):
+
+    # Each scan is paired with a stack that needs it: one that has requested it, or that runs the image.
+    needed_scans = list[tuple[ImageScan, str]]()
+    for stored in state.tables[IMAGE_SCANS].objects.values():
+        scan = stored.value
         if scan.digest not in state.image_manifests.get(scan.repository, ()):
             yield Step(Action.FORGET, scan=scan)
         else:
-            desired += ((scan, stack) for stack in scan.requested_by)
+            needed_scans += ((scan, stack) for stack in scan.requested_by)
     for service, images in list_running_images(state).items():
-        scans = [scan for image in images if (scan := get_scan(state, image))]
+        scans = list(filter(None, (get_scan(state, image) for image in images)))
         if scans and get_vulnerability_policy(state, stack_of(service)).action != VulnerabilityAction.IGNORE:
-            desired += ((scan, stack_of(service)) for scan in scans)
+            needed_scans += ((scan, stack_of(service)) for scan in scans)
+
+    # Nothing is downloaded until an image needs a scan.
     tools_due_at = _retry_time(scanner.tool_failure)
     if scanner.candidate is not None:
         yield Step(Action.ACCEPT_DATABASE, tools_due_at)
-    elif desired:
+    elif needed_scans:
         yield Step(Action.CHECK_DATABASE, scanner.next_check_at)
-    for scan, stack in desired:
+
+    for scan, stack in needed_scans:
         is_outdated = scanner.database is not None and (
             scan.database != scanner.database.digest
             or not set(architectures) <= set(scan.architectures)
             or not has_referrers(state, scan)
         )
-        if scan.requested_by or is_outdated or (scan.failure is not None and scanner.database is not None):
+        needs_retry = scan.failure is not None and scanner.database is not None
+        if scan.requested_by or is_outdated or needs_retry:
             yield Step(Action.SCAN, max(tools_due_at, _retry_time(scan.failure)), scan, stack)
 
 

@@ -8,8 +8,13 @@ from swarmlet.workloads.admission.policies import vulnerabilities
 def list_scanner_problems(snapshot: ClusterSnapshot) -> list[str]:
     """Return the problems for `swarmlet status`. A missing database is none: many clusters do without."""
     shortage = find_shortage(snapshot)
-    too_old = vulnerabilities.get_scanner_state(snapshot.state).version_problem
-    return list(filter(None, (shortage and f"vulnerability scans are waiting: {shortage}", too_old)))
+    version_problem = vulnerabilities.get_scanner_state(snapshot.state).version_problem
+    problems = []
+    if shortage:
+        problems.append(f"vulnerability scans are waiting: {shortage}")
+    if version_problem:
+        problems.append(version_problem)
+    return problems
 
 
 def find_shortage(snapshot: ClusterSnapshot) -> str:

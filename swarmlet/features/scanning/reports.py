@@ -74,18 +74,20 @@ class _Output(Struct):
 def parse_report(inventory: bytes, output: bytes, debug_log: bytes, platform: str) -> ScanReport:
     """Build a report from syft's JSON and from grype's JSON and log. Raises `ValueError`."""
     try:
-        types = {package.type for package in msgspec.json.decode(inventory, type=_Inventory).artifacts}
+        package_types = {package.type for package in msgspec.json.decode(inventory, type=_Inventory).artifacts}
         parsed = msgspec.json.decode(output, type=_Output)
     except msgspec.DecodeError as error:
         raise ValueError(str(error)) from error
+
+    # grype reports no findings when it could check nothing, which must not pass for a clean image.
     gap = ""
-    if not types:
+    if not package_types:
         gap = "syft recognized no package in it: keep the package manager's metadata in the image"
-    elif not types & OS_PACKAGE_TYPES and parsed.distro.name not in ("", "busybox"):
+    elif not package_types & OS_PACKAGE_TYPES and parsed.distro.name not in ("", "busybox"):
         gap = "syft recognized its distribution but none of its packages: keep the package manager's metadata"
-    elif types & OS_PACKAGE_TYPES and not parsed.distro.name:
+    elif package_types & OS_PACKAGE_TYPES and not parsed.distro.name:
         gap = "its distribution is not recognized: keep /etc/os-release, or use another base image"
-    elif types & OS_PACKAGE_TYPES and UNSUPPORTED_DISTRIBUTION_LOG in debug_log:
+    elif package_types & OS_PACKAGE_TYPES and UNSUPPORTED_DISTRIBUTION_LOG in debug_log:
         name = quote_for_message(f"{parsed.distro.name} {parsed.distro.version}".strip()[:60])
         gap = f"the vulnerability database does not cover its distribution {name}: use another base image"
     findings = (_to_finding(match, platform) for match in parsed.matches)
@@ -95,25 +97,38 @@ def parse_report(inventory: bytes, output: bytes, debug_log: bytes, platform: st
 def summarize_reports(reports: Sequence[ScanReport]) -> tuple[tuple[FindingGroup, ...], str]:
     """Return the findings of all platforms in groups, the most severe first, and why they may be incomplete."""
     gap = next((report.gap for report in reports if report.gap), "")
-    names: dict[tuple[Severity, bool], dict[str, None]] = defaultdict(dict)
-    size = 0
-    for finding in sorted((finding for report in reports for finding in report.findings), key=_order):
+    findings: list[Finding] = []
+    for report in reports:
+        findings += report.findings
+
+    # The inner dictionaries are ordered sets.
+    names_by_group: dict[tuple[Severity, bool], dict[str, None]] = defaultdict(dict)
+    summary_chars = 0
+    for finding in sorted(findings, key=_order):
+        # Slashes and spaces are the summary's separators, so an id must contain neither.
         name = "/".join(re.sub(r"[^\w:.-]", "-", part) for part in (finding.id, *finding.aliases))
-        if name not in names.get(group := (finding.severity, bool(finding.fixed_in)), ()):
-            if (size := size + len(name) + 1) > SUMMARY_CHARS_MAX:
-                gap = "it has too many vulnerabilities to record: use a newer or smaller base image"
-                break
-            names[group][name] = None
+        group = (finding.severity, bool(finding.fixed_in))
+        if name in names_by_group.get(group, ()):
+            continue
+        summary_chars += len(name) + 1
+        if summary_chars > SUMMARY_CHARS_MAX:
+            gap = "it has too many vulnerabilities to record: use a newer or smaller base image"
+            break
+        names_by_group[group][name] = None
+
     groups = (
-        FindingGroup(severity=severity, is_fixable=is_fixable, vulnerabilities=" ".join(members))
-        for (severity, is_fixable), members in names.items()
+        FindingGroup(severity=severity, is_fixable=is_fixable, vulnerabilities=" ".join(names))
+        for (severity, is_fixable), names in names_by_group.items()
     )
     return tuple(groups), gap
 
 
 def list_vulnerabilities(groups: Iterable[FindingGroup]) -> list[str]:
     """Return the distinct `ID[/ALIAS…]` of all groups."""
-    return list(dict.fromkeys(name for group in groups for name in group.vulnerabilities.split()))
+    names = []
+    for group in groups:
+        names += group.vulnerabilities.split()
+    return list(dict.fromkeys(names))
 
 
 def _to_finding(match: _Match, platform: str) -> Finding:

@@ -48,11 +48,12 @@ def list_scans(snapshot: ClusterSnapshot, call: Call[None, VulnerabilityQuery]) 
         for image in images:
             row = _summarize(snapshot, image, service)
             scan = vulnerabilities.get_scan(snapshot.state, image)
-            names = (group.vulnerabilities.upper().replace("/", " ").split() for group in (scan.groups if scan else ()))
-            if requested and any(requested in group for group in names):
+            groups = scan.groups if scan else ()
+            ids_by_group = (group.vulnerabilities.upper().replace("/", " ").split() for group in groups)
+            if requested and any(requested in ids for ids in ids_by_group):
                 row.is_affected = True
             elif requested and row.status in (ScanStatus.CLEAN, ScanStatus.VULNERABLE):
-                continue
+                continue  # only a complete scan rules the vulnerability out
             rows.append(row)
     return rows
 
@@ -63,11 +64,17 @@ async def request_scan(call: Call[ScanRequest]) -> WriteReply:
     agent = call.agent
     request = call.body
     await agent.consensus.read_barrier()
-    image, _ = _resolve(call, snapshot := agent.take_snapshot(), request.image, Permission.DEPLOY)
+    snapshot = agent.take_snapshot()
+    image, _ = _resolve(call, snapshot, request.image, Permission.DEPLOY)
     if request.stack:
         check_permission(call.principal, Permission.DEPLOY, request.stack)
+
     # Omitting the stack must not give its deployer a second turn.
-    stack = request.stack or min((name for grant in call.principal.grants for name in grant.stacks), default="")
+    granted_stacks: list[str] = []
+    for grant in call.principal.grants:
+        granted_stacks += grant.stacks
+    stack = request.stack or min(granted_stacks, default="")
+
     if not list_scanners(snapshot.state, snapshot.observed):
         raise web.HTTPConflict(text=f"images cannot be scanned, because {NO_SCANNER}")
     return await call.commit(lambda state: build_scan_request(state, image, stack, call.now()))
@@ -80,6 +87,7 @@ async def get_report(snapshot: ClusterSnapshot, call: Call[None, ScanQuery]) -> 
     image, service = _resolve(call, snapshot, call.query.image, Permission.READ)
     summary = _summarize(snapshot, image, service)
     scan = vulnerabilities.get_scan(snapshot.state, image)
+
     contents = []
     platforms = []
     if scan is not None and not has_referrers(snapshot.state, scan):
@@ -91,8 +99,10 @@ async def get_report(snapshot: ClusterSnapshot, call: Call[None, ScanQuery]) -> 
         contents = [await read(part.report, 0) for part in scan.platforms if part.report]
 
     def respond() -> web.Response:
-        reports = map(ScanReport.model_validate_json, contents)
-        findings = [schema.FindingView.from_sources(finding) for report in reports for finding in report.findings]
+        findings = []
+        for content in contents:
+            report = ScanReport.model_validate_json(content)
+            findings += [schema.FindingView.from_sources(finding) for finding in report.findings]
         view = schema.ScanView.from_sources(summary, platforms=platforms, findings=findings)
         return json_response(view, call.revision)
 
@@ -111,6 +121,7 @@ async def get_sbom(snapshot: ClusterSnapshot, call: Call[None, SbomQuery]) -> we
         raise web.HTTPConflict(text=f"pass --platform with one of {', '.join(part.platform for part in parts)}")
     if scan is None or not parts or (manifest := find_manifest(state, scan.repository, parts[0].sbom)) is None:
         raise NotFound(f"{quote_for_message(query.image)} has no such SBOM: see 'swarmlet image scan IMAGE'")
+
     distributor = call.agent.get(ImageServices).distributor
     layer = manifest.blobs[1].digest
     await distributor.ensure(scan.repository, layer)
@@ -193,6 +204,8 @@ def _summarize(snapshot: ClusterSnapshot, image: str, service: str) -> schema.Sc
         violations = vulnerabilities.find_violations(state, subject, scan, snapshot.now)
         for group in scan.groups:
             counts[group.severity] += len(group.vulnerabilities.split())
+
+        # Clients wait for a pending scan, so one that nothing will run is reported as unknown.
         action = vulnerabilities.get_vulnerability_policy(state, subject.partition(".")[0]).action
         is_scan_expected = scan.requested_by or (service and action is not VulnerabilityAction.IGNORE)
         if status is ScanStatus.PENDING and not list_scanners(state, snapshot.observed):

@@ -131,10 +131,14 @@ class Scanner:
         scan = step.scan
         candidate = self._scanner.candidate
         started_at = time.monotonic()
-        takeover = build_takeover(self._state, node := self._consensus.node_id, self.tools.grype_image)
+        node = self._consensus.node_id
+        takeover = build_takeover(self._state, node, self.tools.grype_image)
+        is_check_without_url = step.action is Action.CHECK_DATABASE and not self.url
+        needs_room = step.action is not Action.FORGET and not is_check_without_url
         try:
-            if step.action is not Action.FORGET and (self.url or step.action is not Action.CHECK_DATABASE):
+            if needs_room:
                 await self.tools.check_room()
+
             if takeover is not None:
                 await self._consensus.submit(takeover)
                 await asyncio.sleep(PLANNING_PAUSE_S)  # two voters may take turns until their gossip agrees
@@ -170,12 +174,12 @@ class Scanner:
         elif step.scan is not None:
             reason = f"the scan failed ({reason}): try again with 'swarmlet image scan IMAGE'"
             failure = count_failure(step.scan.failure, reason, now)
-            failed = step.scan.model_copy(update={"failure": failure, "requested_by": ()})
-            await self._commit(lambda _: Transaction((), (put(failed.key, failed),)))
+            failed_scan = step.scan.model_copy(update={"failure": failure, "requested_by": ()})
+            await self._commit(lambda _: Transaction((), (put(failed_scan.key, failed_scan),)))
         elif scanner.candidate == candidate:
             failure = count_failure(scanner.database_failure, reason, now)
-            too_old = failure.reason if isinstance(error, DatabaseTooNew) else scanner.version_problem
-            await self._update(candidate=None, database_failure=failure, version_problem=too_old)
+            version_problem = failure.reason if isinstance(error, DatabaseTooNew) else scanner.version_problem
+            await self._update(candidate=None, database_failure=failure, version_problem=version_problem)
 
     # The database
 
@@ -196,14 +200,14 @@ class Scanner:
         database = candidate.model_copy(update={"built_at": unpacked.built_at})
 
         def build(state: ClusterState) -> Transaction:
-            waiting = get_scanner_state(state).candidate
+            latest_candidate = get_scanner_state(state).candidate
             now = self._clocks.now()
             manifest = require_manifest(state, DATABASE_REPOSITORY, database.digest)
             return build_scanner_update(
                 state,
                 "vulnerability database updated",
                 database=database,
-                candidate=None if waiting == candidate else waiting,
+                candidate=None if latest_candidate == candidate else latest_candidate,
                 checked_at=now,
                 database_failure=None,
                 tool_failure=None,
@@ -217,7 +221,8 @@ class Scanner:
         await self.tools.remove_database()
         await self.tools.reset()
         parts = require_manifest(self._state, DATABASE_REPOSITORY, database.digest).blobs[1:]
-        await self._copy(DATABASE_REPOSITORY, (part.digest for part in parts), archive := self.tools.input / "archive")
+        archive = self.tools.input / "archive"
+        await self._copy(DATABASE_REPOSITORY, (part.digest for part in parts), archive)
         return await self.tools.unpack_database(archive, database.digest)
 
     # Images
@@ -250,13 +255,15 @@ class Scanner:
             referrers.append(sbom)
             report_digest = ""
             if database is not None:
-                reports.append(report := await self.tools.match(inventory, database.digest, image.platform))
+                report = await self.tools.match(inventory, database.digest, image.platform)
+                reports.append(report)
                 content = await asyncio.to_thread(report.model_dump_json)
                 referrers.append(await self._attach(image, {artifacts.REPORT: content.encode()}))
                 report_digest = referrers[-1].digest
             platforms.append(
                 PlatformScan(subject=image.digest, platform=image.platform, sbom=sbom.digest, report=report_digest)
             )
+
         now = self._clocks.now()
         result = await asyncio.to_thread(_build_result, scan, database, architectures, platforms, reports, now)
         await self._commit(lambda state: _build_scan_record(state, result, referrers))
@@ -266,13 +273,16 @@ class Scanner:
         root = require_manifest(self._state, scan.repository, scan.digest)
         if root.media_type not in INDEX_TYPES:
             return [root]
-        children = {
-            child.digest: child.platform
-            for child in root.children
-            if not child.platform or child.platform.split("/")[:2] in (["linux", name] for name in architectures)
-        }
+
+        node_platforms = [["linux", architecture] for architecture in architectures]
+        children = {}
+        for child in root.children:
+            os_and_architecture = child.platform.split("/")[:2]
+            if not child.platform or os_and_architecture in node_platforms:
+                children[child.digest] = child.platform
         if not 0 < len(children) <= PLATFORMS_MAX:
             raise ScanFailed(f"it has {len(children)} images for the nodes' platforms, and not 1 to {PLATFORMS_MAX}")
+
         images = []
         for digest, platform in children.items():
             if find_manifest(self._state, scan.repository, digest) is None:  # usual for an upstream index
@@ -287,12 +297,14 @@ class Scanner:
 
     async def _ensure_sbom(self, scan: ImageScan, image: ImageManifest) -> tuple[ImageManifest, bytes]:
         """Return an image's SBOM artifact and its inventory in syft's format, running syft only if there is none."""
-        for known in (part.sbom for part in scan.platforms if part.subject == image.digest):
+        for sbom_digest in (part.sbom for part in scan.platforms if part.subject == image.digest):
             try:
-                inventory = await artifacts.read_layer(self._distributor, self._state, image.repository, known, 1)
-                return require_manifest(self._state, image.repository, known), inventory
+                inventory = await artifacts.read_layer(self._distributor, self._state, image.repository, sbom_digest, 1)
+                return require_manifest(self._state, image.repository, sbom_digest), inventory
             except SwarmletError as error:
                 log.info("sbom_lost", image=image.key, error=str(error))
+
+        # syft reads the image from an OCI layout.
         await self.tools.check_free_space(UNPACKED_FACTOR * sum(blob.size_bytes for blob in image.blobs))
         layout = self.tools.input
         index = {"schemaVersion": 2, "manifests": [describe(image.media_type, image)]}
@@ -301,6 +313,7 @@ class Scanner:
         await asyncio.to_thread((layout / "oci-layout").write_text, '{"imageLayoutVersion": "1.0.0"}')
         for digest in digests_of(image):
             await self._copy(image.repository, [digest], layout / "blobs" / digest.replace(":", "/"))
+
         cyclonedx, inventory = await self.tools.catalog(image.repository, image.digest)
         return await self._attach(image, {CYCLONEDX: cyclonedx, artifacts.SYFT_JSON: inventory}), inventory
 
@@ -336,8 +349,10 @@ def _build_result(
     now: float,
 ) -> ImageScan:
     groups, gap = summarize_reports(reports)
-    original = set(list_vulnerabilities(previous.groups)) - set(previous.new.split())
-    new = [name for name in list_vulnerabilities(groups) if name not in original] if previous.database else []
+    original_names = set(list_vulnerabilities(previous.groups)) - set(previous.new.split())
+    new_names = []
+    if previous.database:  # in an image's first scan, no finding counts as new
+        new_names = [name for name in list_vulnerabilities(groups) if name not in original_names]
     return ImageScan(
         repository=previous.repository,
         digest=previous.digest,
@@ -346,21 +361,21 @@ def _build_result(
         architectures=architectures,
         platforms=tuple(platforms),
         groups=groups,
-        new=" ".join(new),
+        new=" ".join(new_names),
         gap=gap,
     )
 
 
 def _build_scan_record(state: ClusterState, scan: ImageScan, referrers: list[ImageManifest]) -> Transaction:
     """Record a scan with its referrers, and delete the reports that they replace."""
-    replaced = (
-        Delete(referrer.key)
-        for part in scan.platforms
-        for referrer in referrers_of(state, scan.repository, part.subject)
-        if referrer.artifact_type == artifacts.REPORT and referrer.digest != part.report
-    )
+    deletions = []
+    for platform in scan.platforms:
+        for referrer in referrers_of(state, scan.repository, platform.subject):
+            if referrer.artifact_type == artifacts.REPORT and referrer.digest != platform.report:
+                deletions.append(Delete(referrer.key))
+
     reason = f"image {scan.repository}@{scan.digest} scanned"
-    transaction = Transaction((), (put(scan.key, scan), *replaced), reason=reason)
+    transaction = Transaction((), (put(scan.key, scan), *deletions), reason=reason)
     for referrer in referrers:
         if find_manifest(state, scan.repository, referrer.digest) is None:
             transaction = transaction.merge(build_manifest_record(state, referrer))

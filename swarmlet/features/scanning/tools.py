@@ -97,7 +97,9 @@ class ScanTools:
         self.grype_image = grype_image
         self._scratch = directory / "scratch"
         self._databases = directory / "databases"
-        self.input, self._output, self._temporary = (self._scratch / name for name in ("input", "output", "tmp"))
+        self.input = self._scratch / "input"
+        self._output = self._scratch / "output"
+        self._temporary = self._scratch / "tmp"
         self._tested_database = ""
         """The last database with which grype has reported an unsupported distribution."""
 
@@ -180,14 +182,17 @@ class ScanTools:
                 raise DatabaseTooNew(f"{too_old}, and cannot load it: {UPGRADE_HINT} ({error})") from error
             raise
         try:
-            described = json.loads(status)
-            imported = json.loads(await self._read_output("6/import.json"))
-            built_at = datetime.fromisoformat(described["built"]).timestamp()
-            schema = _parse_schema(described["schemaVersion"])
-            known = _parse_schema(imported["client_version"])
+            database_status = json.loads(status)
+            import_record = json.loads(await self._read_output("6/import.json"))
+            built_at = datetime.fromisoformat(database_status["built"]).timestamp()
+            database_schema = _parse_schema(database_status["schemaVersion"])
+            known_schema = _parse_schema(import_record["client_version"])
         except (ValueError, KeyError, TypeError) as error:
             raise ScanFailed("grype did not report its age and schema") from error
-        versions = ", not ".join(".".join(map(str, version)) for version in (known, schema))
+
+        known_version = ".".join(map(str, known_schema))
+        database_version = ".".join(map(str, database_schema))
+        versions = f"{known_version}, not {database_version}"
         problem = f"{too_old} (it knows schema {versions}), so findings may be wrong: {UPGRADE_HINT}"
 
         def install() -> None:
@@ -195,7 +200,7 @@ class ScanTools:
             self._output.rename(self._path_of(digest))
 
         await asyncio.to_thread(install)
-        return UnpackedDatabase(built_at, problem if schema > known else "")
+        return UnpackedDatabase(built_at, problem if database_schema > known_schema else "")
 
     async def remove_database(self) -> None:
         """Delete the unpacked database."""
@@ -217,6 +222,8 @@ class ScanTools:
         writable = {"/output": self._output, TOOL_TMP: self._temporary, **writable}
         spare_bytes = self._require_memory(MEMORY_BYTES_MIN + HEADROOM_BYTES) - HEADROOM_BYTES
         run = ToolRun(image, arguments, environment, {"/input": self.input, **read_only}, writable, spare_bytes)
+
+        # Watch the disk and the memory while the tool runs. A failed check cancels it.
         running = asyncio.ensure_future(self._run_tool(run))
         try:
             while not running.done():

@@ -63,6 +63,7 @@ def scan(
             scanned=lambda row: format_age(row.scanned_at or 0),
         )
         return
+
     view = wait_for_scan(client, target, may_request=not WATCHING.get())
     if sarif:
         print(json.dumps(format_sarif(view), indent=2))
@@ -73,6 +74,7 @@ def scan(
         objection = f"; the policy objects to {len(view.violations)}" if view.violations else ""
         details = ", ".join(filter(None, (_format_counts(view), view.reason)))
         print(escape_unprintable(f"{target}: {view.status}{details and ': '}{details}{objection}"), file=sys.stderr)
+
     if (view.violations or view.status is ScanStatus.UNKNOWN) and not WATCHING.get():
         raise typer.Exit(FAILURE_STATUS)
 
@@ -84,12 +86,11 @@ def sbom(
 ) -> None:
     """Print an image's software bill of materials as CycloneDX JSON."""
     client = connect()
-    if (
-        not client.latest.call(GET_SCAN, query=ScanQuery(image=image)).platforms
-        and not (view := wait_for_scan(client, image)).platforms
-    ):
-        reason = view.reason.split(REASON_SEPARATOR, 1)[-1]  # an SBOM needs no database
-        raise ActionFailed("NoSbom", f"{image} has no SBOM, as {reason}")
+    if not client.latest.call(GET_SCAN, query=ScanQuery(image=image)).platforms:
+        view = wait_for_scan(client, image)
+        if not view.platforms:
+            reason = view.reason.split(REASON_SEPARATOR, 1)[-1]  # an SBOM needs no database
+            raise ActionFailed("NoSbom", f"{image} has no SBOM, as {reason}")
     sys.stdout.buffer.write(client.latest.call(GET_SBOM, query=SbomQuery(image=image, platform=platform or "")))
 
 
@@ -110,9 +111,11 @@ def import_database(
     parts = list[str]()
     with file.open("rb") as archive:
         for content in iter(partial(archive.read, DATABASE_PART_BYTES), b""):
-            progress.update(f"uploading: {10 * (10 * len(parts) * DATABASE_PART_BYTES // file.stat().st_size)} %")
+            sent_tenths = 10 * len(parts) * DATABASE_PART_BYTES // file.stat().st_size
+            progress.update(f"uploading: {10 * sent_tenths} %")
             parts.append(client.call(UPLOAD_DATABASE_PART, body=content).digest)
     digest = client.call(IMPORT_VULNERABILITY_DATABASE, body=DatabaseImportRequest.model_construct(parts=parts)).digest
+
     progress.update("waiting for grype to check it")
     for view in poll_until_timeout(
         partial(client.latest.call, GET_VULNERABILITY_DATABASE), None, progress, SCAN_TIMEOUT_S
@@ -134,11 +137,17 @@ def _format_counts(summary: ScanSummary) -> str:
 def _format_database(view: DatabaseView) -> list[str]:
     stale = ", which is too old: all results are unknown" if view.is_stale else ""
     hint = f": {IMPORT_HINT}" if view.database_problem and not view.candidate else ""
-    lines = (
-        f"built {format_time(view.built_at)}{stale}" if view.digest else f"there is no vulnerability database{hint}",
-        view.candidate and "a new database is waiting for the scanner",
-        view.database_problem and f"the last update failed: {view.database_problem}",
-        view.scanner_problem and f"scans cannot run: {view.scanner_problem}",
-        view.version_problem != view.database_problem and view.version_problem,
-    )
-    return [line for line in lines if line]
+    if view.digest:
+        lines = [f"built {format_time(view.built_at)}{stale}"]
+    else:
+        lines = [f"there is no vulnerability database{hint}"]
+
+    if view.candidate:
+        lines.append("a new database is waiting for the scanner")
+    if view.database_problem:
+        lines.append(f"the last update failed: {view.database_problem}")
+    if view.scanner_problem:
+        lines.append(f"scans cannot run: {view.scanner_problem}")
+    if view.version_problem and view.version_problem != view.database_problem:
+        lines.append(view.version_problem)
+    return lines

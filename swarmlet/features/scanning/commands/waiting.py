@@ -36,15 +36,16 @@ def wait_for_scan(client: ApiClient, image: str, *, may_request: bool = True) ->
     view = client.latest.call(GET_SCAN, query=ScanQuery(image=image))
     if may_request and view.status in (ScanStatus.PENDING, ScanStatus.UNKNOWN):
         _request_scan(client, image)
+
     progress = ProgressPrinter()
-    shown = set[str]()
+    shown_reasons = set[str]()
     for view in poll_until_timeout(
         lambda: client.latest.call(GET_SCAN, query=ScanQuery(image=image)), None, progress, SCAN_TIMEOUT_S
     ):
         if view.status is not ScanStatus.PENDING:
             return view
-        if view.reason not in shown:  # not on standard output, which may be an SBOM
-            shown.add(view.reason)
+        if view.reason not in shown_reasons:  # not on standard output, which may be an SBOM
+            shown_reasons.add(view.reason)
             progress.measure(view.reason)
             print(f"{image.partition('@')[0]}: {view.reason}", file=sys.stderr, flush=True)
     raise ActionFailed("ScanPending", f"the scan of {image} continues: see 'swarmlet image db inspect'")
@@ -80,6 +81,7 @@ def format_sarif(view: "ScanView") -> dict[str, object]:
             **({"helpUri": finding.url} if finding.url.startswith("https://") else {}),
             "properties": {"security-severity": score} if score else {},
         }
+
         fix = f"fixed in {', '.join(finding.fixed_in)}" if finding.fixed_in else "no fix is known"
         location = {"artifactLocation": {"uri": quote(finding.path.lstrip("/") or finding.package)}}
         results.append(
@@ -90,6 +92,7 @@ def format_sarif(view: "ScanView") -> dict[str, object]:
                 "locations": [{"physicalLocation": {**location, "region": {"startLine": 1}}}],
             }
         )
+
     problems = [{"level": "error", "message": {"text": view.reason}}] if view.reason else []
     run = {
         "tool": {"driver": {"name": "grype", "informationUri": GRYPE_URL, "rules": list(rules.values())}},
