@@ -89,9 +89,9 @@ def acme_ordering_factory(
     def connect(key: EllipticCurvePrivateKey, account: str) -> AcmeClient:
         return AcmeClient(outbound, acme.directory, key, account, acme.ca_file)
 
-    def made(records: CertificateStore) -> AcmeOrderManager:
+    def create_manager(records: CertificateStore) -> AcmeOrderManager:
         settings = AcmeOptions(acme.directory, acme.dns_command is not None)
         dns = DnsChallengeRecords(acme.dns_command)
         return AcmeOrderManager(settings, acme.email, connect, dns, records, vault, clock, SystemRandom())
 
-    return made
+    return create_manager

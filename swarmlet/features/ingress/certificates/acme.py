@@ -192,25 +192,23 @@ class AcmeClient:
 
     async def create_order(self, names: Sequence[str], replaces: str) -> AcmeOrderStatus:
         """Create a certificate order. `replaces` is the id of the certificate being renewed (RFC 9773, 5), or empty."""
-        paths = await self._fetch_directory()
+        directory = await self._fetch_directory()
         payload: dict[str, Any] = {"identifiers": [{"type": "dns", "value": name} for name in names]}
         try:
-            renewing = {"replaces": replaces} if replaces and paths.renewal_info else {}
-            return _parse_order_status(await self._post_signed(paths.new_order, {**payload, **renewing}))
+            renewal_fields = {"replaces": replaces} if replaces and directory.renewal_info else {}
+            return _parse_order_status(await self._post_signed(directory.new_order, {**payload, **renewal_fields}))
         except CaRejectedRequest as error:
             if error.kind != ALREADY_REPLACED:
                 raise
-        return _parse_order_status(await self._post_signed(paths.new_order, payload))
+        return _parse_order_status(await self._post_signed(directory.new_order, payload))
 
     async def fetch_order(self, url: str) -> AcmeOrderStatus:
         """Fetch the status of an order and its authorizations."""
         order = await self._post_signed(url)
-        authorizations = await asyncio.gather(
-            *(self._post_signed(authorization_url) for authorization_url in order.read(_Order).authorizations)
-        )
-        return _parse_order_status(
-            order, url, [_convert_authorization(reply.read(_Authorization)) for reply in authorizations]
-        )
+        authorization_urls = order.read(_Order).authorizations
+        replies = await asyncio.gather(*map(self._post_signed, authorization_urls))
+        authorizations = [_convert_authorization(reply.read(_Authorization)) for reply in replies]
+        return _parse_order_status(order, url, authorizations)
 
     async def validate_challenge(self, url: str) -> None:
         """Ask the CA to validate a challenge."""
@@ -257,15 +255,15 @@ class AcmeClient:
 
     async def _send(self, method: str, url: str, body: bytes = b"") -> _Reply:
         if self._session is None:
-            trusted = await asyncio.to_thread(ssl.create_default_context, cafile=self._ca_file)
+            tls_context = await asyncio.to_thread(ssl.create_default_context, cafile=self._ca_file)
             # A concurrent request may have opened it meanwhile.
-            self._session = self._session or (HttpClient(self._outbound, REQUEST_TIMEOUT_S), trusted)
-        client, trusted = self._session
+            self._session = self._session or (HttpClient(self._outbound, REQUEST_TIMEOUT_S), tls_context)
+        client, tls_context = self._session
         try:
             with translate_errors(url):
                 async with (
                     asyncio.timeout(REQUEST_TIMEOUT_S),
-                    await client.request(method, URL(url), HEADERS, trusted, body or None) as response,
+                    await client.request(method, URL(url), HEADERS, tls_context, body or None) as response,
                 ):
                     reply = _Reply(response.status, response.headers, await read_body(response, RESPONSE_BYTES_MAX))
         except RequestFailed as error:
@@ -273,6 +271,8 @@ class AcmeClient:
                 hint = "install ca-certificates on this node, or set ca_file"
                 raise CaUnreachable(f"its TLS certificate is not trusted: {hint}") from error
             raise CaUnreachable(str(error)) from error
+
+        # Error responses carry a nonce too, which the retry after `badNonce` needs.
         if nonce := reply.headers.get("Replay-Nonce"):
             self._nonces = [*self._nonces, nonce][-NONCES_KEPT_MAX:]
         if reply.status >= HTTPStatus.MULTIPLE_CHOICES:
@@ -324,6 +324,7 @@ def sign_jws(
     key_header = {"kid": account} if account else {"jwk": _public_jwk(key)}
     head = base64_url(json.dumps({"alg": "ES256", "nonce": nonce, "url": url, **key_header}).encode())
     body = "" if payload is None else base64_url(json.dumps(payload).encode())
+    # JWS needs the two numbers side by side, not in DER (RFC 7518, 3.4).
     r, s = decode_dss_signature(key.sign(f"{head}.{body}".encode(), ECDSA(SHA256())))
     signature = base64_url(r.to_bytes(32) + s.to_bytes(32))
     return json.dumps({"protected": head, "payload": body, "signature": signature}).encode()
@@ -336,8 +337,6 @@ def jwk_thumbprint(key: EllipticCurvePrivateKey) -> str:
 
 def _public_jwk(key: EllipticCurvePrivateKey) -> dict[str, str]:
     numbers = key.public_key().public_numbers()
-    return {
-        "crv": "P-256",
-        "kty": "EC",
-        **{coordinate: base64_url(getattr(numbers, coordinate).to_bytes(32)) for coordinate in ("x", "y")},
-    }
+    x = base64_url(numbers.x.to_bytes(32))
+    y = base64_url(numbers.y.to_bytes(32))
+    return {"crv": "P-256", "kty": "EC", "x": x, "y": y}

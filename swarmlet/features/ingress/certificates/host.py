@@ -96,16 +96,20 @@ class IngressCertificates:
         `hosts` are the host names in ingress rules. `is_up_to_date` means that the agent has caught up.
         """
         self._refresh(state, hosts)
-        has_all = is_certain and not self._missing
+        has_all_certificates = is_certain and not self._missing
         current = {host: prepared.message for host, prepared in self._prepared.items()}
-        is_whole = has_all and not self._has_sent_all
-        if changes := {host: current.get(host) for host in (current if is_whole else diff_keys(self._sent, current))}:
-            yield ControlKind.HOST_CERTIFICATES, changes, is_whole
+        is_full_update = has_all_certificates and not self._has_sent_all
+        changed_hosts = current if is_full_update else diff_keys(self._sent, current)
+        changes = {host: current.get(host) for host in changed_hosts}
+        if changes:
+            yield ControlKind.HOST_CERTIFICATES, changes, is_full_update
+
         if is_certain and (challenges := self._challenges(state)) != self._sent_challenges:
             self._sent_challenges = challenges
             yield ControlKind.CHALLENGES, *challenges
+
         self._sent = current
-        self._has_sent_all = has_all or (is_certain and self._has_sent_all)
+        self._has_sent_all = has_all_certificates or (is_certain and self._has_sent_all)
 
     def _refresh(self, state: ClusterState, hosts: Collection[str]) -> None:
         """Refresh the certificates, keeping the same objects for those that are unchanged."""
@@ -116,9 +120,11 @@ class IngressCertificates:
             return
         self._inputs = inputs
         self._refresh_at = now + REFRESH_INTERVAL_S
+
         issuers = self._issuers(state, hosts, now)
         self._missing = {host: issuer for host, issuer in issuers.items() if self._cached(host, issuer, now) is None}
         self._prepared = {host: prepared for host, prepared in self._prepared.items() if host in issuers}
+        # A voter decrypts the keys itself. A worker leaves them to `run_fetch_loop`.
         if self._vault.is_ready(state):
             self._prepared |= {host: self._prepare(state, host, issuer, now) for host, issuer in self._missing.items()}
             self._missing = {}
@@ -129,8 +135,12 @@ class IngressCertificates:
         """Return certificates with private keys for a worker, for the hosts that a route or certificate names."""
         now = self._clock()
         issuers = self._issuers(state, list_ingress_hosts(state), now)
-        by_host = {host: self._prepare(state, host, issuers[host], now) for host in hosts if host in issuers}
-        return {host: (prepared.message, prepared.until - now) for host, prepared in by_host.items()}
+        exported = FetchedCertificates()
+        for host in hosts:
+            if host in issuers:
+                prepared = self._prepare(state, host, issuers[host], now)
+                exported[host] = (prepared.message, prepared.until - now)
+        return exported
 
     async def run_fetch_loop(
         self, fetch: Callable[[Sequence[str]], Awaitable[FetchedCertificates]], fetched: Callable[[], None]
@@ -139,24 +149,26 @@ class IngressCertificates:
         delay_s = RETRY_S
         while True:
             await self._needs_fetch.wait()
-            desired = dict(islice(self._missing.items(), FETCH_BATCH_SIZE))
+            requested = dict(islice(self._missing.items(), FETCH_BATCH_SIZE))
             received = FetchedCertificates()
             try:
-                received = await fetch(list(desired)) if desired else {}
+                received = await fetch(list(requested)) if requested else {}
                 self._failure = ""
             except SwarmletError as error:
                 self._failure = str(error)
-            for host, (certificate, for_s) in received.items():
-                if host in desired and self._missing.get(host) is desired[host]:
-                    self._prepared[host] = _PreparedCertificate(
-                        self._missing.pop(host), certificate, self._clock() + for_s
-                    )
+
+            for host, (certificate, valid_for_s) in received.items():
+                # The host's certificate may have been replaced during the call.
+                if host in requested and self._missing.get(host) is requested[host]:
+                    issuer = self._missing.pop(host)
+                    self._prepared[host] = _PreparedCertificate(issuer, certificate, self._clock() + valid_for_s)
             if not self._missing:
                 self._needs_fetch.clear()
+
             if received:
                 delay_s = RETRY_S
                 fetched()
-            elif desired:
+            elif requested:
                 await asyncio.sleep(delay_s)
                 delay_s = min(2 * delay_s, RETRY_S_MAX)
 
@@ -175,53 +187,60 @@ class IngressCertificates:
         can_decrypt = self._vault.is_ready(state)
 
         def readable(certificate: Certificate | None) -> Certificate | None:
-            return (
-                None
-                if certificate is None
-                or (can_decrypt and self._vault.is_data_key_missing(state, certificate.private_key))
-                else certificate
-            )
+            if certificate is None:
+                return None
+            is_key_lost = can_decrypt and self._vault.is_data_key_missing(state, certificate.private_key)
+            return None if is_key_lost else certificate
 
         selected = select_certificates(state, hosts, now)
-        own = readable(find_internal_ca(state))
-        return {
-            host: issuer
-            for host in {*hosts, *selected, ANY_HOST_NAME}
-            if (issuer := readable(selected.get(host)) or own) is not None
-        }
+        internal_ca = readable(find_internal_ca(state))
+        issuers = {}
+        for host in {*hosts, *selected, ANY_HOST_NAME}:
+            issuer = readable(selected.get(host)) or internal_ca
+            if issuer is not None:
+                issuers[host] = issuer
+        return issuers
 
     def _cached(self, host: str, issuer: Certificate, now: float) -> _PreparedCertificate | None:
         prepared = self._prepared.get(host)
         return prepared if prepared is not None and prepared.by is issuer and now < prepared.until else None
 
-    def _prepare(self, state: ClusterState, host: str, by: Certificate, now: float) -> _PreparedCertificate:
-        key = self._vault.decrypt(state, by.private_key)
-        if by.source is CertificateSource.INTERNAL_CA:
+    def _prepare(self, state: ClusterState, host: str, issuer: Certificate, now: float) -> _PreparedCertificate:
+        key = self._vault.decrypt(state, issuer.private_key)
+        if issuer.source is CertificateSource.INTERNAL_CA:
             names = self._own_names if host == ANY_HOST_NAME else (host,)
-            return _PreparedCertificate(
-                by, (IngressCa(by.chain, key).issue_certificate(names, now), False), now + REISSUE_AFTER_S
-            )
-        changes_at = next((at for at in (by.valid_from, by.expires_at) if now < at), inf)
-        return _PreparedCertificate(by, (by.chain.encode() + key, by.valid_from <= now < by.expires_at), changes_at)
+            pem = IngressCa(issuer.chain, key).issue_certificate(names, now)
+            return _PreparedCertificate(issuer, (pem, False), now + REISSUE_AFTER_S)
+
+        # Whether clients trust it changes when it becomes valid, and again when it expires.
+        is_trusted = issuer.valid_from <= now < issuer.expires_at
+        changes_at = next((at for at in (issuer.valid_from, issuer.expires_at) if now < at), inf)
+        return _PreparedCertificate(issuer, (issuer.chain.encode() + key, is_trusted), changes_at)
 
     def _challenges(self, state: ClusterState) -> Challenges:
         """Return the responses to all pending ACME challenges."""
-        open_ = [challenge for order in state.tables[ORDERS].objects.values() for challenge in order.value.challenges]
-        self._proofs = {
-            challenge: self._proofs.get(challenge)
-            or create_alpn_challenge_certificate(challenge.name, challenge.answer)
-            for challenge in open_
-            if challenge.method is ChallengeType.TLS
-        }
-        texts = {challenge.token: challenge.answer for challenge in open_ if challenge.method is ChallengeType.HTTP}
-        return texts, {challenge.name: pem for challenge, pem in self._proofs.items()}, self._thumbprints(state)
+        http_answers = {}
+        proofs = {}
+        for order in state.tables[ORDERS].objects.values():
+            for challenge in order.value.challenges:
+                if challenge.method is ChallengeType.HTTP:
+                    http_answers[challenge.token] = challenge.answer
+                elif challenge.method is ChallengeType.TLS:
+                    # A new certificate has a new key, and would be sent to the data plane again.
+                    proof = self._proofs.get(challenge)
+                    proofs[challenge] = proof or create_alpn_challenge_certificate(challenge.name, challenge.answer)
+        self._proofs = proofs
+
+        alpn_certificates = {challenge.name: pem for challenge, pem in proofs.items()}
+        return http_answers, alpn_certificates, self._thumbprints(state)
 
     def _thumbprints(self, state: ClusterState) -> dict[str, str]:
         accounts = state.tables[ACCOUNTS].objects
         now = self._clock()
-        return {
-            name: accounts[order.value.directory].value.thumbprint
-            for order in state.tables[ORDERS].objects.values()
-            if order.value.wait_until <= now and order.value.directory in accounts
-            for name in order.value.names
-        }
+        thumbprints = {}
+        for stored in state.tables[ORDERS].objects.values():
+            order = stored.value
+            if order.wait_until <= now and order.directory in accounts:
+                for name in order.names:
+                    thumbprints[name] = accounts[order.directory].value.thumbprint
+        return thumbprints

@@ -92,8 +92,8 @@ class CertificateImporter:
     async def _store(self, host: str, chain: CertificateChain, key: bytes) -> None:
         for _ in range(ATTEMPTS_MAX):
             state = self._records.state
-            if (first := self._vault.plan_missing_data_key(state)) is not None:
-                await self._records.commit(first)
+            if (key_creation := self._vault.plan_missing_data_key(state)) is not None:
+                await self._records.commit(key_creation)
                 continue
             certificate = Certificate(
                 source=CertificateSource.IMPORTED,
@@ -145,8 +145,9 @@ class CertificateFileWatcher:
     async def _import_if_changed(self, certificate: Path, key: Path) -> None:
         contents = await asyncio.to_thread(lambda: (_read_file(certificate), _read_file(key)))
         if contents != self._seen.get(certificate):
-            private = parse_private_key(contents[1])
-            await self._imports.import_if_newer(parse_certificate_chain(contents[0], private), private)
+            chain_pem, private_key_pem = contents
+            private_key = parse_private_key(private_key_pem)
+            await self._imports.import_if_newer(parse_certificate_chain(chain_pem, private_key), private_key)
             self._seen[certificate] = contents
 
 

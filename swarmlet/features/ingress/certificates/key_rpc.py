@@ -42,9 +42,11 @@ class CertificateKeyRpc:
 
     async def fetch(self, hosts: Sequence[str]) -> FetchedCertificates:
         """Get the certificates for up to `FETCH_BATCH_SIZE` host names from a voter. Raises `KeysRefused`."""
-        saved = self._cache.entries
-        if not self._calls.has_leader and (known := saved.keys() & hosts):
-            return {host: (msgpack.decode(saved[host], type=HostCertificate), REFRESH_INTERVAL_S) for host in known}
+        cached = self._cache.entries
+        if not self._calls.has_leader and (cached_hosts := cached.keys() & hosts):
+            return {
+                host: (msgpack.decode(cached[host], type=HostCertificate), REFRESH_INTERVAL_S) for host in cached_hosts
+            }
         fetched = await self._calls.call_any_voter(HTTPS_KEYS_RPC, list(hosts))
         encoded = {host: msgpack.encode(certificate) for host, (certificate, _) in fetched.items()}
         await self._cache.update(encoded, lambda: {ANY_HOST_NAME, *hosts, *list_ingress_hosts(self._calls.state)})
@@ -59,5 +61,7 @@ class CertificateKeyRpc:
             raise KeysRefused(f"the cluster setting ingress.nodes does not list {name}")
         address = self._membership.address(node)
         # A node announces its own address, so accepting a host name there would get it a certificate for any name.
-        names = (name, *([address.host] if address and is_ip_address(address.host) else []))
+        names = [name]
+        if address and is_ip_address(address.host):
+            names.append(address.host)
         return IngressCertificates(self._vault, names).export_for_worker(self._calls.state, hosts[:FETCH_BATCH_SIZE])

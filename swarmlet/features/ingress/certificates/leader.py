@@ -57,28 +57,33 @@ class CertificateController:
         ordering = await current.follow(self._make_ordering)
         state = term.state
         can_decrypt = self._vault.is_ready(term.state)
-        if change := self._vault.plan_key_maintenance(state) or (
-            self._plan_internal_ca(state) if can_decrypt else None
-        ):
+        change = self._vault.plan_key_maintenance(state)
+        if not change and can_decrypt:
+            change = self._plan_internal_ca(state)
+        if change:
             return StepResult([change], AT_ONCE)
         if not can_decrypt:
             return StepResult()
+
         if ordering is not None:
             wait_s = await ordering.reconcile()
             return StepResult(wake_at=term.now() + (max(wait_s, PAUSE_S) if wait_s else 0.0))
+
+        # ACME is off, so every order is obsolete.
         cleanup = plan_certificate_cleanup(state, (), AcmeOptions(directory=""), term.now())
         problem = f"certificates are not being renewed because ACME is off: {ENABLE_ACME}"
         return StepResult(cleanup, problems=[problem] if _are_renewals_due(state, term.now()) else [])
 
     def _plan_internal_ca(self, state: ClusterState) -> Transaction | None:
         """Plan the creation of the internal CA, once the first route exists or if its key is lost."""
-        own = find_internal_ca(state)
-        if (own is not None and not self._vault.is_data_key_missing(state, own.private_key)) or not list_ingress_hosts(
-            state
-        ):
+        current_ca = find_internal_ca(state)
+        has_usable_ca = current_ca is not None and not self._vault.is_data_key_missing(state, current_ca.private_key)
+        if has_usable_ca or not list_ingress_hosts(state):
             return None
-        if (first := self._vault.plan_missing_data_key(state)) is not None:
-            return first
+        key_creation = self._vault.plan_missing_data_key(state)
+        if key_creation is not None:
+            return key_creation
+
         pem, key = create_ingress_ca(self._cluster)
         certificate = Certificate(
             source=CertificateSource.INTERNAL_CA,
@@ -107,12 +112,14 @@ class _CurrentOrdering:
         if factory is not self._ordering_factory:
             if self._ordering is not None:
                 await self._ordering.close()
-            self._ordering_factory = factory
             self._ordering = factory(self._term) if factory else None
+            self._ordering_factory = factory
         return self._ordering
 
 
 def _are_renewals_due(state: ClusterState, now: float) -> bool:
-    issued = certificates_from_sources(state, CertificateSource.ACME)
-    due = [name for certificate in issued if certificate.renew_at < now for name in certificate.names]
-    return bool(due) and not list_ingress_hosts(state).isdisjoint(due)
+    due_names: list[str] = []
+    for certificate in certificates_from_sources(state, CertificateSource.ACME):
+        if certificate.renew_at < now:
+            due_names += certificate.names
+    return bool(due_names) and not list_ingress_hosts(state).isdisjoint(due_names)

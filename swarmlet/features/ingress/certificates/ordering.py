@@ -9,7 +9,6 @@
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from itertools import islice
 from random import Random
 from typing import Protocol
 
@@ -170,20 +169,20 @@ class AcmeOrderManager:
         changes = planning.plan_certificate_cleanup(state, names, self._acme, now) + self._plan_lost_key_cleanup(state)
         groups = planning.plan_due_orders(state, names, self._acme, now)
         if groups or state.tables[ORDERS].objects:
-            if (first := self._vault.plan_missing_data_key(state)) is not None:
-                return [first]
+            if (key_creation := self._vault.plan_missing_data_key(state)) is not None:
+                return [key_creation]
             if account is None:
                 return [build_write(self._new_account(state), None, "create an ACME account")]
         return changes + [build_write(self._new_order(state, group), None, "certificate needed") for group in groups]
 
     def _plan_lost_key_cleanup(self, state: ClusterState) -> list[Transaction]:
         """Plan the deletion of certificates whose keys are lost, so that they are ordered again."""
-        return [
-            stored.build_delete("certificate key lost")
-            for stored in state.tables[CERTIFICATES].objects.values()
-            if stored.value.source is CertificateSource.ACME
-            and self._vault.is_data_key_missing(state, stored.value.private_key)
-        ]
+        deletions = []
+        for stored in state.tables[CERTIFICATES].objects.values():
+            is_from_acme = stored.value.source is CertificateSource.ACME
+            if is_from_acme and self._vault.is_data_key_missing(state, stored.value.private_key):
+                deletions.append(stored.build_delete("certificate key lost"))
+        return deletions
 
     def _new_account(self, state: ClusterState) -> AcmeAccount:
         key = generate_server_key()
@@ -221,19 +220,22 @@ class AcmeOrderManager:
         self._poll_at = {stored.key: self._poll_at.get(stored.key, 0.0) for stored in orders}
         if not orders:
             self._proved.clear()
-        due = [stored for stored in orders if self._poll_at[stored.key] <= now]
-        certificates = self._renewals_due(state, names, now)
-        if due or certificates:
+
+        due_orders = [stored for stored in orders if self._poll_at[stored.key] <= now]
+        due_certificates = self._renewals_due(state, names, now)
+        if due_orders or due_certificates:
             authority = await self._connected(state, account)
             if authority is None:
                 return 0.0
-            steps = [self._advance_order(authority, state, account, stored) for stored in due]
-            steps += [self._update_renewal_time(authority, stored) for stored in certificates]
+            steps = [self._advance_order(authority, state, account, stored) for stored in due_orders]
+            steps += [self._update_renewal_time(authority, stored) for stored in due_certificates]
             for outcome in await asyncio.gather(*steps, return_exceptions=True):
                 if outcome is not None:
                     raise outcome
             await self._recover(account)
-        return max(0.0, min([IDLE_INTERVAL_S, *(at - now for at in self._poll_at.values())]))
+
+        poll_delays_s = [poll_at - now for poll_at in self._poll_at.values()]
+        return max(0.0, min([IDLE_INTERVAL_S, *poll_delays_s]))
 
     async def _connected(self, state: ClusterState, account: Versioned[AcmeAccount]) -> AcmeCa | None:
         """Return the CA client, or None if the stored account has just changed."""
@@ -245,6 +247,7 @@ class AcmeOrderManager:
                 return None
             assert isinstance(key, EllipticCurvePrivateKey), "as it was made"
             self._authority = self._connect(key, account.value.url)
+
         if not account.value.url:
             try:
                 url = await self._authority.register(self._email)
@@ -350,15 +353,10 @@ class AcmeOrderManager:
 
     def _replaced_certificate_id(self, state: ClusterState, order: CertificateOrder) -> str:
         """Return the CA's id for the certificate that an order renews, or an empty string."""
-        before = next(
-            (
-                certificate
-                for certificate in certificates_from_sources(state, CertificateSource.ACME)
-                if certificate.name == order.name
-            ),
-            None,
-        )
-        return acme_renewal_id(before.chain) if before and before.directory == order.directory else ""
+        for certificate in certificates_from_sources(state, CertificateSource.ACME):
+            if certificate.name == order.name:
+                return acme_renewal_id(certificate.chain) if certificate.directory == order.directory else ""
+        return ""
 
     def _renewals_due(self, state: ClusterState, names: Collection[str], now: float) -> list[Versioned[Certificate]]:
         """Return the certificates whose renewal information is due. A new leader spreads the first polls randomly."""
@@ -367,22 +365,28 @@ class AcmeOrderManager:
             for stored in state.tables[CERTIFICATES].objects.values()
             if stored.value.directory == self._acme.directory and not set(names).isdisjoint(stored.value.names)
         ]
-        first_s, _ = RENEWAL_POLL_BOUNDS_S
-        at = {stored.key: self._renewal_at.get(stored.key, now + self._rng.uniform(0, first_s)) for stored in issued}
-        self._renewal_at = at
-        return list(islice((stored for stored in issued if at[stored.key] <= now), RENEWALS_AT_ONCE))
+        interval_s_min, _ = RENEWAL_POLL_BOUNDS_S
+        poll_times = {}
+        for stored in issued:
+            first_poll_at = now + self._rng.uniform(0, interval_s_min)
+            poll_times[stored.key] = self._renewal_at.get(stored.key, first_poll_at)
+        self._renewal_at = poll_times
+
+        due_certificates = [stored for stored in issued if poll_times[stored.key] <= now]
+        return due_certificates[:RENEWALS_AT_ONCE]
 
     async def _update_renewal_time(self, authority: AcmeCa, stored: Versioned[Certificate]) -> None:
         """Move a renewal into the CA's suggested window, which may be early because of a revocation."""
         certificate = stored.value
-        (least_s, most_s) = RENEWAL_POLL_BOUNDS_S
+        (interval_s_min, interval_s_max) = RENEWAL_POLL_BOUNDS_S
         info = None
         with suppress(CaRejectedRequest):  # the CA may no longer know this certificate
             info = await authority.fetch_renewal_info(acme_renewal_id(certificate.chain))
         if info is None:
-            self._renewal_at[stored.key] = self._clock() + most_s
+            self._renewal_at[stored.key] = self._clock() + interval_s_max
             return
-        self._renewal_at[stored.key] = self._clock() + min(max(info.retry_after_s, least_s), most_s)
+        self._renewal_at[stored.key] = self._clock() + min(max(info.retry_after_s, interval_s_min), interval_s_max)
+
         renew_at = fit_renewal_into_window(certificate.renew_at, info.window, self._rng)
         if renew_at != certificate.renew_at:
             await self._records.commit(stored.build_update("the CA rescheduled a renewal", renew_at=renew_at))

@@ -90,9 +90,9 @@ def authority(
     Pass --domain before you import it into a browser or a system. Without it, every deployer and every ingress node
     can impersonate any website to that client.
     """
-    print(
-        connect().call(GET_INGRESS_CA, query=DomainsQuery(domains=",".join(domain or ()) or None)).certificate, end=""
-    )
+    domains = ",".join(domain or ()) or None
+    reply = connect().call(GET_INGRESS_CA, query=DomainsQuery(domains=domains))
+    print(reply.certificate, end="")
     if not domain:
         warning = "every deployer can impersonate any website to a client that trusts this: limit it with --domain"
         print(f"warning: {warning}", file=sys.stderr)

@@ -15,18 +15,21 @@ def describe_dns(hosts: Sequence[str], needed: Sequence[str]) -> Iterator[str]:
     records = ", ".join(f"{'AAAA' if ':' in address else 'A'} {address}" for address in needed)
     resolved = resolve_hosts(hosts)
     for host in hosts:
-        found = resolved.get(host)
+        addresses = resolved.get(host)
         if not needed:
             advice = "no ingress node has a public address: point its DNS records to what forwards to the nodes"
-        elif found and found <= set(needed):
-            yield f"{host}: DNS is correct: it resolves to {_join(found)} (the ingress has {records})"
+        elif addresses and addresses <= set(needed):
+            yield f"{host}: DNS is correct: it resolves to {_join(addresses)} (the ingress has {records})"
             continue
         else:
-            advice = f"it needs the DNS records {records}" + (", unless a proxy forwards to those" if found else "")
-        if found is None:
+            advice = f"it needs the DNS records {records}" + (", unless a proxy forwards to those" if addresses else "")
+
+        if addresses is None:
             yield f"{host}: {advice}; its current records are unknown (no answer from DNS)"
         else:
-            yield f"{host}: {advice}; " + (f"it resolves to {_join(found)}" if found else "it does not resolve yet")
+            yield f"{host}: {advice}; " + (
+                f"it resolves to {_join(addresses)}" if addresses else "it does not resolve yet"
+            )
 
 
 def resolve_hosts(hosts: Sequence[str]) -> dict[str, set[str]]:

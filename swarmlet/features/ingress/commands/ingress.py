@@ -17,27 +17,27 @@ app = typer.Typer(name="ingress", no_args_is_help=True, help="List HTTP routes."
 @listing_command
 def list_ingress() -> None:
     """List routes, the addresses for DNS records, and floating IPs."""
-    found = connect().call(GET_INGRESS)
+    ingress = connect().call(GET_INGRESS)
     show_table(
-        found.routes,
+        ingress.routes,
         "host path service tasks http certificate",
-        whole=found,
-        path=lambda place: f"{place.path} (exact)" if place.exact else place.path,
+        whole=ingress,
+        path=lambda route: f"{route.path} (exact)" if route.exact else route.path,
         service=_format_route_target,
-        certificate=lambda place: place.certificate or "internal CA",
-        tasks=lambda place: "" if place.redirect or place.denied else f"{place.ready}/{place.desired}",
+        certificate=lambda route: route.certificate or "internal CA",
+        tasks=lambda route: "" if route.redirect or route.denied else f"{route.ready}/{route.desired}",
     )
     if not is_machine_readable():
-        print("\n".join(["", *_format_ingress_nodes(found), *_format_floating_ips(found)]))
+        print("\n".join(["", *_format_ingress_nodes(ingress), *_format_floating_ips(ingress)]))
 
 
-def _format_route_target(place: schema.IngressRouteView) -> str:
-    if place.denied:
+def _format_route_target(route: schema.IngressRouteView) -> str:
+    if route.denied:
         return "denied (403)"
-    if place.redirect:
-        return f"→ {place.redirect}"
-    canary = f", {place.canary_percent} % {place.canary}" if place.canary else ""
-    return f"{place.service}:{place.port}{canary}"
+    if route.redirect:
+        return f"→ {route.redirect}"
+    canary = f", {route.canary_percent} % {route.canary}" if route.canary else ""
+    return f"{route.service}:{route.port}{canary}"
 
 
 def _format_ingress_nodes(ingress: schema.IngressView) -> Iterator[str]:

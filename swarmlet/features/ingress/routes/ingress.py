@@ -30,27 +30,34 @@ routes = Routes()
 @routes.view(endpoints.GET_INGRESS)
 def show_ingress(snapshot: ClusterSnapshot, call: Call) -> IngressView:
     """Return the ingress routes, the nodes that serve them, and the floating IPs."""
-    services = (stored.value for id_, stored in sorted(snapshot.state.services.items()) if call.principal.can_read(id_))
     certificates = select_certificates(snapshot.state, list_ingress_hosts(snapshot.state), snapshot.now)
     acme = call.agent.config.current.ingress.acme
-    places = [place for service in services for place in _route_views(snapshot, service, certificates, acme)]
+    route_views: list[IngressRouteView] = []
+    for service_id, stored in sorted(snapshot.state.services.items()):
+        if call.principal.can_read(service_id):
+            route_views += _route_views(snapshot, stored.value, certificates, acme)
+
+    # DNS records should point only to nodes that accept connections and are not being drained.
     nodes = _ingress_nodes(snapshot)
     drained = {id_ for id_, node in snapshot.state.nodes.items() if node.value.drain}
     reachable = (node for node in nodes if not node.connectivity.is_outbound_only)
     serving = [node for node in reachable if node.id not in drained and not _port_problems(snapshot, node)]
     vips = tuple(_floating_ip_views(nodes))
     https_port = snapshot.https_port
-    public = [vip.address for vip in vips if not is_private_address(vip.address)]
-    public += [address for node in serving for address in list_public_addresses(node)]
+    public_addresses = [vip.address for vip in vips if not is_private_address(vip.address)]
+    for node in serving:
+        public_addresses += list_public_addresses(node)
+
+    node_views = [
+        IngressNodeView(node=node.name, address=node.address.host, problems=_port_problems(snapshot, node))
+        for node in nodes
+    ]
     return IngressView(
         revision=snapshot.state.revision,
-        routes=sorted(places, key=lambda place: (place.host, place.path, not place.exact)),
-        nodes=[
-            IngressNodeView(node=node.name, address=node.address.host, problems=_port_problems(snapshot, node))
-            for node in nodes
-        ],
+        routes=sorted(route_views, key=lambda route: (route.host, route.path, not route.exact)),
+        nodes=node_views,
         round_robin=tuple(node.address.host for node in serving),
-        public_addresses=tuple(dict.fromkeys(public)),
+        public_addresses=tuple(dict.fromkeys(public_addresses)),
         vips=vips,
         http_port=next((port for port in snapshot.http_ports if port != https_port), 0),
         https_port=https_port,
@@ -62,6 +69,9 @@ def _route_views(
 ) -> Iterator[IngressRouteView]:
     running = [task.value for task in snapshot.state.tasks_of(service.id) if task.value.desired is DesiredTaskState.RUN]
     for route, policy in service.spec.served_routes:
+        trust = ""
+        if not policy.is_passthrough:
+            trust = _describe_trust(snapshot, route.host, certificates.get(route.host), acme)
         yield IngressRouteView(
             host=route.host or ANY_HOST,
             path=route.path,
@@ -77,9 +87,7 @@ def _route_views(
             canary_percent=policy.canary.percent if policy.canary else 0,
             certificate=certificates[route.host].issuer if route.host in certificates else "",
             is_public=not explain_not_certifiable(route.host, by_dns=True),
-            trust=""
-            if policy.is_passthrough
-            else _describe_trust(snapshot, route.host, certificates.get(route.host), acme),
+            trust=trust,
         )
 
 
@@ -108,12 +116,20 @@ def _ingress_nodes(snapshot: ClusterSnapshot) -> list[ObservedNode]:
 
 
 def _port_problems(snapshot: ClusterSnapshot, node: ObservedNode) -> list[str]:
-    return [f"port {port}: {why}" for port in snapshot.http_ports if (why := port_closed_reason(node, port))]
+    problems = []
+    for port in snapshot.http_ports:
+        if reason := port_closed_reason(node, port):
+            problems.append(f"port {port}: {reason}")
+    return problems
 
 
 def _floating_ip_views(nodes: list[ObservedNode]) -> Iterator[FloatingIpView]:
     vips_by_node = {node.name: node.facts.vips for node in nodes if node.facts}
-    for address in sorted({address for vips in vips_by_node.values() for address in vips}):
+    addresses: set[str] = set()
+    for vips in vips_by_node.values():
+        addresses.update(vips)
+
+    for address in sorted(addresses):
         statuses = {name: vips.get(address, NOT_CONFIGURED) for name, vips in vips_by_node.items()}
         yield FloatingIpView(
             address=address,

@@ -12,15 +12,15 @@ from swarmlet.workloads.admission.refusals import AdmissionRefusal, not_found_er
 
 def plan_certificate_renewal(state: ClusterState, host: str) -> Transaction:
     """Build the transaction that renews a host's ACME certificate now, skipping any retry backoff."""
-    steps = [
-        order.build_update(f"renew the certificate of {host}", wait_until=0.0)
-        for order in state.tables[ORDERS].objects.values()
-        if host in order.value.names
-    ] or [
-        certificate.build_update(f"renew the certificate of {host}", renew_at=0.0)
-        for certificate in state.tables[CERTIFICATES].objects.values()
-        if certificate.value.source is CertificateSource.ACME and host in certificate.value.names
-    ]
+    reason = f"renew the certificate of {host}"
+    # If the host has an order already, only its backoff ends.
+    orders = state.tables[ORDERS].objects.values()
+    steps = [order.build_update(reason, wait_until=0.0) for order in orders if host in order.value.names]
+    if not steps:
+        for certificate in state.tables[CERTIFICATES].objects.values():
+            if certificate.value.source is CertificateSource.ACME and host in certificate.value.names:
+                steps.append(certificate.build_update(reason, renew_at=0.0))
+
     if not steps:
         if host not in list_ingress_hosts(state):
             raise not_found_error("host", CERTIFICATES + host, host, sorted(list_ingress_hosts(state)))

@@ -125,37 +125,42 @@ def next_order_step(
         return AbandonOrder({}, "the CA did not complete the order in time")
     if status.status != "pending":
         return WaitForCa()
+
+    # Choose a challenge for each name that the CA has not validated yet.
     pending = [authorization for authorization in status.questions if authorization.status == "pending"]
-    offers = {
-        authorization.name: offer
-        for authorization in pending
-        if (offer := _choose_challenge(authorization, order.failures, by_dns)) is not None
-    }
-    if unprovable := [authorization.name for authorization in pending if authorization.name not in offers]:
-        return AbandonOrder(dict.fromkeys(unprovable, "the CA offers no challenge that the cluster can solve"))
-    challenges = tuple(
-        Challenge(
-            name=name,
-            method=ChallengeType(challenge.method),
-            token=challenge.token,
-            answer=f"{challenge.token}.{thumbprint}",
-        )
-        for name, challenge in offers.items()
-    )
+    offers = {}
+    for authorization in pending:
+        offer = _choose_challenge(authorization, order.failures, by_dns)
+        if offer is not None:
+            offers[authorization.name] = offer
+    unprovable_names = [authorization.name for authorization in pending if authorization.name not in offers]
+    if unprovable_names:
+        return AbandonOrder(dict.fromkeys(unprovable_names, "the CA offers no challenge that the cluster can solve"))
+
+    # Every node must be able to answer before the CA is asked to validate.
+    challenges = []
+    for name, offer in offers.items():
+        answer = f"{offer.token}.{thumbprint}"
+        challenges.append(Challenge(name=name, method=ChallengeType(offer.method), token=offer.token, answer=answer))
     if not set(challenges) <= set(order.challenges):
-        return PublishChallenges(challenges)
-    unproved = tuple(
-        challenge.url for challenge in offers.values() if challenge.is_pending and challenge.url not in proved
-    )
-    return ValidateChallenges(unproved) if unproved else WaitForCa()
+        return PublishChallenges(tuple(challenges))
+
+    unproved_urls = tuple(offer.url for offer in offers.values() if offer.is_pending and offer.url not in proved)
+    return ValidateChallenges(unproved_urls) if unproved_urls else WaitForCa()
 
 
 def _choose_challenge(authorization: AcmeAuthorization, failures: int, by_dns: bool) -> AcmeChallengeOffer | None:
     methods = [ChallengeType.DNS] if by_dns else []
-    methods += [] if authorization.name.startswith(WILDCARD) else [ChallengeType.HTTP, ChallengeType.TLS]
+    if not authorization.name.startswith(WILDCARD):
+        methods += [ChallengeType.HTTP, ChallengeType.TLS]
+
+    # Each failure moves on to the next type: port 443 may be reachable where port 80 is not.
     first = failures % len(methods) if methods else 0
-    offered = {challenge.method: challenge for challenge in authorization.offers}
-    return next((offered[method] for method in (*methods[first:], *methods[:first]) if method in offered), None)
+    offers = {offer.method: offer for offer in authorization.offers}
+    for method in methods[first:] + methods[:first]:
+        if method in offers:
+            return offers[method]
+    return None
 
 
 # Order outcomes
@@ -174,23 +179,27 @@ def plan_order_retry(
     Each name at fault backs off in an order of its own. The other names become due again.
     """
     order = stored.value
-    at_fault = [name for name in stored.value.names if name in why.problems]
+    failed_names = [name for name in stored.value.names if name in why.problems]
     failures = order.failures + 1
-    current = select_certificates(state, at_fault, now)
-    are_unreachable = at_fault and not any(name in current and now < current[name].expires_at for name in at_fault)
-    retries = UNREACHABLE_NAME_RETRIES if are_unreachable else RETRIES
+    certificates = select_certificates(state, failed_names, now)
+    has_valid_certificate = any(name in certificates and now < certificates[name].expires_at for name in failed_names)
+    # A name that fails validation and has no certificate to lose probably points elsewhere.
+    retries = UNREACHABLE_NAME_RETRIES if failed_names and not has_valid_certificate else RETRIES
     wait_s = max(retries.delay_s(failures) * rng.uniform(1 - JITTER, 1 + JITTER), not_before_s)
-    waiting = order.model_copy(
+    waiting_order = order.model_copy(
         update={"url": "", "asked_at": 0.0, "challenges": (), "failures": failures, "wait_until": now + wait_s}
     )
-    if not at_fault or len(order.names) == 1:
+
+    if not failed_names or len(order.names) == 1:
         problem = next(iter(why.problems.values()), why.problem)
-        return build_write(waiting.model_copy(update={"problem": problem}), stored, "certificate order failed")
-    separate = [
-        waiting.model_copy(update={"name": name, "names": (name,), "problem": why.problems[name]}) for name in at_fault
-    ]
-    steps = [build_write(retry, stored if retry.key == stored.key else None, "") for retry in separate]
-    if order.name not in at_fault:
+        return build_write(waiting_order.model_copy(update={"problem": problem}), stored, "certificate order failed")
+
+    # Split the order, so that one bad name does not hold up the others.
+    steps = []
+    for name in failed_names:
+        retry = waiting_order.model_copy(update={"name": name, "names": (name,), "problem": why.problems[name]})
+        steps.append(build_write(retry, stored if retry.key == stored.key else None, ""))
+    if order.name not in failed_names:
         steps.append(stored.build_delete())
     return reduce(Transaction.merge, steps)
 

@@ -8,7 +8,6 @@
 """
 
 from collections.abc import Collection, Iterator
-from itertools import chain
 
 from msgspec import Struct
 
@@ -44,29 +43,28 @@ class AcmeOptions(Struct, frozen=True):
 
 def names_needing_acme(state: ClusterState, hosts: Collection[str], acme: AcmeOptions, now: float) -> frozenset[str]:
     """Return the names that should have an ACME certificate."""
-    imported = {
-        name
-        for certificate in certificates_from_sources(state, CertificateSource.IMPORTED)
-        if certificate.expires_at - IMPORTED_REPLACEMENT_LEAD_S > now
-        for name in certificate.names
-    }
-    possible = {
-        host
-        for host in hosts
-        if not explain_not_certifiable(host, acme.by_dns)
-        and host not in imported
-        and wildcard_for(host) not in imported
-    }
-    certified = {
-        name
-        for certificate in certificates_from_sources(state, CertificateSource.ACME)
-        if certificate.expires_at > now
-        for name in certificate.names
-    }
-    failed = (order.value.names for order in state.tables[ORDERS].objects.values() if order.value.failures)
-    failing = set(chain.from_iterable(failed))
-    patterns = {host for host in possible - (failing - certified) if host.startswith(WILDCARD)}
-    return frozenset(host for host in possible if host in patterns or wildcard_for(host) not in patterns)
+    imported_names: set[str] = set()
+    for certificate in certificates_from_sources(state, CertificateSource.IMPORTED):
+        if certificate.expires_at - IMPORTED_REPLACEMENT_LEAD_S > now:
+            imported_names.update(certificate.names)
+
+    candidates = set()
+    for host in hosts:
+        if explain_not_certifiable(host, acme.by_dns):
+            continue
+        if host not in imported_names and wildcard_for(host) not in imported_names:
+            candidates.add(host)
+
+    # A wildcard covers its hosts, unless its order fails and it has no valid certificate.
+    failing_names: set[str] = set()
+    for order in state.tables[ORDERS].objects.values():
+        if order.value.failures:
+            failing_names.update(order.value.names)
+    for certificate in certificates_from_sources(state, CertificateSource.ACME):
+        if certificate.expires_at > now:
+            failing_names.difference_update(certificate.names)
+    wildcards = {host for host in candidates - failing_names if host.startswith(WILDCARD)}
+    return frozenset(host for host in candidates if host in wildcards or wildcard_for(host) not in wildcards)
 
 
 def plan_due_orders(
@@ -74,22 +72,29 @@ def plan_due_orders(
 ) -> list[tuple[str, ...]]:
     """Return the names to order now, grouped by the certificate that they will share."""
     orders = state.tables[ORDERS].objects.values()
-    ordered = {name for order in orders for name in order.value.names}
-    latest: dict[str, Certificate] = {}
-    for certificate in sorted(
-        certificates_from_sources(state, CertificateSource.ACME), key=lambda certificate: certificate.expires_at
-    ):
+    ordered_names: set[str] = set()
+    for order in orders:
+        ordered_names.update(order.value.names)
+
+    # Of a name's certificates from this CA, the one that expires last counts.
+    latest_by_name: dict[str, Certificate] = {}
+    certificates = certificates_from_sources(state, CertificateSource.ACME)
+    for certificate in sorted(certificates, key=lambda certificate: certificate.expires_at):
         if certificate.directory == acme.directory:
-            latest |= dict.fromkeys(certificate.names, certificate)
-    new: list[str] = []
-    renewed: dict[str, list[str]] = {}
-    for name in sorted(set(names) - ordered):
-        if name not in latest:
-            new.append(name)
-        elif latest[name].renew_at <= now:
-            renewed.setdefault(latest[name].key, []).append(name)
-    free = ORDERS_MAX - sum(1 for order in orders if order.value.wait_until <= now)
-    return [*map(tuple, renewed.values()), *_group_names(new)][: max(0, free)]
+            latest_by_name |= dict.fromkeys(certificate.names, certificate)
+
+    # Names that share a certificate are renewed together, so that the CA recognizes a renewal.
+    new_names: list[str] = []
+    renewals: dict[str, list[str]] = {}
+    for name in sorted(set(names) - ordered_names):
+        if name not in latest_by_name:
+            new_names.append(name)
+        elif latest_by_name[name].renew_at <= now:
+            renewals.setdefault(latest_by_name[name].key, []).append(name)
+
+    groups = [*map(tuple, renewals.values()), *_group_names(new_names)]
+    active_order_count = sum(1 for order in orders if order.value.wait_until <= now)
+    return groups[: max(0, ORDERS_MAX - active_order_count)]
 
 
 def _group_names(names: list[str]) -> Iterator[tuple[str, ...]]:
@@ -97,28 +102,28 @@ def _group_names(names: list[str]) -> Iterator[tuple[str, ...]]:
     for name in names:
         by_domain.setdefault(wildcard_for(name), []).append(name)
     for domain_names in by_domain.values():
+        # CAs limit certificates per domain and week, so many new names share some.
         size = NAMES_PER_CERTIFICATE_MAX if len(domain_names) > SEPARATE_CERTIFICATES_MAX else 1
-        yield from (tuple(domain_names[start : start + size]) for start in range(0, len(domain_names), size))
+        for start in range(0, len(domain_names), size):
+            yield tuple(domain_names[start : start + size])
 
 
 def plan_certificate_cleanup(
     state: ClusterState, names: Collection[str], acme: AcmeOptions, now: float
 ) -> list[Transaction]:
     """Return transactions that delete long-expired certificates, obsolete orders, and the problems of other CAs."""
-    orders = [
-        order.build_delete("certificate no longer needed")
-        for order in state.tables[ORDERS].objects.values()
-        if not set(order.value.names) <= set(names) or order.value.directory != acme.directory
-    ]
-    expired = [
-        certificate.build_delete("remove an expired certificate")
-        for certificate in state.tables[CERTIFICATES].objects.values()
-        if certificate.value.source is CertificateSource.ACME
-        and certificate.value.expires_at + EXPIRED_RETENTION_S < now
-    ]
-    accounts = [
-        account.build_update("the CA is no longer used", problem="", problem_since=0.0)
-        for account in state.tables[ACCOUNTS].objects.values()
-        if account.value.problem and account.value.directory != acme.directory
-    ]
-    return orders + expired + accounts
+    changes = []
+    for order in state.tables[ORDERS].objects.values():
+        are_names_needed = set(order.value.names) <= set(names)
+        if not are_names_needed or order.value.directory != acme.directory:
+            changes.append(order.build_delete("certificate no longer needed"))
+
+    for stored in state.tables[CERTIFICATES].objects.values():
+        certificate = stored.value
+        if certificate.source is CertificateSource.ACME and certificate.expires_at + EXPIRED_RETENTION_S < now:
+            changes.append(stored.build_delete("remove an expired certificate"))
+
+    for account in state.tables[ACCOUNTS].objects.values():
+        if account.value.problem and account.value.directory != acme.directory:
+            changes.append(account.build_update("the CA is no longer used", problem="", problem_since=0.0))
+    return changes

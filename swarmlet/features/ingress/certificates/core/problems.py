@@ -16,8 +16,10 @@ SHOWN_MAX = 10
 def list_certificate_problems(state: ClusterState, now: float) -> list[str]:
     """Return messages about unreachable CAs, failed orders and expiring imported certificates."""
     messages = [*_ca_problems(state), *_order_problems(state, now), *_expiry_problems(state, now)]
-    more = len(messages) - SHOWN_MAX
-    return [*messages[:SHOWN_MAX], f"{more} more problems with certificates"] if more > 0 else messages
+    omitted_count = len(messages) - SHOWN_MAX
+    if omitted_count <= 0:
+        return messages
+    return [*messages[:SHOWN_MAX], f"{omitted_count} more problems with certificates"]
 
 
 def _ca_problems(state: ClusterState) -> Iterator[str]:
@@ -33,14 +35,14 @@ def _order_problems(state: ClusterState, now: float) -> Iterator[str]:
     for stored in state.tables[ORDERS].objects.values():
         order: CertificateOrder = stored.value
         if order.problem:
-            present = by_host.get(order.name)
-            until = (
-                f"is valid until {format_time(present.expires_at, 'day')}"
-                if present and present.expires_at > now
-                else "is not trusted"
-            )
-            again = "`swarmlet network cert renew` retries immediately"
-            yield f"{', '.join(order.names)}: no new certificate ({order.problem}); the current one {until}; {again}"
+            certificate = by_host.get(order.name)
+            if certificate and certificate.expires_at > now:
+                validity = f"is valid until {format_time(certificate.expires_at, 'day')}"
+            else:
+                validity = "is not trusted"
+            names = ", ".join(order.names)
+            hint = "`swarmlet network cert renew` retries immediately"
+            yield f"{names}: no new certificate ({order.problem}); the current one {validity}; {hint}"
 
 
 def _expiry_problems(state: ClusterState, now: float) -> Iterator[str]:
