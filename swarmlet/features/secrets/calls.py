@@ -130,6 +130,8 @@ class VoterKeyRpc:
             await self._wait_for_revision(request.revision)
             if not self._vault.is_ready(self.state):
                 raise KeysRefused("the node that was asked has no data key")
+
+            # Both a grant and a refusal are audited.
             identity = self.state.identities.get(caller)
             principal = f"node:{identity.value.name if identity else caller}"
             target = request.target
@@ -198,7 +200,8 @@ class TaskKeyProvider:
     def _value_keys(self, node: NodeId, task_id: str) -> dict[str, bytes]:
         state = self._calls.state
         values = authorized_secret_values(state, node, TaskId(task_id))
-        for seed in {mount.seed for mount in state.tasks[TaskId(task_id)].value.template.mounts if mount.seed}:
+        seeds = {mount.seed for mount in state.tasks[TaskId(task_id)].value.template.mounts if mount.seed}
+        for seed in seeds:
             versions = list_bundle_versions(state, seed).values()  # a merge compares with all of them
             values += [value for value in versions if not self._vault.is_data_key_missing(state, value.value_key)]
         return {value.id: self._vault.decrypt(state, value.value_key) for value in values}

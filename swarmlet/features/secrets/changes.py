@@ -59,12 +59,15 @@ class SecretWrites:
         """Return the id of the secret's latest value with the same content, or None."""
         state = self._state
         vault = self._vault
-        candidates = [value for value in self._values if value[0].secret == secret]
-        readable = (
-            value for value in secret_values_of(state, secret) if not vault.is_data_key_missing(state, value.value_key)
-        )
-        candidates += [(version, vault.load_envelope(state, version)) for version in readable]
-        return next((value.id for value, other in candidates if other.has_same_plaintext(envelope)), None)
+        candidates = [(value, pending) for value, pending in self._values if value.secret == secret]
+        for value in secret_values_of(state, secret):
+            if not vault.is_data_key_missing(state, value.value_key):
+                candidates.append((value, vault.load_envelope(state, value)))
+
+        for value, candidate in candidates:
+            if candidate.has_same_plaintext(envelope):
+                return value.id
+        return None
 
     def set(self, secret: Secret, envelope: SecretEnvelope) -> str:
         """Make the envelope the secret's current value, reusing an identical one, and return the value's id."""
@@ -81,8 +84,10 @@ class SecretWrites:
 
     def write_version(self, secret: Secret, id_: str, envelope: SecretEnvelope, signal: int = 0) -> None:
         """Store the envelope under `id_` as the secret's next version, encrypting its key with the data key."""
-        _, encrypt = self._encryption = self._encryption or self._vault.prepare_encryption(self._state)
-        secret, is_bundle = self.track_secret(secret), BUNDLE_NAME_MARK in secret.name
+        self._encryption = self._encryption or self._vault.prepare_encryption(self._state)
+        _, encrypt = self._encryption
+        is_bundle = BUNDLE_NAME_MARK in secret.name
+        secret = self.track_secret(secret)
         value = SecretValue(
             id=id_,
             secret=secret.id,
@@ -105,6 +110,7 @@ class SecretWrites:
             stored = self._read[secret.id]
             if change.operations or stored is None or stored.value != secret:
                 steps.append(build_write(secret, stored))
+
         for step in steps:
             change = change.merge(step)
         return change
@@ -139,7 +145,9 @@ def encrypt_stack_files(
     services = {}
     for name, service in spec.services.items():
         encrypted = [encrypt(file) for file in service.template.files]
-        if sum(length for _, length in encrypted) * 3 // 4 > TASK_FILES_BYTES_MAX:
+        base64_length = sum(length for _, length in encrypted)
+        size_bytes = base64_length * 3 // 4
+        if size_bytes > TASK_FILES_BYTES_MAX:
             message = f"its configs and secrets exceed {format_size(TASK_FILES_BYTES_MAX)} together: mount a directory"
             raise AdmissionError(
                 AdmissionRefusal("task-files", f"{SERVICES}{spec.name}.{name}", message, key="configs")
@@ -171,6 +179,7 @@ def build_secret_rotation(
         current = writes.set(secret, envelope)
     elif writes.find_identical_value(id_, envelope) != current:
         writes.write_version(secret, current, envelope, signal)
+
     change = replace(NOTHING, reason=f"rotate {secret.kind} {secret.name}")
     for stack in sorted({service.stack for service in services_using_secret(state, id_)}):
         change = change.merge(build_secret_rollout(state, stack, id_, current))
@@ -183,9 +192,9 @@ def build_secret_sharing(state: ClusterState, id_: str, stacks: Sequence[str]) -
     after = stored.value.model_copy(update={"stacks": tuple(stacks)})
     if secret_owner_stack(after.name):
         raise _refused(after, "secret-of-stack", "belongs to its stack: create an external one to share it")
-    _refuse_in_use(
-        after, [service for service in services_using_secret(state, id_) if not after.is_mountable_by(service.stack)]
-    )
+    users = services_using_secret(state, id_)
+    excluded_users = [service for service in users if not after.is_mountable_by(service.stack)]
+    _refuse_in_use(after, excluded_users)
     return build_write(after, stored, f"allow {after.kind} {after.name} for {format_name_list(stacks) or 'no stack'}")
 
 
@@ -215,14 +224,18 @@ def require_secret(state: ClusterState, id_: str) -> Versioned[Secret]:
 
 def secret_values_of(state: ClusterState, secret: str) -> list[SecretValue]:
     """Return the secret's stored values, newest first."""
-    found = state.tables[SECRET_VALUES].by["secret"].get(secret, {}).values()
-    return sorted((stored.value for stored in found), key=lambda value: -value.version)
+    stored_values = state.tables[SECRET_VALUES].by["secret"].get(secret, {}).values()
+    return sorted((stored.value for stored in stored_values), key=lambda value: -value.version)
 
 
 def services_using_secret(state: ClusterState, secret: str) -> list[Service]:
     """Return the services that mount the secret."""
-    services = (stored.value for _, stored in sorted(state.services.items()))
-    return [service for service in services if any(file.secret_id == secret for file in service.spec.template.files)]
+    users = []
+    for _, stored in sorted(state.services.items()):
+        service = stored.value
+        if any(file.secret_id == secret for file in service.spec.template.files):
+            users.append(service)
+    return users
 
 
 def _refuse_in_use(secret: Secret, users: Sequence[Service]) -> None:

@@ -44,21 +44,21 @@ def encrypt_stack_secrets(
     """Encrypt a stack's secret values; return the remaining plaintext inputs and the ciphertexts by secret id."""
     values = {id_: b64decode(value) for id_, value in contents.items()}
     keys = fetch_encryption_keys(client)
-    rest = replace(
+    plaintext_inputs = replace(
         given,
         variables=CachingLookup(given.variables.get),
         contents=CachingLookup(given.contents.get),
         encrypted_sizes={id_: len(value) for id_, value in values.items()},
     )
-    check_stack(stack, rest)
-    return rest, {id_: encrypt_secret_value(keys, id_, value) for id_, value in values.items()}
+    check_stack(stack, plaintext_inputs)
+    return plaintext_inputs, {id_: encrypt_secret_value(keys, id_, value) for id_, value in values.items()}
 
 
 def reveal_secret(client: ApiClient, secrets: SecretEndpoints, name: str) -> bytes:
     """Fetch and decrypt a secret's value, using an ephemeral key."""
-    private = X25519PrivateKey.generate()
-    encrypted = client.call(secrets.reveal, name, query=RecipientQuery(for_=encode_public_key(private)))
+    private_key = X25519PrivateKey.generate()
+    public_key = encode_public_key(private_key)
+    encrypted = client.call(secrets.reveal, name, query=RecipientQuery(for_=public_key))
     secret = secret_id(secrets.kind, name)
-    return SecretEnvelope.from_wrapped_key(
-        encrypted.text, encrypted.keys.get(encode_public_key(private), ""), private, secret
-    ).decrypt()
+    wrapped_key = encrypted.keys.get(public_key, "")
+    return SecretEnvelope.from_wrapped_key(encrypted.text, wrapped_key, private_key, secret).decrypt()

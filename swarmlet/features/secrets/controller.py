@@ -79,11 +79,14 @@ class SecretController:
         if not vault.is_ready(state):
             return []
         values = state.tables[SECRET_VALUES].objects
-        return [
-            f"the {secret.kind} {secret.name} is encrypted with a key that is not available: deploy or rotate it again"
-            for secret in (stored.value for stored in state.tables[SECRETS].objects.values())
-            if secret.current in values and vault.is_data_key_missing(state, values[secret.current].value.value_key)
-        ]
+        problems = []
+        for stored in state.tables[SECRETS].objects.values():
+            secret = stored.value
+            current = values.get(secret.current)
+            if current is not None and vault.is_data_key_missing(state, current.value.value_key):
+                cause = "is encrypted with a key that is not available"
+                problems.append(f"the {secret.kind} {secret.name} {cause}: deploy or rotate it again")
+        return problems
 
 
 def collect_unused_secrets(state: ClusterState) -> Transaction | None:
@@ -93,18 +96,23 @@ def collect_unused_secrets(state: ClusterState) -> Transaction | None:
 
 
 def _unused(state: ClusterState) -> Iterator[Transaction]:
-    used = {file.value for stored in state.tables[TEMPLATES].objects.values() for file in stored.value.files}
-    used |= find_seeds_in_use(state)
+    """Yield a deletion for each secret that has unused values, or that its stack no longer mounts."""
+    used_ids: set[str] = set()
+    for template in state.tables[TEMPLATES].objects.values():
+        used_ids.update(file.value for file in template.value.files)
+    used_ids |= find_seeds_in_use(state)
+
     for id_, stored in state.tables[SECRETS].objects.items():
+        secret = stored.value
         values = state.tables[SECRET_VALUES].by["secret"].get(id_, {})
-        unused = [
-            stored_value.build_delete()
-            for name, stored_value in values.items()
-            if name not in used and name != stored.value.current
-        ]
-        if unused:
-            yield reduce(Transaction.merge, unused[:VALUES_AT_ONCE], stored.build_update())
-        elif secret_owner_stack(stored.value.name) and used.isdisjoint(values):
-            yield reduce(
-                Transaction.merge, (stored.build_delete() for stored in values.values()), stored.build_delete()
-            )
+        deletions = []
+        for value_id, stored_value in values.items():
+            if value_id not in used_ids and value_id != secret.current:
+                deletions.append(stored_value.build_delete())
+
+        if deletions:
+            yield reduce(Transaction.merge, deletions[:VALUES_AT_ONCE], stored.build_update())
+        elif secret_owner_stack(secret.name) and used_ids.isdisjoint(values):
+            # Only an external secret keeps a current value that nothing mounts.
+            deletions = [stored_value.build_delete() for stored_value in values.values()]
+            yield reduce(Transaction.merge, deletions, stored.build_delete())

@@ -70,6 +70,7 @@ class SecretDelivery:
         except (SwarmletError, OSError) as error:
             if current_versions is None:
                 raise HostResourcesExhausted(f"its secrets and configs ({error})") from None
+            # The task has all its files from an earlier start, so it can start without a voter.
             log.warning("task_started_with_previous_secrets", task=task.id, problem=str(error))
         return str(self._files.files_dir_for(task.id))
 
@@ -123,16 +124,15 @@ class SecretDelivery:
 
     def _outdated(self) -> list[Task]:
         tasks = self._state().tasks
-        outdated = (
-            tasks[task].value
-            for task, versions in self._running.items()
-            if task in tasks and self._is_outdated(versions)
-        )
+        outdated = []
+        for task_id, versions in self._running.items():
+            if task_id in tasks and self._is_outdated(versions):
+                outdated.append(tasks[task_id].value)
         return [task for task in outdated if task.desired is DesiredTaskState.RUN]
 
-    def _is_outdated(self, had: Mapping[str, int]) -> bool:
+    def _is_outdated(self, delivered_versions: Mapping[str, int]) -> bool:
         values = self._state().tables[SECRET_VALUES].objects
-        return any(id_ in values and values[id_].value.version > version for id_, version in had.items())
+        return any(id_ in values and values[id_].value.version > version for id_, version in delivered_versions.items())
 
     async def _rotate(self, task: Task, send: SendSignal) -> None:
         keys = await self._value_keys(task.id)
@@ -141,6 +141,8 @@ class SecretDelivery:
         written = self._write(task, keys, current_versions)
         for signal in sorted({value.signal for value in written}):
             await send(task.id, signal)
+
+        # The versions are recorded last, so that a crash repeats the signal instead of losing it.
         if self._files.versions(task.id) is not None:
             current_versions.update({value.id: value.version for value in written})
             self._files.record_versions(task.id, current_versions)
@@ -154,10 +156,15 @@ class SecretDelivery:
         self._files.link_bundles(task.id, sources)
         self._files.record_versions(task.id, {value.id: value.version for value in written})
 
-    def _write(self, task: Task, keys: Mapping[str, bytes], had: Mapping[str, int]) -> list[SecretValue]:
+    def _write(self, task: Task, keys: Mapping[str, bytes], delivered_versions: Mapping[str, int]) -> list[SecretValue]:
         """Write and return the configs and secrets that are newer than the task's current versions."""
         values = authorized_secret_values(self._state(), task.node, task.id)
-        newer = {value.id: value for value in values if value.version > had.get(value.id, 0) and not value.bundle}
+        newer = {}
+        for value in values:
+            if value.version > delivered_versions.get(value.id, 0) and not value.bundle:
+                newer[value.id] = value
+
+        # Decrypt all values first, so that a missing key leaves every file unchanged.
         contents = {id_: _decrypt(value, keys) for id_, value in newer.items()}
         for file in task.template.files:
             if file.value in newer:

@@ -70,19 +70,21 @@ def list_secrets(snapshot: ClusterSnapshot, call: Call) -> list[SecretView]:
     """List secrets or configs, with their versions and the services that mount them."""
     state = snapshot.state
     principal = call.principal
+
+    # The services that mount each value, as far as the caller may see them.
     users: dict[str, set[str]] = {}
     for id_ in filter(principal.can_read, state.services):
         for file in state.services[id_].value.spec.template.files:
             users.setdefault(file.value, set()).add(id_)
     own_stacks = [stack for stack in state.stacks if principal.can_read(stack)]
 
-    def is_seen(secret: Secret) -> bool:
-        is_named = principal.has_permission(Permission.READ) or any(map(principal.can_read, secret.stacks))
-        return secret.kind is _kind(call) and (is_named or any(map(secret.is_mountable_by, own_stacks)))
+    def is_visible(secret: Secret) -> bool:
+        may_read = principal.has_permission(Permission.READ) or any(map(principal.can_read, secret.stacks))
+        return secret.kind is _kind(call) and (may_read or any(map(secret.is_mountable_by, own_stacks)))
 
     stored_secrets = (stored.value for _, stored in sorted(state.tables[SECRETS].objects.items()))
     lost = call.agent.vault.find_lost_data_keys(state)
-    return [_view(state, candidate, users, lost) for candidate in stored_secrets if is_seen(candidate)]
+    return [_view(state, secret, users, lost) for secret in stored_secrets if is_visible(secret)]
 
 
 def _view(state: ClusterState, secret: Secret, users: dict[str, set[str]], lost: set[DataKeyId]) -> SecretView:
@@ -132,12 +134,12 @@ async def rotate_secret(call: Call[SecretRotation]) -> SecretRotationReply:
             state, SecretWrites(state, vault, call.now()), id_, envelope, request.signal
         )
     )
-    services = (
-        decode(Service, value)
-        for key, value in call.committed.final_values().items()
-        if value and key.startswith(SERVICES)
-    )
-    revisions: dict[str, str] = {service.id: service.revision for service in services}
+
+    revisions: dict[str, str] = {}
+    for key, encoded in call.committed.final_values().items():
+        if encoded and key.startswith(SERVICES):
+            service = decode(Service, encoded)
+            revisions[service.id] = service.revision
     return SecretRotationReply(revision=call.revision, changed=bool(call.committed.operations), revisions=revisions)
 
 
@@ -162,10 +164,10 @@ def reveal_secret(snapshot: ClusterSnapshot, call: Call[None, RecipientQuery]) -
     """Return the current value, encrypted for the X25519 public key in `for`."""
     check_permission(call.principal, Permission.READ_SECRETS, secret_owner_stack(call.path["name"]))
     state = snapshot.state
-    public = call.query.for_
+    public_key = call.query.for_
     secret = changes.require_secret(state, _id(call)).value
     envelope = call.agent.vault.load_envelope(state, state.tables[SECRET_VALUES].objects[secret.current].value)
-    return EncryptedSecretValue(text=envelope.text, keys={public: envelope.wrap_key_for(public, secret.id)})
+    return EncryptedSecretValue(text=envelope.text, keys={public_key: envelope.wrap_key_for(public_key, secret.id)})
 
 
 @routes.view(endpoints.GET_RECIPIENTS)

@@ -78,15 +78,19 @@ class DecryptedTemplateCache:
         with subscribe_to_signals(changed) as woken:
             while True:
                 woken.clear()
-                startable = (assigned for assigned in state().tasks_on(node) if assigned.may_start)
-                tasks = {
-                    text: local_task
-                    for local_task in startable
-                    for text in get_field_ciphertexts(local_task.template).values()
+                tasks_by_ciphertext = {}
+                for task in state().tasks_on(node):
+                    if task.may_start:
+                        for text in get_field_ciphertexts(task.template).values():
+                            tasks_by_ciphertext[text] = task
+                self._decrypted = {
+                    text: value for text, value in self._decrypted.items() if text in tasks_by_ciphertext
                 }
-                self._decrypted = {text: value for text, value in self._decrypted.items() if text in tasks}
+
                 pause_s = MIN_INTERVAL_S
-                for task in (missing for text, missing in tasks.items() if text not in self._decrypted):
+                for text, task in tasks_by_ciphertext.items():
+                    if text in self._decrypted:
+                        continue
                     try:
                         await self.decrypt_template(task)
                     except HostResourcesExhausted as error:

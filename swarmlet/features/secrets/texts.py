@@ -42,6 +42,8 @@ class TextDecryptor:
             if missing.isdisjoint(granted):
                 raise KeysRefused("the voter did not decrypt them")
             missing -= granted.keys()
+
+            # Forget the texts that are no longer in use, in memory and on disk.
             needed = self._list_allowed(self._calls.node_id, serves_ingress=True) | granted.keys()
             self._fetched = {text: value for text, value in (self._fetched | granted).items() if text in needed}
             await self._cache.update({text: value.encode() for text, value in granted.items()}, lambda: self._fetched)
@@ -54,7 +56,13 @@ class TextDecryptor:
         allowed = self._list_allowed(node, serves_ingress=serves_ingress).intersection(texts)
         if not allowed:
             raise KeysRefused("neither its tasks nor the ingress on this node use them")
-        return {text: plaintext for text in allowed if (plaintext := self.find(text)) is not None}
+
+        plaintexts = {}
+        for text in allowed:
+            plaintext = self.find(text)
+            if plaintext is not None:
+                plaintexts[text] = plaintext
+        return plaintexts
 
     def _list_allowed(self, node: NodeId, *, serves_ingress: bool) -> set[str]:
         state = self._calls.state
@@ -75,6 +83,7 @@ def _select_batch(texts: Collection[str]) -> list[str]:
     length = 0
     for text in texts:
         batch.append(text)
-        if (length := length + len(text)) >= BATCH_CHARACTERS_MAX:
+        length += len(text)
+        if length >= BATCH_CHARACTERS_MAX:
             break
     return batch

@@ -94,27 +94,32 @@ def _lost_value_note(secret: SecretView, kind: SecretKind) -> str:
         stack = secret_owner_stack(secret.name)
         step = f"deploy {stack} again" if stack else f"set it again with 'swarmlet {kind} rotate {secret.name}'"
         return f"its value is lost: {step}"
-    if services := [service for version in secret.versions if version.is_lost for service in version.services]:
+    services: list[str] = []
+    for version in secret.versions:
+        if version.is_lost:
+            services += version.services
+    if services:
         return f"an older version is lost: deploy {', '.join(services)} again"
     return ""
 
 
 def _format_mounting_services(secret: SecretView) -> str:
-    return ", ".join(
-        service if version.is_current else f"{service} (version {version.version})"
-        for version in secret.versions
-        for service in version.services
-    )
+    labels = []
+    for version in secret.versions:
+        for service in version.services:
+            labels.append(service if version.is_current else f"{service} (version {version.version})")
+    return ", ".join(labels)
 
 
 @app.command()
 def inspect(context: typer.Context, name: NameArgument) -> None:
     """Print the versions and their users as JSON. The value is not shown."""
     kind = _secret_kind(context)
-    found = next((view for view in connect().call(_select_endpoints(context).list) if view.name == name), None)
-    if found is None:
-        raise ActionFailed("NotFound", f"{kind} '{name}' not found: see 'swarmlet {kind} ls'")
-    print_document(found)
+    for secret in connect().call(_select_endpoints(context).list):
+        if secret.name == name:
+            print_document(secret)
+            return
+    raise ActionFailed("NotFound", f"{kind} '{name}' not found: see 'swarmlet {kind} ls'")
 
 
 @app.command()
@@ -132,7 +137,8 @@ def create(
         raise typer.BadParameter("--generate makes the value, so omit --file and --command")
     client = connect()
     kind = _secret_kind(context)
-    value = _encrypt_value(client, kind, name, token_hex(32).encode() if generate else _read_value(file, command))
+    plaintext = token_hex(32).encode() if generate else _read_value(file, command)
+    value = _encrypt_value(client, kind, name, plaintext)
     # The agent validates it, so that no error here quotes a value.
     request = SecretCreation.model_construct(value=value, stacks=stacks)
     reply = client.call(_select_endpoints(context).create, name, body=request)
@@ -164,10 +170,13 @@ def rotate(
     value = _encrypt_value(client, kind, name, _read_value(file, command))
     request = SecretRotation.model_construct(value=value, signal=number)
     reply = client.call(_select_endpoints(context).rotate, name, body=request)
-    for service in () if detach else reply.revisions:
-        poll = partial(client.latest.call, GET_SERVICE, service)
-        if not poll().is_stopped:
-            wait_converged(poll, timeout, progress, {service: reply.revisions[service]})
+
+    if not detach:
+        for service, revision in reply.revisions.items():
+            poll = partial(client.latest.call, GET_SERVICE, service)
+            if not poll().is_stopped:
+                wait_converged(poll, timeout, progress, {service: revision})
+
     messages = [f"{name}: {'rotated' if reply.changed else 'it has that value already'}"]
     if number and reply.changed:
         messages.append(f"its tasks get the new file and {signal_name(number)}")
@@ -224,6 +233,7 @@ def _read_value(file: Path | None, command: str | None) -> bytes:
             value = opened.read(VALUE_BYTES_MAX + 1)
     else:
         value = getpass("Value: ").encode() if sys.stdin.isatty() else sys.stdin.buffer.read(VALUE_BYTES_MAX + 1)
+
     if not value:
         raise ActionFailed(
             "NoValue", "the value is empty, so nothing was stored: did the command before the pipe fail?"
@@ -237,11 +247,11 @@ def _read_command_output(command: str) -> bytes:
     """Run a command and return its standard output without the final newline, like a shell's `$(…)`."""
     try:
         words = shlex.split(command) or [""]
-        done = subprocess.run(words, stdout=subprocess.PIPE, timeout=COMMAND_TIMEOUT_S, check=False)
+        process = subprocess.run(words, stdout=subprocess.PIPE, timeout=COMMAND_TIMEOUT_S, check=False)
     except subprocess.TimeoutExpired:
         raise ActionFailed("CommandFailed", f"--command did not finish within {COMMAND_TIMEOUT_S:g} s") from None
     except (OSError, ValueError) as error:
         raise ActionFailed("CommandFailed", f"--command can't be run: {error}") from None
-    if done.returncode:
-        raise ActionFailed("CommandFailed", f"--command exited with status {done.returncode}, so nothing was stored")
-    return done.stdout.removesuffix(b"\n")
+    if process.returncode:
+        raise ActionFailed("CommandFailed", f"--command exited with status {process.returncode}, so nothing was stored")
+    return process.stdout.removesuffix(b"\n")
