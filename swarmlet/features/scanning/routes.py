@@ -42,15 +42,18 @@ routes = Routes()
 @routes.view(endpoints.LIST_SCANS, in_thread=True)
 def list_scans(snapshot: ClusterSnapshot, call: Call[None, VulnerabilityQuery]) -> list[schema.ScanSummary]:
     """List the vulnerability status of each image that a service runs."""
-    requested, rows = call.query.vulnerability.upper(), []
+    requested = call.query.vulnerability.upper()
+    rows = []
     for service, images in sorted(vulnerabilities.list_running_images(snapshot.state).items()):
         for image in images:
-            row, scan = _summarize(snapshot, image, service), vulnerabilities.get_scan(snapshot.state, image)
-            names = (group.vulnerabilities.upper().replace("/", " ").split() for group in (scan.groups if scan else ()))
-            if requested and any(requested in group for group in names):
+            row = _summarize(snapshot, image, service)
+            scan = vulnerabilities.get_scan(snapshot.state, image)
+            groups = scan.groups if scan else ()
+            ids_by_group = (group.vulnerabilities.upper().replace("/", " ").split() for group in groups)
+            if requested and any(requested in ids for ids in ids_by_group):
                 row.is_affected = True
             elif requested and row.status in (ScanStatus.CLEAN, ScanStatus.VULNERABLE):
-                continue
+                continue  # only a complete scan rules the vulnerability out
             rows.append(row)
     return rows
 
@@ -58,13 +61,20 @@ def list_scans(snapshot: ClusterSnapshot, call: Call[None, VulnerabilityQuery]) 
 @routes.handle(endpoints.REQUEST_SCAN)
 async def request_scan(call: Call[ScanRequest]) -> WriteReply:
     """Scan an image unless its result is current. A failed scan or download is retried at once."""
-    agent, request = call.agent, call.body
+    agent = call.agent
+    request = call.body
     await agent.consensus.read_barrier()
-    image, _ = _resolve(call, snapshot := agent.take_snapshot(), request.image, Permission.DEPLOY)
+    snapshot = agent.take_snapshot()
+    image, _ = _resolve(call, snapshot, request.image, Permission.DEPLOY)
     if request.stack:
         check_permission(call.principal, Permission.DEPLOY, request.stack)
+
     # Omitting the stack must not give its deployer a second turn.
-    stack = request.stack or min((name for grant in call.principal.grants for name in grant.stacks), default="")
+    granted_stacks: list[str] = []
+    for grant in call.principal.grants:
+        granted_stacks += grant.stacks
+    stack = request.stack or min(granted_stacks, default="")
+
     if not list_scanners(snapshot.state, snapshot.observed):
         raise web.HTTPConflict(text=f"images cannot be scanned, because {NO_SCANNER}")
     return await call.commit(lambda state: build_scan_request(state, image, stack, call.now()))
@@ -75,18 +85,24 @@ async def get_report(snapshot: ClusterSnapshot, call: Call[None, ScanQuery]) -> 
     """Return the findings of an image's latest scan."""
     distributor = call.agent.get(ImageServices).distributor
     image, service = _resolve(call, snapshot, call.query.image, Permission.READ)
-    summary, scan = _summarize(snapshot, image, service), vulnerabilities.get_scan(snapshot.state, image)
-    contents, platforms = [], []
+    summary = _summarize(snapshot, image, service)
+    scan = vulnerabilities.get_scan(snapshot.state, image)
+
+    contents = []
+    platforms = []
     if scan is not None and not has_referrers(snapshot.state, scan):
-        summary.status, summary.reason = ScanStatus.PENDING, "waiting for the scan, because its report was deleted"
+        summary.status = ScanStatus.PENDING
+        summary.reason = "waiting for the scan, because its report was deleted"
     elif scan is not None and summary.status is not ScanStatus.PENDING:  # clients poll meanwhile
         platforms = [part.platform for part in scan.platforms]
         read = partial(artifacts.read_layer, distributor, snapshot.state, scan.repository)
         contents = [await read(part.report, 0) for part in scan.platforms if part.report]
 
     def respond() -> web.Response:
-        reports = map(ScanReport.model_validate_json, contents)
-        findings = [schema.FindingView.from_sources(finding) for report in reports for finding in report.findings]
+        findings = []
+        for content in contents:
+            report = ScanReport.model_validate_json(content)
+            findings += [schema.FindingView.from_sources(finding) for finding in report.findings]
         view = schema.ScanView.from_sources(summary, platforms=platforms, findings=findings)
         return json_response(view, call.revision)
 
@@ -97,14 +113,17 @@ async def get_report(snapshot: ClusterSnapshot, call: Call[None, ScanQuery]) -> 
 async def get_sbom(snapshot: ClusterSnapshot, call: Call[None, SbomQuery]) -> web.StreamResponse:
     """Return the CycloneDX SBOM of a scanned image."""
     query = call.query
-    state, (image, _) = snapshot.state, _resolve(call, snapshot, query.image, Permission.INSPECT)
+    state = snapshot.state
+    (image, _) = _resolve(call, snapshot, query.image, Permission.INSPECT)
     scan = vulnerabilities.get_scan(state, image)
     parts = [part for part in (scan.platforms if scan else ()) if query.platform in ("", part.platform)]
     if len({part.platform for part in parts}) > 1:
         raise web.HTTPConflict(text=f"pass --platform with one of {', '.join(part.platform for part in parts)}")
     if scan is None or not parts or (manifest := find_manifest(state, scan.repository, parts[0].sbom)) is None:
         raise NotFound(f"{quote_for_message(query.image)} has no such SBOM: see 'swarmlet image scan IMAGE'")
-    distributor, layer = call.agent.get(ImageServices).distributor, manifest.blobs[1].digest
+
+    distributor = call.agent.get(ImageServices).distributor
+    layer = manifest.blobs[1].digest
     await distributor.ensure(scan.repository, layer)
     async with (
         stream_response(call.request, {"Content-Type": schema.CYCLONEDX}) as response,
@@ -119,7 +138,8 @@ async def get_sbom(snapshot: ClusterSnapshot, call: Call[None, SbomQuery]) -> we
 def get_database(snapshot: ClusterSnapshot, _call: Call) -> schema.DatabaseView:
     """Return the age of the vulnerability database, and any problem with it or with the scanner."""
     scanner = vulnerabilities.get_scanner_state(snapshot.state)
-    database, problem = scanner.database, scanner.tool_failure.reason if scanner.tool_failure else ""
+    database = scanner.database
+    problem = scanner.tool_failure.reason if scanner.tool_failure else ""
     has_scanner = bool(list_scanners(snapshot.state, snapshot.observed))
     return schema.DatabaseView(
         digest=database.digest if database else None,
@@ -143,7 +163,8 @@ async def upload_database_part(call: Call) -> DatabasePartView:
 @routes.handle(endpoints.IMPORT_VULNERABILITY_DATABASE)
 async def import_database(call: Call[DatabaseImportRequest]) -> DatabasePartView:
     """Make uploaded parts the candidate database, and return its digest. It is used once grype has accepted it."""
-    agent, request = call.agent, call.body
+    agent = call.agent
+    request = call.body
     await agent.consensus.read_barrier()
     blobs = agent.consensus.replica.state.image_blobs
     if not all(part in blobs and artifacts.DATABASE_REPOSITORY in blobs[part].value.uploads for part in request.parts):
@@ -156,7 +177,8 @@ async def import_database(call: Call[DatabaseImportRequest]) -> DatabasePartView
 
 def _resolve(call: Call, snapshot: ClusterSnapshot, name: str, permission: Permission) -> tuple[str, str]:
     """Return the image that a name or a service refers to, pinned if it is in the registry, and the service if any."""
-    principal, service = call.principal, snapshot.state.services.get(ServiceId(name))
+    principal = call.principal
+    service = snapshot.state.services.get(ServiceId(name))
     if service is not None and principal.can_read(name):
         check_permission(principal, permission, service.value.stack)
         return service.value.spec.template.image, name
@@ -170,20 +192,28 @@ def _resolve(call: Call, snapshot: ClusterSnapshot, name: str, permission: Permi
 
 
 def _summarize(snapshot: ClusterSnapshot, image: str, service: str) -> schema.ScanSummary:
-    state, assessment = snapshot.state, vulnerabilities.assess_image(snapshot.state, image, snapshot.now)
-    status, reason, scan = assessment.status, assessment.reason, assessment.scan
-    counts, violations = Counter[Severity](), []
+    state = snapshot.state
+    assessment = vulnerabilities.assess_image(snapshot.state, image, snapshot.now)
+    status = assessment.status
+    reason = assessment.reason
+    scan = assessment.scan
+    counts = Counter[Severity]()
+    violations = []
     if scan is not None:
         subject = ServiceId(service or owning_stack(scan.repository) or CLUSTER_SCOPE)
         violations = vulnerabilities.find_violations(state, subject, scan, snapshot.now)
         for group in scan.groups:
             counts[group.severity] += len(group.vulnerabilities.split())
+
+        # Clients wait for a pending scan, so one that nothing will run is reported as unknown.
         action = vulnerabilities.get_vulnerability_policy(state, subject.partition(".")[0]).action
         is_scan_expected = scan.requested_by or (service and action is not VulnerabilityAction.IGNORE)
         if status is ScanStatus.PENDING and not list_scanners(state, snapshot.observed):
-            status, reason = ScanStatus.UNKNOWN, NO_SCANNER
+            status = ScanStatus.UNKNOWN
+            reason = NO_SCANNER
         elif status is ScanStatus.PENDING and not is_scan_expected:
-            status, reason = ScanStatus.UNKNOWN, "it has no current scan: run 'swarmlet image scan IMAGE'"
+            status = ScanStatus.UNKNOWN
+            reason = "it has no current scan: run 'swarmlet image scan IMAGE'"
         elif status is ScanStatus.PENDING and (shortage := planning.describe_shortage(state, snapshot.observed)):
             reason = f"waiting for room to scan: {shortage}"
     return schema.ScanSummary(

@@ -32,7 +32,9 @@ class LocalEngine:
     """A working container engine on this machine. Its methods pass output to `show`, and raise `ActionFailed`."""
 
     def __init__(self, name: str, platform: str) -> None:
-        self.name, self.platform, self.is_podman = name, platform, name == "podman"
+        self.name = name
+        self.platform = platform
+        self.is_podman = name == "podman"
         self._temporary_tags: list[str] = []
 
     def prepare_base(self, image: str, platform: str, show: Show, *, checks_for_newer: bool) -> str:
@@ -44,14 +46,19 @@ class LocalEngine:
             image = LOCAL + image if self._read_architecture(LOCAL + image) else qualify_as_docker(image)
         if checks_for_newer and not image.startswith(LOCAL):
             self._run(["pull", "--quiet", f"--platform={platform}", "--", image], show)
+
         # Engines label a result with the requested platform even if its base has another. And Podman keeps one platform
         # per name, which it replaces only if told the platform.
-        accepted = ("", split_platform(platform)[1])
-        if platform != self.platform or (self.is_podman and self._read_architecture(image) not in accepted):
+        accepted_architectures = ("", split_platform(platform)[1])
+        needs_probe = platform != self.platform
+        if not needs_probe and self.is_podman:
+            needs_probe = self._read_architecture(image) not in accepted_architectures
+        if needs_probe:
             with tempfile.TemporaryDirectory(prefix="swarmlet-build-") as folder:
                 Path(folder, "Dockerfile").write_text(f"FROM --platform={platform} {image}\n")
-                self._run(["build", "--quiet", f"--tag={(tag := self._make_tag(PROBE_REPOSITORY))}", folder], show)
-            if (actual := self._read_architecture(tag)) not in accepted:
+                tag = self._make_tag(PROBE_REPOSITORY)
+                self._run(["build", "--quiet", f"--tag={tag}", folder], show)
+            if (actual := self._read_architecture(tag)) not in accepted_architectures:
                 raise ActionFailed(
                     PLATFORM_UNAVAILABLE, f"{image} is for {actual}, not {platform}: use another base image"
                 )
@@ -74,8 +81,10 @@ class LocalEngine:
             for index, (id_, secret) in enumerate(context.read_secrets().items()):
                 Path(private, str(index)).write_bytes(secret)
                 options.append(f"--secret=id={id_},src={private}/{index}")
+
             # Docker's containerd store does not know the id that buildx reports (docker/buildx#3952).
-            id_file, tag = Path(private, "id"), "" if self.is_podman else self._make_tag(spec.repository)
+            id_file = Path(private, "id")
+            tag = "" if self.is_podman else self._make_tag(spec.repository)
             switches = {
                 f"--target={spec.target}": spec.target,
                 f"--platform={platform}": platform != self.platform,
@@ -86,6 +95,7 @@ class LocalEngine:
                 f"--tag={tag}": tag,
             }
             options += [option for option, is_set in switches.items() if is_set]
+
             _unpack(context, dockerfile, folder)
             self._run(["build", *options, f"--file={folder}/{PACKED_DOCKERFILE}", folder], show)
             return tag or id_file.read_text().strip().removeprefix("sha256:")
@@ -117,7 +127,8 @@ class LocalEngine:
     def _run(self, arguments: list[str], show: Show) -> None:
         # With an attestation, Docker's result is an index whose id differs with every build.
         environment = {**os.environ, "BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
-        pipe, command = subprocess.PIPE, [self.name, *arguments]
+        pipe = subprocess.PIPE
+        command = [self.name, *arguments]
         with subprocess.Popen(  # nosec B603
             command, stdin=subprocess.DEVNULL, stdout=pipe, stderr=subprocess.STDOUT, env=environment
         ) as process:

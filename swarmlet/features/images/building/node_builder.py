@@ -37,10 +37,14 @@ if TYPE_CHECKING:
     from swarmlet.node.runtime.podman.build_inputs import BuildInputs
     from swarmlet.node.runtime.podman.streams import EngineStreams
 
-BUILD_TIMEOUT_S, PRUNE_TIMEOUT_S = 3600.0, 30.0
-BUILDS_WAITING_MAX, LAYERS_REMEMBERED_MAX = 8, 1024
+BUILD_TIMEOUT_S = 3600.0
+PRUNE_TIMEOUT_S = 30.0
+BUILDS_WAITING_MAX = 8
+LAYERS_REMEMBERED_MAX = 1024
 CACHE_AGE_MAX = "168h"
-CPU_PERIOD_US, READ_BYTES, COMPRESSION_LEVEL = 100_000, 1024 * 1024, 3
+CPU_PERIOD_US = 100_000
+READ_BYTES = 1024 * 1024
+COMPRESSION_LEVEL = 3
 _HASH = "[0-9a-f]{64}"
 Show = Callable[[str], Awaitable[None]]
 
@@ -49,8 +53,11 @@ class ImageBuilder:
     """Runs builds on this node, one at a time."""
 
     def __init__(self, config: Config, distributor: Distributor, inputs: "BuildInputs") -> None:
-        self._config, self._distributor, self._inputs = config, distributor, inputs
-        self._lock, self._builds = asyncio.Lock(), 0
+        self._config = config
+        self._distributor = distributor
+        self._inputs = inputs
+        self._lock = asyncio.Lock()
+        self._builds = 0
         self._compressed: dict[str, str] = {}
         """The blobs of recently built layers, by the digest of their uncompressed content."""
 
@@ -92,19 +99,22 @@ class ImageBuilder:
         self, engine: "EngineStreams", request: BuildRequest, context: AsyncIterator[bytes], show: Show
     ) -> str:
         """Run the build and return the image's id, which is the last line of its output."""
-        image, bases = "", {}
+        image = ""
+        bases = {}
         for name in request.images:
             await show(f"getting {name}\n")
             bases[name] = await self._inputs.ensure_base(name, checks_for_newer=request.pull)
-        async with engine.build(self._query(request, bases, await self._inputs.ensure_network()), context) as output:
+
+        network = await self._inputs.ensure_network()
+        async with engine.build(self._query(request, bases, network), context) as output:
             while line := await output.readline():
                 message = json.loads(line)
                 if error := message.get("error"):
                     await show(error)  # it may quote an argument, which only the client can mask
                     raise self._failure("see its output above")
                 text = message.get("stream", "")
-                if found := re.search(rf"(?m)^({_HASH})\n\Z", text):
-                    image = found[1]
+                if id_match := re.search(rf"(?m)^({_HASH})\n\Z", text):
+                    image = id_match[1]
                 await show(text)
         if not image:
             raise self._failure("Podman ended without an image: see its log on the node")
@@ -137,8 +147,12 @@ class ImageBuilder:
 
     async def _store_image(self, repository: str, image: str, archive: aiohttp.StreamReader) -> BuiltImage:
         """Store the layers of a Docker archive, in which Podman names each file after its digest."""
-        config, layers = b"", {}
-        while (header := await archive.readexactly(tarfile.BLOCKSIZE)).strip(b"\0"):
+        config = b""
+        layers = {}
+        while True:
+            header = await archive.readexactly(tarfile.BLOCKSIZE)
+            if not header.strip(b"\0"):  # a block of zeros ends the archive
+                break
             member = tarfile.TarInfo.frombuf(header, "utf-8", "replace")
             content = _read_member(archive, member.size)
             if re.fullmatch(rf"{_HASH}\.tar", member.name):
@@ -146,19 +160,25 @@ class ImageBuilder:
                 layers[diff_id] = await self._store_layer(repository, diff_id, content)
             elif member.name == f"{image}.json" and member.size <= MANIFEST_BYTES_MAX:
                 config = b"".join([chunk async for chunk in content])
-            async for _ in content:
+            async for _ in content:  # skip what is left of the member, to reach the next header
                 pass
-        if not config or not layers.keys() >= set(json.loads(config)["rootfs"].get("diff_ids") or ()):
+
+        if not config:
+            raise tarfile.ReadError
+        diff_ids = json.loads(config)["rootfs"].get("diff_ids") or ()
+        if not layers.keys() >= set(diff_ids):
             raise tarfile.ReadError
         return BuiltImage(id=image, config=config.decode(), layers=layers)
 
     async def _store_layer(self, repository: str, diff_id: str, content: AsyncIterator[bytes]) -> ImageDescriptor:
-        blob, distributor = None, self._distributor
+        blob = None
+        distributor = self._distributor
         if digest := self._compressed.pop(diff_id, ""):
             with suppress(SwarmletError):  # it was collected since
                 blob = await distributor.commit(repository, digest)
         if blob is None:
-            upload, compressor = distributor.start_upload(repository), zlib.compressobj(COMPRESSION_LEVEL, wbits=31)
+            upload = distributor.start_upload(repository)
+            compressor = zlib.compressobj(COMPRESSION_LEVEL, wbits=31)
             try:
                 async for chunk in content:
                     await upload.write(await asyncio.to_thread(compressor.compress, chunk))

@@ -26,7 +26,8 @@ from swarmlet.node.exec.frames import SessionFailed
 class _RedactedArchive(ImageArchive):
     def __init__(self, path: Path, config_name: str, args: Mapping[str, str]) -> None:
         super().__init__(path)
-        self._config_name, self._args = config_name, args
+        self._config_name = config_name
+        self._args = args
 
     def read(self, name: str) -> bytes:
         content = super().read(name)
@@ -48,7 +49,8 @@ def build_on_node(
     client: ApiClient, context: BuildContext, dockerfile: str, show: Callable[[str], None], **options: object
 ) -> BuiltImage:
     """Build an image on a node, and pass each line of output to `show`. `options` are fields of `BuildRequest`."""
-    spec, secrets = context.spec, context.read_secrets()
+    spec = context.spec
+    secrets = context.read_secrets()
     _, stack, name = spec.repository.split("/")
     options |= {"target": spec.target, "labels": dict(spec.labels), "no_cache": spec.no_cache, "pull": spec.pull}
     request = BuildRequest.model_validate({"name": name, "secrets": tuple(secrets), **options})
@@ -87,10 +89,11 @@ def combine_platforms(repository: Repository, manifests: Mapping[str, Descriptor
     if len(manifests) == 1:
         (manifest,) = manifests.values()
         return manifest, repository.read_manifest(manifest.digest)
-    children = [
-        {**manifest.as_json(), "platform": dict(zip(("os", "architecture", "variant"), name.split("/"), strict=False))}
-        for name, manifest in sorted(manifests.items())
-    ]
+
+    children = []
+    for name, manifest in sorted(manifests.items()):
+        platform = dict(zip(("os", "architecture", "variant"), name.split("/"), strict=False))
+        children.append({**manifest.as_json(), "platform": platform})
     content = json.dumps({"schemaVersion": 2, "mediaType": DOCKER_INDEX, "manifests": children}).encode()
     return Descriptor.of(DOCKER_INDEX, content), content
 

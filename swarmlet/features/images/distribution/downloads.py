@@ -99,7 +99,8 @@ class Download(Struct):
         try:
             yield
         finally:
-            self.waiter_count, self.awaited_at = self.waiter_count - 1, time.monotonic()
+            self.waiter_count -= 1
+            self.awaited_at = time.monotonic()
 
     async def until_abandoned(self, chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
         """Pass on a source's chunks. Raises `DownloadAbandoned`, so that a slow source is not read forever."""
@@ -126,7 +127,10 @@ class Downloads:
     """This node's running downloads. They continue for a while when their callers are cancelled."""
 
     def __init__(self, store: BlobStore, calls: BlobCalls, scope: TaskScope, counters: dict[str, int]) -> None:
-        self._store, self._calls, self._scope, self._counters = store, calls, scope, counters
+        self._store = store
+        self._calls = calls
+        self._scope = scope
+        self._counters = counters
         self.open_upstream: UpstreamSource | None = None
         self._running: dict[tuple[str, str], tuple[Download, asyncio.Task[int | SwarmletError]]] = {}
         self._slots: WeakValueDictionary[tuple[SourceKind, str], asyncio.Semaphore] = WeakValueDictionary()
@@ -178,16 +182,21 @@ class Downloads:
         if await self.find_local(repository, digest) is None:
             download, task = self.start(repository, digest, is_fetcher=is_fetcher)
             with download.awaited(), subscribe_to_signals(download.changed) as changed:
-                while not task.done() and followed in (None, upload := download.upload):
+                while not task.done():
+                    upload = download.upload
+                    if followed not in (None, upload):
+                        break  # the download has started again, so the offset no longer applies
                     changed.clear()
                     if is_fetcher and download.upstream_error:
                         raise BlobUnavailable(download.upstream_error)
                     if chunk := await upload.read_unverified(offset):
-                        followed, offset = upload, offset + len(chunk)
+                        followed = upload
+                        offset = offset + len(chunk)
                         yield chunk
                     elif not await wait_for_event(changed, HEARTBEAT_S) and download.kind is SourceKind.UPSTREAM:
                         yield HEARTBEAT
                 result = await asyncio.shield(task)
+
             if isinstance(result, SwarmletError) and download.repository == repository:
                 raise BlobUnavailable(download.upstream_error) if is_fetcher and download.upstream_error else result
             if followed and followed.digest != digest:
@@ -209,17 +218,26 @@ class Downloads:
         return self._running[key]
 
     def _list_sources(self, repository: str, digest: str, first: NodeId | None, *, is_fetcher: bool) -> deque[Source]:
-        state, this_node, reachable = self._calls.state, self._calls.node_id, self._calls.reachable_nodes()
-        stored, sources = state.image_blobs.get(digest), []
+        state = self._calls.state
+        this_node = self._calls.node_id
+        reachable = self._calls.reachable_nodes()
+        stored = state.image_blobs.get(digest)
+        sources = []
+
+        # First the holders, the nearest first and equally near ones in random order.
         if self.may_use_stored(repository, digest):
             holders = [node for node in (stored.value.holders if stored else ()) if node in reachable]
             SystemRandom().shuffle(holders)
             holders.sort(key=partial(self._calls.membership.observed().distance_ms, this_node))
             sources += [Source(SourceKind.COPY, node) for node in (first, *holders) if node and node != this_node]
         if is_upstream(repository):
-            for node in (*(() if is_fetcher else rank_fetchers(state, digest, reachable)), this_node):
-                sources.append(Source(SourceKind.UPSTREAM if node == this_node else SourceKind.FETCHER, node))
+            # Then the voters that fetch it for the cluster, and finally the registry itself.
+            fetchers = () if is_fetcher else rank_fetchers(state, digest, reachable)
+            for node in (*fetchers, this_node):
+                kind = SourceKind.UPSTREAM if node == this_node else SourceKind.FETCHER
+                sources.append(Source(kind, node))
         if stored and self.may_use_stored(repository, digest):
+            # Any other node may still have a cached copy.
             others = rank_nodes(digest, reachable - {this_node})[:OTHER_NODES_MAX]
             sources += [Source(SourceKind.COPY, node) for node in others]
         return deque(dict.fromkeys(sources))
@@ -254,22 +272,31 @@ class Downloads:
             except SwarmletError as error:
                 name = self._calls.name_of(source.node)
                 log.info("blob_source_failed", digest=download.digest, source=name, error=str(error))
-                self._counters["digest_mismatches" if isinstance(error, DigestMismatch) else "sources_failed"] += 1
-                reasons.setdefault(f"upstream, from {name}" if source.kind is SourceKind.UPSTREAM else name, str(error))
-                # After a mismatch, an earlier source may be the one to blame.
-                may_retry = offset > 0 if isinstance(error, DigestMismatch) else download.upload.size_bytes > offset
-                if may_retry and (resumes_left := resumes_left - 1) >= 0:
-                    is_next = source.kind is SourceKind.UPSTREAM or isinstance(error, DigestMismatch)
-                    sources.insert(0 if is_next else len(sources), source)
-                elif source.kind is SourceKind.UPSTREAM:
+                is_mismatch = isinstance(error, DigestMismatch)
+                is_upstream_source = source.kind is SourceKind.UPSTREAM
+                self._counters["digest_mismatches" if is_mismatch else "sources_failed"] += 1
+                reasons.setdefault(f"upstream, from {name}" if is_upstream_source else name, str(error))
+
+                # A source that made progress gets another turn. After a mismatch, an earlier source may be to blame.
+                may_retry = offset > 0 if is_mismatch else download.upload.size_bytes > offset
+                if may_retry and resumes_left > 0:
+                    resumes_left -= 1
+                    if is_upstream_source or is_mismatch:
+                        sources.appendleft(source)
+                    else:
+                        sources.append(source)
+                elif is_upstream_source:
                     download.upstream_error = str(error)
                     download.changed.notify()
+
         shown = "; ".join(f"{name}: {reason}" for name, reason in list(reasons.items())[:REASONS_SHOWN_MAX])
         advice = "" if is_upstream(download.repository) else ": start the nodes that hold it, or push the image again"
         raise BlobUnavailable(f"cannot get blob {download.digest[:19]} ({shown or 'no other node has it'}){advice}")
 
     async def _transfer(self, download: Download, source: Source) -> int:
-        repository, digest, upload = download.repository, download.digest, download.upload
+        repository = download.repository
+        digest = download.digest
+        upload = download.upload
         if source.kind is not SourceKind.UPSTREAM:
             may_fetch = source.kind is SourceKind.FETCHER
             request = self._calls.build_request(
@@ -280,8 +307,10 @@ class Downloads:
             raise BlobUnavailable("this node has no client for upstream registries")
         else:
             chunks = self.open_upstream(repository, digest, upload.size_bytes)
+
         # The expected size keeps an endless source from filling the disk.
-        stored, offset = self._calls.state.image_blobs.get(digest), upload.size_bytes
+        stored = self._calls.state.image_blobs.get(digest)
+        offset = upload.size_bytes
         size_bytes = stored.value.size_bytes if stored else linked_size(self._calls.state, repository, digest)
         slots = self._slots.setdefault((source.kind, repository), asyncio.Semaphore(TRANSFERS_MAX))
         try:
@@ -291,6 +320,7 @@ class Downloads:
         finally:
             counter = "bytes_from_upstream" if source.kind is SourceKind.UPSTREAM else "bytes_from_peers"
             self._counters[counter] += upload.size_bytes - offset
+
         await upload.finish(digest)
         if is_upstream(repository):
             self.mark_from_upstream(digest)

@@ -47,7 +47,8 @@ from swarmlet.node.registries.short_names import parse_remote_name
 
 TIMEOUT_S = 45.0
 """Enough for a brief rate limit, or for a dead name server that delays each of three hosts by 5 s or more."""
-CATCH_UP_S, RECORD_TIMEOUT_S = 2.0, 5.0
+CATCH_UP_S = 2.0
+RECORD_TIMEOUT_S = 5.0
 CALL_TIMEOUT_S = TIMEOUT_S + 2 * CATCH_UP_S + RECORD_TIMEOUT_S
 VOTERS_TRIED_MAX = 3
 CONCURRENT_LOOKUPS_MAX = 16
@@ -92,7 +93,8 @@ class ImageResolver:
     """Resolves the names of upstream and pushed images. It does not check whether a user may read them."""
 
     def __init__(self, distributor: Distributor, vault: Vault) -> None:
-        self._distributor, self._calls = distributor, distributor.calls
+        self._distributor = distributor
+        self._calls = distributor.calls
         self.cache = UpstreamCache(distributor, vault)
         self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._calls.network.serve(RESOLVE, self._on_resolve)
@@ -118,9 +120,11 @@ class ImageResolver:
             return await self._ask_voter(name, keys)
         if is_pushed(image.repository):
             return await self._resolve_pushed(image, keys, is_dry_run, timeout_s)
+
         deadline = asyncio.get_running_loop().time() + timeout_s
         failure: UpstreamError = ImageNotFound("no registry is searched for it")
-        for candidate in [image] if image.registry else await self.expand(image):
+        candidates = [image] if image.registry else await self.expand(image)
+        for candidate in candidates:
             try:
                 return await self._resolve_upstream(candidate, keys, is_dry_run, deadline)
             except (ImageNotFound, UpstreamDenied) as error:  # an outage must not hand the name to the next registry
@@ -145,13 +149,15 @@ class ImageResolver:
 
     async def cache_signatures(self, manifest: ImageManifest) -> None:
         """Record the artifacts that hold an upstream image's signatures, so that they can be saved with it."""
-        image, names = ImageReference.parse(f"{manifest.repository}@{manifest.digest}"), list[str]()
+        image = ImageReference.parse(f"{manifest.repository}@{manifest.digest}")
+        names = list[str]()
         assert image is not None, "it was resolved"
         async with self._find_slots(image), self.cache.open(image) as client:
 
             async def fetch(kind: str, name: str) -> bytes:
                 content = await client.fetch(kind, name)
-                names.extend([name] if kind == "manifests" else [])
+                if kind == "manifests":
+                    names.append(name)
                 return content
 
             await find_signatures(fetch, manifest.digest)
@@ -180,7 +186,10 @@ class ImageResolver:
         state = self._calls.state
         manifest = find_image(state, image) if image.digest else None
         children = select_children(manifest, self.list_machines()) if manifest and manifest.children else ()
-        return manifest if all(find_manifest(state, image.repository, child.digest) for child in children) else None
+        for child in children:
+            if not find_manifest(state, image.repository, child.digest):
+                return None
+        return manifest
 
     async def _catch_up(self, revision: int | None = None) -> None:
         """Try to reach a store revision, or else the leader's. Without a quorum, continue with what is known."""
@@ -203,10 +212,12 @@ class ImageResolver:
             except TimeoutError:
                 raise UpstreamUnavailable(f"{image.registry} did not respond in time") from None
         except UpstreamError as error:
+            # Fall back on the cached image. If there is none, report the registry's error.
             with suppress(ImageUnverified, UpstreamError):
                 result = await self._resolve_cached(image, keys, is_dry_run)
                 return result.model_copy(update={"stale_reason": str(error)})
             raise
+
         result = await _verify(image, fetched.manifest, signatures, keys)
         if not is_dry_run:
             await self._record(image, result, fetched)
@@ -273,7 +284,8 @@ class ImageResolver:
         return _ResolveResponse(image=image, revision=self._calls.state.revision)
 
     def _may_resolve(self, caller: NodeId, request: _ResolveRequest) -> bool:
-        state, image = self._calls.state, ImageReference.parse(request.name)
+        state = self._calls.state
+        image = ImageReference.parse(request.name)
         if image is None:
             return False
         # A recorded image, such as that of a debug container, is no secret from a node: it replicates the records.
@@ -282,13 +294,14 @@ class ImageResolver:
         templates = [service.value.spec.template for service in state.services.values()]
         templates += [task.value.template for task in state.tasks.values() if task.value.node == caller]
         # A task of an unpinned name may have the digest that the service's first task pulled.
-        used = map(ImageReference.parse, {template.image for template in templates})
-        return any(other and other.repository == image.repository for other in used)
+        used_images = map(ImageReference.parse, {template.image for template in templates})
+        return any(used_image and used_image.repository == image.repository for used_image in used_images)
 
     # On workers
 
     async def _ask_voter(self, name: str, keys: Sequence[str]) -> ResolvedImage:
-        calls, failure = self._calls, "none is reachable"
+        calls = self._calls
+        failure = "none is reachable"
         voters = [node for node in calls.reachable_nodes() if self._is_voter(node)]
         random.SystemRandom().shuffle(voters)
         request = _ResolveRequest(name=name, keys=tuple(keys), revision=calls.state.revision)
