@@ -22,7 +22,8 @@ log = structlog.get_logger()
 
 def raft_settings(config: Config) -> RaftSettings:
     """Return the Raft settings for the configuration."""
-    defaults, scale = RaftSettings(), config.timeouts.election_scale
+    defaults = RaftSettings()
+    scale = config.timeouts.election_scale
     return RaftSettings(
         # A floating IP's lease would expire during a longer election.
         election_scale_max=1.0 if config.ingress.vip else defaults.election_scale_max,
@@ -34,7 +35,8 @@ def raft_settings(config: Config) -> RaftSettings:
 
 def gossip_settings(config: Config) -> GossipSettings:
     """Return the gossip settings for the configuration."""
-    defaults, scale = GossipSettings(), config.timeouts.gossip_scale
+    defaults = GossipSettings()
+    scale = config.timeouts.gossip_scale
     return GossipSettings(
         probe_interval_s=scale * defaults.probe_interval_s,
         probe_timeout_max_s=scale * defaults.probe_timeout_max_s,
@@ -104,7 +106,8 @@ class AddressRanges:
 
 def address_ranges(config: Config) -> AddressRanges:
     """Return the service and task IP ranges, omitting a range that overlaps one of the host's networks."""
-    virtual, tasks = service_ip_range(config), config.proxy.task_addresses
+    virtual = service_ip_range(config)
+    tasks = config.proxy.task_addresses
     if not virtual:
         return AddressRanges()
     if own := find_overlapping_network(virtual, ROUTES.read_text()):

@@ -30,8 +30,11 @@ class PeerAuthorizer:
         update_data_plane: Callable[[PeerGate], None],
         audit: AuditLog,
     ) -> None:
-        self._trust, self._network, self._log = trust, network, log
-        self._update_data_plane, self._audit = update_data_plane, audit
+        self._trust = trust
+        self._network = network
+        self._log = log
+        self._update_data_plane = update_data_plane
+        self._audit = audit
         network.set_authorizer(self.may_call)
         log.may_lead = self.may_lead
         self._apply_trust()

@@ -16,7 +16,8 @@ class KnownPeers:
     """Peer addresses that survive a restart."""
 
     def __init__(self, data: DataDirectory, join: Sequence[Address]) -> None:
-        self._data, self._join = data, join
+        self._data = data
+        self._join = join
         self._addresses = data.load_peers()
 
     def address(self, node: NodeId) -> Address | None:
@@ -34,7 +35,8 @@ class KnownPeers:
                 network.inbound.member_hosts = {address.host for address in self.seed_addresses()}
                 await changed.wait()
                 changed.clear()
-                members, previous = membership.members().values(), dict(self._addresses)
+                members = membership.members().values()
+                previous = dict(self._addresses)
                 if consensus.leader_id is not None:
                     nodes = consensus.replica.state.nodes
                     self._addresses = {id_: address for id_, address in self._addresses.items() if id_ in nodes}

@@ -56,7 +56,9 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
 
     async def build_views(self, build: Callable[["ClusterSnapshot", T], ViewT], objects: Iterable[T]) -> list[ViewT]:
         """Build a view of each object from the current state, yielding to the event loop every `SLICE_S`."""
-        snapshot, views, pause_at = self, [], time.monotonic() + SLICE_S
+        snapshot = self
+        views = []
+        pause_at = time.monotonic() + SLICE_S
         for source in list(objects):
             if time.monotonic() >= pause_at:
                 if snapshot is self:  # the live state changes during a pause
@@ -138,7 +140,9 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
     @cached_property
     def eligibility(self) -> NodeEligibility:
         """The checker of which services may be placed on each node that is up."""
-        voters, now, level = self.voters, self.now, self.state.active_feature_level
+        voters = self.voters
+        now = self.now
+        level = self.state.active_feature_level
         seen = self.observed.nodes
         return NodeEligibility(
             {node.id: build_scheduler_node(node, seen.get(node.id), voters, now, level) for node in self.nodes_up()},
@@ -151,7 +155,8 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
 
     def eligible_nodes(self, service: Service, has_task: Container[NodeId] = ()) -> list[NodeId]:
         """Return the nodes that should run a task of a global service or job. `has_task` lists those that do."""
-        takes, spec = self.eligibility.allows_service, service.spec
+        takes = self.eligibility.allows_service
+        spec = service.spec
         return [node.id for node in self.nodes_up() if takes(node, spec, has_task=node.id in has_task)]
 
 

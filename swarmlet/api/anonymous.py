@@ -21,7 +21,8 @@ from swarmlet.cluster.transport.sized_reads import SizedReader, size_reads
 from swarmlet.cluster.transport.sockets import measure_silence_s
 from swarmlet.cluster.transport.tls_transport import HANDSHAKE_BYTES, TlsTransport
 
-HANDSHAKE_TIMEOUT_S, SHUTDOWN_TIMEOUT_S = 10.0, 30.0
+HANDSHAKE_TIMEOUT_S = 10.0
+SHUTDOWN_TIMEOUT_S = 30.0
 CONNECTION_BYTES = 12 << 10
 """The objects of a connection and of one small request."""
 COPIES = 2
@@ -42,7 +43,9 @@ class AnonymousClients:
     """The unauthenticated connections of one API port."""
 
     def __init__(self, memory: MemoryBudget, owners: ConnectionLimiter, scope: TaskScope) -> None:
-        self.memory, self.owners, self.scope = memory, owners, scope
+        self.memory = memory
+        self.owners = owners
+        self.scope = scope
         self.turn = asyncio.Lock()
         """Held for one iteration of the event loop by a connection that passes a large read to the server."""
 
@@ -60,7 +63,9 @@ class _MeteredConnection(asyncio.Protocol):
     """An adapter between a transport and aiohttp, which charges the connection's account (`MemoryHolder`)."""
 
     def __init__(self, clients: AnonymousClients, accepted: socket.socket, server: asyncio.Protocol) -> None:
-        self._clients, self._accepted, self._server = clients, accepted, server
+        self._clients = clients
+        self._accepted = accepted
+        self._server = server
         self.account = clients.memory.open_account(self)
         self._tls: TlsTransport | None = None
         self._transport: asyncio.Transport | None = None

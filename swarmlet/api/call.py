@@ -58,7 +58,9 @@ class Call(Generic[BodyT_co, QueryT_co]):
     """One authorized request to an endpoint. Annotate it with the endpoint's body and query types."""
 
     def __init__(self, endpoint: Endpoint[Any, Any, Any], request: web.Request, content: bytes) -> None:
-        self.endpoint, self.request, self.content = endpoint, request, content
+        self.endpoint = endpoint
+        self.request = request
+        self.content = content
         self.agent = request.app[AGENT]
         self.path: Mapping[str, str] = request.match_info
         self.is_dry_run = is_dry_run(request)
@@ -158,7 +160,8 @@ class Call(Generic[BodyT_co, QueryT_co]):
         if self.endpoint.dry_run is not DryRun.PLAN:
             raise EndpointMisuse(f"the dry run of {self.endpoint.route} tried to commit")
         check_transaction(await asyncio.to_thread(deduplicate_templates, transaction, self.state.copy()))
-        plan_change, vault = self.request.app[PLANNER], self.agent.vault
+        plan_change = self.request.app[PLANNER]
+        vault = self.agent.vault
         _, plan = await self.compute_in_thread(lambda view: plan_change(view, vault, transaction, parsed, reveals))
         plan.warnings += warnings
         plan.sent_paths += sent_paths

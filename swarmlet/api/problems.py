@@ -117,7 +117,8 @@ def _error_response(error: Exception, request: web.Request) -> web.Response:
             problem = Problem(title=error.title, status=error.status, detail=str(error))
         case SwarmletError():
             status, title = next((code, title) for kind, code, title in ERROR_STATUSES if _is_a(error, kind))
-            safe_to_retry, detail = _nothing_done(error) or None, _name_peers(str(error), request)
+            safe_to_retry = _nothing_done(error) or None
+            detail = _name_peers(str(error), request)
             problem = Problem(title=title, status=status, detail=detail, safe_to_retry=safe_to_retry)
             if _is_a(error, NoContainerYet):
                 problem.type = ProblemType.NO_LOG_YET

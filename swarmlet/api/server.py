@@ -82,13 +82,16 @@ def create_api_app(
         ],
         client_max_size=BODY_BYTES_MAX,
     )
-    app[AGENT], app[AUTHENTICATOR], app[VIEW_LOCK] = agent, gate, asyncio.Lock()
+    app[AGENT] = agent
+    app[AUTHENTICATOR] = gate
+    app[VIEW_LOCK] = asyncio.Lock()
     app[NODE_NAME] = lambda node: agent.take_snapshot().node_name(node)
     app[AUTHENTICATOR].token_authenticators.append(id_tokens := IdTokenAuthenticator(agent))
     app.on_cleanup.append(id_tokens.close)
     app.on_startup.append(gate.sessions.load)
     app.on_cleanup.append(gate.sessions.close)
-    app[TUNNELS], app[ROUTES] = WeakSet(), tuple(routes)
+    app[TUNNELS] = WeakSet()
+    app[ROUTES] = tuple(routes)
     for group in routes:
         app.add_routes(group.definitions())
         for set_up in group.setups:

@@ -27,7 +27,8 @@ def describe_progress(snapshot: ClusterSnapshot, service: Service, running: Sequ
     steps = Counter(_find_step(status, service.spec) for status in statuses)
     nodes = filter(None, map(snapshot.observed.nodes.get, {task.node for task in running}))
     pulls = [pull for node in nodes if (pull := node.find_pull(service.spec.template.image)) and not pull.has_ended]
-    done_bytes, total_bytes = sum(pull.done_bytes for pull in pulls), sum(pull.total_bytes for pull in pulls)
+    done_bytes = sum(pull.done_bytes for pull in pulls)
+    total_bytes = sum(pull.total_bytes for pull in pulls)
     # Podman reports nothing while it unpacks layers. The node limits that time.
     pull_s = NodeSettings().image_silence_s if pulls or steps[TaskStep.PULLING] else 0.0
     is_working = steps[TaskStep.RUNNING] or snapshot.find_coming_machines(service.id) or _awaits_data(snapshot, service)
@@ -58,7 +59,9 @@ def _find_step(status: TaskStatus | None, spec: ServiceSpec) -> TaskStep | None:
 
 
 def _sum_declared_waits_s(spec: ServiceSpec) -> float:
-    template, update, canary = spec.template, spec.rollout.update, spec.rollout.canary
+    template = spec.template
+    update = spec.rollout.update
+    canary = spec.rollout.canary
     checks = filter(None, (template.health_check, template.readiness))
     start_s = sum(check.start_period_s + check.retries * check.interval_s for check in checks)
     hold_s = (canary and canary.hold_s) or 0.0

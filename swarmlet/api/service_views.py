@@ -41,7 +41,8 @@ from swarmlet.workloads.seeds import find_desired_seed
 
 VIEWER_VISIBLE_KEYS = ("image", "deploy.", "ports", "networks")
 """The Compose keys whose values viewers may see. Any other value may contain a password."""
-SLOW_CRASH_S_MIN, CRASH_NOTED_S_MAX = 10.0, 600.0
+SLOW_CRASH_S_MIN = 10.0
+CRASH_NOTED_S_MAX = 600.0
 """The shortest run whose crash causes a warning, and how long that lasts. Faster crashes soon become a crash loop."""
 
 
@@ -79,9 +80,11 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         problem = _describe_unconfirmed_stops(snapshot, tasks)
         state = ServiceState.PROGRESSING if retired or stopping or problem else ServiceState.STOPPED
     elif service.hold:
-        state, problem = ServiceState.PROGRESSING, service.hold
+        state = ServiceState.PROGRESSING
+        problem = service.hold
     elif job and job.state:
-        state, problem = job.state, job.problem or placement.message
+        state = job.state
+        problem = job.problem or placement.message
     elif (
         not job
         and updated == desired_count == len(current)
@@ -90,17 +93,16 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
         and not any(status.in_observation for status in map(snapshot.task_status, current) if status)
         and not _has_misplaced_tasks(snapshot, service, current)
     ):
-        state, problem = ServiceState.HEALTHY, placement.message if _on_draining_node(snapshot, running) else ""
+        state = ServiceState.HEALTHY
+        problem = placement.message if _on_draining_node(snapshot, running) else ""
     else:
         state = (
             ServiceState.FAILING if problem and _is_failing(snapshot, current, placement) else ServiceState.PROGRESSING
         )
     looping = sum(status.crash_looping for status in map(snapshot.task_status, current) if status)
     if looping and not job and state is ServiceState.HEALTHY:
-        state, problem = (
-            ServiceState.PROGRESSING,
-            f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'",
-        )
+        state = ServiceState.PROGRESSING
+        problem = f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
     template = service.spec.template
     notes = (
         describe_node_inconsistencies(snapshot.observed, service, current, snapshot.http_ports),
@@ -142,7 +144,8 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
 
 def _name_status(view: ServiceView, *, has_finished: bool) -> str:
     """Return the word by which every interface shows a service's state."""
-    rollout, is_job = view.rollout, view.mode.endswith("-job")
+    rollout = view.rollout
+    is_job = view.mode.endswith("-job")
     if view.is_stopped:
         return "stopped" if view.state is ServiceState.STOPPED else "stopping"
     if view.crash_looping:
@@ -199,7 +202,8 @@ def describe_nodes_pinned_by_volumes(snapshot: ClusterSnapshot, service: Service
     running = {
         task.value.node for task in snapshot.state.tasks_of(service.id) if task.value.desired is DesiredTaskState.RUN
     }
-    eligibility, spec = snapshot.eligibility, service.spec
+    eligibility = snapshot.eligibility
+    spec = service.spec
     excluded = [node for node in running if eligibility.ineligibility_reason(spec, node)]
     stays = [
         snapshot.node_name(node) for node in excluded if not eligibility.misplacement_reason(service.id, spec, node)
@@ -317,7 +321,8 @@ def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:
     stored = state.rollouts.get(service.id)
     if stored is None or stored.value.revision != service.revision:
         return None
-    rollout, policy = stored.value, service.spec.rollout
+    rollout = stored.value
+    policy = service.spec.rollout
     running = rollout.state is RolloutState.RUNNING
     canary = policy.canary if running and not rollout.rollback else None
     at_step = canary is not None and rollout.step < len(canary.steps)
@@ -431,7 +436,8 @@ def _describe_image_mismatches(observed: ObservedState, service: Service, tasks:
     """Yield a message if tasks on the same architecture run different images under one name."""
     by_architecture: dict[str, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for task in tasks:
-        node, status = observed.nodes.get(task.node), observed.status(task.node, task.id)
+        node = observed.nodes.get(task.node)
+        status = observed.status(task.node, task.id)
         if node is not None and node.facts is not None and status is not None and status.image_id:
             by_architecture[node.facts.architecture][status.image_id].add(node.name)
     for images in by_architecture.values():

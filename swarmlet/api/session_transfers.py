@@ -33,7 +33,8 @@ async def run_transfer(call: Call, description: str, transfer: Callable[[Channel
     async def converse(client: Channel) -> None:
         record_request(*fields, "done", reason=f"{description} begins")
         await audit.flush()
-        call.request[ALREADY_AUDITED], end = True, "was interrupted"
+        call.request[ALREADY_AUDITED] = True
+        end = "was interrupted"
         try:
             await client.accept()
             await client.send(FrameType.OPENED.frame())

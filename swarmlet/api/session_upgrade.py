@@ -64,9 +64,11 @@ class UpgradedConnection(asyncio.Protocol):
     """A client's HTTP connection, taken over as a framed session channel."""
 
     def __init__(self, transport: asyncio.Transport) -> None:
-        self._transport, self._http = transport, transport.get_protocol()
+        self._transport = transport
+        self._http = transport.get_protocol()
         self._reader = asyncio.StreamReader(PAYLOAD_BYTES_MAX)
-        self._is_writable, self._is_lost = asyncio.Event(), asyncio.Event()
+        self._is_writable = asyncio.Event()
+        self._is_lost = asyncio.Event()
         self._is_accepted = self._is_over = False
         self._received = 0
 

@@ -21,7 +21,8 @@ from swarmlet.workloads.admission.limits import check_stored_bytes
 from swarmlet.workloads.controllers.nodes.feature_level import outdated_node_names
 
 BuildTransaction = Callable[[ClusterState], Transaction | Awaitable[Transaction]]
-CONFLICT_ATTEMPTS_MAX, CONFLICT_BACKOFF = 20, Backoff(0.01, 0.5)
+CONFLICT_ATTEMPTS_MAX = 20
+CONFLICT_BACKOFF = Backoff(0.01, 0.5)
 """All deploys with secrets write the data key, so one wins each round and the others back off randomly."""
 SALT_BYTES = 8
 FEATURE_LEVEL_WAIT_S = 3.0
@@ -84,7 +85,8 @@ async def wait_for_feature_level(agent: AgentContext) -> None:
 
     Returns at once if older nodes hold the level back.
     """
-    consensus, deadline = agent.consensus, time.monotonic() + FEATURE_LEVEL_WAIT_S
+    consensus = agent.consensus
+    deadline = time.monotonic() + FEATURE_LEVEL_WAIT_S
     with subscribe_to_signals(consensus.replica.changed, agent.membership.changed) as changed:
         while (state := consensus.replica.state).feature_level is None or state.active_feature_level < SUPPORTED_LEVEL:
             changed.clear()

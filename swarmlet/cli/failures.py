@@ -17,7 +17,8 @@ import typer
 from swarmlet.cli.output import OUTPUT_FORMAT, OutputFormat
 from swarmlet.errors import ActionFailed, SwarmletError, escape_unprintable
 
-FAILURE_STATUS, USAGE_STATUS = 1, 2
+FAILURE_STATUS = 1
+USAGE_STATUS = 2
 UNSAFE_STATUS = 3
 """A rehearsal has passed, but found that its release cannot be rolled back without its data."""
 NEXT_STEPS: dict[int | str, str] = {

@@ -37,7 +37,8 @@ class Heartbeat:
             return
         if time.monotonic() - self._ended_at > GAP_S:
             self._output_at = time.monotonic()
-        self.status, ended = status, threading.Event()
+        self.status = status
+        ended = threading.Event()
         try:
             threading.Thread(target=self._run, args=(ended,), daemon=True).start()
             yield

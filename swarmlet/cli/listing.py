@@ -43,7 +43,8 @@ def run_listing(
 ) -> None:
     """Run a list command with `--sort` and `--filter` applied, repeatedly if `--watch` is given."""
     selection = RowSelection([*map(RowFilter.parse, _filter or ())], _sort.split(",") if _sort else ())
-    selected, watching = ROW_SELECTION.set(selection), WATCHING.set(_watch)
+    selected = ROW_SELECTION.set(selection)
+    watching = WATCHING.set(_watch)
     try:
         if _watch:
             from swarmlet.cli.watching import watch
@@ -76,7 +77,8 @@ def show_table(
         **cells: Functions that compute cells, by title (`from_` for a Python keyword).
     """
     all_columns, name_column = _parse_columns(columns, cells)
-    chosen, output = ROW_SELECTION.get().apply(items, all_columns), OUTPUT_FORMAT.get()
+    chosen = ROW_SELECTION.get().apply(items, all_columns)
+    output = OUTPUT_FORMAT.get()
     if output is OutputFormat.NAME:
         print("".join(f"{escape_unprintable(name)}\n" for name in dict.fromkeys(map(name_column.cell, chosen))), end="")
         return

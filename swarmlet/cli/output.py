@@ -123,7 +123,8 @@ class ProgressPrinter:
     def measure(self, quantity: Hashable, value: float = 0) -> None:
         """Count it as progress if a quantity is new, or higher than ever before."""
         if value > self._records.get(quantity, -math.inf):
-            self._records[quantity], self._advanced_at = value, time.monotonic()
+            self._records[quantity] = value
+            self._advanced_at = time.monotonic()
 
     def update(self, line: str) -> None:
         """Print a status line if it differs from the previous one."""
@@ -157,7 +158,8 @@ class ProgressPrinter:
             with HEARTBEAT.muted(), create_live_display(self._rows, lambda: self.elapsed_s):
                 yield
         finally:
-            self.is_live, self._rows = False, {}
+            self.is_live = False
+            self._rows = {}
 
     def _print(self, line: str) -> None:
         self.status = HEARTBEAT.status = line

@@ -53,8 +53,10 @@ def format_volume_changes(volumes: Iterable[VolumePlanView], sent_paths: Sequenc
     yield from format_read_only_paths(sent_paths)
     directories = {path.volume: path for path in sent_paths}
     for volume in volumes:
-        since, form = volume.loses_writes_since, VOLUME_ACTIONS[volume.action]
-        directory, is_new = directories.get(volume.name.partition("~")[0]), volume.action == "create"
+        since = volume.loses_writes_since
+        form = VOLUME_ACTIONS[volume.action]
+        directory = directories.get(volume.name.partition("~")[0])
+        is_new = volume.action == "create"
         if directory:
             form = "new{on}, {sent}" if is_new else form + "; {sent}"
         text = form.format(
@@ -145,7 +147,8 @@ def _format_relative_mounts(view: PlanView) -> Iterator[str]:
 def _format_other_stack_changes(view: PlanView) -> Iterator[str]:
     moved = Counter((task.service, task.action, task.node, task.reason) for task in view.other_stacks)
     for (service, action, node, reason), count in moved.items():
-        does, why = "stop" if action == "stop" else "start", f" ({reason})" if reason else ""
+        does = "stop" if action == "stop" else "start"
+        why = f" ({reason})" if reason else ""
         yield f"  {service}, another stack: {format_count(count, 'task')} would {does} on {node}{why}"
 
 

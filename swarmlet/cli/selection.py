@@ -38,7 +38,8 @@ class TableColumn(NamedTuple):
 
     def sort_key(self, item: object) -> tuple[float, list[str]]:
         """Return an item's natural sort key: empty cells first, and `node2` before `node10`."""
-        value, cell = _get_field(item, self.field), self.cell(item).lower()
+        value = _get_field(item, self.field)
+        cell = self.cell(item).lower()
         parts = [] if cell == "-" else [part.zfill(20) if part.isdigit() else part for part in re.split(r"(\d+)", cell)]
         return value if isinstance(value, int | float) else float("-inf"), parts
 
@@ -65,7 +66,8 @@ class RowFilter(NamedTuple):
     def matches(self, column: TableColumn, item: object) -> bool:
         """Return whether an item's value in the column satisfies this condition."""
         if self.operator[0] in "<>":
-            number, bound = column.numeric_value(item), _parse_number(self.value)
+            number = column.numeric_value(item)
+            bound = _parse_number(self.value)
             return number is not None and ("=" if number == bound else "<" if number < bound else ">") in self.operator
         raw = _get_field(item, column.field)
         texts = [column.cell(item)]

@@ -42,7 +42,8 @@ def poll_until_timeout(
         progress: The display to which the caller reports its progress.
         stall_s: Without a timeout, stop after this long without progress.
     """
-    answered_s, limit_s = progress.elapsed_s, math.inf if timeout_s is None else timeout_s
+    answered_s = progress.elapsed_s
+    limit_s = math.inf if timeout_s is None else timeout_s
     progress.measure(object())  # the time before this wait is no stall
     with heartbeat(progress.status or "the cluster is working on it"):
         while True:

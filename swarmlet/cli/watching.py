@@ -37,7 +37,8 @@ def watch(show: Callable[[], None]) -> None:
     in_place = sys.stdout.isatty() and not is_machine_readable()
     before: tuple[str, str] | None = None
     while True:
-        printed, notes = _CapturedOutput(in_place), io.StringIO()
+        printed = _CapturedOutput(in_place)
+        notes = io.StringIO()
         try:
             with redirect_stdout(printed), redirect_stderr(notes), suppress(typer.Exit):
                 show()
@@ -57,7 +58,8 @@ def watch(show: Callable[[], None]) -> None:
 
 def _fit_to_screen(text: str) -> str:
     """Add a header and truncate the text to the terminal's height, so that the column titles stay visible."""
-    lines, room = text.splitlines(), max(shutil.get_terminal_size().lines - 3, 2)
+    lines = text.splitlines()
+    room = max(shutil.get_terminal_size().lines - 3, 2)
     if len(lines) > room:
         lines[room - 1 :] = [f"{len(lines) - room + 1} more lines: use --filter or --sort"]
     return "\n".join([f"{time.strftime('%H:%M:%S')}, every {WATCH_INTERVAL_S:g} s; Ctrl-C to quit", "", *lines])

@@ -181,11 +181,13 @@ class _PatientResponse(http.client.HTTPResponse):
         self.connected = connected
         # After an upgrade's headers come bytes that are not HTTP, so nothing may be read ahead.
         self._buffer_bytes = 1 if "Upgrade" in request.headers else io.DEFAULT_BUFFER_SIZE
-        self._request, self._is_alive = request, is_alive
+        self._request = request
+        self._is_alive = is_alive
 
     def begin(self) -> None:
         """Wait for the response, and read its headers."""
-        silence_s, heard_at = self._request.silence_s, time.monotonic()
+        silence_s = self._request.silence_s
+        heard_at = time.monotonic()
         deadline = min(_DEADLINE.get(), heard_at + SLOW_RESPONSE_S_MAX)
         # The probe runs within `silence_s`, so that it does not delay the failover from an agent that hangs.
         while not self._has_data(silence_s and silence_s / 3):

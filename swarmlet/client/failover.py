@@ -60,7 +60,8 @@ class ApiAddress(NamedTuple):
         elif destination := SshDestination.parse(text):
             return cls(text, ssh=destination)
         elif match := ADDRESS.fullmatch(text):
-            host, port = match[1], int(match[2] or API_PORT)
+            host = match[1]
+            port = int(match[2] or API_PORT)
             with suppress(UnicodeError):
                 host.encode("idna")
                 if 0 < port <= PORT_MAX:

@@ -39,8 +39,11 @@ class OpenSession:
     """An open session with a task. Closing it early kills the remote command."""
 
     def __init__(self, connected: socket.socket, address: str, opened: ExitStack) -> None:
-        self._socket, self._address, self._exit_stack = connected, address, opened
-        self._socket_lock, self._send_lock = threading.Lock(), threading.Lock()
+        self._socket = connected
+        self._address = address
+        self._exit_stack = opened
+        self._socket_lock = threading.Lock()
+        self._send_lock = threading.Lock()
         self._failure: BaseException | None = None
         self.exit_code: int | None = None
         connected.setblocking(False)
@@ -55,7 +58,8 @@ class OpenSession:
 
     def write(self, data: bytes) -> bool:
         """Send input to the session. Returns False once the connection is lost; `read` then raises the cause."""
-        view, step = memoryview(data), PAYLOAD_BYTES_MAX
+        view = memoryview(data)
+        step = PAYLOAD_BYTES_MAX
         return all(self._send(FrameType.INPUT.frame(view[at : at + step])) for at in range(0, len(view), step))
 
     def write_eof(self) -> None:

@@ -35,8 +35,10 @@ SSH_OPTIONS = (
 )
 CONTROL_DIRECTORY_CHARS_MAX = 37
 """A socket's path has at most 103 characters on macOS. The file's name takes 49, and ssh appends 17."""
-MESSAGE_LINES_MAX, MESSAGE_CHARS_MAX = 3, 500
-SSH_FAILED, COMMAND_NOT_FOUND = 255, 127
+MESSAGE_LINES_MAX = 3
+MESSAGE_CHARS_MAX = 500
+SSH_FAILED = 255
+COMMAND_NOT_FOUND = 127
 
 
 class SshFailed(ConnectionError):
@@ -64,7 +66,8 @@ class SshDestination(NamedTuple):
 
     def build_arguments(self) -> list[str]:
         """Return the arguments that select this destination. They must follow all other options of ssh."""
-        user, port = ["-l", self.user] if self.user else [], ["-p", str(self.port)] if self.port else []
+        user = ["-l", self.user] if self.user else []
+        port = ["-p", str(self.port)] if self.port else []
         return [*user, *port, "--", self.host]
 
     def build_command(self, remote_command: str) -> list[str]:
@@ -121,7 +124,8 @@ def _start_ssh(command: list[str], connection: int, errors: int) -> subprocess.P
 
 def _await_greeting(connection: socket.socket) -> bool:
     """Read up to the end of the relay's greeting, skipping any output of the login shell."""
-    deadline, received = time.monotonic() + GREETING_TIMEOUT_S, b""
+    deadline = time.monotonic() + GREETING_TIMEOUT_S
+    received = b""
     with suppress(TimeoutError):
         while received != GREETING and (remaining_s := deadline - time.monotonic()) > 0:
             connection.settimeout(remaining_s)

@@ -61,7 +61,8 @@ class ClientTls:
     """Decides whether a client uses TLS, and caches its TLS context."""
 
     def __init__(self, files: TlsFiles, token: str | None) -> None:
-        self._files, self._issued = files, ISSUED_TOKEN.fullmatch(token or "")
+        self._files = files
+        self._issued = ISSUED_TOKEN.fullmatch(token or "")
         self._context: ssl.SSLContext | None = None
 
     @property
@@ -107,7 +108,8 @@ def _pinned_root(host: str, port: int, pin: str, timeout_s: float) -> bytes:
     from swarmlet.api.schema import ROOTS_PATH, ApiRootsView
 
     unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
+    unverified.check_hostname = False
+    unverified.verify_mode = ssl.CERT_NONE
     with closing(http.client.HTTPSConnection(host, port, timeout=timeout_s, context=unverified)) as connection:
         connection.request("GET", f"{ROOTS_PATH}?pin={pin}")
         with connection.getresponse() as response:

@@ -30,7 +30,9 @@ from swarmlet.main.features import load_features
 from swarmlet.node.config import Config, check_host, load_secrets
 from swarmlet.node.config.cluster_keys import extract_values
 
-JOIN_PAUSE_FIRST_S, JOIN_PAUSE_MAX_S, JOIN_PAUSE_GROWTH = 0.1, 3.0, 1.3
+JOIN_PAUSE_FIRST_S = 0.1
+JOIN_PAUSE_MAX_S = 3.0
+JOIN_PAUSE_GROWTH = 1.3
 
 log = structlog.get_logger()
 

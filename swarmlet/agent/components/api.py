@@ -31,7 +31,8 @@ class ApiComponent(AgentComponent):
         token: str | None,
         routes: Sequence[Routes],
     ) -> None:
-        self._config, self._cluster = config, cluster
+        self._config = config
+        self._cluster = cluster
         issuer = ApiCertificates(
             cluster.consensus, cluster.network, cluster.trust, cluster.vault, self._own_names, cluster.address_of
         )

@@ -53,7 +53,9 @@ class ClusterComponent(AgentComponent):
     """Membership and consensus, on which all other components build."""
 
     def __init__(self, config: Config, data: DataDirectory) -> None:
-        self.config, self.data, self.node_id = config, data, data.node_id
+        self.config = config
+        self.data = data
+        self.node_id = data.node_id
         self.key = NodeKey.load_or_create(data.path)
         self.vault = Vault(self.key)
         self.trust = TrustStore(data.path)

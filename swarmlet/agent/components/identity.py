@@ -22,7 +22,10 @@ class IdentityComponent(AgentComponent):
 
     def __init__(self, config: Config, cluster: ClusterComponent, audit: AuditLog) -> None:
         self._cluster = cluster
-        key, trust, consensus, network = cluster.key, cluster.trust, cluster.consensus, cluster.network
+        key = cluster.key
+        trust = cluster.trust
+        consensus = cluster.consensus
+        network = cluster.network
         self.authority = CaController(consensus, cluster.vault, trust, cluster.clocks)
         self._renewal = CertificateRenewer(config.cluster, key, trust, consensus, network, cluster.peers.seed_addresses)
         self._catch_up = TrustBundleSync(trust, consensus, network, lambda: cluster.storage.lineage)

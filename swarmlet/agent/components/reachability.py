@@ -31,7 +31,8 @@ NO_LOG_AFTER_S = 5.0
 """How long a node may be without a leader while a majority of voters is alive. Longer than an election."""
 FIRST_TEST_S = (5.0, 30.0)
 """When a node that has a leader first tests whether the voters reach it. Many nodes may start together."""
-RETEST_BACKOFF, LEADERLESS_BACKOFF = Backoff(initial_s=10.0, max_s=600.0), Backoff(initial_s=2.0, max_s=30.0)
+RETEST_BACKOFF = Backoff(initial_s=10.0, max_s=600.0)
+LEADERLESS_BACKOFF = Backoff(initial_s=2.0, max_s=30.0)
 NAT_RETEST_S = 20.0
 """Only a test reveals that the public address of a NAT has changed."""
 WITNESSES_MAX = 5
@@ -43,7 +44,9 @@ class ReachabilityComponent(AgentComponent):
     """Follows this host's addresses, learns from the voters how it can be reached, and gossips both."""
 
     def __init__(self, config: Config, cluster: ClusterComponent) -> None:
-        self._config, self._cluster, self._membership = config, cluster, cluster.membership
+        self._config = config
+        self._cluster = cluster
+        self._membership = cluster.membership
         self._routes = RouteFinder(cluster.network, cluster.membership, self._is_voter)
         self._dial_back = DialBackRpc(cluster.network)
         self.prober = ClusterProber(cluster.network, cluster.membership)
@@ -88,7 +91,8 @@ class ReachabilityComponent(AgentComponent):
                 current = current_advertised_address(self._config, self._home, self._local)
                 if current != self._local:
                     log.warning("address_changed", old=str(self._local), new=str(current))
-                    self._local, self._must_retest = current, True
+                    self._local = current
+                    self._must_retest = True
                     await asyncio.to_thread(self._cluster.data.save_address, current)
                 self._publish()
                 await wait_for_event(woken, POLL_S)
@@ -125,8 +129,10 @@ class ReachabilityComponent(AgentComponent):
 
     def _lacks_log(self) -> bool:
         """Return whether the node misses a log that others have. Without a quorum, no node is to blame."""
-        consensus, now = self._cluster.consensus, time.monotonic()
-        voters, observed = consensus.raft.membership.voters, self._membership.observed()
+        consensus = self._cluster.consensus
+        now = time.monotonic()
+        voters = consensus.raft.membership.voters
+        observed = self._membership.observed()
         if consensus.has_recent_leader_contact:
             self._leader_heard_at = now
             return False
@@ -137,11 +143,13 @@ class ReachabilityComponent(AgentComponent):
 
     async def _test_periodically(self) -> None:
         """Test soon when there is reason to, and then ever more rarely while the result stays the same."""
-        tested_at, repeats = time.monotonic(), 1
+        tested_at = time.monotonic()
+        repeats = 1
         retest_s = SystemRandom().uniform(*FIRST_TEST_S)
         while True:
             await asyncio.sleep(POLL_S)
-            now, scale = time.monotonic(), timeout_scale_factor(len(self._membership.members()))
+            now = time.monotonic()
+            scale = timeout_scale_factor(len(self._membership.members()))
             leaderless_s = 0.0 if self._cluster.consensus.has_recent_leader_contact else now - self._leader_heard_at
             # Waiting as long as the outage has lasted keeps an ordinary election free of tests.
             patience_s = min(max(leaderless_s / 2, LEADERLESS_BACKOFF.initial_s), LEADERLESS_BACKOFF.max_s) * scale
@@ -149,7 +157,8 @@ class ReachabilityComponent(AgentComponent):
             if self._must_retest or is_stranded or now - tested_at >= retest_s:
                 self._must_retest = False
                 repeats = 1 if await self._test() else repeats + 1
-                tested_at, retest_s = time.monotonic(), self._compute_retest_delay_s(repeats, scale)
+                tested_at = time.monotonic()
+                retest_s = self._compute_retest_delay_s(repeats, scale)
 
     def _compute_retest_delay_s(self, repeats: int, scale: float) -> float:
         if self._public == NO_ADDRESS:

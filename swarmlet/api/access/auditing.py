@@ -51,7 +51,8 @@ def _record_failure(
     status = response.status
     if method in READ_METHODS and status not in DENIAL_STATUSES:
         return
-    reason, is_certain = f"{status} {response.reason}", status < 500 or status == 507
+    reason = f"{status} {response.reason}"
+    is_certain = status < 500 or status == 507
     body = response.body if isinstance(response, web.Response) and response.content_type == PROBLEM_TYPE else None
     if status not in DENIAL_STATUSES and isinstance(body, bytes):
         problem = Problem.model_validate_json(body)
@@ -81,7 +82,8 @@ def _record(request: web.Request, response: web.StreamResponse | None) -> bool:
 
     `response` is None if the client disconnected, which does not undo the change.
     """
-    principal, requirement = request.get(PRINCIPAL), get_requirement(request.match_info.handler)
+    principal = request.get(PRINCIPAL)
+    requirement = get_requirement(request.match_info.handler)
     source = request[CALLER].source if CALLER in request else request.remote or ""
     fields = (request.app[AGENT].audit, principal, source, request.method, request.path)
     permission = requirement.permission if requirement else None

@@ -44,7 +44,8 @@ FAILURE_RATE_FRACTION = 0.1
 REPORTS_PER_S = 1.0
 """The rate limit for audit records about one address's TLS handshakes."""
 ROOT_USER = 0
-ADMIN, VIEWER = (AccessGrant(role=AccessRole.ADMIN),), (AccessGrant(role=AccessRole.VIEWER),)
+ADMIN = (AccessGrant(role=AccessRole.ADMIN),)
+VIEWER = (AccessGrant(role=AccessRole.VIEWER),)
 TOKEN_FILE_PRINCIPAL = Principal("token-file", ADMIN)
 AUTHENTICATION_HINT = (
     "send 'Authorization: Bearer …' (the CLI reads SWARMLET_TOKEN) with a token from 'swarmlet auth token', run "
@@ -61,7 +62,8 @@ class Unauthenticated(web.HTTPUnauthorized):
 
     def __init__(self, cause: str, hint: str = "") -> None:
         super().__init__(text=f"{cause}: {hint}" if hint else cause, headers={"WWW-Authenticate": "Bearer"})
-        self.cause, self.hint = cause, hint
+        self.cause = cause
+        self.hint = hint
 
 
 def credential_digest(credential: bytes) -> str:
@@ -78,15 +80,13 @@ class Authenticator:
         """Create the authenticator. `token` is the content of `api.token_file`."""
         self.token_authenticators: list[TokenAuthenticator] = []
         self.sessions = sessions
-        self._agent, self.tls, self.connections = agent, tls, ConnectionLimiter()
-        self._requests, self._failures = (
-            RateLimiter(requests_per_s),
-            RateLimiter(requests_per_s * FAILURE_RATE_FRACTION),
-        )
-        self._handshakes, self._reports = (
-            RateLimiter(requests_per_s * FAILURE_RATE_FRACTION),
-            RateLimiter(REPORTS_PER_S),
-        )
+        self._agent = agent
+        self.tls = tls
+        self.connections = ConnectionLimiter()
+        self._requests = RateLimiter(requests_per_s)
+        self._failures = RateLimiter(requests_per_s * FAILURE_RATE_FRACTION)
+        self._handshakes = RateLimiter(requests_per_s * FAILURE_RATE_FRACTION)
+        self._reports = RateLimiter(REPORTS_PER_S)
         self._file_digest = credential_digest(token.encode()) if token else ""
 
     async def authenticate(self, caller: ApiCaller, headers: Mapping[str, str]) -> Principal:

@@ -37,12 +37,15 @@ from swarmlet.outbound.rules import OutboundRules
 
 SESSIONS_FILE = "dashboard-sessions"
 CSRF_HEADER = "Swarmlet-Csrf"
-LINK_PREFIX, SESSION_PREFIX = "link ", "session "
+LINK_PREFIX = "link "
+SESSION_PREFIX = "session "
 """Prefixes of secrets, so that a link cannot be used as a session."""
-SECRET_BYTES, NONCE_BYTES = 32, 12
+SECRET_BYTES = 32
+NONCE_BYTES = 12
 RECORDS_MAX = 512
 SAVE_TIMEOUT_S = 5.0
-REFRESH_AFTER_FRACTION, REFRESH_RETRY_S = 0.75, 10.0
+REFRESH_AFTER_FRACTION = 0.75
+REFRESH_RETRY_S = 10.0
 log = structlog.get_logger()
 
 
@@ -99,7 +102,9 @@ class BrowserSessions:
 
     def __init__(self, path: Path | None, outbound: OutboundRules) -> None:
         """Create an empty table. Without `path`, logins end with the process."""
-        self._path, self._saving, self._scope = path, asyncio.Lock(), TaskScope("dashboard sessions")
+        self._path = path
+        self._saving = asyncio.Lock()
+        self._scope = TaskScope("dashboard sessions")
         self._outbound = outbound
         self._records: dict[bytes, _Record] = {}
         self._renewals: dict[str, asyncio.Task[None]] = {}
@@ -138,7 +143,8 @@ class BrowserSessions:
 
     async def store(self, secret: str, owner: str, login: BrowserLogin) -> None:
         """Store a login. If the table is full, the principal with the most logins loses its oldest."""
-        nonce, now = secrets.token_bytes(NONCE_BYTES), time.time()
+        nonce = secrets.token_bytes(NONCE_BYTES)
+        now = time.time()
         ciphertext = AESGCM(_derive(secret, b"key")).encrypt(nonce, msgspec.msgpack.encode(login), None)
         records = self._records = {key: record for key, record in self._records.items() if record.expires_at > now}
         records[_derive(secret, b"id")] = _Record(owner, login.expires_at, nonce, ciphertext)

@@ -56,7 +56,8 @@ class ApiCaller(Struct, frozen=True):
             # Only root and the agent's user are admitted, so the name that the relay gives itself can be believed.
             relay = RELAY_ADDRESS.fullmatch(name) if isinstance(name, bytes) else None
             return cls(f"ssh:{relay[1].decode()}" if relay else "unix", user=PEER_CREDENTIALS.unpack(credentials)[1])
-        address, tls = transport.get_extra_info("peername"), transport.get_extra_info("ssl_object")
+        address = transport.get_extra_info("peername")
+        tls = transport.get_extra_info("ssl_object")
         source = address[0].removeprefix(IPV4_MAPPED) if address else ""
         return cls(
             source,
@@ -73,7 +74,8 @@ TUNNELS = web.AppKey[WeakSet[asyncio.Task[None]]]("tunnels")
 
 def check_browser_headers(caller: ApiCaller, headers: Mapping[str, str]) -> None:
     """Raise `HTTPForbidden` for a cross-site or DNS-rebinding request from a browser."""
-    host, origin = headers.get("Host", ""), headers.get("Origin")
+    host = headers.get("Host", "")
+    origin = headers.get("Origin")
     if caller.user is not None and not _is_local(host):
         raise web.HTTPForbidden(text=f"the Host header is {host!r}; this socket only accepts 'localhost'")
     if origin is not None and (not host or origin.partition("://")[2] != host):

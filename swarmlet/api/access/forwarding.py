@@ -165,7 +165,8 @@ class _TransferClient:
     """The client's end of `API_TRANSFER`. It sends body chunks and an empty message, and receives a response."""
 
     def __init__(self, request: web.Request) -> None:
-        self._request, self.response = request, web.StreamResponse()
+        self._request = request
+        self.response = web.StreamResponse()
         self._chunks = self._read_body()
 
     async def accept(self) -> None:
@@ -204,7 +205,8 @@ class ForwardedRequestHandler:
     """The voter's handler for forwarded requests. It yields the status and headers, then body chunks."""
 
     def __init__(self, agent: AgentContext, server: Callable[[], asyncio.Protocol]) -> None:
-        self._agent, self._server = agent, server
+        self._agent = agent
+        self._server = server
         self._open = Counter[NodeId]()
 
     async def serve_session(self, worker: NodeId, forwarded: ForwardedRequest, channel: Channel) -> None:

@@ -33,10 +33,12 @@ class MemoryConnection(asyncio.Transport):
     def __init__(self, server: asyncio.Protocol, caller: ApiCaller, channel: Channel | None = None) -> None:
         """Create the transport. `channel` leads to the client if the request opens a session."""
         super().__init__({"caller": caller, "channel": channel})
-        self._server, self._parser = server, HttpResponseParser(self)
+        self._server = server
+        self._parser = HttpResponseParser(self)
         self._headers: dict[str, str] = {}
         self._parts: deque[bytes] = deque()
-        self._changed, self._wants_input = asyncio.Event(), asyncio.Event()
+        self._changed = asyncio.Event()
+        self._wants_input = asyncio.Event()
         self._wants_input.set()
         self._is_closed = self._is_complete = self._is_paused = self._is_head = False
 

@@ -48,7 +48,8 @@ def outdated_credentials(state: ClusterState, *, after_rotation: bool = False) -
     """Return the names of credentials whose root is too many rotations old to verify the API's certificate."""
     if not (roots := list_root_cas(state)):
         return set()
-    signing, issued = roots[0].value, state.tables[CREDENTIALS].by["root"]
+    signing = roots[0].value
+    issued = state.tables[CREDENTIALS].by["root"]
     earlier = issued.keys() - {"", signing.certificate}
     chain = signing.cross_signed[: CROSS_SIGNED_MAX - 1] if after_rotation else signing.cross_signed
     return {name for root in find_roots_without_cross_signature(earlier, chain) for name in issued[root]}
@@ -60,11 +61,15 @@ class ApiTls:
     def __init__(
         self, settings: ApiSettings, state: Callable[[], ClusterState], issuer: ApiCertificates | None = None
     ) -> None:
-        self._settings, self._state, self._issuer = settings, state, issuer
+        self._settings = settings
+        self._state = state
+        self._issuer = issuer
         self._renewing = asyncio.Lock()
         self._chain = b""
         """The certificate chain and its private key, in PEM."""
-        self._signed_under, self._signed_at, self._checked_at = "", -inf, -inf
+        self._signed_under = ""
+        self._signed_at = -inf
+        self._checked_at = -inf
         self._context: ssl.SSLContext | None = None
         self._context_inputs: tuple[bytes, set[str]] = (b"", set())
         self._problem = ""
@@ -104,13 +109,15 @@ class ApiTls:
                 except (OSError, SwarmletError) as error:
                     if str(error) != self._problem:
                         log.warning("api_certificate_renewal_failed", error=str(error))
-                    self._problem, self._checked_at = str(error), time.monotonic()
+                    self._problem = str(error)
+                    self._checked_at = time.monotonic()
         if self._chain:
             self._install_chain(self._chain)
         return self._context
 
     async def _renew(self) -> None:
-        settings, root = self._settings, self.signing_ca_certificate
+        settings = self._settings
+        root = self.signing_ca_certificate
         if settings.cert_file is not None and settings.key_file is not None:
             self._install_chain(await asyncio.to_thread(_read_files, settings.cert_file, settings.key_file))
             self._checked_at = time.monotonic()
@@ -122,19 +129,23 @@ class ApiTls:
                 signed_under, chain = await self._issuer.obtain(key.public_key())
                 self._install_chain(chain.encode() + key_pem(key))
                 # Host clock: it is compared with the same clock above.
-                self._signed_under, self._signed_at = signed_under, time.time()
+                self._signed_under = signed_under
+                self._signed_at = time.time()
 
     def _install_chain(self, chain: bytes) -> None:
         roots = ca_roots_in_use(self._state())
         if (chain, roots) == self._context_inputs:
             return
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.minimum_version, context.num_tickets = ssl.TLSVersion.TLSv1_3, 0
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.num_tickets = 0
         load_chain_from_memory(context, chain)
         if roots:
             context.verify_mode = ssl.CERT_OPTIONAL
             context.load_verify_locations(cadata="".join(roots))
-        self._chain, self._context, self._context_inputs = chain, context, (chain, roots)
+        self._chain = chain
+        self._context = context
+        self._context_inputs = (chain, roots)
 
 
 def _read_files(certificates: Path, key: Path) -> bytes:

@@ -20,7 +20,8 @@ from swarmlet.outbound.rules import OutboundRules
 DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
 PENDING_CODES = ("authorization_pending", "slow_down")
 SLOW_DOWN_S = 5.0
-INTERVAL_S_MIN, WAIT_S_MAX = 0.1, 1_800.0
+INTERVAL_S_MIN = 0.1
+WAIT_S_MAX = 1_800.0
 FAILURES_MAX = 3
 """The limit on consecutive failed polls."""
 
@@ -66,7 +67,9 @@ async def log_in(
     provider = await discover_provider(outbound, client)
     code = await request_device_code(outbound, client, provider)
     show(code)
-    url, interval_s, failures = provider.token_endpoint, max(code.interval, INTERVAL_S_MIN), 0
+    url = provider.token_endpoint
+    interval_s = max(code.interval, INTERVAL_S_MIN)
+    failures = 0
     deadline = time.monotonic() + min(code.expires_in, WAIT_S_MAX)
     while time.monotonic() + interval_s < deadline:
         await sleep(interval_s)
@@ -75,9 +78,11 @@ async def log_in(
         except OAuthGrantRefused as refused:
             if refused.code not in PENDING_CODES:
                 raise
-            interval_s, failures = interval_s + (SLOW_DOWN_S if refused.code == "slow_down" else 0), 0
+            interval_s = interval_s + (SLOW_DOWN_S if refused.code == "slow_down" else 0)
+            failures = 0
         except RequestFailed:
-            interval_s, failures = interval_s * 2, failures + 1
+            interval_s = interval_s * 2
+            failures = failures + 1
             if failures >= FAILURES_MAX:
                 raise
         else:

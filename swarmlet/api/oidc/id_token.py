@@ -77,7 +77,8 @@ class IdToken:
 
     def principal(self, provider: OidcProvider, now: float) -> Principal:
         """Validate the claims and return the principal. Verify the signature first. Raises `IdTokenRefused`."""
-        claims, client = self._claims, provider.client
+        claims = self._claims
+        client = provider.client
         audience = {claims.aud} if isinstance(claims.aud, str) else set(claims.aud)
         if claims.iss != client.issuer:
             raise IdTokenRefused(f"its issuer is not {client.issuer}")

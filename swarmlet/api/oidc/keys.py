@@ -21,7 +21,9 @@ from swarmlet.outbound.errors import RequestFailed
 from swarmlet.outbound.http import fetch
 from swarmlet.outbound.rules import OutboundRules
 
-FRESH_S, PAUSE_S, USABLE_S = 300.0, 5.0, 3_600.0
+FRESH_S = 300.0
+PAUSE_S = 5.0
+USABLE_S = 3_600.0
 KEYS_MAX = 32
 log = structlog.get_logger()
 
@@ -55,7 +57,8 @@ class SigningKeyCache:
         is_signed = self._has_signed(token, monotonic)
         if not is_signed or monotonic - self._fetched_at >= FRESH_S:
             if self._fetching is None and monotonic - self._tried_at >= PAUSE_S:
-                self._tried_at, self._fetching = monotonic, asyncio.create_task(self._fetch(monotonic))
+                self._tried_at = monotonic
+                self._fetching = asyncio.create_task(self._fetch(monotonic))
             if self._fetching is not None and not (is_signed and self._has_failed):
                 await asyncio.wait([self._fetching])
                 is_signed = self._has_signed(token, monotonic)

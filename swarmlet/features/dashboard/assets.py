@@ -63,7 +63,8 @@ async def serve_file(request: web.Request) -> web.Response:
     if headers["ETag"] in request.headers.get("If-None-Match", ""):
         return web.Response(status=304, headers=headers)
     if "gzip" in request.headers.get("Accept-Encoding", ""):
-        content, headers["Content-Encoding"] = await asyncio.to_thread(_compress, content), "gzip"
+        content = await asyncio.to_thread(_compress, content)
+        headers["Content-Encoding"] = "gzip"
     media_type = MEDIA_TYPES.get(path.suffix, "text/plain")
     headers["Content-Length"] = str(len(content))
     return web.Response(body=_yield_pieces(content), headers=headers, content_type=media_type, charset="utf-8")

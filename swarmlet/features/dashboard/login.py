@@ -28,7 +28,8 @@ from swarmlet.model.access import Permission
 from swarmlet.model.oidc import OidcClient
 
 SESSION_TTL_S = 12 * 3600
-BODY_BYTES_MAX, ORIGIN_CHARS_MAX = 16 * 1024, 300
+BODY_BYTES_MAX = 16 * 1024
+ORIGIN_CHARS_MAX = 300
 LOGINS_PER_S = 3.0
 """The rate limit per address. Each attempt may cost a disk write or a request to the OIDC provider."""
 LOGIN_LIMITER = web.AppKey("login limiter", RateLimiter)
@@ -75,7 +76,9 @@ async def start_oidc_login(request: web.Request) -> web.Response:
 @requires(ANONYMOUS)
 async def log_in(request: web.Request) -> web.Response:
     """Exchange a credential for a session cookie and its CSRF token."""
-    origin, agent, gate = _admit_login(request), request.app[AGENT], request.app[AUTHENTICATOR]
+    origin = _admit_login(request)
+    agent = request.app[AGENT]
+    gate = request.app[AUTHENTICATOR]
     try:
         login = await _obtain_credential(request)
     except device_flow.OAuthGrantRefused as refused:
@@ -95,13 +98,15 @@ async def log_in(request: web.Request) -> web.Response:
         login = replace(login, renewal=replace(login.renewal, interval_s=interval_s, due_at=now + interval_s))
     # Cookies ignore ports, so the name must tell apart the dashboards on one host name.
     site = hashlib.sha256(f"{agent.node_id} {origin}".encode()).hexdigest()[:12]
-    csrf_token, cookie = f"{site}.{secrets.token_hex(sessions.SECRET_BYTES)}", secrets.token_hex(sessions.SECRET_BYTES)
+    csrf_token = f"{site}.{secrets.token_hex(sessions.SECRET_BYTES)}"
+    cookie = secrets.token_hex(sessions.SECRET_BYTES)
     await gate.sessions.remove(sessions.read_session_secret(request.headers) or "")
     login = replace(login, origin=origin, expires_at=now + SESSION_TTL_S)
     await gate.sessions.store(f"{sessions.SESSION_PREFIX}{csrf_token} {cookie}", principal.name, login)
     record_request(agent.audit, principal, request[CALLER].source, "POST", request.path, "done", reason="log in")
     response = web.json_response({"csrf_token": csrf_token}, headers=NO_STORE)
-    name, is_secure = sessions.format_cookie_name(csrf_token), origin.startswith("https://")
+    name = sessions.format_cookie_name(csrf_token)
+    is_secure = origin.startswith("https://")
     response.set_cookie(name, cookie, max_age=SESSION_TTL_S, httponly=True, samesite="Strict", secure=is_secure)
     return response
 
@@ -148,7 +153,8 @@ async def _obtain_credential(request: web.Request) -> sessions.BrowserLogin:
     except TimeoutError:
         raise web.HTTPRequestTimeout from None
     if body.link:
-        table, secret = request.app[AUTHENTICATOR].sessions, sessions.LINK_PREFIX + body.link
+        table = request.app[AUTHENTICATOR].sessions
+        secret = sessions.LINK_PREFIX + body.link
         if (login := table.find(secret)) is None:
             raise Unauthenticated("this link was used, has expired or is for another node: run 'swarmlet dashboard'")
         await table.remove(secret)

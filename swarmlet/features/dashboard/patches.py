@@ -32,7 +32,8 @@ def compute_patch(before: bytes, after: bytes) -> dict[str, object] | None:
 
 def is_same_content(before: bytes, after: bytes) -> bool:
     """Return True if two responses are equal, ignoring the store revision of a listing."""
-    old, new = _split_fields(before), _split_fields(after)
+    old = _split_fields(before)
+    new = _split_fields(after)
     return old.get("items") == new["items"] if new.keys() == {"revision", "items"} else before == after
 
 

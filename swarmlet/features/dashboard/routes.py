@@ -37,7 +37,8 @@ async def create_dashboard_link(call: Call) -> DashboardLink:
     """Create a single-use link that logs a browser in to this node's dashboard with the caller's credential."""
     if read_csrf_token(call.request.headers) is not None:
         raise web.HTTPForbidden(text="a dashboard session cannot extend itself: run 'swarmlet dashboard'")
-    secret, caller = secrets.token_hex(SECRET_BYTES), call.request[CALLER]
+    secret = secrets.token_hex(SECRET_BYTES)
+    caller = call.request[CALLER]
     login = BrowserLogin(
         # Host clock: only this node can redeem the link.
         time.time() + LINK_TTL_S,
@@ -46,7 +47,8 @@ async def create_dashboard_link(call: Call) -> DashboardLink:
         caller.user,
     )
     await call.request.app[AUTHENTICATOR].sessions.store(LINK_PREFIX + secret, call.principal.name, login)
-    path, local_url = f"{DASHBOARD_ROOT}#login={secret}", _format_local_url(call.request.app.get(LISTEN_ADDRESS))
+    path = f"{DASHBOARD_ROOT}#login={secret}"
+    local_url = _format_local_url(call.request.app.get(LISTEN_ADDRESS))
     return DashboardLink(path=path, ttl_s=LINK_TTL_S, local_url=local_url)
 
 

@@ -20,13 +20,16 @@ from swarmlet.api.schema import JSON
 from swarmlet.features.dashboard.patches import compute_patch, is_same_content
 from swarmlet.features.dashboard.subrequests import SessionClient, SubrequestFailed
 
-REST_S_MIN, REST_S_MAX, REST_FACTOR = 0.25, 10.0, 2.0
+REST_S_MIN = 0.25
+REST_S_MAX = 10.0
+REST_FACTOR = 2.0
 FAN_OUT_PATHS = re.compile(r"/v1/(diagnose|crashes|audit|doctor|traffic|metrics|voters|tasks/[^/]+/snapshot)")
 FAN_OUT_REST_FACTOR = 12
 """How much longer a watch rests if its route queries other nodes."""
 POLL_INTERVAL_S = 5.0
 """Responses also depend on the time and on other nodes, for which there is no change signal."""
-TURN_S_MAX, REQUEST_TIMEOUT_S = 0.03, 30.0
+TURN_S_MAX = 0.03
+REQUEST_TIMEOUT_S = 30.0
 FINAL_STATUSES = (400, 403, 406)
 """Not retried: each denial is audited, and a change of roles closes the WebSocket."""
 Message = dict[str, object]
@@ -38,13 +41,15 @@ class _Watch:
     task: asyncio.Task[None]
 
     def __init__(self) -> None:
-        self.changed, self.version = ChangeSignal(), 0
+        self.changed = ChangeSignal()
+        self.version = 0
         self.snapshot: Message = {}
         self.update: Message = {}
         """The message for a tab that has the previous version."""
 
     def publish(self, snapshot: Message, patch: Message | None = None) -> None:
-        self.snapshot, self.update = snapshot, {"patch": patch} if patch else snapshot
+        self.snapshot = snapshot
+        self.update = {"patch": patch} if patch else snapshot
         self.version += 1
         self.changed.notify()
 
@@ -53,7 +58,9 @@ class Watches:
     """The active watches of all sessions on this node."""
 
     def __init__(self, agent: AgentContext) -> None:
-        self._agent, self._turn, self._scope = agent, asyncio.Lock(), TaskScope("dashboard watches")
+        self._agent = agent
+        self._turn = asyncio.Lock()
+        self._scope = TaskScope("dashboard watches")
         self._watches: dict[tuple[SessionClient, str], _Watch] = {}
 
     async def close(self, _app: web.Application) -> None:
@@ -79,7 +86,8 @@ class Watches:
                 self._watches.pop((client, path)).task.cancel()
 
     async def _keep_current(self, watch: _Watch, client: SessionClient, path: str) -> None:
-        factor, before = FAN_OUT_REST_FACTOR if FAN_OUT_PATHS.match(path) else 1, b""
+        factor = FAN_OUT_REST_FACTOR if FAN_OUT_PATHS.match(path) else 1
+        before = b""
         with subscribe_to_signals(self._agent.consensus.applied, self._agent.membership.changed) as changed:
             while True:
                 try:

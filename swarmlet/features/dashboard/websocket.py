@@ -30,11 +30,13 @@ from swarmlet.features.dashboard.watches import Message, Watches
 from swarmlet.features.nodes.schema.cluster import EVENTS_TYPE
 from swarmlet.model.access import Permission
 
-HEARTBEAT_S, PING_S = 5.0, 40.0
+HEARTBEAT_S = 5.0
+PING_S = 40.0
 """Scripts cannot see pings, so the tab gets heartbeat messages. Pings detect a dead tab."""
 CHANNELS_MAX = 1024
 """The limit for one principal, over all its tabs."""
-MESSAGE_BYTES_MAX, INPUT_BYTES_MAX = 32 * 1024, 1024 * 1024
+MESSAGE_BYTES_MAX = 32 * 1024
+INPUT_BYTES_MAX = 1024 * 1024
 OUTPUT_BYTES_PER_S = 1024 * 1024
 """The limit on a tab's logs, and separately on its terminals. Browsers buffer messages without backpressure."""
 COMMAND_INTERVAL_S = 0.002
@@ -55,7 +57,8 @@ class SocketHub:
     """The state that all WebSockets share."""
 
     def __init__(self, agent: AgentContext) -> None:
-        self.watches, self.channel_counts = Watches(agent), Counter[str]()
+        self.watches = Watches(agent)
+        self.channel_counts = Counter[str]()
         self.transports: set[asyncio.Transport] = set()
 
     async def disconnect(self, _app: web.Application) -> None:
@@ -100,7 +103,9 @@ class _Terminal:
     """The tab's end of an exec session, as a `Channel`."""
 
     def __init__(self, send: Callable[[bytes], Awaitable[None]]) -> None:
-        self._send, self._input, self._input_bytes = send, asyncio.Queue[bytes](), 0
+        self._send = send
+        self._input = asyncio.Queue[bytes]()
+        self._input_bytes = 0
 
     def offer(self, frame: bytes) -> bool:
         """Queue a frame from the tab. Return False if too much is queued."""
@@ -124,9 +129,14 @@ class _Tab:
     """One WebSocket and its open channels."""
 
     def __init__(self, hub: SocketHub, socket: web.WebSocketResponse, client: SessionClient, owner: str) -> None:
-        self._hub, self._socket, self._client, self._owner = hub, socket, client, owner
-        self._scope, self._sending = TaskScope("dashboard tab"), asyncio.Lock()
-        self._stream_pacer, self._terminal_pacer = _Pacer(), _Pacer()
+        self._hub = hub
+        self._socket = socket
+        self._client = client
+        self._owner = owner
+        self._scope = TaskScope("dashboard tab")
+        self._sending = asyncio.Lock()
+        self._stream_pacer = _Pacer()
+        self._terminal_pacer = _Pacer()
         self._channels: dict[int, asyncio.Task[None]] = {}
         self._terminals: dict[int, _Terminal] = {}
 

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from swarmlet.node.runtime.podman.sessions.serving import PodmanSessions
 
 SESSION_RPC = DuplexRpc("node.session", AuthorizedSessionRequest, TrustLevel.VOTER)
-SESSIONS_MAX, STACK_SESSIONS_MAX = 160, 40
+SESSIONS_MAX = 160
+STACK_SESSIONS_MAX = 40
 CONNECT_TIMEOUT_S = 2.0
 LOOPBACKS = {socket.AF_INET: LOOPBACK, socket.AF_INET6: "::1"}
 
@@ -35,7 +36,9 @@ class NodeSessions:
     """Server for exec, attach, debug, copy and port-forward sessions on this node."""
 
     def __init__(self, node_loop: NodeReconciler, runtime: Runtime, folder: Path) -> None:
-        self._node_loop, self._runtime, self._folder = node_loop, runtime, folder
+        self._node_loop = node_loop
+        self._runtime = runtime
+        self._folder = folder
         self._engine: Callable[[Path], PodmanSessions] | None = getattr(runtime, "sessions", None)
         self._open = Counter[str]()
         self._is_swept = asyncio.Event()
@@ -122,7 +125,8 @@ async def _connect_socket(sock: socket.socket, host: str, port: int) -> socket.s
 
 async def _relay(connected: socket.socket, channel: Channel) -> None:
     """Relay data until both directions have closed."""
-    loop, input_ended = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    input_ended = asyncio.Event()
 
     async def to_task() -> None:
         with suppress(OSError):  # the task stopped reading; still deliver its response

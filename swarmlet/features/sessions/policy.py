@@ -42,7 +42,8 @@ async def admit_debug_container(
     """Check a debug container against the policy and return its task template. Raises `AdmissionError`."""
     if ImageReference.parse(request.image) is None:
         raise SessionFailed(f"{quote_for_message(request.image)} is not a registry image; expected REGISTRY/NAME:TAG")
-    own, stack = task.template, StackName(task.service.partition(".")[0])
+    own = task.template
+    stack = StackName(task.service.partition(".")[0])
     if not may_pull_image(principal, stack, request.image):
         message = f"{principal.name} may not use {request.image}: ask for the permission 'inspect' on its stack"
         raise AdmissionError(AdmissionRefusal("other-stack", task.key, message, RefusalKind.FORBIDDEN))

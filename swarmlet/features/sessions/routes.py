@@ -46,7 +46,8 @@ from swarmlet.node.exec.requests import (
 )
 from swarmlet.workloads.admission.refusals import require_service
 
-FORWARD_TIMEOUT_S, FORWARD_ATTEMPTS_MAX = 5.0, 3
+FORWARD_TIMEOUT_S = 5.0
+FORWARD_ATTEMPTS_MAX = 3
 READY_TIMEOUT_S = 10.0
 """How long a forwarded connection waits for a ready task, for example during a stop-first rollout."""
 
@@ -57,13 +58,15 @@ class SessionRelay:
     """Relays a client's session channel to a task's node, and tracks acceptance and the exit code."""
 
     def __init__(self, call: Call, client: Channel) -> None:
-        self._call, self._client = call, client
+        self._call = call
+        self._client = client
         self.accepted_by = ""
         self.exit_code: int | None = None
 
     async def run(self, task: Task, order: AuthorizedSessionRequest, within_s: float) -> None:
         """Relay the session until it ends. The node must accept it within `within_s`."""
-        self._task, node = task, self._call.agent.take_snapshot().node_name(task.node)
+        self._task = task
+        node = self._call.agent.take_snapshot().node_name(task.node)
         try:
             async with asyncio.timeout(within_s) as self._deadline:
                 await self._call.request.app[NETWORK].duplex(task.node, SESSION_RPC, order, self)
@@ -95,7 +98,8 @@ class SessionRelay:
 @routes.handle(endpoints.EXEC_IN_TASK)
 async def execute(call: Call[ExecRequest]) -> web.Response:
     """Run a command in the task's container. A different `user` must be allowed by the stack's security policy."""
-    task, request = await _task(call), call.body
+    task = await _task(call)
+    request = call.body
     if request.user:
         await call.catch_up()
         admit_exec_user(call.state, task, request.user, call.now())
@@ -107,7 +111,8 @@ async def execute(call: Call[ExecRequest]) -> web.Response:
 @routes.handle(endpoints.ATTACH_TO_TASK)
 async def attach(call: Call[AttachRequest]) -> web.Response:
     """Attach to the input and output of the task's main process."""
-    task, request = await _task(call), call.body
+    task = await _task(call)
+    request = call.body
     options = task.template.options
     if request.stdin and not options.stdin_open:
         raise SessionFailed(f"{task.service} does not keep stdin open: omit -i, or deploy it with 'stdin_open: true'")
@@ -123,7 +128,8 @@ async def attach(call: Call[AttachRequest]) -> web.Response:
 @routes.handle(endpoints.DEBUG_TASK)
 async def debug(call: Call[DebugRequest]) -> web.Response:
     """Run a debug container in the task's network and PID namespaces. Also requires the `deploy` permission."""
-    task, request = await _task(call), call.body
+    task = await _task(call)
+    request = call.body
     await call.catch_up()
     template = await admit_debug_container(call.agent, call.principal, task, request)
     await _copy_image_to_worker(call.agent, task.node, template.image)
@@ -135,21 +141,24 @@ async def debug(call: Call[DebugRequest]) -> web.Response:
 @routes.handle(endpoints.DOWNLOAD_FROM_TASK)
 async def download(call: Call[DownloadRequest]) -> web.Response:
     """Copy files out of the task's container as a tar archive."""
-    task, request = await _task(call), call.body
+    task = await _task(call)
+    request = call.body
     return await _run_task_session(call, task, AuthorizedSessionRequest(task=task.id, download=request), request.path)
 
 
 @routes.handle(endpoints.UPLOAD_TO_TASK)
 async def upload(call: Call[UploadRequest]) -> web.Response:
     """Copy a tar archive of files into the task's container."""
-    task, request = await _task(call), call.body
+    task = await _task(call)
+    request = call.body
     return await _run_task_session(call, task, AuthorizedSessionRequest(task=task.id, upload=request), request.path)
 
 
 @routes.handle(endpoints.FORWARD_TO_TASK)
 async def forward_to_task(call: Call[ForwardRequest]) -> web.Response:
     """Forward one TCP connection to a port of the task."""
-    task, request = await _task(call), call.body
+    task = await _task(call)
+    request = call.body
     return await _run_task_session(
         call, task, AuthorizedSessionRequest(task=task.id, forward=request), f"port {request.port}"
     )
@@ -158,7 +167,8 @@ async def forward_to_task(call: Call[ForwardRequest]) -> web.Response:
 @routes.handle(endpoints.FORWARD_TO_SERVICE)
 async def forward_to_service(call: Call[ForwardRequest]) -> web.Response:
     """Forward one TCP connection to a ready task of the service, trying others if it fails to connect."""
-    agent, service = call.agent, ServiceId(call.path["service"])
+    agent = call.agent
+    service = ServiceId(call.path["service"])
     request = call.body
     require_service(agent.consensus.replica.state, service)
 
@@ -208,7 +218,8 @@ async def _task(call: Call) -> Task:
 
 async def _copy_image_to_worker(agent: AgentContext, node: NodeId, name: str) -> None:
     """Send an image to a worker, which may fetch only the images of its tasks. The pull reports any failure."""
-    state, distributor = agent.consensus.replica.state, agent.get(ImageServices).distributor
+    state = agent.consensus.replica.state
+    distributor = agent.get(ImageServices).distributor
     if state.role_of(node) is NodeRole.VOTER or (image := find_image(state, name)) is None:
         return
     with suppress(SwarmletError, TimeoutError):
@@ -242,7 +253,8 @@ async def _run_audited_session(
         record_request(audit, call.principal, source, call.request.method, call.request.path, outcome, reason=reason)
 
     async def converse(client: Channel) -> None:
-        session, began = SessionRelay(call, client), time.monotonic()
+        session = SessionRelay(call, client)
+        began = time.monotonic()
         record("done", f"session begins: {description}")
         await audit.flush()
         try:

@@ -78,11 +78,19 @@ class TasksComponent(AgentComponent):
 
     def __init__(self, agent: AgentContext) -> None:
         cluster = agent.get(ClusterComponent)
-        config, runtime, bundles = cluster.config, agent.get(Runtime), agent.get(ImageServices).bundles
-        secrets, volumes = agent.get(SecretsComponent), agent.get(VolumesComponent)
-        self._config, self._cluster, self.runtime = config, cluster, runtime
+        config = cluster.config
+        runtime = agent.get(Runtime)
+        bundles = agent.get(ImageServices).bundles
+        secrets = agent.get(SecretsComponent)
+        volumes = agent.get(VolumesComponent)
+        self._config = config
+        self._cluster = cluster
+        self.runtime = runtime
         self.ranges = ranges = address_ranges(config)
-        data, network, membership, consensus = cluster.data, cluster.network, cluster.membership, cluster.consensus
+        data = cluster.data
+        network = cluster.network
+        membership = cluster.membership
+        consensus = cluster.consensus
         has_containers = config.runtime.kind == "podman"
         files = SecretFiles(secrets_tmpfs_dir(cluster.node_id, not has_containers), not has_containers)
         self.bundles = BundleCache(data.path / "bundles", bundles)
@@ -189,7 +197,8 @@ class TasksComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        cluster, changed = self._cluster, self._cluster.consensus.replica.changed
+        cluster = self._cluster
+        changed = self._cluster.consensus.replica.changed
         return [
             self.evidence.run,
             self.exclusive.run,
@@ -225,7 +234,8 @@ class TasksComponent(AgentComponent):
 
     @override
     def problems(self) -> list[str]:
-        state, node_id = self._cluster.state, self._cluster.node_id
+        state = self._cluster.state
+        node_id = self._cluster.node_id
         problems = [
             *self._startup_problems(),
             *self.loop.problems(),
@@ -310,7 +320,8 @@ class TasksComponent(AgentComponent):
 
     async def _catch_up(self) -> None:
         """Wait until a leader has confirmed this node's state. If none responds, resume the last known tasks."""
-        consensus, resume_at = self._cluster.consensus, time.monotonic() + LEADER_WAIT_S
+        consensus = self._cluster.consensus
+        resume_at = time.monotonic() + LEADER_WAIT_S
         while True:
             try:
                 await consensus.read_barrier()

@@ -19,7 +19,8 @@ class NodeFactsPublisher:
     """Publishes this node's capacity, labels, cached images and floating IPs through gossip."""
 
     def __init__(self, config: Config, membership: Memberlist) -> None:
-        self._config, self._offered = config, allocatable_resources(config)
+        self._config = config
+        self._offered = allocatable_resources(config)
         self._membership = membership
         self._cache: CacheKeys = ()
         self._prepulls: dict[str, str] | None = {} if config.runtime.kind == "podman" else None

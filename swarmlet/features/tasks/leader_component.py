@@ -23,9 +23,11 @@ class LeaderComponent(AgentComponent):
     """Runs the controllers while this node leads, and votes on node failures while it is a voter."""
 
     def __init__(self, agent: AgentContext) -> None:
-        cluster, tasks = agent.get(ClusterComponent), agent.get(TasksComponent)
+        cluster = agent.get(ClusterComponent)
+        tasks = agent.get(TasksComponent)
         config = cluster.config
-        consensus, membership = cluster.consensus, cluster.membership
+        consensus = cluster.consensus
+        membership = cluster.membership
         self._membership = membership
         self._ranges = tasks.ranges
         self._failure_quorum = FailureQuorum(consensus, membership, cluster.network)

@@ -33,10 +33,15 @@ class NetworkComponent(AgentComponent):
     """Starts this host's data plane, and keeps its routes, credentials and trusted peers current."""
 
     def __init__(self, agent: AgentContext) -> None:
-        cluster, tasks = agent.get(ClusterComponent), agent.get(TasksComponent)
+        cluster = agent.get(ClusterComponent)
+        tasks = agent.get(TasksComponent)
         config = cluster.config
-        self._config, self._cluster, self._tasks = config, cluster, tasks
-        network, membership, consensus = cluster.network, cluster.membership, cluster.consensus
+        self._config = config
+        self._cluster = cluster
+        self._tasks = tasks
+        network = cluster.network
+        membership = cluster.membership
+        consensus = cluster.consensus
         self._version = protocol_version(running_release_id() or swarmlet.__version__)
         self.data_plane = DataPlaneController(
             cluster.data.path,
@@ -78,7 +83,8 @@ class NetworkComponent(AgentComponent):
 
     @override
     def configure(self, config: Config) -> None:
-        self._config, self.data_plane.ingress_ports = config, config.ingress.ports
+        self._config = config
+        self.data_plane.ingress_ports = config.ingress.ports
         self.data_plane.reconfigure(self._describe_data_plane(config))
 
     @override
@@ -87,7 +93,9 @@ class NetworkComponent(AgentComponent):
 
     @override
     def loops(self) -> list[Loop]:
-        cluster, consensus, membership = self._cluster, self._cluster.consensus, self._cluster.membership
+        cluster = self._cluster
+        consensus = self._cluster.consensus
+        membership = self._cluster.membership
         return [
             self._follow_credentials,
             *([partial(keep_voters_connected, consensus, cluster.network)] if self._config.ingress.vip else ()),

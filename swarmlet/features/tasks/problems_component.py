@@ -25,7 +25,9 @@ class NodeProblemsComponent(AgentComponent):
     """Publishes this node's problems and readings whenever they change."""
 
     def __init__(self, agent: AgentContext) -> None:
-        self._agent, self._tasks, self._reports = agent, agent.get(NodeReconciler), agent.get(DataPlaneReports)
+        self._agent = agent
+        self._tasks = agent.get(NodeReconciler)
+        self._reports = agent.get(DataPlaneReports)
         self.readings: Callable[[], NodeAlertReadings] = NodeAlertReadings
         """Returns the measurements that alert rules need. The alerts feature sets it."""
 
@@ -34,11 +36,14 @@ class NodeProblemsComponent(AgentComponent):
         return [self._publish_changes]
 
     async def _publish_changes(self) -> None:
-        agent, published, disk_failed_at = self._agent, NodeProblems(), -inf
+        agent = self._agent
+        published = NodeProblems()
+        disk_failed_at = -inf
         while True:
             if not agent.consensus.is_participating:
                 disk_failed_at = time.monotonic()
-            firewall, disk = self._reports.firewall_problems, agent.consensus.disk_problems()
+            firewall = self._reports.firewall_problems
+            disk = agent.consensus.disk_problems()
             current = NodeProblems(
                 messages=(*self._tasks.problems(), *agent.gossiped_problems(), *disk, *firewall),
                 engine=self._tasks.engine_problem,

@@ -7,7 +7,8 @@ from swarmlet.errors import escape_unprintable
 from swarmlet.model.evidence import strip_terminal_escapes
 from swarmlet.model.redaction import Redactor
 
-RESPONSE_CHARACTERS_MAX, LINE_CHARACTERS_MAX = 24_000, 1000
+RESPONSE_CHARACTERS_MAX = 24_000
+LINE_CHARACTERS_MAX = 1000
 MASKED_CHARACTERS_MIN = 6
 """Stored variables include values such as `true` and `3000`, which occur by chance."""
 

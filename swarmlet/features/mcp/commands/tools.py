@@ -31,7 +31,9 @@ from swarmlet.features.stacks.endpoints import GET_STACK, LIST_STACKS
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.redaction import SOUNDS_SECRET
 
-COMMAND_TIMEOUT_S, OUTPUT_BYTES_MAX, CLONE_TTL = 3600.0, 1 << 20, "1d"
+COMMAND_TIMEOUT_S = 3600.0
+OUTPUT_BYTES_MAX = 1 << 20
+CLONE_TTL = "1d"
 INSTRUCTIONS = (
     "Compose projects run here as stacks. To fix a failing one: diagnose it, read its logs and history, edit the "
     "project's files, then rehearse. Deploy to production only if the user has asked for that."
@@ -49,7 +51,9 @@ class Tools:
     """The tools for one cluster and one project directory. Their docstrings are shown to the model."""
 
     def __init__(self, client: ApiClient, is_confined: bool) -> None:
-        self._client, self._is_confined, self._writing = client, is_confined, anyio.Lock()
+        self._client = client
+        self._is_confined = is_confined
+        self._writing = anyio.Lock()
 
     async def status(self, context: Context, stack: Annotated[str, Field(pattern=f"^$|{NAME_PATTERN}")] = "") -> str:
         """List the stacks and their health, or show the services, tasks and URLs of one stack."""
@@ -173,9 +177,11 @@ class Tools:
 
 def build_server(client: ApiClient, *, writes: bool, is_confined: bool) -> MCPServer:
     """Return a server with the read-only tools, and with `writes` also the others."""
-    tools, server = Tools(client, is_confined), MCPServer("swarmlet", instructions=INSTRUCTIONS, log_level="WARNING")
+    tools = Tools(client, is_confined)
+    server = MCPServer("swarmlet", instructions=INSTRUCTIONS, log_level="WARNING")
     reading = (tools.status, tools.diagnose, tools.logs, tools.activity, tools.history, tools.source, tools.plan)
-    copying, changing = (tools.clone, tools.rehearse), (tools.deploy, tools.rollback)
+    copying = (tools.clone, tools.rehearse)
+    changing = (tools.deploy, tools.rollback)
     for tool in (*reading, *copying, *changing) if writes else reading:
         hints = ToolAnnotations(read_only_hint=tool in reading, destructive_hint=tool in changing)
         server.add_tool(tool, annotations=hints, structured_output=False)

@@ -66,7 +66,8 @@ def _pack_entry(file: Path, root: str, path: tuple[str, ...], report: CopyReport
     elif stat.S_ISLNK(info.st_mode):
         yield entry._replace(type=tarfile.SYMTYPE, link=str(file.readlink())).header(root)
     elif stat.S_ISREG(info.st_mode):
-        entry, left_bytes = entry._replace(size_bytes=info.st_size), info.st_size
+        entry = entry._replace(size_bytes=info.st_size)
+        left_bytes = info.st_size
         with open_regular_file(file) as opened:
             yield entry.header(root)
             while left_bytes:
@@ -75,7 +76,8 @@ def _pack_entry(file: Path, root: str, path: tuple[str, ...], report: CopyReport
                 left_bytes -= len(data)
                 yield data
         yield entry.padding
-        report.files, report.size_bytes = report.files + 1, report.size_bytes + entry.size_bytes
+        report.files = report.files + 1
+        report.size_bytes = report.size_bytes + entry.size_bytes
     else:
         report.skip((root, *path), "is not a file, directory or link")
 
@@ -86,7 +88,8 @@ class ArchiveExtractor:
     def __init__(self, destination: Path, size_bytes_max: int) -> None:
         """Create an unpacker that extracts the archive's root as `destination`."""
         self.report = CopyReport()
-        self._destination, self._reader = destination, TarStreamReader(size_bytes_max)
+        self._destination = destination
+        self._reader = TarStreamReader(size_bytes_max)
         self._path: tuple[str, ...] = ()
         self._written: set[tuple[int, int]] = set()
         """The (device, inode) of each extracted file. Hard links may point only to these."""
@@ -173,7 +176,8 @@ class ArchiveExtractor:
     @contextmanager
     def _replacing(self, directory: int) -> Iterator[str]:
         """Yield a temporary name for the current entry, and rename it into place once complete."""
-        temporary, name = f".swarmlet-{secrets.token_hex(8)}", self._path[-1]
+        temporary = f".swarmlet-{secrets.token_hex(8)}"
+        name = self._path[-1]
         with suppress(FileNotFoundError):  # root could replace /dev/null
             if stat.S_IFMT(os.lstat(name, dir_fd=directory).st_mode) not in (stat.S_IFREG, stat.S_IFLNK):
                 raise BadArchive(f"{quote_for_message('/'.join(self._path))} already exists and is not a regular file")

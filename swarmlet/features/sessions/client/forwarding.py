@@ -38,7 +38,10 @@ class PortForwarder:
     def __init__(
         self, sessions: Connector, target: str, port: int, listen: tuple[str, int], tell: Callable[[str], object]
     ) -> None:
-        self._sessions, self._target, self._port, self._notify = sessions, target, port, tell
+        self._sessions = sessions
+        self._target = target
+        self._port = port
+        self._notify = tell
         try:
             self._listener = socket.create_server(
                 listen, family=socket.AF_INET6 if ":" in listen[0] else socket.AF_INET
@@ -48,7 +51,8 @@ class PortForwarder:
         self.address: tuple[str, int] = self._listener.getsockname()[:2]
         self.task = ""
         """The task that received the last connection."""
-        self._connection_slots, self._closed = threading.Semaphore(CONNECTIONS_MAX), threading.Event()
+        self._connection_slots = threading.Semaphore(CONNECTIONS_MAX)
+        self._closed = threading.Event()
         self._accepted: set[socket.socket] = set()
         threading.Thread(target=self._accept_loop, name="port-forward", daemon=True).start()
 

@@ -55,13 +55,15 @@ class SessionsApi:
     """Client methods for interactive sessions with tasks: exec, attach, debug, copy and port forwarding."""
 
     def __init__(self, client: ApiClient) -> None:
-        self._client, self._lock = client, threading.Lock()
+        self._client = client
+        self._lock = threading.Lock()
         self._sessions = WeakSet[OpenSession]()
         self._is_aborted = False
 
     def run(self, target: str, command: Sequence[str], stdin: bytes = b"") -> CommandResult:
         """Run a command in a task until it exits, and return its output."""
-        stdout, stderr = bytearray(), bytearray()
+        stdout = bytearray()
+        stderr = bytearray()
 
         def collect(output: bytearray, data: bytes) -> None:
             output += data
@@ -110,7 +112,8 @@ class SessionsApi:
         self, target: str, source: str, destination: str | Path, size_bytes_max: int = DEFAULT_COPY_BYTES_MAX
     ) -> CopyReport:
         """Copy files out of a task, like `cp -r`. `DIRECTORY/.` copies only the directory's contents."""
-        request, local = DownloadRequest(path=source), Path(destination).resolve()
+        request = DownloadRequest(path=source)
+        local = Path(destination).resolve()
         if not source.endswith("/.") and (local.is_dir() or os.fspath(destination).endswith("/")):
             local /= posixpath.basename(posixpath.normpath(source))
         if not local.parent.is_dir():
@@ -134,7 +137,8 @@ class SessionsApi:
             raise ActionFailed(
                 "NoSuchFile", f"local file or directory {quote_for_message(str(source))} does not exist: check the path"
             )
-        contents_only, report = posixpath.basename(source) == ".", CopyReport()
+        contents_only = posixpath.basename(source) == "."
+        report = CopyReport()
         request = UploadRequest(path=destination, contents_only=contents_only, size_bytes_max=size_bytes_max)
         with self._open(UPLOAD_TO_TASK, self.resolve_task(target), request) as session:
             session.communicate(pack_archive(Path(source), report), lambda _output: None)

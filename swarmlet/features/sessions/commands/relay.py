@@ -48,7 +48,9 @@ def build_command_request(
 ) -> RequestT:
     """Build a session request that runs a command in a task. The default command is an interactive `sh`."""
     if not arguments:
-        arguments, stdin, tty = ["sh"], True, tty or os.isatty(STDIN)
+        arguments = ["sh"]
+        stdin = True
+        tty = tty or os.isatty(STDIN)
     environment = {"TERM": "xterm"} if tty else {}  # the image may have no terminfo entry for a rarer terminal
     environment |= parse_variables(variables)
     return build_session_request(kind, stdin, tty, command=arguments, environment=environment, **more)

@@ -18,7 +18,9 @@ from swarmlet.client.session import OpenSession
 from swarmlet.node.exec.frames import PAYLOAD_BYTES_MAX
 from swarmlet.node.exec.requests import AttachRequest
 
-STDIN, STDOUT, STDERR = 0, 1, 2
+STDIN = 0
+STDOUT = 1
+STDERR = 2
 DETACH_KEYS = b"\x10\x11"
 """Ctrl-P, Ctrl-Q, as with Docker."""
 DEFAULT_TERMINAL_SIZE = (24, 80)

@@ -38,7 +38,8 @@ class NotConverged(SwarmletError):
 
     def __init__(self, cause: str, remedy: str = "") -> None:
         super().__init__(f"{cause}; {remedy}" if remedy else cause)
-        self.cause, self.remedy = cause, remedy
+        self.cause = cause
+        self.remedy = remedy
 
 
 class RolloutEnded(NotConverged):
@@ -53,7 +54,8 @@ class PausedAtCanaryStep(NotConverged):
             f"{service.name}: {rollout.canary_percent} % of its tasks are updated and ready, waiting to be resumed: "
             f"{_resume_or_abort_hint(service)}"
         )
-        self.service, self.rollout = service, rollout
+        self.service = service
+        self.rollout = rollout
 
 
 def wait_converged(

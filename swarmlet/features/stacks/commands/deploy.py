@@ -91,7 +91,9 @@ def deploy(
     if not no_build:
         given = with_built_images(client, stack, given, is_dry_run=DRY_RUN.get(), is_remote=remote)
     request = build_encrypted_deploy_request(client, stack, given)
-    request.starts, request.snapshot, request.commit = not no_start, snapshot, commit
+    request.starts = not no_start
+    request.snapshot = snapshot
+    request.commit = commit
     if rehearse:
         from swarmlet.features.clones.commands.rehearsal import rehearse_deploy
 

@@ -76,7 +76,8 @@ def logs(
     """Print the logs of a task, service or stack, or search those of the last seven days."""
     if follow + previous + bool(revision) > 1:
         raise ActionFailed("NothingToFollow", "choose only one of --follow, --previous and --revision")
-    target, now = target or require_project(), time.time()
+    target = target or require_project()
+    now = time.time()
     options = LogOptions(
         follow,
         tail,
@@ -86,7 +87,9 @@ def logs(
     )
     if (options.since or 0.0) > options.until:
         raise ActionFailed("NoSuchTime", f"--since {since} is later than --until {until}: swap them")
-    client, names, is_one = connect(), dict[str, str](), TASK_ID.fullmatch(target) is not None
+    client = connect()
+    names = dict[str, str]()
+    is_one = TASK_ID.fullmatch(target) is not None
     say = make_log_printer(timestamps, {} if is_one else names, color)
     if previous:
         if not (runs := select_previous_runs(fetch_crash_records(client, target, everything=True))):
@@ -94,7 +97,8 @@ def logs(
         names |= {crash.task: f"{crash.service}.{crash.slot}" for crash, _ in runs}
         print_run_logs(client, runs, options, say)
         return
-    is_search, is_following = bool(all_tasks or since or until or revision), follow and options.until > now
+    is_search = bool(all_tasks or since or until or revision)
+    is_following = follow and options.until > now
     known = _list_known_tasks(client, target, may_be_removed=not follow)
     if is_search or (not follow and (grep or not known)):
         followed = {task.id for task in known if is_following}

@@ -45,7 +45,8 @@ def resolve_name(name: str, *, takes_stack: bool = False) -> str:
         return literal[1]
     project = find_project()
     if project is not None:
-        services, full_name = _list_services(), f"{project}.{name}"
+        services = _list_services()
+        full_name = f"{project}.{name}"
         if _is_listed(full_name, services):
             stacks = {service.partition(".")[0] for service in services} if takes_stack else ()
             if name in stacks or _is_listed(name, services):

@@ -24,7 +24,8 @@ from swarmlet.model import bundles
 from swarmlet.model.bundles import Bundle, BundleRequest, Entry, Listing, PathKind
 from swarmlet.model.quantities import format_size
 
-CHUNK_BYTES_MIN, CHUNK_BYTES_AVERAGE = 256 << 10, 2 << 20
+CHUNK_BYTES_MIN = 256 << 10
+CHUNK_BYTES_AVERAGE = 2 << 20
 CACHE_DIRECTORY = "__pycache__"
 """Both sides rewrite it all the time, and each can rebuild it."""
 PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".DS_Store")
@@ -33,7 +34,8 @@ DATABASE_MARKER = re.compile(
 )
 """Identifies the directory of PostgreSQL, MySQL, MariaDB, MongoDB, LevelDB, RabbitMQ, Prometheus or Redis."""
 ELASTICSEARCH_MARKERS = frozenset({"node.lock", "_state"})
-SQLITE_MAGIC, SQLITE_SUFFIXES = b"SQLite format 3\0", ("-wal", "-shm", "-journal")
+SQLITE_MAGIC = b"SQLite format 3\0"
+SQLITE_SUFFIXES = ("-wal", "-shm", "-journal")
 
 
 class _CannotSend(Exception):
@@ -135,10 +137,12 @@ class ProjectPaths:
 
     def _list_entries(self, request: BundleRequest) -> list[Entry]:
         root = self._resolve(request.path)
-        entries, disk_bytes = list[Entry](), 0
+        entries = list[Entry]()
+        disk_bytes = 0
         pending = [(root, "", False)]
         if not strict_paths.is_dir(root):  # a file, or the missing parent of a volume
-            entries, disk_bytes = [Entry("", bundles.DIRECTORY, 0, 0o755, 0, 0, 0)], bundles.BLOCK_BYTES
+            entries = [Entry("", bundles.DIRECTORY, 0, 0o755, 0, 0, 0)]
+            disk_bytes = bundles.BLOCK_BYTES
             pending = [(root, bundles.SINGLE_FILE, False)] if strict_paths.exists(root) else []
         excluded = {os.path.relpath(inner, request.path) for inner in request.excluded}
         while pending:
@@ -175,9 +179,13 @@ class ProjectPaths:
         """Return a path's entry, without reading a file's content."""
         status = path.lstat()
         if stat.S_ISDIR(status.st_mode):
-            signature, size_bytes, mode_mask = bundles.DIRECTORY, 0, 0o3777
+            signature = bundles.DIRECTORY
+            size_bytes = 0
+            mode_mask = 0o3777
         elif stat.S_ISREG(status.st_mode):
-            signature, size_bytes, mode_mask = bundles.FILE, status.st_size, 0o777
+            signature = bundles.FILE
+            size_bytes = status.st_size
+            mode_mask = 0o777
         elif stat.S_ISLNK(status.st_mode):
             signature, size_bytes, mode_mask = bundles.LINK + os.readlink(path), 0, 0  # noqa: PTH115 - not normalized
         else:

@@ -39,7 +39,8 @@ def report_deliveries(reply: DeployReply, deliveries: Iterable[DeliveryView]) ->
     paths = {path.volume: path for path in reply.sent_paths}
     incomplete = [path.path for path in reply.sent_paths if path.problem]
     for delivery in (delivery for delivery in deliveries if delivery.volume in paths):
-        path, result = paths[delivery.volume], delivery.result
+        path = paths[delivery.volume]
+        result = delivery.result
         if path.is_changed and delivery.revision > reply.revision:
             _report(f"  {path.path}: {result.added} added, {result.updated} updated, {result.deleted} deleted")
         if _warn_about_undelivered(path, result):

@@ -14,7 +14,8 @@ STARTUP_QUIET_S = 3.0
 def show_services(services: Sequence[ServiceView], progress: ProgressPrinter) -> None:
     """Show what each service is doing."""
     for service in services:
-        is_done, pull = service.state is ServiceState.HEALTHY, service.pull
+        is_done = service.state is ServiceState.HEALTHY
+        pull = service.pull
         count = "-" if is_idle_scheduled_job(service) else f"{service.ready}/{service.desired}"
         outdated = f", {service.outdated} of an earlier revision" if service.outdated else ""
         problem = f" ({service.problem})" if service.problem and progress.elapsed_s >= STARTUP_QUIET_S else ""

@@ -109,7 +109,8 @@ def list_stacks() -> None:
 @app.command()
 def inspect(stack: ProjectArgument = None, settings: DeployedSettingsOption = False) -> None:
     """Print a stack's state and deployed settings as JSON."""
-    client, stack = connect(), stack or require_project()
+    client = connect()
+    stack = stack or require_project()
     view = client.call(GET_STACK, stack)
     declared = fetch_deployed_settings(client, view.services)
     if settings:

@@ -82,7 +82,8 @@ def _control(
     action: Literal["stop", "start", "restart"], targets: list[str] | None, detach: bool, timeout_s: float | None
 ) -> None:
     stack, names = _parse_targets(targets)
-    client, progress = connect(), ProgressPrinter()
+    client = connect()
+    progress = ProgressPrinter()
     endpoint = {"stop": STOP_STACK, "start": START_STACK, "restart": RESTART_STACK}[action]
     reply = client.call(endpoint, stack, body=ServiceSelection(services=names))
     subject = ", ".join(reply.services) if names else stack

@@ -162,7 +162,8 @@ def attach(target: TaskTargetArgument, interactive: InteractiveOption = False, t
 
     Ctrl-C detaches and leaves it running. With -it, Ctrl-C goes to the process: detach with Ctrl-P, Ctrl-Q.
     """
-    client, request = connect(), build_session_request(AttachRequest, interactive, tty)
+    client = connect()
+    request = build_session_request(AttachRequest, interactive, tty)
     session = SessionsApi(client).attach(resolve_task(client, target), request)
     if sys.stderr.isatty():
         print_notice(f"attached; detach with {'Ctrl-P, Ctrl-Q' if interactive and tty else 'Ctrl-C'}")
@@ -217,12 +218,16 @@ def cp(
     if len(inside) != 1 or not inside[0][2].isprintable():
         message = "exactly one side must be TASK:/PATH or STACK.SERVICE:/PATH"
         raise ActionFailed("BadCopy", f"{message}: put ./ before a local name with a colon")
-    client, limit, path = connect(), parse_size_bytes(max_size), posixpath.join("/", inside[0][2])
+    client = connect()
+    limit = parse_size_bytes(max_size)
+    path = posixpath.join("/", inside[0][2])
     task = resolve_task(client, resolve_name(inside[0][1]))
     if inside[0][0] == source:
-        copied, direction = SessionsApi(client).download(task, path, destination, limit), "from"
+        copied = SessionsApi(client).download(task, path, destination, limit)
+        direction = "from"
     else:
-        copied, direction = SessionsApi(client).upload(task, source, path, limit), "to"
+        copied = SessionsApi(client).upload(task, source, path, limit)
+        direction = "to"
     for cause in copied.skipped_because:
         print_notice(f"skipped: {cause}")
     skipped = f"; {copied.skipped} skipped" if copied.skipped else ""
@@ -248,7 +253,8 @@ def port_forward(
 
     If the task stops, new connections go to another ready task.
     """
-    client, pairs = connect(), [_parse_port_pair(mapping) for mapping in ports]
+    client = connect()
+    pairs = [_parse_port_pair(mapping) for mapping in ports]
     # Fail early on an unknown name. A service may temporarily have no task.
     _ = (
         client.call(GET_SERVICE, target)
@@ -267,7 +273,8 @@ def port_forward(
 
 def _parse_port_pair(text: str) -> tuple[int, int]:
     if found := PORTS.fullmatch(text):
-        local, port = int(found[2] if found[1] is None else found[1] or 0), int(found[2])
+        local = int(found[2] if found[1] is None else found[1] or 0)
+        port = int(found[2])
         if local <= PORT_MAX and 0 < port <= PORT_MAX:
             return local, port
     raise ActionFailed("BadPort", f"{quote_for_message(text)} is not a valid port: expected 80, 8080:80 or :80")

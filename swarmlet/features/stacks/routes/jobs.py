@@ -60,7 +60,8 @@ def list_runs(snapshot: ClusterSnapshot, call: Call) -> list[JobRunView]:
 @routes.handle(endpoints.RUN_JOB)
 async def run_job(call: Call[JobRunRequest]) -> JobRunReply:
     """Start a run of a job now. A `token` makes the request safe to retry."""
-    job, request = ServiceId(call.path["job"]), call.body
+    job = ServiceId(call.path["job"])
+    request = call.body
     token = request.token or secrets.token_hex(16)
     agent = call.agent
 
@@ -90,7 +91,8 @@ async def cancel_run(call: Call) -> WriteReply:
 
 def build_job_view(snapshot: ClusterSnapshot, service: Service) -> JobView:
     """Build the API representation of a job."""
-    policy, runs = service.spec.job, snapshot.state.job_runs_of(service.id)
+    policy = service.spec.job
+    runs = snapshot.state.job_runs_of(service.id)
     assert policy is not None, f"{service.id} is not a job"
     stored = snapshot.state.jobs.get(service.id)
     job = stored.value if stored else Job(service=service.id)

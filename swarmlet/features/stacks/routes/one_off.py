@@ -29,7 +29,8 @@ routes = Routes()
 async def start_one_off(call: Call[OneOffRequest]) -> WriteReply:
     """Run a command once in a new task of the service. Needs the right `deploy` as well as `exec`."""
     service, name = _parse_path(call)
-    agent, request = call.agent, call.body
+    agent = call.agent
+    request = call.body
     key = None if call.is_dry_run else await ensure_state_key(agent.consensus, agent.vault)
 
     def make(state: ClusterState) -> Transaction:

@@ -84,7 +84,8 @@ async def scale_service(call: Call[ScaleRequest]) -> WriteReply:
 @routes.handle(endpoints.RESTART_SERVICE)
 async def restart_service(call: Call[RestartRequest]) -> WriteReply:
     """Restart a service's tasks."""
-    service, salt = ServiceId(call.path["service"]), new_salt()
+    service = ServiceId(call.path["service"])
+    salt = new_salt()
     if call.body.rolling:
         return await call.commit(lambda state: stacks.build_rolling_restart(state, service, salt, call.now()))
     return await call.commit(lambda state: stacks.build_restart(state, service, salt))
@@ -102,7 +103,8 @@ def stack_history(snapshot: ClusterSnapshot, call: Call) -> list[RevisionView]:
     """List the revisions of all services in a stack."""
     stack = require_stack(snapshot.state, StackName(call.path["stack"])).value.name
     services = sorted(stacks.services_of_stack(snapshot.state, stack))
-    vault, principal = call.agent.vault, call.principal
+    vault = call.agent.vault
+    principal = call.principal
     return [view for service in services for view in revision_views(snapshot.state, vault, service, principal)]
 
 

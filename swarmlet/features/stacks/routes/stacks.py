@@ -88,8 +88,10 @@ async def remove_stack(call: Call) -> StackRemovalReply:
 @routes.handle(endpoints.RESTART_STACK)
 async def control_stack(call: Call[ServiceSelection]) -> SelectionReply:
     """Stop, start or restart a stack or some of its services, in the order of `depends_on`."""
-    stack, action = StackName(call.path["stack"]), stopping.StackAction(call.endpoint.path.rpartition("/")[2])
-    names, agent = call.body.services, call.agent
+    stack = StackName(call.path["stack"])
+    action = stopping.StackAction(call.endpoint.path.rpartition("/")[2])
+    names = call.body.services
+    agent = call.agent
 
     def build(state: ClusterState) -> Transaction:
         return stopping.build_action(state, agent.membership.observed(), stack, action, names, call.now())
@@ -104,7 +106,8 @@ async def control_stack(call: Call[ServiceSelection]) -> SelectionReply:
 async def list_variables(call: Call) -> list[VariableView]:
     """List a stack's stored variables. Only `/values` reveals them."""
     await call.catch_up()
-    stack, reveals = StackName(call.path["stack"]), call.endpoint is endpoints.REVEAL_VARIABLES
+    stack = StackName(call.path["stack"])
+    reveals = call.endpoint is endpoints.REVEAL_VARIABLES
     values = decrypt_variables(call.state, call.agent.vault, stack) if reveals else {}
     if values:  # every build calls this, and an empty reply reveals nothing
         call.audit_read()
@@ -115,7 +118,9 @@ async def list_variables(call: Call) -> list[VariableView]:
 @routes.handle(endpoints.CHANGE_VARIABLES)
 async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
     """Set, generate or unset variables for a stack's next deploy. The stack need not exist yet."""
-    stack, request, changed = StackName(call.path["stack"]), call.body, list[str]()
+    stack = StackName(call.path["stack"])
+    request = call.body
+    changed = list[str]()
     if not re.fullmatch(NAME_PATTERN, stack) or is_rehearsal(stack):
         raise web.HTTPBadRequest(text="no stack can be deployed under this name: see 'swarmlet stack ls'")
     for name in (*request.values, *request.generate):
@@ -138,7 +143,8 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
 
 async def load_deployment(call: Call[Any], request: DeployRequest) -> Deployment:
     """Parse a request to deploy the stack in the call's path."""
-    stack, agent = StackName(call.path["stack"]), call.agent
+    stack = StackName(call.path["stack"])
+    agent = call.agent
     secrets = await asyncio.to_thread(
         lambda: {id_: parse_secret_value(agent.vault, id_, value) for id_, value in request.encrypted.items()}
     )

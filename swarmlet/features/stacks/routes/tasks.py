@@ -150,7 +150,8 @@ async def stream_logs(call: Call[None, LogsQuery]) -> web.StreamResponse:
     agent = call.agent
     task = task_from_path(call, agent.consensus.replica.state)
     node = agent.take_snapshot().node_name(task.node)
-    options, has_begun = call.query, False
+    options = call.query
+    has_begun = False
     async with aclosing(agent.get(TaskRpc).logs(task, options.tail, options.follow)) as lines:
         # Await the first line before responding, so that an error becomes a problem document instead of a truncated
         # body.

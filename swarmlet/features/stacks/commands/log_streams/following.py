@@ -54,7 +54,8 @@ def follow_task_logs(
     If `others` is given, it is polled for the current tasks and new ones are followed indefinitely.
     """
     check_log_count(tasks)
-    threads, merger = _ReaderThreads(), LineMerger()
+    threads = _ReaderThreads()
+    merger = LineMerger()
     for task in tasks:
         threads.start(_FollowedLog(client, task, LogCursor(options.tail, options.since), threads.over).lines())
     if others is not None:
@@ -83,7 +84,8 @@ class _ReaderThreads:
     """Threads that read log streams into one bounded queue."""
 
     def __init__(self) -> None:
-        self.running, self.over = 0, threading.Event()
+        self.running = 0
+        self.over = threading.Event()
         self._arriving: queue.Queue[ReaderMessage] = queue.Queue(BUFFERED_LINES_MAX)
 
     def start(self, source: Iterator[ReaderMessage]) -> None:
@@ -128,7 +130,10 @@ class _FollowedLog:
     """One task's log stream, which reconnects after restarts and errors."""
 
     def __init__(self, client: ApiClient, task: TaskView, cursor: LogCursor, over: threading.Event) -> None:
-        self._client, self._task, self._cursor, self._over = client, task, cursor, over
+        self._client = client
+        self._task = task
+        self._cursor = cursor
+        self._over = over
         self._began_at = time.time()
         self._failures = 0
         self._is_interrupted = False
@@ -141,7 +146,8 @@ class _FollowedLog:
             try:
                 if not is_idle:
                     yield from self._read_stream()
-                read, self._failures = task, 0
+                read = task
+                self._failures = 0
                 if task.phase in TERMINAL_PHASES:
                     return
             except SwarmletError as error:
@@ -163,14 +169,16 @@ class _FollowedLog:
             may_idle=True,
         )
         if cursor.tail == 0:
-            cursor.tail, cursor.since = None, self._began_at
+            cursor.tail = None
+            cursor.since = self._began_at
         try:
             for line in cursor.filter_new_lines(lines):
                 if self._is_interrupted:
                     yield make_missing_output_notice(self._task, "log stream resumed").model_copy(
                         update={"at": line.at}
                     )
-                self._failures, self._is_interrupted = 0, False
+                self._failures = 0
+                self._is_interrupted = False
                 yield line
         except ApiError as error:
             if not has_no_log_yet(error) or cursor.at is not None:

@@ -21,7 +21,8 @@ class LogCursor:
     """A position in a task's log, for resuming a stream without losing or repeating lines."""
 
     def __init__(self, tail: int | None, since: float | None) -> None:
-        self.tail, self.since = tail, since
+        self.tail = tail
+        self.since = since
         """The parameters of the next log request."""
         self.at: float | None = None
         self._seen = Counter[tuple[str, str]]()
@@ -31,7 +32,8 @@ class LogCursor:
 
         `lines` is the response to a request with this cursor's `tail` and `since`.
         """
-        repeated, held = self._seen.copy(), list[LogLineView]()
+        repeated = self._seen.copy()
+        held = list[LogLineView]()
         for line in lines:
             key = line.stream, line.text
             if line.at != self.at or not repeated:
@@ -53,7 +55,9 @@ class LogCursor:
         if line.at != self.at:
             self._seen.clear()
         self._seen[line.stream, line.text] += 1
-        self.tail, self.since, self.at = None, max(0.0, line.at - TIMESTAMP_EPSILON_S), line.at
+        self.tail = None
+        self.since = max(0.0, line.at - TIMESTAMP_EPSILON_S)
+        self.at = line.at
         return line
 
 

@@ -17,7 +17,8 @@ from swarmlet.model.evidence import strip_terminal_escapes
 
 COLOURS = (36, 32, 33, 35, 34, 96, 92, 93, 95, 94)
 """No red: it would look like an error."""
-STYLE, RESET_STYLE = re.compile(r"(\x1b\[[0-9;]*m)"), "\x1b[0m"
+STYLE = re.compile(r"(\x1b\[[0-9;]*m)")
+RESET_STYLE = "\x1b[0m"
 
 
 def make_log_printer(timestamps: bool, names: Mapping[str, str], color: bool | None = None) -> LogLineHandler:

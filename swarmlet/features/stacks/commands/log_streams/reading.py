@@ -85,7 +85,8 @@ def print_run_logs(
     check_log_count(runs)
 
     def lines(crash: TaskSnapshotView, after: float) -> Iterator[LogLineView]:
-        after, why = max(after, options.since or 0.0), "it was rotated"
+        after = max(after, options.since or 0.0)
+        why = "it was rotated"
         during = replace(options, since=after, until=min(options.until, crash.record.at))
         try:
             for line in _fetch_lines(client, crash.task, during):

@@ -29,10 +29,12 @@ def build_search(
 
 def search_logs(client: ApiClient, stack: str, query: LogSearchQuery, allow_unreached: bool) -> Iterator[LogLineView]:
     """Yield all matches if the query is `from_start`, else the newest, and then the gaps. Raises `ActionFailed`."""
-    gaps, unreached = dict[str, None](), set[str]()
+    gaps = dict[str, None]()
+    unreached = set[str]()
     while True:
         reply = client.call(SEARCH_LOGS, stack, query=query)
-        lines, has_more = reply.lines, reply.is_truncated and query.from_start
+        lines = reply.lines
+        has_more = reply.is_truncated and query.from_start
         gaps |= dict.fromkeys(reply.gaps)
         unreached.update(reply.unreached)
         if has_more:  # the lines of one write share their time, so the next page begins with all of them

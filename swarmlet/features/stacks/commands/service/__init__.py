@@ -107,7 +107,8 @@ def scale(
     counts = _parse_replica_counts(targets)
     if len(counts) > 1 and DRY_RUN.get():
         raise typer.BadParameter("--dry-run previews one service at a time")
-    client, progress = connect(), ProgressPrinter()
+    client = connect()
+    progress = ProgressPrinter()
     replies = [
         client.call(SCALE_SERVICE, service, body=ScaleRequest(replicas=replicas))
         for service, replicas in counts.items()
@@ -116,7 +117,8 @@ def scale(
         lines = [f"{service}: committed, {replicas} replicas" for service, replicas in counts.items()]
         print_result(replies if len(replies) > 1 else replies[0], lines)
         return
-    views, lines = [], []
+    views = []
+    lines = []
     for service, replicas in counts.items():
         poll = partial(client.latest.call, GET_SERVICE, service)
         views.append(wait_converged(poll, timeout, progress))

@@ -74,10 +74,8 @@ def resume(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Resume a paused rollout, or continue to the next canary step."""
-    reply, progress = (
-        connect().call(CONTROL_ROLLOUT, service, body=RolloutRequest(action=schema.RolloutAction.RESUME)),
-        ProgressPrinter(),
-    )
+    reply = connect().call(CONTROL_ROLLOUT, service, body=RolloutRequest(action=schema.RolloutAction.RESUME))
+    progress = ProgressPrinter()
     try:
         report_rollout(service, reply, "the rollout is resumed", "rolled out", timeout, detach=detach)
     except PausedAtCanaryStep as reached:
@@ -96,7 +94,8 @@ def abort(
     _dry_run: DryRunOption = False,
 ) -> None:
     """Abort a rollout and return to the last healthy revision."""
-    client, stack = connect(), stack_of(service)
+    client = connect()
+    stack = stack_of(service)
     reply = retry_after_remedies(
         client,
         stack,
