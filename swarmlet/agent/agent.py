@@ -19,6 +19,7 @@ from swarmlet.agent.components.reachability import ReachabilityComponent
 from swarmlet.agent.components.watchdog import WatchdogComponent
 from swarmlet.agent.from_config import load_outbound_rules, open_runtime
 from swarmlet.api.agent_context import AgentContext
+from swarmlet.api.routes import Routes
 from swarmlet.cluster.duty import DutyRunner
 from swarmlet.cluster.raft.log_positions import ReplicationProgressRpc
 from swarmlet.cluster.raft.storage import DataDirectory
@@ -41,6 +42,7 @@ class Agent:
         outbound = load_outbound_rules(config)
         audit = AuditComponent(config, cluster)
         identity = IdentityComponent(config, cluster, audit.log)
+
         self.context = context = AgentContext(
             cluster=config.cluster,
             name=config.name,
@@ -58,17 +60,23 @@ class Agent:
             counters=self._counters,
             is_worker=lambda: cluster.trust.current.role_of(cluster.node_id) is not NodeRole.VOTER,
         )
+
         context.provide(runtime, Runtime)
         context.provide(audit.calls)
         context.provide(self._reachability.prober)
+
         self._components: list[AgentComponent] = [
             context.provide(component) for component in (cluster, self._reachability, audit, identity)
         ]
+        routes: list[Routes] = []
         for feature in features:
             self._components += [context.provide(build(context)) for build in feature.components]
-        routes = [group for feature in features for group in feature.routes]
+            routes += feature.routes
         self._components += [ApiComponent(config, cluster, context, token, routes), WatchdogComponent(cluster)]
-        duties = [duty for component in self._components for duty in component.duties()]
+
+        duties = []
+        for component in self._components:
+            duties += component.duties()
         self.duty_runners = [DutyRunner(duty, cluster.consensus, cluster.clocks) for duty in duties]
 
     @classmethod
@@ -96,9 +104,11 @@ class Agent:
             running += [
                 group.create_task(self._supervisor.run(runner.run, runner.duty.name)) for runner in self.duty_runners
             ]
+
             await asyncio.sleep(0)  # lets every loop take its first step before any request arrives
             for component in self._components:
                 component.open()
+
             await stop.wait()
             log.info("agent_stopping", node=self.cluster.node_id)
             for component in reversed(self._components):
@@ -116,12 +126,19 @@ class Agent:
 
     def _problems(self) -> list[str]:
         problems = self._supervisor.problems()
-        problems += [problem for component in self._components for problem in _list_problems(component)]
-        return problems + [problem for runner in self.duty_runners for problem in runner.problems()]
+        for component in self._components:
+            problems += _list_problems(component)
+        for runner in self.duty_runners:
+            problems += runner.problems()
+        return problems
 
     def _counters(self) -> CounterGroups:
-        groups = {group: values for component in self._components for group, values in component.counters().items()}
-        return groups | {runner.duty.name: flatten_counters(runner.counters) for runner in self.duty_runners}
+        groups: CounterGroups = {}
+        for component in self._components:
+            groups.update(component.counters())
+        for runner in self.duty_runners:
+            groups[runner.duty.name] = flatten_counters(runner.counters)
+        return groups
 
 
 def _list_problems(component: AgentComponent) -> list[str]:

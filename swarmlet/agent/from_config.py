@@ -91,8 +91,12 @@ def allocatable_resources(config: Config) -> Resources:
 
 def read_memory_bytes(name: str) -> int:
     """Return a field of /proc/meminfo."""
-    meminfo = dict(line.partition(":")[::2] for line in Path("/proc/meminfo").read_text().splitlines())
-    return int(meminfo[name].split()[0]) * 1024
+    meminfo = {}
+    for line in Path("/proc/meminfo").read_text().splitlines():
+        field, _, value = line.partition(":")
+        meminfo[field] = value
+    size_kib = meminfo[name].split()[0]
+    return int(size_kib) * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,19 +114,19 @@ def address_ranges(config: Config) -> AddressRanges:
     tasks = config.proxy.task_addresses
     if not virtual:
         return AddressRanges()
-    if own := find_overlapping_network(virtual, ROUTES.read_text()):
+    if host_network := find_overlapping_network(virtual, ROUTES.read_text()):
         return AddressRanges(
             problem=(
                 f"service discovery is disabled here: proxy.service_addresses ({virtual}) overlaps a network of "
-                f"this host ({own}), choose another range on all nodes"
+                f"this host ({host_network}), choose another range on all nodes"
             )
         )
-    if tasks and (own := find_overlapping_network(tasks, ROUTES.read_text())):
+    if tasks and (host_network := find_overlapping_network(tasks, ROUTES.read_text())):
         return AddressRanges(
             virtual,
             problem=(
                 f"tasks on this node get no cluster-wide IP addresses: proxy.task_addresses ({tasks}) "
-                f"overlaps a network of this host ({own}), choose another range on all nodes"
+                f"overlaps a network of this host ({host_network}), choose another range on all nodes"
             ),
         )
     return AddressRanges(virtual, tasks)

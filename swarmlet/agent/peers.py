@@ -37,16 +37,17 @@ class KnownPeers:
                 changed.clear()
                 members = membership.members().values()
                 previous = dict(self._addresses)
+
                 if consensus.leader_id is not None:
                     nodes = consensus.replica.state.nodes
                     self._addresses = {id_: address for id_, address in self._addresses.items() if id_ in nodes}
-                self._addresses |= {
-                    node.id: node.route
-                    for node in membership.observed().nodes.values()
-                    if node.id != consensus.node_id and node.liveness is Liveness.ALIVE
-                }
+                for node in membership.observed().nodes.values():
+                    if node.id != consensus.node_id and node.liveness is Liveness.ALIVE:
+                        self._addresses[node.id] = node.route
+
                 for member in members:
                     if member.liveness is Liveness.DEAD:
                         network.abort_connections(member.node_id)
+
                 if self._addresses != previous:
                     await asyncio.to_thread(self._data.save_peers, dict(self._addresses))

@@ -59,5 +59,6 @@ class ApiComponent(AgentComponent):
     def _own_names(self) -> list[str]:
         config = self._config
         addresses = (config.api.listen, config.address, self._cluster.address_of(self._cluster.node_id))
-        names = {config.name, *config.api.names, *LOCAL_NAMES, *(address.host for address in addresses if address)}
+        names = {config.name, *config.api.names, *LOCAL_NAMES}
+        names.update(address.host for address in addresses if address)
         return sorted(names - WILDCARD_ADDRESSES)

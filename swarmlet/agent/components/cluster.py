@@ -64,6 +64,7 @@ class ClusterComponent(AgentComponent):
         self.descriptor_limit = interpreter.raise_descriptor_limit()
         self.budget = ConnectionBudget.from_descriptor_limit(self.descriptor_limit)
         self.network = PeerNetwork(self.node_id, self.credentials, config.address, self._route_to, self.budget)
+
         self.local_member, self._datagrams, self.membership = _create_gossip(
             config, data, self.key, self.trust, self.network
         )
@@ -75,6 +76,7 @@ class ClusterComponent(AgentComponent):
             self.membership.duplicate_node_seen,
             data.save_address,
         )
+
         finish_log_archiving(data.raft_log)
         self.storage = RaftStorage.open(data.raft_log)
         self.consensus = Consensus(
@@ -84,11 +86,13 @@ class ClusterComponent(AgentComponent):
             self.network,
             SystemRandom(),
         )
+
         enable_text_encryption(self.consensus, self.vault)
         self.settings = LiveConfig(config, self.consensus.replica, lambda: self.storage.lineage)
         self.consensus.replica.state.local_node_name = config.name
         self.consensus.on_follower_silent = self.membership.probe_now
         self.consensus.round_trip_to = self.membership.response_time_s
+
         self.clocks = VoterClocks(self.consensus, self.network)
         transfer = StateTransfer(self.consensus, self.network)
         self._state_guard = StateDivergenceGuard(self.consensus, self.membership, transfer)
@@ -163,6 +167,7 @@ class ClusterComponent(AgentComponent):
             problems.append(clock_problem)
         if (foreign_peer := self.network.wrong_cluster_error()) is not None:
             problems.append(str(foreign_peer))
+
         if not consensus.is_cluster_formed:
             problems.append("this node does not belong to a cluster yet: no peer has added it")
         elif consensus.leader_id is None:

@@ -26,6 +26,7 @@ class IdentityComponent(AgentComponent):
         trust = cluster.trust
         consensus = cluster.consensus
         network = cluster.network
+
         self.authority = CaController(consensus, cluster.vault, trust, cluster.clocks)
         self._renewal = CertificateRenewer(config.cluster, key, trust, consensus, network, cluster.peers.seed_addresses)
         self._catch_up = TrustBundleSync(trust, consensus, network, lambda: cluster.storage.lineage)

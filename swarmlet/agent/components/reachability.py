@@ -136,8 +136,11 @@ class ReachabilityComponent(AgentComponent):
         if consensus.has_recent_leader_contact:
             self._leader_heard_at = now
             return False
-        has_quorum = sum(observed.liveness(voter) is Liveness.ALIVE for voter in voters) >= majority(len(voters))
-        return not voters or (has_quorum and now - self._leader_heard_at >= NO_LOG_AFTER_S)
+
+        alive_count = sum(observed.liveness(voter) is Liveness.ALIVE for voter in voters)
+        has_quorum = alive_count >= majority(len(voters))
+        is_overdue = now - self._leader_heard_at >= NO_LOG_AFTER_S
+        return not voters or (has_quorum and is_overdue)
 
     # Reachability from the voters
 
@@ -156,7 +159,8 @@ class ReachabilityComponent(AgentComponent):
             is_stranded = min(leaderless_s, now - tested_at) >= patience_s
             if self._must_retest or is_stranded or now - tested_at >= retest_s:
                 self._must_retest = False
-                repeats = 1 if await self._test() else repeats + 1
+                has_changed = await self._test()
+                repeats = 1 if has_changed else repeats + 1
                 tested_at = time.monotonic()
                 retest_s = self._compute_retest_delay_s(repeats, scale)
 
