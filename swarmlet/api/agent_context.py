@@ -101,17 +101,12 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
         node = self.observed.nodes.get(self.leader) if self.leader else None
         problem = node.problems.get(service) if node else None
         if problem and problem.unplaceable and self.state.node_pools:
-            notes = [
-                *(
-                    f"node pool {machine.pool} is adding {machine.name}"
-                    for machine in self.find_coming_machines(service)
-                ),
-                *(
-                    f"node pool {decision.pool}: {decision.message}"
-                    for decision in self.pool_decisions
-                    if decision.service == service
-                ),
-            ]
+            notes = []
+            for machine in self.find_coming_machines(service):
+                notes.append(f"node pool {machine.pool} is adding {machine.name}")
+            for decision in self.pool_decisions:
+                if decision.service == service:
+                    notes.append(f"node pool {decision.pool}: {decision.message}")
             return problem.model_copy(update={"message": "; ".join([problem.message, *notes[:POOL_NOTES_MAX]])})
         return problem or ServiceProblem(service=service, message="")
 
@@ -143,11 +138,11 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
         voters = self.voters
         now = self.now
         level = self.state.active_feature_level
-        seen = self.observed.nodes
-        return NodeEligibility(
-            {node.id: build_scheduler_node(node, seen.get(node.id), voters, now, level) for node in self.nodes_up()},
-            self.volume_relations.pinned,
-        )
+        scheduler_nodes = {}
+        for node in self.nodes_up():
+            observed = self.observed.nodes.get(node.id)
+            scheduler_nodes[node.id] = build_scheduler_node(node, observed, voters, now, level)
+        return NodeEligibility(scheduler_nodes, self.volume_relations.pinned)
 
     def nodes_up(self) -> list[Node]:
         """Return the nodes whose committed status is up."""
@@ -155,9 +150,9 @@ class ClusterSnapshot(Struct, frozen=True, dict=True):
 
     def eligible_nodes(self, service: Service, has_task: Container[NodeId] = ()) -> list[NodeId]:
         """Return the nodes that should run a task of a global service or job. `has_task` lists those that do."""
-        takes = self.eligibility.allows_service
+        allows_service = self.eligibility.allows_service
         spec = service.spec
-        return [node.id for node in self.nodes_up() if takes(node, spec, has_task=node.id in has_task)]
+        return [node.id for node in self.nodes_up() if allows_service(node, spec, has_task=node.id in has_task)]
 
 
 class AgentContext(Struct, frozen=True):
@@ -205,10 +200,12 @@ class AgentContext(Struct, frozen=True):
     def admission_context(self) -> AdmissionContext:
         """Return the node-dependent inputs for admission checks."""
         observed = self.membership.observed()
-        absent = outdated_node_names(self.consensus.replica.state, observed)
+        outdated_nodes = outdated_node_names(self.consensus.replica.state, observed)
         config = self.config.current
         first, last = config.proxy.dynamic_ports
-        return AdmissionContext.from_observed_state(observed, range(first, last + 1), config.ingress.ports, absent)
+        return AdmissionContext.from_observed_state(
+            observed, range(first, last + 1), config.ingress.ports, outdated_nodes
+        )
 
     @property
     def node_id(self) -> NodeId:

@@ -93,6 +93,7 @@ async def authorize(agent: AgentContext, principal: Principal, access: Access, p
             raise _forbidden_error(principal, permission, "any stack")
     if access.scope is not Scope.STACK or all(map(principal.has_permission, access.permissions)):
         return
+
     if _find_owner(path, agent.consensus.replica.state) is None:
         await catch_up_with_leader(agent)
     if _find_owner(path, agent.consensus.replica.state) is None:

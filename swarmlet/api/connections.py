@@ -85,12 +85,13 @@ class ApiListener:
             self._account.record_refusal(loop.time())
             self._reject(accepted)
             return
-        if (of_closed := self._deadlines.get(accepted.fileno())) is not None:
-            of_closed.cancel()
+        if (stale_deadline := self._deadlines.get(accepted.fileno())) is not None:
+            stale_deadline.cancel()
         self._deadlines[accepted.fileno()] = loop.call_later(
             REQUEST_TIMEOUT_S, self._owners.close_if_unauthenticated, accepted
         )
-        self._scope.spawn(self._serve(accepted, address)).add_done_callback(lambda task: self._ended(accepted, task))
+        serving = self._scope.spawn(self._serve(accepted, address))
+        serving.add_done_callback(lambda task: self._ended(accepted, task))
 
     async def _serve(self, accepted: socket.socket, address: str) -> None:
         try:

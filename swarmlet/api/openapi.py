@@ -36,11 +36,15 @@ def openapi_document(routes: Iterable[Route]) -> bytes:
         [(model, "validation") for model in dict.fromkeys(models)], ref_template="#/components/schemas/{model}"
     )
     references = {model: by_model[model, "validation"] for model in models}
+
     paths: dict[str, Json] = {}
     for route in routes:
         endpoint = route.endpoint
-        for path in (endpoint.path, endpoint.dry_run_path) if endpoint.dry_run else (endpoint.path,):
-            paths.setdefault(path, {})[endpoint.method.lower()] = _heading(route) | _operation(route, path, references)
+        paths_of_route = (endpoint.path, endpoint.dry_run_path) if endpoint.dry_run else (endpoint.path,)
+        for path in paths_of_route:
+            operation = _heading(route) | _operation(route, path, references)
+            paths.setdefault(path, {})[endpoint.method.lower()] = operation
+
     document = {
         "openapi": "3.1.0",
         "info": {"title": "swarmlet", "version": swarmlet.__version__},
@@ -71,13 +75,18 @@ def _operation(route: Route, path: str, references: References) -> Json:
         for name in PATH_PARAMETER.findall(path)
     ]
     queries: list[type[Query] | None] = [endpoint.query, ReadQuery if route.is_view or is_dry_run else None]
-    query = dict(parameter for model in queries if model for parameter in _query_parameters(model))
+    query: dict[str, Json] = {}
+    for model in queries:
+        if model:
+            query.update(_query_parameters(model))
     parameters += [{"name": name, "in": "query", "schema": schema} for name, schema in sorted(query.items())]
+
     if endpoint.is_session:
         success: Json = {"101": {"description": f"A session, for a request with 'Upgrade: {UPGRADE}'"}}
     else:
         reply = PlanView if is_dry_run and endpoint.dry_run is DryRun.PLAN else get_reply_model(endpoint)
         success = {"200": {"description": "Success", "content": _content(endpoint.produces, reply, references)}}
+
     problem = {"description": "A problem (RFC 9457)", "content": {PROBLEM_TYPE: {"schema": references[Problem]}}}
     operation: Json = {
         "operationId": "_".join([endpoint.method.lower(), *re.findall(r"\w+", path.removeprefix("/v1"))]),
@@ -97,7 +106,11 @@ def _query_parameters(model: type[Query]) -> Iterator[tuple[str, Json]]:
     """Yield the name and schema of each parameter. A query string has no null: the parameter is omitted instead."""
     for name, field in model.model_json_schema()["properties"].items():
         schema = field | field.get("anyOf", [{}])[0]
-        yield name, {key: value for key, value in schema.items() if key not in ("anyOf", "title") and value is not None}
+        parameter = {}
+        for key, value in schema.items():
+            if key not in ("anyOf", "title") and value is not None:
+                parameter[key] = value
+        yield name, parameter
 
 
 def _content(media_types: Iterable[str], model: type[BaseModel] | None, references: References) -> Json:

@@ -74,10 +74,10 @@ class NotFound(web.HTTPNotFound):
 
 
 def problem_response(problem: Problem, original_headers: Mapping[str, str] | None = None) -> web.Response:
-    """Build an HTTP error response (RFC 9457). `told` holds the headers of the response that it replaces."""
-    headers = (
-        {name: original_headers[name] for name in KEPT_HEADERS if name in original_headers} if original_headers else {}
-    )
+    """Build an HTTP error response (RFC 9457). `original_headers` are those of the response that it replaces."""
+    headers = {}
+    if original_headers:
+        headers = {name: original_headers[name] for name in KEPT_HEADERS if name in original_headers}
     if problem.status in (429, 503):
         headers["Retry-After"] = str(RETRY_AFTER_S)
     return web.Response(
@@ -133,7 +133,7 @@ def _error_response(error: Exception, request: web.Request) -> web.Response:
 def _name_peers(message: str, request: web.Request) -> str:
     """Replace the IDs by which the transport knows peers with the names by which users do."""
     find_name = request.app.get(NODE_NAME, str)
-    return PEER_ID.sub(lambda found: f"node {find_name(NodeId(found[1]))}", message)
+    return PEER_ID.sub(lambda peer: f"node {find_name(NodeId(peer[1]))}", message)
 
 
 def _problem_from_refusals(refused: AdmissionError) -> Problem:

@@ -44,6 +44,7 @@ def run_relay() -> None:
         agent.connect(path)
     except OSError as error:
         sys.exit(f"no agent is listening on {path}: {error.strerror or error}")
+
     threading.Thread(target=_upload, args=(agent,), daemon=True).start()
     with suppress(OSError), open(1, "wb", closefd=False) as output:
         chunk = GREETING
@@ -62,7 +63,8 @@ def _upload(agent: socket.socket) -> None:
 
 def _find_socket() -> str | None:
     """Return the path of this host's API socket, or None if it takes root to reach it."""
-    if (address := os.environ.get("SWARMLET_ADDR", "")).startswith("unix://"):
+    address = os.environ.get("SWARMLET_ADDR", "")
+    if address.startswith("unix://"):
         return address.removeprefix("unix://")
     if os.access(SYSTEM_SOCKET, os.W_OK):
         return SYSTEM_SOCKET

@@ -32,7 +32,7 @@ async def stream_response(request: web.Request, headers: Mapping[str, str]) -> A
     except ConnectionError:
         raise  # the client has disconnected
     except Exception as error:
-        expected = isinstance(error, SwarmletError)
-        log.warning("response_interrupted", path=request.path, error=str(error), exc_info=not expected)
+        is_expected = isinstance(error, SwarmletError)
+        log.warning("response_interrupted", path=request.path, error=str(error), exc_info=not is_expected)
         if request.transport is not None:
             request.transport.abort()

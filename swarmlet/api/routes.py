@@ -73,7 +73,8 @@ class Routes:
         def add(view: View[BodyT, QueryT, ReplyT]) -> View[BodyT, QueryT, ReplyT]:
             async def handle(call: Call[BodyT, QueryT]) -> Any:
                 if in_thread:
-                    return (await call.compute_in_thread(lambda snapshot: view(snapshot, call)))[1]
+                    _, reply = await call.compute_in_thread(lambda snapshot: view(snapshot, call))
+                    return reply
                 result = view(await call.read_snapshot(), call)
                 return await result if isinstance(result, Awaitable) else result
 
@@ -108,15 +109,18 @@ async def _serve(route: Route, request: web.Request) -> web.StreamResponse:
     if endpoint.is_session:
         check_upgrade(request)
     # Anonymous endpoints take no body, so an unauthenticated one is never buffered.
-    call: Call[Any, Any] = Call(endpoint, request, await request.read() if endpoint.body or endpoint.consumes else b"")
+    content = await request.read() if endpoint.body or endpoint.consumes else b""
+    call: Call[Any, Any] = Call(endpoint, request, content)
     if request.content_type not in endpoint.consumes:
         _ = call.body  # an invalid body fails here, before the handler has done anything
+
     try:
         reply = await route.handler(call)
     except DryRunEnded as ended:
         return json_response(ended.plan, ended.plan.revision)
     if call.is_dry_run and endpoint.dry_run is DryRun.PLAN:
         raise EndpointMisuse(f"the dry run of {endpoint.route} ended without a plan")
+
     if isinstance(reply, web.StreamResponse):
         if not endpoint.is_session and reply.content_type not in endpoint.produces:
             raise EndpointMisuse(f"{endpoint.route} does not declare the media type {reply.content_type}")

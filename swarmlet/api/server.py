@@ -82,14 +82,17 @@ def create_api_app(
         ],
         client_max_size=BODY_BYTES_MAX,
     )
+
     app[AGENT] = agent
     app[AUTHENTICATOR] = gate
     app[VIEW_LOCK] = asyncio.Lock()
     app[NODE_NAME] = lambda node: agent.take_snapshot().node_name(node)
-    app[AUTHENTICATOR].token_authenticators.append(id_tokens := IdTokenAuthenticator(agent))
+    id_tokens = IdTokenAuthenticator(agent)
+    gate.token_authenticators.append(id_tokens)
     app.on_cleanup.append(id_tokens.close)
     app.on_startup.append(gate.sessions.load)
     app.on_cleanup.append(gate.sessions.close)
+
     app[TUNNELS] = WeakSet()
     app[ROUTES] = tuple(routes)
     for group in routes:
@@ -125,14 +128,17 @@ async def serve_api(
     await runner.setup()
     assert runner.server is not None, "it is set up"
     app[AGENT].provide(runner.server)
+
     if NETWORK in app:
-        app[NETWORK].serve(API_REQUEST, forwarded := ForwardedRequestHandler(app[AGENT], runner.server))
+        forwarded = ForwardedRequestHandler(app[AGENT], runner.server)
+        app[NETWORK].serve(API_REQUEST, forwarded)
         app[NETWORK].serve(API_SESSION, forwarded.serve_session)
         app[NETWORK].serve(API_TRANSFER, forwarded.serve_transfer)
+
     listeners: list[ApiListener] = []
     memory = memory or MemoryBudget()
 
-    def open_doors() -> None:
+    def start_accepting() -> None:
         for listener in listeners:
             listener.open()
 
@@ -141,7 +147,7 @@ async def serve_api(
         if unix is not None:
             local = DescriptorQuota("local API clients", LOCAL_CONNECTIONS_MAX)
             listeners.append(ApiListener(_private_socket(unix), runner.server, local, memory))
-        yield open_doors
+        yield start_accepting
     finally:
         for listener in listeners:
             await listener.close()
@@ -165,10 +171,10 @@ def _private_socket(path: Path) -> socket.socket:
     path.unlink(missing_ok=True)
     bound = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     bound.setblocking(False)
-    before = os.umask(0o177)
+    previous_umask = os.umask(0o177)
     try:
         bound.bind(str(path))
         bound.listen()
     finally:
-        os.umask(before)
+        os.umask(previous_umask)
     return bound

@@ -26,9 +26,14 @@ def describe_progress(snapshot: ClusterSnapshot, service: Service, running: Sequ
     statuses = [snapshot.task_status(task) for task in running if task.revision == service.revision]
     steps = Counter(_find_step(status, service.spec) for status in statuses)
     nodes = filter(None, map(snapshot.observed.nodes.get, {task.node for task in running}))
-    pulls = [pull for node in nodes if (pull := node.find_pull(service.spec.template.image)) and not pull.has_ended]
+    pulls = []
+    for node in nodes:
+        pull = node.find_pull(service.spec.template.image)
+        if pull and not pull.has_ended:
+            pulls.append(pull)
     done_bytes = sum(pull.done_bytes for pull in pulls)
     total_bytes = sum(pull.total_bytes for pull in pulls)
+
     # Podman reports nothing while it unpacks layers. The node limits that time.
     pull_s = NodeSettings().image_silence_s if pulls or steps[TaskStep.PULLING] else 0.0
     is_working = steps[TaskStep.RUNNING] or snapshot.find_coming_machines(service.id) or _awaits_data(snapshot, service)
@@ -40,9 +45,13 @@ def describe_progress(snapshot: ClusterSnapshot, service: Service, running: Sequ
 
 
 def _awaits_data(snapshot: ClusterSnapshot, service: Service) -> bool:
-    sources = (mount.source for mount in service.spec.template.mounts if mount.source)
-    volumes = (volume for source in sources for volume in find_volumes_named(snapshot.state, source))
-    return any(map(snapshot.state.operation_of, volumes))
+    for mount in service.spec.template.mounts:
+        if not mount.source:
+            continue
+        volumes = find_volumes_named(snapshot.state, mount.source)
+        if any(map(snapshot.state.operation_of, volumes)):
+            return True
+    return False
 
 
 def _find_step(status: TaskStatus | None, spec: ServiceSpec) -> TaskStep | None:

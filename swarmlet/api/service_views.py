@@ -54,14 +54,15 @@ async def service_views(snapshot: ClusterSnapshot, includes_stack: Callable[[str
 
 def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     """Build the API representation of a service, deriving its state from its tasks."""
+    # Group the tasks. A retired task belongs to an earlier incarnation of the service and has not finished.
     tasks = [task.value for task in snapshot.state.tasks_of(service.id)]
     running = [task for task in tasks if task.desired is DesiredTaskState.RUN and _has_slot(snapshot, task)]
-    retired = {
-        task.id
-        for task in running
-        if task.incarnation != service.incarnation and not _ended_as_declared(snapshot, task)
-    }
+    retired = set()
+    for task in running:
+        if task.incarnation != service.incarnation and not _ended_as_declared(snapshot, task):
+            retired.add(task.id)
     current = [task for task in running if task.revision == service.revision and task.id not in retired]
+
     job = job_progress(snapshot.state, service) if service.spec.job else None
     desired_count = job.desired if job else _desired_task_count(snapshot, service, running)
     fulfilled = [task for task in running if snapshot.is_ready(task) or _ended_as_declared(snapshot, task)]
@@ -70,12 +71,16 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     ready = job.ready if job else min(desired_count, len(slots))
     updated = sum(task.revision == service.revision and task.id not in retired for task in fulfilled)
     outdated = len(running) - len(current)
+
     placement = snapshot.service_problem(service.id)
     finished = [task for task in current if _ended_as_declared(snapshot, task)]
-    problem = placement.message or _failure_reason(snapshot, [task for task in current if task not in finished])
+    unfinished = [task for task in current if task not in finished]
+    problem = placement.message or _failure_reason(snapshot, unfinished)
     rollout = None if job else rollout_view(snapshot.state, service)
     is_done = rollout is None or rollout.state == RolloutState.DONE
     stopping = sum(task.desired is DesiredTaskState.STOP and _still_runs(snapshot, task) for task in tasks)
+
+    # Derive the state. The first rule that applies decides.
     if service.is_stopped:
         problem = _describe_unconfirmed_stops(snapshot, tasks)
         state = ServiceState.PROGRESSING if retired or stopping or problem else ServiceState.STOPPED
@@ -95,24 +100,28 @@ def service_view(snapshot: ClusterSnapshot, service: Service) -> ServiceView:
     ):
         state = ServiceState.HEALTHY
         problem = placement.message if _on_draining_node(snapshot, running) else ""
+    elif problem and _is_failing(snapshot, current, placement):
+        state = ServiceState.FAILING
     else:
-        state = (
-            ServiceState.FAILING if problem and _is_failing(snapshot, current, placement) else ServiceState.PROGRESSING
-        )
+        state = ServiceState.PROGRESSING
+
     looping = sum(status.crash_looping for status in map(snapshot.task_status, current) if status)
     if looping and not job and state is ServiceState.HEALTHY:
         state = ServiceState.PROGRESSING
         problem = f"ready now, but in a crash loop: see 'swarmlet diagnose {service.id}'"
+
+    # Collect the warnings that do not change the state.
     template = service.spec.template
-    notes = (
+    notes = [
         describe_node_inconsistencies(snapshot.observed, service, current, snapshot.http_ports),
         describe_nodes_pinned_by_volumes(snapshot, service),
         _describe_rolled_back_files(snapshot.state, service),
-        "" if looping or job else _describe_recent_crashes(snapshot, current),
-        "has exited with status 0, so nothing serves its ports"
-        if finished and not job and _has_ports(template)
-        else "",
-    )
+    ]
+    if not looping and not job:
+        notes.append(_describe_recent_crashes(snapshot, current))
+    if finished and not job and _has_ports(template):
+        notes.append("has exited with status 0, so nothing serves its ports")
+
     view = ServiceView.from_sources(
         service,
         ServiceProgress() if state is ServiceState.HEALTHY else describe_progress(snapshot, service, running),
@@ -155,7 +164,9 @@ def _name_status(view: ServiceView, *, has_finished: bool) -> str:
     if rollout is not None and rollout.awaits_resume:
         return "paused" if rollout.state == RolloutState.PAUSED else "awaiting promotion"
     if rollout is not None and rollout.state == RolloutState.RUNNING:
-        return "rolling back" if rollout.rollback else "updating" if rollout.number > 1 else "starting"
+        if rollout.rollback:
+            return "rolling back"
+        return "updating" if rollout.number > 1 else "starting"
     if view.state is ServiceState.PROGRESSING:
         if is_job:
             return "running"
@@ -164,15 +175,18 @@ def _name_status(view: ServiceView, *, has_finished: bool) -> str:
         return "warning"
     if is_job or has_finished:
         return "succeeded" if view.desired else "scheduled"
-    return "asleep" if view.asleep else "healthy" if view.desired else "scaled to 0"
+    if view.asleep:
+        return "asleep"
+    return "healthy" if view.desired else "scaled to 0"
 
 
 def unplaceable_views(problem: ServiceProblem) -> list[UnplaceableTasksView]:
     """Build the API representation of a service's unschedulable tasks."""
-    return [
-        UnplaceableTasksView.from_sources(group, group.reservations, constraints=list(map(str, group.constraints)))
-        for group in problem.unplaceable
-    ]
+    views = []
+    for group in problem.unplaceable:
+        constraints = list(map(str, group.constraints))
+        views.append(UnplaceableTasksView.from_sources(group, group.reservations, constraints=constraints))
+    return views
 
 
 def format_service_mode(spec: ServiceSpec) -> str:
@@ -192,19 +206,20 @@ def format_urls(snapshot: ClusterSnapshot, spec: ServiceSpec) -> Iterator[str]:
         is_secure = snapshot.https_port and (route.host or not http_port)
         scheme, port, default_port = ("https", snapshot.https_port, 443) if is_secure else ("http", http_port, 80)
         if port and not policy.is_denied:
-            yield f"{scheme}://{route.host or '*'}{'' if port == default_port else f':{port}'}{route.path}"
+            port_suffix = "" if port == default_port else f":{port}"
+            yield f"{scheme}://{route.host or '*'}{port_suffix}{route.path}"
 
 
 def describe_nodes_pinned_by_volumes(snapshot: ClusterSnapshot, service: Service) -> str:
     """Describe the nodes on which local volumes keep a service's tasks despite its placement constraints, if any."""
     if not service.spec.placement.constraints and not service.spec.placement.platform:
         return ""
-    running = {
+    running_nodes = {
         task.value.node for task in snapshot.state.tasks_of(service.id) if task.value.desired is DesiredTaskState.RUN
     }
     eligibility = snapshot.eligibility
     spec = service.spec
-    excluded = [node for node in running if eligibility.ineligibility_reason(spec, node)]
+    excluded = [node for node in running_nodes if eligibility.ineligibility_reason(spec, node)]
     stays = [
         snapshot.node_name(node) for node in excluded if not eligibility.misplacement_reason(service.id, spec, node)
     ]
@@ -243,18 +258,20 @@ def _on_draining_node(snapshot: ClusterSnapshot, tasks: list[Task]) -> bool:
 
 
 def _describe_unconfirmed_stops(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
-    nodes = {
-        snapshot.node_name(task.node)
-        for task in tasks
-        if snapshot.observed.liveness(task.node) is not Liveness.ALIVE
-        and occupies_node(task, snapshot.task_status(task))
-    }
+    nodes = set()
+    for task in tasks:
+        is_alive = snapshot.observed.liveness(task.node) is Liveness.ALIVE
+        if not is_alive and occupies_node(task, snapshot.task_status(task)):
+            nodes.add(snapshot.node_name(task.node))
     return f"may still run on {', '.join(sorted(nodes))}, until the agent there is back" if nodes else ""
 
 
 def _describe_rolled_back_files(state: ClusterState, service: Service) -> str:
-    for mount in (mount for mount in service.spec.template.mounts if mount.seed_value):
-        if (seed := find_desired_seed(state, mount.seed)) and seed.id != mount.seed_value:
+    for mount in service.spec.template.mounts:
+        if not mount.seed_value:
+            continue
+        seed = find_desired_seed(state, mount.seed)
+        if seed and seed.id != mount.seed_value:
             cause = f"its files in {mount.target} were rolled back with another service, but its tasks were not"
             return f"{cause}: deploy a release that works"
     return ""
@@ -268,16 +285,17 @@ def _still_runs(snapshot: ClusterSnapshot, task: Task) -> bool:
 
 def _ended_as_declared(snapshot: ClusterSnapshot, task: Task) -> bool:
     status = snapshot.task_status(task)
-    seen = status is not None and status.phase is Phase.EXITED and status.exit_code == 0
-    return seen or task.final_exit_code == 0
+    has_reported_success = status is not None and status.phase is Phase.EXITED and status.exit_code == 0
+    return has_reported_success or task.final_exit_code == 0
 
 
 def _failure_reason(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
     """Return the most frequent status message of the tasks that are not ready or still observed."""
-    statuses = filter(None, map(snapshot.task_status, tasks))
-    messages = Counter(
-        status.message for status in statuses if status.message and (status.in_observation or not status.ready)
-    )
+    messages: Counter[str] = Counter()
+    for task in tasks:
+        status = snapshot.task_status(task)
+        if status and status.message and (status.in_observation or not status.ready):
+            messages[status.message] += 1
     return messages.most_common(1)[0][0] if messages else ""
 
 
@@ -294,9 +312,11 @@ def _describe_recent_crashes(snapshot: ClusterSnapshot, tasks: list[Task]) -> st
 
 
 def _most_common_verdict(snapshot: ClusterSnapshot, tasks: list[Task]) -> str:
-    verdicts = Counter(
-        status.failure_summary for status in map(snapshot.task_status, tasks) if status and status.failure_summary
-    )
+    verdicts: Counter[str] = Counter()
+    for task in tasks:
+        status = snapshot.task_status(task)
+        if status and status.failure_summary:
+            verdicts[status.failure_summary] += 1
     return verdicts.most_common(1)[0][0] if verdicts else ""
 
 
@@ -307,7 +327,10 @@ def _is_failing(snapshot: ClusterSnapshot, tasks: list[Task], placement: Service
     ended_badly = any(status and status.phase is Phase.EXITED and status.exit_code != 0 for status in statuses)
     # Crashes are expected while a dependency starts. If that one is stuck, it reports so itself.
     is_early = bool(tasks) and _has_starting_dependency(snapshot.state, tasks[0].service)
-    return ended_badly or any(is_stuck(status) and not (is_early and status.restarts) for status in statuses if status)
+    if ended_badly:
+        return True
+    stuck = (status for status in statuses if status and is_stuck(status))
+    return any(not (is_early and status.restarts) for status in stuck)
 
 
 def _has_starting_dependency(state: ClusterState, id_: ServiceId) -> bool:
@@ -323,17 +346,23 @@ def rollout_view(state: ClusterState, service: Service) -> RolloutView | None:
         return None
     rollout = stored.value
     policy = service.spec.rollout
-    running = rollout.state is RolloutState.RUNNING
-    canary = policy.canary if running and not rollout.rollback else None
-    at_step = canary is not None and rollout.step < len(canary.steps)
-    return RolloutView.from_sources(
-        rollout,
-        canary_percent=canary.steps[rollout.step] if canary is not None and at_step else None,
-        awaits_resume=rollout.state is RolloutState.PAUSED
-        or (canary is not None and at_step and canary.hold_s is None and rollout.step_reached_at > 0),
-        auto_rollback=running
+    is_running = rollout.state is RolloutState.RUNNING
+
+    canary_percent = None
+    awaits_resume = rollout.state is RolloutState.PAUSED
+    canary = policy.canary
+    if is_running and not rollout.rollback and canary is not None and rollout.step < len(canary.steps):
+        canary_percent = canary.steps[rollout.step]
+        # A step without a hold time ends only when an operator resumes the rollout.
+        awaits_resume = canary.hold_s is None and rollout.step_reached_at > 0
+
+    auto_rollback = (
+        is_running
         and policy.effective_update_policy(rollout.rollback).failure_action is FailureAction.ROLLBACK
-        and state.last_healthy_revision(service.id, service.revision) is not None,
+        and state.last_healthy_revision(service.id, service.revision) is not None
+    )
+    return RolloutView.from_sources(
+        rollout, canary_percent=canary_percent, awaits_resume=awaits_resume, auto_rollback=auto_rollback
     )
 
 
@@ -345,8 +374,10 @@ def revision_views(state: ClusterState, vault: Vault, service: ServiceId, princi
     specs = {number: decrypt_spec(state, vault, service, entry.value.spec) for number, entry in history.items()}
     changes = {number: diff_service_specs(specs.get(number - 1, spec), spec) for number, spec in specs.items()}
     may_inspect = principal.has_permission(Permission.INSPECT, service.partition(".")[0])
-    return [
-        RevisionView.from_sources(
+
+    views = []
+    for number, entry in sorted(history.items(), reverse=True):
+        view = RevisionView.from_sources(
             entry.value,
             service=service,
             number=number,
@@ -357,15 +388,16 @@ def revision_views(state: ClusterState, vault: Vault, service: ServiceId, princi
             changed=[change.key for change in changes[number]],
             changes=[change_view(change, may_inspect) for change in changes[number]],
         )
-        for number, entry in sorted(history.items(), reverse=True)
-    ]
+        views.append(view)
+    return views
 
 
 def change_view(change: FieldChange, may_inspect: bool) -> FieldChangeView:
     """Build the API representation of a changed field, whose values may need the `inspect` permission."""
     if may_inspect or change.key.startswith(VIEWER_VISIBLE_KEYS):
         return FieldChangeView.from_sources(change)
-    before, after = (None if value is None else HIDDEN for value in (change.before, change.after))
+    before = None if change.before is None else HIDDEN
+    after = None if change.after is None else HIDDEN
     return FieldChangeView(key=change.key, before=before, after=after)
 
 
@@ -387,9 +419,9 @@ def job_progress(state: ClusterState, service: Service) -> JobProgress:
         return JobProgress(0, 0, ServiceState.HEALTHY)
     run = job_run_awaited_by_deploy(state, service)
     if run is None:
-        return (
-            JobProgress(0, 0, ServiceState.HEALTHY) if service.is_skipped else JobProgress(policy.completions, 0, None)
-        )
+        if service.is_skipped:
+            return JobProgress(0, 0, ServiceState.HEALTHY)
+        return JobProgress(policy.completions, 0, None)
     match run.state:
         case RunState.SUCCEEDED:
             return JobProgress(run.completions, run.succeeded, ServiceState.HEALTHY)
@@ -419,11 +451,17 @@ def describe_closed_ports(
     alive = (node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE)
     nodes = sorted(alive, key=lambda node: node.name)
     published = [(port.published or 0, port.protocol) for port in service.spec.template.published_ports]
-    for number, protocol in (*published, *((port, "tcp") for port in http_ports if service.spec.served_routes)):
-        listening = (node for node in nodes if node.serves_ingress or (number, protocol) in published)
-        closed = {node.name: why for node in listening if (why := port_closed_reason(node, number, protocol))}
-        if closed:
-            yield f"port {number} is not served on {', '.join(closed)}: {next(iter(closed.values()))}"
+    ingress = [(port, "tcp") for port in http_ports if service.spec.served_routes]
+
+    for number, protocol in (*published, *ingress):
+        reasons_by_node = {}
+        for node in nodes:
+            should_listen = node.serves_ingress or (number, protocol) in published
+            if should_listen and (reason := port_closed_reason(node, number, protocol)):
+                reasons_by_node[node.name] = reason
+        if reasons_by_node:
+            first_reason = next(iter(reasons_by_node.values()))
+            yield f"port {number} is not served on {', '.join(reasons_by_node)}: {first_reason}"
 
 
 def port_closed_reason(node: ObservedNode, port: int, protocol: str = "tcp") -> str:

@@ -34,14 +34,14 @@ async def run_transfer(call: Call, description: str, transfer: Callable[[Channel
         record_request(*fields, "done", reason=f"{description} begins")
         await audit.flush()
         call.request[ALREADY_AUDITED] = True
-        end = "was interrupted"
+        outcome = "was interrupted"
         try:
             await client.accept()
             await client.send(FrameType.OPENED.frame())
             await transfer(client)
-            end = "is complete"
+            outcome = "is complete"
             await client.send(FrameType.EXIT.frame(b"\0"))
         finally:
-            record_request(*fields, "done", reason=f"{description} {end}")
+            record_request(*fields, "done", reason=f"{description} {outcome}")
 
     return await run_upgraded_session(call.request, converse)

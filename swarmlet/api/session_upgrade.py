@@ -130,7 +130,8 @@ class UpgradedConnection(asyncio.Protocol):
         self._received += 1
         if not self._received % FRAMES_PER_YIELD:
             await asyncio.sleep(0)
-        return await self._reader.readexactly(parse_frame_length(await self._reader.readexactly(LENGTH.size)))
+        prefix = await self._reader.readexactly(LENGTH.size)
+        return await self._reader.readexactly(parse_frame_length(prefix))
 
     # Protocol callbacks
 

@@ -98,7 +98,7 @@ async def wait_for_feature_level(agent: AgentContext) -> None:
 async def _build(agent: AgentContext, build: BuildTransaction) -> Transaction:
     """Build the transaction. If it is refused, catch up and try again, since this replica may be stale."""
 
-    async def by_this_replica() -> Transaction:
+    async def build_from_replica() -> Transaction:
         transaction = build(agent.consensus.replica.state)
         if not isinstance(transaction, Transaction):
             transaction = await transaction
@@ -106,9 +106,9 @@ async def _build(agent: AgentContext, build: BuildTransaction) -> Transaction:
         return transaction
 
     try:
-        return await by_this_replica()
+        return await build_from_replica()
     except AdmissionError:
         # Without a leader, decide from local state. A refusal is safe: nothing was written.
         with suppress(NoLeader, RemoteError):
             await agent.consensus.read_barrier()
-        return await by_this_replica()
+        return await build_from_replica()

@@ -34,8 +34,8 @@ def record_request(
     reason: str = "",
 ) -> None:
     """Write an audit record for a request, redacted: users sometimes paste a token or a URL instead of a name."""
-    who = principal.name if principal else ""
-    audit.record(who, method, redact(path), outcome, source, revision, redact(reason))
+    actor = principal.name if principal else ""
+    audit.record(actor, method, redact(path), outcome, source, revision, redact(reason))
 
 
 def _record_failure(
@@ -58,9 +58,14 @@ def _record_failure(
         problem = Problem.model_validate_json(body)
         reason = ", ".join([reason, *sorted({refusal.rule for refusal in problem.refusals or ()})])
         is_certain = is_certain or bool(problem.safe_to_retry)
-    outcome: AuditOutcome = (
-        "denied" if status in DENIAL_STATUSES else "unknown" if may_change and not is_certain else "refused"
-    )
+
+    outcome: AuditOutcome
+    if status in DENIAL_STATUSES:
+        outcome = "denied"
+    elif may_change and not is_certain:
+        outcome = "unknown"
+    else:
+        outcome = "refused"
     record_request(audit, principal, source, method, path, outcome, reason=reason)
 
 
@@ -91,9 +96,11 @@ def _record(request: web.Request, response: web.StreamResponse | None) -> bool:
         principal is not None and permission is not None and principal.has_permission_in_any_scope(permission)
     )
     may_change = has_permission and request.method not in READ_METHODS and not is_dry_run(request)
+
     if response is not None and response.status >= 400:
         _record_failure(*fields, response, may_change)
         return False
+
     revision = int(response.headers.get(REVISION_HEADER, 0)) if response is not None else 0
     if response is None and principal is None and permission is not None:
         record_request(*fields, "denied", reason="the client disconnected before it was authenticated")

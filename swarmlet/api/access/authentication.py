@@ -111,9 +111,9 @@ class Authenticator:
             and principal is not TOKEN_FILE_PRINCIPAL
             and not principal.has_permission(Permission.ADMINISTER)
         )
-        is_first = self.connections.is_unauthenticated(caller.descriptor)
+        is_first_request = self.connections.is_unauthenticated(caller.descriptor)
         self.connections.assign_principal(caller.descriptor, principal.name, is_limited=is_limited)
-        if is_first:
+        if is_first_request:
             self._handshakes.refund(caller.source)
         if is_limited and not self._requests.try_acquire(principal.name, time.monotonic()):
             raise web.HTTPTooManyRequests(text=f"{principal.name} has exceeded the rate limit (api.requests_per_s)")
@@ -129,8 +129,8 @@ class Authenticator:
         """Count a TLS handshake against its address. It is refunded when the client authenticates."""
         self._handshakes.try_acquire(source, time.monotonic())
         if error is not None:
-            of_openssl = getattr(error, "verify_message", None) or getattr(error, "reason", None)
-            self._audit_handshake(source, of_openssl or "the client did not finish the request")
+            openssl_reason = getattr(error, "verify_message", None) or getattr(error, "reason", None)
+            self._audit_handshake(source, openssl_reason or "the client did not finish the request")
 
     def _audit_handshake(self, source: str, reason: str) -> None:
         if self._reports.try_acquire(source, time.monotonic()):
@@ -213,8 +213,12 @@ class Authenticator:
     def _find(self, digest: str) -> Credential | None:
         """Look up a credential by digest, ignoring one with unknown fields: a newer release may have restricted it."""
         state = self._agent.consensus.replica.state
-        stored = next(iter(state.tables[CREDENTIALS].by["digest"].get(digest, {}).values()), None)
-        return None if stored is None or (state.unreadable and stored.key in state.unreadable) else stored.value
+        matches = state.tables[CREDENTIALS].by["digest"].get(digest, {})
+        stored = next(iter(matches.values()), None)
+        if stored is None or (state.unreadable and stored.key in state.unreadable):
+            return None
+        credential: Credential = stored.value
+        return credential
 
 
 AUTHENTICATOR = web.AppKey("gate", Authenticator)

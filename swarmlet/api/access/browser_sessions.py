@@ -93,7 +93,10 @@ def read_session_secret(headers: Mapping[str, str]) -> str | None:
     """Return the session secret that a request claims, or None if it is not from the dashboard."""
     if (csrf_token := read_csrf_token(headers)) is None:
         return None
-    cookies = dict(cookie.strip().partition("=")[::2] for cookie in headers.get("Cookie", "").split(";"))
+    cookies = {}
+    for cookie in headers.get("Cookie", "").split(";"):
+        name, _, value = cookie.strip().partition("=")
+        cookies[name] = value
     return f"{SESSION_PREFIX}{csrf_token} {cookies.get(format_cookie_name(csrf_token))}"
 
 
@@ -148,9 +151,11 @@ class BrowserSessions:
         ciphertext = AESGCM(_derive(secret, b"key")).encrypt(nonce, msgspec.msgpack.encode(login), None)
         records = self._records = {key: record for key, record in self._records.items() if record.expires_at > now}
         records[_derive(secret, b"id")] = _Record(owner, login.expires_at, nonce, ciphertext)
+
         if len(records) > RECORDS_MAX:
             [(busiest, _)] = Counter(record.owner for record in records.values()).most_common(1)
-            del records[next(key for key, record in records.items() if record.owner == busiest)]
+            oldest_key = next(key for key, record in records.items() if record.owner == busiest)
+            del records[oldest_key]
         await asyncio.wait([self._scope.spawn(self._save())], timeout=SAVE_TIMEOUT_S)
 
     async def remove(self, secret: str) -> str | None:
@@ -167,7 +172,8 @@ class BrowserSessions:
         except SwarmletError as error:
             log.info("dashboard_token_renewal_failed", error=str(error))
             is_revoked = isinstance(error, OAuthGrantRefused) and error.code == "invalid_grant"
-            login = replace(login, expires_at=0.0) if is_revoked else login
+            if is_revoked:
+                login = replace(login, expires_at=0.0)
             renewal = replace(renewal, due_at=time.time() + REFRESH_RETRY_S)
         else:
             login = replace(login, authorization=f"Bearer {issued.id_token}")

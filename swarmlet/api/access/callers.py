@@ -45,8 +45,10 @@ class ApiCaller(Struct, frozen=True):
     @classmethod
     def from_transport(cls, transport: asyncio.BaseTransport) -> "ApiCaller":
         """Identify the client of a connection."""
-        if isinstance(forwarded := transport.get_extra_info("caller"), cls):
+        forwarded = transport.get_extra_info("caller")
+        if isinstance(forwarded, cls):
             return forwarded
+
         connected = transport.get_extra_info("socket")
         if connected.family == socket.AF_UNIX:
             # Avoid duplicating the descriptor: administrators need access even when descriptors are exhausted.
@@ -55,7 +57,9 @@ class ApiCaller(Struct, frozen=True):
                 name = connection.getpeername()
             # Only root and the agent's user are admitted, so the name that the relay gives itself can be believed.
             relay = RELAY_ADDRESS.fullmatch(name) if isinstance(name, bytes) else None
-            return cls(f"ssh:{relay[1].decode()}" if relay else "unix", user=PEER_CREDENTIALS.unpack(credentials)[1])
+            _, user, _ = PEER_CREDENTIALS.unpack(credentials)
+            return cls(f"ssh:{relay[1].decode()}" if relay else "unix", user=user)
+
         address = transport.get_extra_info("peername")
         tls = transport.get_extra_info("ssl_object")
         source = address[0].removeprefix(IPV4_MAPPED) if address else ""
@@ -91,7 +95,7 @@ def check_fetch_site(headers: Mapping[str, str]) -> None:
 
 @lru_cache(256)
 def _is_local(host: str) -> bool:
-    name = host.rsplit(":", 1)[0].strip("[]") if not host.endswith("]") else host.strip("[]")
+    name = host.strip("[]") if host.endswith("]") else host.rsplit(":", 1)[0].strip("[]")
     if name == "localhost":
         return True
     try:

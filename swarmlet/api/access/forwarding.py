@@ -105,10 +105,12 @@ async def forwarding_middleware(request: web.Request, handler: Handler) -> web.S
             complete_response = await _read_from_voter(request)
             return response if complete_response is None else complete_response
         return response
+
     is_transfer = request.path.startswith(REGISTRY_ROOT)
     forwarded = ForwardedRequest.of(request, b"" if is_transfer else await request.read())
     reason = "none is known"
-    for voter in [uploader] if is_elsewhere else _voters(agent):
+    candidates = [uploader] if is_elsewhere else _voters(agent)
+    for voter in candidates:
         try:
             if is_transfer:
                 return await _relay_transfer(request, voter, forwarded)
@@ -118,8 +120,10 @@ async def forwarding_middleware(request: web.Request, handler: Handler) -> web.S
                 return await _relay(request, parts)
         except (CallFailed, TimeoutError) as error:
             reason = str(error) or f"no response within {WRITE_TIMEOUT_S:g} s"
+            # Only a request that certainly did not arrive may be sent to a second voter.
             if not isinstance(error, NoConnection):
                 break
+
     if is_elsewhere:
         raise web.HTTPServiceUnavailable(text=f"the node that has this upload did not respond ({reason}): push again")
     raise web.HTTPServiceUnavailable(text=f"{agent.name} is a worker, and no voter responded to this request: {reason}")
@@ -255,6 +259,7 @@ class ForwardedRequestHandler:
             raise ForwardRejected(f"{self._agent.name} is a worker itself")
         if self._open[worker] >= CONCURRENT_REQUESTS_MAX:
             raise ForwardRejected(f"this worker already has {CONCURRENT_REQUESTS_MAX} requests in progress")
+
         caller = ApiCaller(f"{forwarded.source} via {self._agent.take_snapshot().node_name(worker)}", worker=worker)
         connection = MemoryConnection(self._server(), caller, channel)
         self._open[worker] += 1
@@ -265,13 +270,13 @@ class ForwardedRequestHandler:
 
 
 def _requires_voter(request: web.Request) -> bool:
-    needed = get_requirement(request.match_info.handler)
-    if needed is None or needed.permission is None:
+    requirement = get_requirement(request.match_info.handler)
+    if requirement is None or requirement.permission is None:
         return False
     # A request that any viewer may make, such as for a login link, changes no cluster state.
-    return (request.method not in READ_METHODS and needed.permission is not Permission.READ) or (
-        needed.by_voter(request) if callable(needed.by_voter) else needed.by_voter
-    )
+    if request.method not in READ_METHODS and requirement.permission is not Permission.READ:
+        return True
+    return requirement.by_voter(request) if callable(requirement.by_voter) else requirement.by_voter
 
 
 def _voters(agent: AgentContext) -> list[NodeId]:
@@ -307,6 +312,7 @@ async def _relay(request: web.Request, parts: AsyncGenerator[bytes, None]) -> we
             if status == web.HTTPOk.status_code:
                 await catch_up_with_leader(request.app[AGENT])  # read-your-writes on this node
             return whole
+
     async with stream_response(request, headers) as response:
         async for part in parts:
             await response.write(part)

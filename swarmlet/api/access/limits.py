@@ -67,9 +67,9 @@ class ConnectionLimiter:
             if not self._unauthenticated:
                 return False
             [(busiest, _)] = Counter(source for _, source in self._unauthenticated.values()).most_common(1)
-            self.close_if_unauthenticated(
-                next(connection for connection, source in self._unauthenticated.values() if source == busiest)
-            )
+            oldest = next(connection for connection, source in self._unauthenticated.values() if source == busiest)
+            self.close_if_unauthenticated(oldest)
+
         self._authenticated.pop(accepted.fileno(), None)
         self._unauthenticated.pop(accepted.fileno(), None)
         self._unauthenticated[accepted.fileno()] = accepted, address
@@ -84,13 +84,10 @@ class ConnectionLimiter:
         if descriptor not in self._unauthenticated:
             return
         share = max(self.limit // 2, 1)
-        if (
-            is_limited
-            and sum(owner == name and connection.fileno() >= 0 for connection, owner in self._authenticated.values())
-            >= share
-        ):
+        if is_limited and self._count_open_connections(name) >= share:
             raise web.HTTPTooManyRequests(text=f"{name} has {share} connections to this peer already: close some")
-        self._authenticated[descriptor] = self._unauthenticated.pop(descriptor)[0], name
+        connection, _ = self._unauthenticated.pop(descriptor)
+        self._authenticated[descriptor] = connection, name
 
     def close_if_unauthenticated(self, accepted: socket.socket) -> None:
         """Shut down a connection unless it has authenticated. Its reader then sees EOF and closes it."""
@@ -98,10 +95,14 @@ class ConnectionLimiter:
             with suppress(OSError):  # already disconnected
                 accepted.shutdown(socket.SHUT_RDWR)
 
+    def _count_open_connections(self, name: str) -> int:
+        return sum(owner == name and connection.fileno() >= 0 for connection, owner in self._authenticated.values())
+
     def _is_full(self) -> bool:
         return len(self._unauthenticated) + len(self._authenticated) >= self.limit
 
     def _drop_closed(self) -> None:
         for table in (self._unauthenticated, self._authenticated):
-            for descriptor in [descriptor for descriptor, (connection, _) in table.items() if connection.fileno() < 0]:
+            closed = [descriptor for descriptor, (connection, _) in table.items() if connection.fileno() < 0]
+            for descriptor in closed:
                 del table[descriptor]

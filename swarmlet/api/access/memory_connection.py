@@ -65,7 +65,10 @@ class MemoryConnection(asyncio.Transport):
 
     async def feed_body(self, source: Channel) -> None:
         """Deliver a chunked request body during `exchange`, as fast as the server reads. An empty message ends it."""
-        while await self._wants_input.wait() and (chunk := await source.receive()) and not self._is_closed:
+        while await self._wants_input.wait():
+            chunk = await source.receive()
+            if not chunk or self._is_closed:
+                break
             self._server.data_received(b"%x\r\n%b\r\n" % (len(chunk), chunk))
         if not self._is_closed:
             self._server.data_received(b"0\r\n\r\n")

@@ -35,14 +35,17 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
     caller = request[CALLER] = ApiCaller.from_transport(request.transport)
     if request.task in request.app[TUNNELS]:
         caller = request[CALLER] = replace(caller, user=None, certificate=None)
+
     requirement = get_requirement(request.match_info.handler)
     if requirement is not None and requirement.permission is None:
         return await handler(request)
+
     agent = request.app[AGENT]
     principal = await request.app[AUTHENTICATOR].authenticate(caller, _read_headers(request))
     request[PRINCIPAL] = withhold_unsanitized_clones(agent, principal)
     request.app[AUTHENTICATOR].enforce_rate_limit(caller, principal)
     principal = request[PRINCIPAL]
+
     if request.match_info.http_exception is not None:
         raise request.match_info.http_exception
     if requirement is None or requirement.permission is None:
@@ -50,6 +53,7 @@ async def access_middleware(request: web.Request, handler: Handler) -> web.Strea
     if principal.grants is VIEWER and not principal.has_permission(requirement.permission):
         raise web.HTTPForbidden(text=f"root is only a viewer here, since {format_voter_hint(agent)}")
     await authorize(agent, principal, requirement.access, request.match_info)
+
     watching = asyncio.create_task(_end_when_revoked(request)) if principal.expires_at is not None else None
     try:
         return await handler(request)
@@ -72,7 +76,8 @@ def _read_headers(request: web.Request) -> Mapping[str, str]:
     if scheme.lower() == "basic" and request.path.startswith(REGISTRY_ROOT):
         with suppress(ValueError):
             headers = request.headers.copy()
-            headers["Authorization"] = "Bearer " + base64.b64decode(encoded).partition(b":")[2].decode()
+            _, _, password = base64.b64decode(encoded).partition(b":")
+            headers["Authorization"] = "Bearer " + password.decode()
             return headers
     return request.headers
 

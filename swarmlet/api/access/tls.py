@@ -41,7 +41,9 @@ log = structlog.get_logger()
 
 def ca_roots_in_use(state: ClusterState) -> set[str]:
     """Return the current CA roots and the roots of all issued credentials."""
-    return {*(root.value.certificate for root in list_root_cas(state)), *state.tables[CREDENTIALS].by["root"]} - {""}
+    roots = {root.value.certificate for root in list_root_cas(state)}
+    roots.update(state.tables[CREDENTIALS].by["root"])
+    return roots - {""}
 
 
 def outdated_credentials(state: ClusterState, *, after_rotation: bool = False) -> set[str]:
@@ -49,10 +51,13 @@ def outdated_credentials(state: ClusterState, *, after_rotation: bool = False) -
     if not (roots := list_root_cas(state)):
         return set()
     signing = roots[0].value
-    issued = state.tables[CREDENTIALS].by["root"]
-    earlier = issued.keys() - {"", signing.certificate}
+    credentials_by_root = state.tables[CREDENTIALS].by["root"]
+    earlier_roots = credentials_by_root.keys() - {"", signing.certificate}
     chain = signing.cross_signed[: CROSS_SIGNED_MAX - 1] if after_rotation else signing.cross_signed
-    return {name for root in find_roots_without_cross_signature(earlier, chain) for name in issued[root]}
+    outdated: set[str] = set()
+    for root in find_roots_without_cross_signature(earlier_roots, chain):
+        outdated.update(credentials_by_root[root])
+    return outdated
 
 
 class ApiTls:
@@ -128,8 +133,8 @@ class ApiTls:
                 key = ec.generate_private_key(CURVE)
                 signed_under, chain = await self._issuer.obtain(key.public_key())
                 self._install_chain(chain.encode() + key_pem(key))
-                # Host clock: it is compared with the same clock above.
                 self._signed_under = signed_under
+                # Host clock: it is compared with the same clock above.
                 self._signed_at = time.time()
 
     def _install_chain(self, chain: bytes) -> None:

@@ -67,6 +67,7 @@ async def log_in(
     provider = await discover_provider(outbound, client)
     code = await request_device_code(outbound, client, provider)
     show(code)
+
     url = provider.token_endpoint
     interval_s = max(code.interval, INTERVAL_S_MIN)
     failures = 0
@@ -78,11 +79,12 @@ async def log_in(
         except OAuthGrantRefused as refused:
             if refused.code not in PENDING_CODES:
                 raise
-            interval_s = interval_s + (SLOW_DOWN_S if refused.code == "slow_down" else 0)
+            if refused.code == "slow_down":
+                interval_s += SLOW_DOWN_S
             failures = 0
         except RequestFailed:
-            interval_s = interval_s * 2
-            failures = failures + 1
+            interval_s *= 2
+            failures += 1
             if failures >= FAILURES_MAX:
                 raise
         else:
@@ -94,7 +96,8 @@ async def request_device_code(outbound: OutboundRules, client: OidcClient, provi
     """Start the device flow."""
     if not (url := provider.device_authorization_endpoint):
         raise RequestFailed(client.issuer, "the provider does not support the device flow (RFC 8628); enable it there")
-    return decode_provider_response(url, *await _post(outbound, client, url, scope=" ".join(client.scopes)), DeviceCode)
+    response = await _post(outbound, client, url, scope=" ".join(client.scopes))
+    return decode_provider_response(url, *response, DeviceCode)
 
 
 async def redeem_device_code(
@@ -107,7 +110,8 @@ async def redeem_device_code(
 
 async def refresh(outbound: OutboundRules, client: OidcClient, refresh_token: str) -> IssuedTokens:
     """Exchange a refresh token for new tokens."""
-    url = (await discover_provider(outbound, client)).token_endpoint
+    provider = await discover_provider(outbound, client)
+    url = provider.token_endpoint
     response = await _post(outbound, client, url, grant_type="refresh_token", refresh_token=refresh_token)
     issued = decode_provider_response(url, *response, IssuedTokens)
     return IssuedTokens(issued.id_token, issued.refresh_token or refresh_token)
@@ -115,7 +119,9 @@ async def refresh(outbound: OutboundRules, client: OidcClient, refresh_token: st
 
 async def revoke(outbound: OutboundRules, client: OidcClient, refresh_token: str) -> None:
     """Revoke a refresh token at the provider."""
-    if not (url := (await discover_provider(outbound, client)).revocation_endpoint):
+    provider = await discover_provider(outbound, client)
+    url = provider.revocation_endpoint
+    if not url:
         raise RequestFailed(client.issuer, "the provider does not support revocation (RFC 7009)")
     await _post(outbound, client, url, token=refresh_token)
 

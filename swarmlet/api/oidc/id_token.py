@@ -80,6 +80,7 @@ class IdToken:
         claims = self._claims
         client = provider.client
         audience = {claims.aud} if isinstance(claims.aud, str) else set(claims.aud)
+
         if claims.iss != client.issuer:
             raise IdTokenRefused(f"its issuer is not {client.issuer}")
         if client.client_id not in audience:
@@ -90,12 +91,14 @@ class IdToken:
             raise IdTokenRefused("it has expired; run 'swarmlet auth login'")
         if max(claims.iat, claims.nbf) > now + CLOCK_SKEW_S:
             raise IdTokenRefused("it is not valid yet; compare the clocks of this node and of the provider")
+
         name = get_claim(self._all, provider.username_claim)
         if not (isinstance(name, str) and 0 < len(name) <= NAME_LENGTH_MAX and name.isprintable()):
             missing = "verified email" if provider.username_claim == "email" else f"'{provider.username_claim}'"
             raise IdTokenRefused(
                 f"it has no {missing}; an admin can identify users by another claim (--username-claim)"
             )
+
         grants = tuple(mapping.grant for mapping in provider.mappings if mapping.matches_claims(self._all))
         return Principal(f"oidc:{name}", grants, claims.exp)
 

@@ -62,6 +62,7 @@ class SigningKeyCache:
             if self._fetching is not None and not (is_signed and self._has_failed):
                 await asyncio.wait([self._fetching])
                 is_signed = self._has_signed(token, monotonic)
+
         if is_signed:
             return token.principal(provider, now)
         if self._has_failed:
