@@ -57,9 +57,13 @@ def parse_timestamp(argument: str, now: float) -> float:
     """Parse a duration ago or an ISO timestamp into Unix time. The default time zone is the local one."""
     with suppress(ValueError):
         return max(datetime.fromisoformat(argument).timestamp(), 0.0)
-    spelled = re.fullmatch(r"(\d+) (second|sec|minute|min|hour|day)s?", duration := argument.removesuffix(" ago"))
+
+    duration = argument.removesuffix(" ago")
+    if spelled := re.fullmatch(r"(\d+) (second|sec|minute|min|hour|day)s?", duration):
+        count, unit = spelled.groups()
+        duration = count + unit[0]
     try:
-        return now - parse_duration_s(spelled[1] + spelled[2][0] if spelled else duration)
+        return now - parse_duration_s(duration)
     except InvalidArgument as error:
         raise InvalidArgument(argument, "a duration like 90s, 5m or 1h, or a time like 2026-01-31T12:00") from error
 
@@ -72,7 +76,9 @@ def translate_validation_errors() -> Iterator[None]:
     except ValidationError as error:
         fault = error.errors()[0]
         path = [part for part in fault["loc"] if isinstance(part, str)]
-        field = next((part for part in path if part in OPTION_BY_FIELD), path[-1] if path else "")
+        known_field = next((part for part in path if part in OPTION_BY_FIELD), None)
+        last_field = path[-1] if path else ""
+        field = known_field or last_field
         why = fault["msg"].removeprefix("Value error, ").replace("Input should be", "it must be")
         if fault["type"] == "string_pattern_mismatch":
             why = FORMAT_HINTS.get(field, "it is malformed")

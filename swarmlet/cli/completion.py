@@ -36,18 +36,18 @@ def complete_names(*listings: "Endpoint[None, Any, Sequence[Named]]") -> Callabl
     def complete(context: typer.Context, incomplete: str) -> list[str]:
         from swarmlet.client import ApiClient
 
-        named = CONTEXT.get() or context.find_root().params.get("context")
-        found: list[str] = []
+        context_name = CONTEXT.get() or context.find_root().params.get("context")
+        names: list[str] = []
 
         def ask() -> None:
             for listing in listings:
                 with suppress(SwarmletError):  # the user may have permission to list only some kinds
-                    found.extend(item.argument for item in ApiClient.from_environment(named).call(listing))
+                    names.extend(item.argument for item in ApiClient.from_environment(context_name).call(listing))
 
         asking = threading.Thread(target=ask, daemon=True)
         asking.start()
         asking.join(COMPLETION_TIMEOUT_S)
-        return sorted({name for name in found if name.startswith(incomplete) and SHELL_SAFE_NAME.fullmatch(name)})
+        return sorted({name for name in names if name.startswith(incomplete) and SHELL_SAFE_NAME.fullmatch(name)})
 
     return complete
 

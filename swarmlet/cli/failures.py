@@ -75,16 +75,19 @@ def print_error(error: SwarmletError) -> None:
     refusals = (problem.refusals or []) if problem else []
     message = "\n".join(map(str, (error, *getattr(error, "others", ()))))  # `ComposeError` is too slow to import here
     kind = error.kind if isinstance(error, ActionFailed) else type(error).__name__
+
     next_step = NEXT_STEPS.get(problem.status if problem else kind)
     if problem and problem.is_unknown_route:
         message = "the agent does not support this request: check the names, and its version in 'swarmlet status'"
     elif next_step and "swarmlet " not in message:
         message = f"{message}; {next_step}"
+
     if OUTPUT_FORMAT.get() in (OutputFormat.JSON, OutputFormat.YAML):
         data = [refusal.model_dump(exclude_none=True) for refusal in refusals]
         print(json.dumps({"error": message, "kind": kind, "refusals": data}), file=sys.stderr)
         return
-    for line in [refusal.detail for refusal in refusals] or message.split("\n"):
+    lines = [refusal.detail for refusal in refusals] or message.split("\n")
+    for line in lines:
         print(f"swarmlet: {escape_unprintable(line)}", file=sys.stderr)
 
 
@@ -97,16 +100,19 @@ def usage_errors_in_one_line(root: Any) -> Iterator[None]:
         if type(error).__name__ == "NoArgsIsHelpError":  # typer does not export it
             raise
         context = getattr(error, "ctx", None)
-        command_path = (
-            context.command_path.removeprefix(root.command_path) if context else root.invoked_subcommand or ""
-        )
+        if context:
+            command_path = context.command_path.removeprefix(root.command_path)
+        else:
+            command_path = root.invoked_subcommand or ""
         command = " ".join(["swarmlet", *command_path.split()])
+
         cause = " ".join(error.format_message().split()).replace("Value error, ", "").removesuffix(".")
-        # the error concerns no single parameter, and its text is complete
+        # Such an error concerns no single parameter, and its text is complete.
         cause = cause.removeprefix("Invalid value: ")
         cause = re.sub(r"Input should be (?:a valid (integer|number),.*)?", _format_expected_type, cause)
         joint = " See" if cause.endswith("?") else ": see"
         message = f"{cause[:1].lower()}{cause[1:]}{joint} '{command} --help'"
+
         unknown = re.match(r"No such command '(.+?)'", cause)
         if unknown and (typed := " ".join([*command_path.split(), unknown[1]])) in DOCKER_EQUIVALENTS:
             message = f"no such command '{typed}': use '{DOCKER_EQUIVALENTS[typed]}'"
@@ -114,5 +120,5 @@ def usage_errors_in_one_line(root: Any) -> Iterator[None]:
         raise typer.Exit(USAGE_STATUS) from error
 
 
-def _format_expected_type(of_pydantic: re.Match[str]) -> str:
-    return {"integer": "expected an integer", "number": "expected a number"}.get(of_pydantic[1], "it must be ")
+def _format_expected_type(pydantic_message: re.Match[str]) -> str:
+    return {"integer": "expected an integer", "number": "expected a number"}.get(pydantic_message[1], "it must be ")

@@ -80,17 +80,20 @@ def show_table(
     chosen = ROW_SELECTION.get().apply(items, all_columns)
     output = OUTPUT_FORMAT.get()
     if output is OutputFormat.NAME:
-        print("".join(f"{escape_unprintable(name)}\n" for name in dict.fromkeys(map(name_column.cell, chosen))), end="")
+        names = dict.fromkeys(map(name_column.cell, chosen))
+        print("".join(f"{escape_unprintable(name)}\n" for name in names), end="")
         return
     if whole is not None:
         whole = whole.model_copy(update={name: chosen for name, value in whole if value is items})
     if print_if_machine_readable(whole or chosen):
         return
+
     visible = [column for column in all_columns if output is OutputFormat.WIDE or not column.is_wide]
     titles = [column.title.replace("_", " ").strip().upper() for column in visible]
-    rows = [[escape_unprintable(" ".join(column.cell(item).split())) for column in visible] for item in chosen]
-    if output is not OutputFormat.WIDE:
-        rows = [[IMAGE_DIGEST.sub(r"\1", cell) if "@" in cell else cell for cell in row] for row in rows]
+    rows = []
+    for item in chosen:
+        rows.append([_format_cell(column, item, is_wide=output is OutputFormat.WIDE) for column in visible])
+
     if sys.stdout.isatty():
         _print_terminal_table(titles, rows)
     else:
@@ -99,16 +102,26 @@ def show_table(
         print(f"no row of {len(items)} matches --filter" if items else empty, file=sys.stderr)
 
 
+def _format_cell(column: TableColumn, item: object, *, is_wide: bool) -> str:
+    """Return a cell as one printable line."""
+    cell = escape_unprintable(" ".join(column.cell(item).split()))
+    if not is_wide and "@" in cell:
+        return IMAGE_DIGEST.sub(r"\1", cell)
+    return cell
+
+
 def _parse_columns(text: str, cells: dict[str, Callable[[Any], object]]) -> tuple[list[TableColumn], TableColumn]:
     """Parse a column specification into all columns and the column for `-o name`."""
     columns: list[TableColumn] = []
-    naming = 0
+    name_index = 0
     for is_wide, group in zip((False, True), text.split("|"), strict=False):
         for column in group.split():
-            naming = len(columns) if column.startswith("*") else naming
+            if column.startswith("*"):
+                name_index = len(columns)
             title, _, field = column.removeprefix("*").partition("=")
-            columns.append(TableColumn(title, field or title, cells.get(title) or cells.get(f"{title}_"), is_wide))
-    return columns, columns[naming]
+            format_cell = cells.get(title) or cells.get(f"{title}_")
+            columns.append(TableColumn(title, field or title, format_cell, is_wide))
+    return columns, columns[name_index]
 
 
 def _print_terminal_table(titles: list[str], rows: list[list[str]]) -> None:
@@ -131,5 +144,8 @@ def _format_plain_rows(rows: list[list[str]]) -> Iterator[str]:
 
     widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        padded = (cell + " " * (width - cell_len(cell)) for cell, width in zip(row, widths, strict=True))
-        yield "  ".join(padded).rstrip()
+        padded_cells = []
+        for cell, width in zip(row, widths, strict=True):
+            padding = " " * (width - cell_len(cell))
+            padded_cells.append(cell + padding)
+        yield "  ".join(padded_cells).rstrip()

@@ -43,7 +43,8 @@ def confirm(question: str, yes: bool, *, in_cluster: bool = True) -> None:
         return
     from swarmlet.client.contexts import select_context
 
-    where = f"[context {name}] " if in_cluster and (name := select_context(CONTEXT.get())) else ""
+    context_name = select_context(CONTEXT.get()) if in_cluster else None
+    where = f"[context {context_name}] " if context_name else ""
     print(escape_unprintable(f"{where}{question} [y/N] "), end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise ActionFailed("NotConfirmed", "nothing was changed: answer y, or pass --yes")

@@ -53,20 +53,21 @@ def format_volume_changes(volumes: Iterable[VolumePlanView], sent_paths: Sequenc
     yield from format_read_only_paths(sent_paths)
     directories = {path.volume: path for path in sent_paths}
     for volume in volumes:
-        since = volume.loses_writes_since
-        form = VOLUME_ACTIONS[volume.action]
+        template = VOLUME_ACTIONS[volume.action]
         directory = directories.get(volume.name.partition("~")[0])
         is_new = volume.action == "create"
         if directory:
-            form = "new{on}, {sent}" if is_new else form + "; {sent}"
-        text = form.format(
+            template = "new{on}, {sent}" if is_new else template + "; {sent}"
+
+        loss = "no write is lost"
+        if since := volume.loses_writes_since:
+            loss = f"WRITES SINCE {format_time(since, 'second')} ({format_age(since)} ago) ARE LOST"
+        text = template.format(
             sent=directory and describe_sent_path(directory, is_new_volume=is_new),
             **volume.model_dump(),
             on=f" on {volume.node}" if volume.node else "",
             size="" if volume.used_bytes is None else f" (last measured at {format_size(volume.used_bytes)})",
-            loss=f"WRITES SINCE {format_time(since, 'second')} ({format_age(since)} ago) ARE LOST"
-            if since
-            else "no write is lost",
+            loss=loss,
         )
         yield escape_unprintable(f"  volume {volume.name}: {text}")
 
@@ -87,6 +88,7 @@ def _print_plan_table(view: PlanView) -> None:
         ports=lambda service: " ".join(map(str, service.ports)),
         where=lambda service: _format_node_changes(view.tasks, service),
     )
+
     for line in (
         *_format_service_details(view),
         *_format_relative_mounts(view),
@@ -118,9 +120,11 @@ def _format_node_changes(tasks: list[TaskPlanView], service: ServicePlanView) ->
     stops: Counter[str] = Counter()
     for task in tasks:
         if task.service == service.id:
-            (stops if task.action == "stop" else starts)[task.node] += 1
+            counts = stops if task.action == "stop" else starts
+            counts[task.node] += 1
     additions = [f"+{_count_prefix(number)}{node}" for node, number in sorted(starts.items())]
-    return " ".join([*additions, *(f"-{_count_prefix(number)}{node}" for node, number in sorted(stops.items()))])
+    removals = [f"-{_count_prefix(number)}{node}" for node, number in sorted(stops.items())]
+    return " ".join(additions + removals)
 
 
 def _count_prefix(number: int) -> str:
@@ -130,7 +134,8 @@ def _count_prefix(number: int) -> str:
 def _format_service_details(view: PlanView) -> Iterator[str]:
     for service in view.services:
         for field in service.fields:
-            before, after = ("(unset)" if value is None else value for value in (field.before, field.after))
+            before = "(unset)" if field.before is None else field.before
+            after = "(unset)" if field.after is None else field.after
             yield f"  {service.id}: {field.key}: {before} -> {after}"
         if service.problem:
             yield f"  {service.id}: problem: {service.problem}"
@@ -147,9 +152,9 @@ def _format_relative_mounts(view: PlanView) -> Iterator[str]:
 def _format_other_stack_changes(view: PlanView) -> Iterator[str]:
     moved = Counter((task.service, task.action, task.node, task.reason) for task in view.other_stacks)
     for (service, action, node, reason), count in moved.items():
-        does = "stop" if action == "stop" else "start"
+        verb = "stop" if action == "stop" else "start"
         why = f" ({reason})" if reason else ""
-        yield f"  {service}, another stack: {format_count(count, 'task')} would {does} on {node}{why}"
+        yield f"  {service}, another stack: {format_count(count, 'task')} would {verb} on {node}{why}"
 
 
 def _format_required_images(view: PlanView) -> Iterator[str]:
@@ -162,23 +167,27 @@ def _format_required_images(view: PlanView) -> Iterator[str]:
 
 def _format_summary(view: PlanView) -> str:
     actions = Counter(service.action for service in view.services)
-    ending = "" if view.settled else "; it would not converge to the desired state"
-    ending = "; only the first steps are shown, the rollout is too long to simulate" if view.truncated else ending
+    ending = ""
+    if view.truncated:
+        ending = "; only the first steps are shown, the rollout is too long to simulate"
+    elif not view.settled:
+        ending = "; it would not converge to the desired state"
     prefix = f"{view.stack}: " if view.stack else ""
     if not view.changes:
         return f"{prefix}nothing to do{ending}"
-    services = ", ".join(
-        f"{actions[action]} to {action}" if action != "unchanged" else f"{actions[action]} unchanged"
-        for action in ACTION_SYMBOLS
-        if actions[action]
-    )
+
+    service_counts = []
+    for action in ACTION_SYMBOLS:
+        if actions[action]:
+            outcome = "unchanged" if action == "unchanged" else f"to {action}"
+            service_counts.append(f"{actions[action]} {outcome}")
+
     moves = Counter(task.action for task in view.tasks)
-    tasks = ", ".join(
-        f"{moves[action]} {participle}"
-        for action, participle in (("create", "created"), ("replace", "replaced"), ("stop", "stopped"))
-        if moves[action]
-    )
-    return f"{prefix}services: {services}; tasks: {tasks or 'none'}{ending}"
+    task_counts = []
+    for action, participle in (("create", "created"), ("replace", "replaced"), ("stop", "stopped")):
+        if moves[action]:
+            task_counts.append(f"{moves[action]} {participle}")
+    return f"{prefix}services: {', '.join(service_counts)}; tasks: {', '.join(task_counts) or 'none'}{ending}"
 
 
 def describe_sent_path(path: SentPathView, *, is_new_volume: bool) -> str:
@@ -199,6 +208,8 @@ def describe_sent_path(path: SentPathView, *, is_new_volume: bool) -> str:
 
 def format_read_only_paths(paths: Iterable[SentPathView]) -> Iterator[str]:
     """Format the read-only paths that have changed."""
-    for path in (path for path in paths if path.is_changed and not path.volume):
+    for path in paths:
+        if not path.is_changed or path.volume:
+            continue
         amount = f"{format_count(path.file_count, 'file')}, {format_size(path.size_bytes)}"
         yield escape_unprintable(f"  {path.path}: sent read-only ({amount})")

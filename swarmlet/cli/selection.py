@@ -32,16 +32,22 @@ class TableColumn(NamedTuple):
 
     def numeric_value(self, item: object) -> float | None:
         """Return an item's numeric value in this column: its field, or the cell's leading number, or None."""
-        if isinstance(value := _get_field(item, self.field), int | float):
+        value = _get_field(item, self.field)
+        if isinstance(value, int | float):
             return value
-        return float(leading[0]) if (leading := LEADING_NUMBER.match(self.cell(item))) else None
+        leading = LEADING_NUMBER.match(self.cell(item))
+        return float(leading[0]) if leading else None
 
     def sort_key(self, item: object) -> tuple[float, list[str]]:
         """Return an item's natural sort key: empty cells first, and `node2` before `node10`."""
         value = _get_field(item, self.field)
         cell = self.cell(item).lower()
-        parts = [] if cell == "-" else [part.zfill(20) if part.isdigit() else part for part in re.split(r"(\d+)", cell)]
-        return value if isinstance(value, int | float) else float("-inf"), parts
+        parts = []
+        if cell != "-":
+            # Padded to one width, numbers sort correctly as text.
+            parts = [part.zfill(20) if part.isdigit() else part for part in re.split(r"(\d+)", cell)]
+        number = value if isinstance(value, int | float) else float("-inf")
+        return number, parts
 
 
 class RowFilter(NamedTuple):
@@ -54,27 +60,38 @@ class RowFilter(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> "RowFilter":
         """Parse a `--filter` condition. Raises `ActionFailed` if it is malformed."""
-        if (found := CONDITION.fullmatch(text)) is None:
+        if (condition := CONDITION.fullmatch(text)) is None:
             forms = "KEY=PATTERN, KEY!=PATTERN, 'KEY>NUMBER' or 'KEY<NUMBER'"
             raise ActionFailed(
                 "BadFilter", f"--filter {quote_for_message(text)} is not a valid condition: expected {forms}"
             )
-        if found[2][0] in "<>":
-            _parse_number(found[3])
-        return cls(*found.groups())
+        key, operator, value = condition.groups()
+        if operator[0] in "<>":
+            _parse_number(value)
+        return cls(key, operator, value)
 
     def matches(self, column: TableColumn, item: object) -> bool:
         """Return whether an item's value in the column satisfies this condition."""
         if self.operator[0] in "<>":
             number = column.numeric_value(item)
             bound = _parse_number(self.value)
-            return number is not None and ("=" if number == bound else "<" if number < bound else ">") in self.operator
+            if number is None:
+                return False
+            if number == bound:
+                return "=" in self.operator
+            relation = "<" if number < bound else ">"
+            return relation in self.operator
+
         raw = _get_field(item, column.field)
         texts = [column.cell(item)]
         if raw is not None:
             texts += map(_format_value, raw if isinstance(raw, list | tuple) else [raw])
-        matches = any(fnmatchcase(text.lower(), pattern) for text in texts for pattern in self.value.lower().split(","))
-        return matches != (self.operator == "!=")
+        patterns = self.value.lower().split(",")
+        is_negated = self.operator == "!="
+        for text in texts:
+            if any(fnmatchcase(text.lower(), pattern) for pattern in patterns):
+                return not is_negated
+        return is_negated
 
 
 class RowSelection(NamedTuple):
@@ -93,9 +110,8 @@ class RowSelection(NamedTuple):
             column = _find_column(row_filter.key, columns, items[0])
             chosen = [item for item in chosen if row_filter.matches(column, item)]
         for key in reversed(self.sort):
-            chosen.sort(
-                key=_find_column(key.removeprefix("-"), columns, items[0]).sort_key, reverse=key.startswith("-")
-            )
+            column = _find_column(key.removeprefix("-"), columns, items[0])
+            chosen.sort(key=column.sort_key, reverse=key.startswith("-"))
         return chosen
 
 
@@ -126,12 +142,16 @@ def _format_value(value: object) -> str:
         return ",".join(f"{key}={item}" for key, item in sorted(value.items()))
     if isinstance(value, list | tuple):
         return " ".join(map(str, value))
-    return "-" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
+    if isinstance(value, bool):
+        return str(value).lower()
+    return "-" if value is None else str(value)
 
 
 def _parse_number(text: str) -> float:
-    if (found := NUMBER.fullmatch(text)) is None:
+    if (number := NUMBER.fullmatch(text)) is None:
         raise ActionFailed(
             "BadFilter", f"--filter: {quote_for_message(text)} is not a number: expected a value like 3, 0.5 or 200M"
         )
-    return float(found[1]) * (1 << 10 * " kmgt".index((found[2] or " ").lower()))
+    digits, unit = number.groups()
+    exponent = " kmgt".index((unit or " ").lower())
+    return float(digits) * (1 << 10 * exponent)

@@ -76,9 +76,9 @@ def _option_declarations(
 @cache
 def _build_options() -> dict[str | None, Any]:
     """Build the shared option objects by letting Typer parse the signature of `_option_declarations`."""
-    alone = typer.Typer(add_completion=False)
-    alone.command()(_option_declarations)
-    options: list[Any] = typer.main.get_command(alone).params
+    parser = typer.Typer(add_completion=False)
+    parser.command()(_option_declarations)
+    options: list[Any] = typer.main.get_command(parser).params
     for option in options:
         option.expose_value = option.callback is None
         option.is_eager = not option.expose_value  # resolving a short name needs the context, and may print an error
@@ -111,7 +111,9 @@ def tidy_help(command: Any, context: Any) -> None:
             param.metavar = param.metavar or param.name.upper()
             param.display_type_rich = lambda ctx, label=label: label if "|" in label else None
             placeholder = param.metavar.rstrip(".…")
-            usage = (placeholder if param.required else f"[{placeholder}]") + ("" if param.nargs == 1 else "...")
+            usage = placeholder if param.required else f"[{placeholder}]"
+            if param.nargs != 1:
+                usage += "..."
             param.get_usage_pieces = lambda ctx, usage=usage: [usage]
         elif param.is_flag:
             param.metavar = ""

@@ -49,14 +49,14 @@ def poll_until_timeout(
         while True:
             try:
                 with limit_slow_responses(limit_s - progress.elapsed_s):
-                    seen = poll()
+                    result = poll()
             except SwarmletError as error:
                 is_over = progress.elapsed_s >= min(limit_s, answered_s + UNREACHABLE_TIMEOUT_S)
                 if is_over or not is_transient_error(error):
                     raise
                 progress.update(f"trying again: {error}")
             else:
-                yield seen
+                yield result
                 answered_s = progress.elapsed_s
                 if answered_s >= limit_s or (timeout_s is None and progress.stalled_s >= stall_s):
                     return

@@ -35,7 +35,7 @@ class _CapturedOutput(io.StringIO):
 def watch(show: Callable[[], None]) -> None:
     """Call `show` every `WATCH_INTERVAL_S` seconds and display its output, until interrupted."""
     in_place = sys.stdout.isatty() and not is_machine_readable()
-    before: tuple[str, str] | None = None
+    previous: tuple[str, str] | None = None
     while True:
         printed = _CapturedOutput(in_place)
         notes = io.StringIO()
@@ -43,16 +43,19 @@ def watch(show: Callable[[], None]) -> None:
             with redirect_stdout(printed), redirect_stderr(notes), suppress(typer.Exit):
                 show()
         except SwarmletError as error:
-            if before is None and not printed.getvalue():
+            if previous is None and not printed.getvalue():
                 raise
             notes.write(f"swarmlet: {escape_unprintable(str(error))}\n")
-        now = printed.getvalue(), notes.getvalue()
+
+        table = printed.getvalue()
+        errors = notes.getvalue()
         if in_place:
-            print(CLEAR_SCREEN + _fit_to_screen("".join(now)), flush=True)
-        elif now != before:
-            print("\n" if before and not is_machine_readable() else "", now[0], sep="", end="", flush=True)
-            print(now[1], end="", file=sys.stderr, flush=True)
-        before = now
+            print(CLEAR_SCREEN + _fit_to_screen(table + errors), flush=True)
+        elif (table, errors) != previous:
+            separator = "\n" if previous and not is_machine_readable() else ""
+            print(separator + table, end="", flush=True)
+            print(errors, end="", file=sys.stderr, flush=True)
+        previous = table, errors
         time.sleep(WATCH_INTERVAL_S)
 
 
