@@ -33,7 +33,9 @@ def quote_for_message(text: str) -> str:
 
 def escape_unprintable(text: str) -> str:
     """Escape non-printable characters, so that user input cannot break a message into several lines."""
-    return text if text.isprintable() else "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 
 class ErrorWithStatus(SwarmletError):

@@ -119,7 +119,8 @@ class ApiClient(BaseApiClient):
 
         Raises `ApiError`, `NoAgentError` or `OutcomeUnknown`.
         """
-        request, attempts = self._prepare_request(request), FailoverAttempts(request, self._ruled_out, self._failed_at)
+        request = self._prepare_request(request)
+        attempts = FailoverAttempts(request, self._ruled_out, self._failed_at)
         for address in attempts.order(self.addresses):
             is_connected = False
             with ExitStack() as opened:
@@ -132,6 +133,7 @@ class ApiClient(BaseApiClient):
                     connection.sock.settimeout(request.silence_s)
                     if request.silence_s is None:
                         enable_tcp_keepalive(connection.sock)
+
                     with self.while_waiting(f"{address.text} has not responded yet"):
                         connection.request(request.method, request.target, request.content, request.headers)
                         connection.response_class = partial(  # type: ignore[assignment]
@@ -141,6 +143,7 @@ class ApiClient(BaseApiClient):
                 except (OSError, http.client.HTTPException) as error:
                     attempts.record_no_response(address, error, is_connected)
                     continue
+
                 if response.status < HTTPStatus.MULTIPLE_CHOICES:
                     yield address.text, response
                     return
@@ -194,10 +197,11 @@ class _PatientResponse(http.client.HTTPResponse):
             assert silence_s is not None
             if time.monotonic() < deadline and self._is_alive(silence_s * 2 / 3):
                 heard_at = time.monotonic()
-            elif self._has_data(max(min(heard_at + silence_s, _DEADLINE.get()) - time.monotonic(), 0.01)):
+                continue
+            give_up_at = min(heard_at + silence_s, _DEADLINE.get())
+            if self._has_data(max(give_up_at - time.monotonic(), 0.01)):
                 break
-            else:
-                raise TimeoutError("timed out")
+            raise TimeoutError("timed out")
         self.connected.settimeout(silence_s)
         super().begin()
 

@@ -115,7 +115,8 @@ def edit_contexts() -> Iterator[SavedContexts]:
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with os.fdopen(os.open(path.with_suffix(".lock"), os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        yield (saved := read_contexts())
+        saved = read_contexts()
+        yield saved
         write_atomically(path, saved.model_dump_json(indent=2, exclude_none=True).encode() + b"\n")
 
 
@@ -166,7 +167,9 @@ def select_context(named: str | None) -> str | None:
         return named
     name = os.environ.get(CONTEXT_VARIABLE) or None
     if name is None and not os.environ.get("SWARMLET_ADDR") and os.access(contexts_path(), os.F_OK):
-        name = None if (current := read_contexts().current) == LOCAL else current
+        current = read_contexts().current
+        name = None if current == LOCAL else current
+
     for variable in ("SWARMLET_ADDR", "SWARMLET_TOKEN", "SWARMLET_CERT_FILE"):
         if name is not None and os.environ.get(variable):
             message = f"both {variable} and the context {name!r} are set: unset one, or pass --context"

@@ -80,7 +80,8 @@ class BaseApiClient:
     ) -> None:
         """Create a client. Raises `NoAgentError` for a malformed address and `ActionFailed` for a malformed token."""
         self.addresses = tuple(map(ApiAddress.parse, [addresses] if isinstance(addresses, str) else addresses))
-        if token is not None and (not (token.isascii() and token.isprintable()) or " " in token):
+        is_malformed = token is not None and (not token.isascii() or not token.isprintable() or " " in token)
+        if is_malformed:
             remedy = "set it to the output of 'swarmlet auth token'"
             raise ActionFailed("BadToken", f"{TOKEN_VARIABLE} is not a valid token: {remedy}")
         self._token: Callable[[], str | None] = lambda: token
@@ -100,7 +101,8 @@ class BaseApiClient:
             return cls(local_agent_addresses(), None, tls=TlsFiles())
         if name is not None:
             return cls.from_context(name, read_contexts().get_context(name))
-        given = tuple(part.strip() for part in os.environ.get(ADDRESS_VARIABLE, "").split(",") if part.strip())
+        parts = os.environ.get(ADDRESS_VARIABLE, "").split(",")
+        given = tuple(part.strip() for part in parts if part.strip())
         addresses = given or local_agent_addresses()
         client = cls(addresses, os.environ.get(TOKEN_VARIABLE))
         if not given and not addresses[0].startswith("unix:"):
@@ -163,9 +165,10 @@ class FailoverAttempts:
         self._failed_at[address.text] = time.monotonic()
         advice = error.advice if isinstance(error, SshFailed) else _port_advice(address)
         if was_connected and self._shown_by is not None:
-            raise OutcomeUnknown(
-                address.text, _describe_error(error) + (advice and f" ({advice})"), self._shown_by
-            ) from error
+            cause = _describe_error(error)
+            if advice:
+                cause += f" ({advice})"
+            raise OutcomeUnknown(address.text, cause, self._shown_by) from error
         self._failures.append(f"{address.text}: {_describe_error(error)}")
         self._advice = self._advice or advice
         self._was_distrusted |= isinstance(error, (ssl.SSLCertVerificationError, CaPinMismatch))
@@ -212,11 +215,11 @@ def local_agent_addresses() -> tuple[str, ...]:
     """
     if os.access(SYSTEM_SOCKET, os.W_OK):
         return (f"unix://{SYSTEM_SOCKET}",)
-    own = sorted(map(str, Path(os.environ.get("HOME", "/")).glob(USER_SOCKETS)))
-    if len(own) > 1:
-        message = f"found {len(own)} of your agents on this host: select one, for example with "
-        raise ActionFailed("SeveralAgents", f"{message}{ADDRESS_VARIABLE}=unix://{own[0]}")
-    return (f"unix://{own[0]}",) if own else (f"127.0.0.1:{API_PORT}",)
+    sockets = sorted(map(str, Path(os.environ.get("HOME", "/")).glob(USER_SOCKETS)))
+    if len(sockets) > 1:
+        message = f"found {len(sockets)} of your agents on this host: select one, for example with "
+        raise ActionFailed("SeveralAgents", f"{message}{ADDRESS_VARIABLE}=unix://{sockets[0]}")
+    return (f"unix://{sockets[0]}",) if sockets else (f"127.0.0.1:{API_PORT}",)
 
 
 def _port_advice(address: ApiAddress) -> str:

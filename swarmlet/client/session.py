@@ -88,7 +88,10 @@ class OpenSession:
         """
         threading.Thread(target=self._send_input, args=[stdin], name="session input", daemon=True).start()
         while (frame := self.read()) is not None:
-            (stderr or stdout if frame.type is FrameType.ERROR_OUTPUT else stdout)(frame.payload)
+            sink = stdout
+            if frame.type is FrameType.ERROR_OUTPUT:
+                sink = stderr or stdout
+            sink(frame.payload)
         assert self.exit_code is not None
         return self.exit_code
 
@@ -115,12 +118,14 @@ class OpenSession:
         rest = memoryview(add_length_prefix(frame))
         with self._send_lock, suppress(OSError):
             while rest:
-                rest = rest[self._when_ready(self._socket.send, rest, select.POLLOUT, None) :]
+                sent_bytes = self._when_ready(self._socket.send, rest, select.POLLOUT, None)
+                rest = rest[sent_bytes:]
         return not rest
 
     def _receive(self) -> SessionFrame:
         try:
-            frame = SessionFrame.parse(self._read_exactly(parse_frame_length(self._read_exactly(LENGTH.size))))
+            size_bytes = parse_frame_length(self._read_exactly(LENGTH.size))
+            frame = SessionFrame.parse(self._read_exactly(size_bytes))
         except OSError:
             why = "that peer is gone, or your credential was revoked or has expired"
             raise self._failure or SessionFailed(
@@ -133,7 +138,8 @@ class OpenSession:
     def _read_exactly(self, size_bytes: int) -> bytes:
         whole = rest = memoryview(bytearray(size_bytes))
         while rest:
-            if not (count := self._when_ready(self._socket.recv_into, rest, select.POLLIN, READ_TIMEOUT_S * 1000)):
+            count = self._when_ready(self._socket.recv_into, rest, select.POLLIN, READ_TIMEOUT_S * 1000)
+            if not count:
                 raise ConnectionResetError
             rest = rest[count:]
         return bytes(whole)
@@ -159,6 +165,8 @@ def open_session(client: ApiClient, endpoint: Endpoint[BodyT], *path: str, body:
     request = request._replace(headers=headers, silence_s=ACCEPT_TIMEOUT_S + (endpoint.timeout_s or 0))
     with ExitStack() as opened:
         address, connected = opened.enter_context(client.upgrade(request))
-        session = OpenSession(connected, address, owned := ExitStack())
-        owned.push(opened.pop_all())
+        # The session takes over the connection only once it has opened. Until then, a failure closes it here.
+        session_resources = ExitStack()
+        session = OpenSession(connected, address, session_resources)
+        session_resources.push(opened.pop_all())
     return session

@@ -60,9 +60,12 @@ class SshDestination(NamedTuple):
     def parse(cls, text: str) -> "SshDestination | None":
         """Parse an `ssh://` address. Return None if it is malformed."""
         match = SSH_ADDRESS.fullmatch(text)
-        if match is None or (match[4] and not 0 < int(match[4]) < 2**16):
+        if match is None:
             return None
-        return cls(match[2] or match[3], match[1], int(match[4]) if match[4] else None)
+        user, host, ipv6_host, port = match.groups()
+        if port and not 0 < int(port) < 2**16:
+            return None
+        return cls(host or ipv6_host, user, int(port) if port else None)
 
     def build_arguments(self) -> list[str]:
         """Return the arguments that select this destination. They must follow all other options of ssh."""
@@ -143,7 +146,7 @@ def _create_control_directory() -> Path:
     if not is_usable or len(str(directory)) > CONTROL_DIRECTORY_CHARS_MAX:
         directory = Path("/tmp", name)  # nosec B108 # its owner and mode are checked
     directory.mkdir(mode=0o700, exist_ok=True)
-    found = directory.lstat()
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+    status = directory.lstat()
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
         raise SshFailed(f"{directory} is not a private directory of yours", "remove it, or set XDG_RUNTIME_DIR")
     return directory

@@ -35,7 +35,9 @@ class TlsFiles(NamedTuple):
     @classmethod
     def from_environment(cls) -> "TlsFiles":
         """Read the paths from the `SWARMLET_*_FILE` environment variables."""
-        return cls(*(Path(path) if (path := os.environ.get(name)) else None for name in VARIABLES))
+        values = [os.environ.get(name) for name in VARIABLES]
+        paths = [Path(value) if value else None for value in values]
+        return cls(*paths)
 
     def create_context(self, root: bytes | None = None) -> ssl.SSLContext:
         """Create a TLS context from the files, also trusting `root` (DER). Raises `ActionFailed`."""
@@ -87,7 +89,8 @@ class ClientTls:
         """
         if self._context is None:
             pin = self._issued["pin"] if self._issued and self._files.ca is None else None
-            self._context = self._files.create_context(_pinned_root(host, port, pin, timeout_s) if pin else None)
+            root = _pinned_root(host, port, pin, timeout_s) if pin else None
+            self._context = self._files.create_context(root)
         return self._context
 
 
