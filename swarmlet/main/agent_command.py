@@ -65,7 +65,10 @@ def check_config(
 
     loaded = Config.load(file, settings or [])
     running = is_agent_running(loaded)
-    load_secrets(loaded) if running else check_host(loaded)
+    if running:
+        load_secrets(loaded)
+    else:
+        check_host(loaded)
     engine = check_engine(loaded)
     if is_machine_readable():
         node = {"name": loaded.name, "cluster": loaded.cluster}

@@ -44,6 +44,7 @@ def run_agent(config: Config) -> int:
     for result in run_basic_host_checks(config):
         if result.needs_attention:
             log.warning("host_check", check=result.check, problem=result.message, fix=result.fix)
+
     os.umask(0o077)
     interpreter.forbid_core_dumps()
     sys.meta_path.append(PackedWheelFinder(config.data_dir.absolute() / "libraries"))
@@ -51,6 +52,7 @@ def run_agent(config: Config) -> int:
     build_models()
     interpreter.tune_interpreter()
     start_diagnostic_threads()
+
     status = 0
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -74,11 +76,13 @@ def build_models(base: type[BaseModel] = BaseModel) -> None:
 
 
 def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
-    return [
-        leaf
-        for error in group.exceptions
-        for leaf in (_leaves(error) if isinstance(error, BaseExceptionGroup) else [error])
-    ]
+    leaves = []
+    for error in group.exceptions:
+        if isinstance(error, BaseExceptionGroup):
+            leaves += _leaves(error)
+        else:
+            leaves.append(error)
+    return leaves
 
 
 async def _run(config: Config, features: Sequence[AgentParts]) -> None:

@@ -32,13 +32,20 @@ HELP_GROUPS = {
     "Host setup": ("init", "join", "doctor", "agent", "uninstall"),
 }
 """The order and grouping of `swarmlet --help`. A command that is not named here comes last."""
-PANELS = {name: group for group, names in HELP_GROUPS.items() for name in names}
-MODULES = {"agent": "swarmlet.main.agent_command"} | {
-    name: module for feature in FEATURES for name, module in feature.commands.items()
-}
-COMMANDS = [name for name in PANELS | MODULES if name in MODULES]
-REMEDIES.update({rule: remedy for feature in FEATURES for rule, remedy in feature.remedies.items()})
 INTERRUPTED_STATUS = 128 + signal.SIGINT
+
+PANELS: dict[str, str] = {}
+"""The help group of each command."""
+for _group, _names in HELP_GROUPS.items():
+    PANELS.update(dict.fromkeys(_names, _group))
+
+MODULES = {"agent": "swarmlet.main.agent_command"}
+"""The module that defines each command."""
+for _feature in FEATURES:
+    MODULES.update(_feature.commands)
+    REMEDIES.update(_feature.remedies)
+
+COMMANDS = [name for name in PANELS | MODULES if name in MODULES]
 
 
 @cache

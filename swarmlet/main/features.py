@@ -68,4 +68,7 @@ def load_features() -> list["AgentParts"]:
 
 def load_routes() -> list["Routes"]:
     """Import the routes of all features."""
-    return [routes for parts in load_features() for routes in parts.routes]
+    routes: list[Routes] = []
+    for parts in load_features():
+        routes += parts.routes
+    return routes
