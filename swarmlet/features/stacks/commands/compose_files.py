@@ -109,9 +109,8 @@ def find_default_compose_files(environment: Mapping[str, str] = os.environ) -> l
     """
     if listed := _listed_files(load_variables(Path(), environment)):
         return listed
-    base, override = (
-        [Path(name) for name in names if strict_paths.exists(Path(name))] for names in (DEFAULT_FILES, OVERRIDE_FILES)
-    )
+    base = [Path(name) for name in DEFAULT_FILES if strict_paths.exists(Path(name))]
+    override = [Path(name) for name in OVERRIDE_FILES if strict_paths.exists(Path(name))]
     if not base:
         raise typer.BadParameter("there is no compose.yaml in this directory: specify a Compose file with -f")
     return [base[0], *override[:1]]
@@ -143,30 +142,30 @@ def read_compose_files(
     """
     first, *others = paths
     folder = first.parent
-    sources = (
-        ComposeSource(first.name, read_text(first)),
-        *(ComposeSource(os.path.relpath(path, folder), read_text(path)) for path in others),
-    )
-    variables = _load_project_variables(paths, environment)
-    named = {name.strip() for name in variables.get(PROFILES_VARIABLE, "").split(",")} - {""}
+    sources = [ComposeSource(first.name, read_text(first))]
+    for path in others:
+        sources.append(ComposeSource(os.path.relpath(path, folder), read_text(path)))
 
-    def at(name: str) -> Path:
+    variables = _load_project_variables(paths, environment)
+    default_profiles = {name.strip() for name in variables.get(PROFILES_VARIABLE, "").split(",")} - {""}
+
+    def locate(name: str) -> Path:
         return folder / os.path.expanduser(name)  # noqa: PTH111  (`Path.expanduser` fails where there is no home)
 
     def is_file(name: str) -> bool:
-        with _wrap_read_errors(at(name)):
-            return strict_paths.is_file(at(name))
+        with _wrap_read_errors(locate(name)):
+            return strict_paths.is_file(locate(name))
 
     project = ProjectPaths(folder)
     given = ComposeInputs(
-        sources,
+        tuple(sources),
         variables=CachingLookup(variables.get),
-        files=CachingLookup(lambda name: read_text(at(name)) if name == os.devnull or is_file(name) else None),
-        contents=CachingLookup(lambda name: _read_base64(at(name)) if is_file(name) else None),
-        executables=CachingLookup(lambda name: os.access(at(name), os.X_OK)),
+        files=CachingLookup(lambda name: read_text(locate(name)) if name == os.devnull or is_file(name) else None),
+        contents=CachingLookup(lambda name: _read_base64(locate(name)) if is_file(name) else None),
+        executables=CachingLookup(lambda name: os.access(locate(name), os.X_OK)),
         paths=CachingLookup(project.find_kind),
         bundles=CachingLookup(project.describe),
-        profiles=frozenset(profiles or named),
+        profiles=frozenset(profiles or default_profiles),
         folder=str(folder.absolute()),
     )
     stack = stack or variables.get(STACK_VARIABLE) or _project_name(given)
@@ -197,8 +196,9 @@ def read_compose_files(
 def _load_project_variables(paths: Sequence[Path], environment: Mapping[str, str]) -> dict[str, str]:
     # If the current directory's `.env` selects files elsewhere, its variables apply too, and take precedence.
     with suppress(SwarmletError):
-        if _listed_files(local := load_variables(Path(), environment)) == list(paths):
-            environment = local
+        local_variables = load_variables(Path(), environment)
+        if _listed_files(local_variables) == list(paths):
+            environment = local_variables
     return load_variables(paths[0].parent, environment)
 
 
@@ -257,8 +257,8 @@ def build_encrypted_deploy_request(client: "ApiClient", stack: str, given: Compo
         return build_deploy_request(given)
     from swarmlet.features.secrets.client import encrypt_stack_secrets
 
-    rest, encrypted = encrypt_stack_secrets(client, stack, given, encryptable)
-    return build_deploy_request(rest).model_copy(update={"encrypted": encrypted})
+    remaining_inputs, encrypted = encrypt_stack_secrets(client, stack, given, encryptable)
+    return build_deploy_request(remaining_inputs).model_copy(update={"encrypted": encrypted})
 
 
 @contextmanager

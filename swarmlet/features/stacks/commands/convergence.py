@@ -83,16 +83,19 @@ def wait_converged(
                 _check_rollout_continues(service, expected_revisions.setdefault(service.id, service.revision))
             if all(service.state is ServiceState.HEALTHY for service in services):
                 return view
+
             quiet_s = measure_services(services, progress)
-            stuck_since = (stuck_since or progress.elapsed_s) if _is_stuck(services) else None
+            if not _is_stuck(services):
+                stuck_since = None
+            elif not stuck_since:
+                stuck_since = progress.elapsed_s
             if stuck_since is not None and min(progress.elapsed_s - stuck_since, progress.stalled_s) >= STUCK_TIMEOUT_S:
                 break
             if timeout_s is None and progress.stalled_s >= STALL_TIMEOUT_S + quiet_s:
                 break
     # The message must make clear that the cluster keeps trying after the command exits.
-    reasons = "; ".join(
-        _format_unconverged_reason(service) for service in services if service.state is not ServiceState.HEALTHY
-    )
+    unhealthy = [service for service in services if service.state is not ServiceState.HEALTHY]
+    reasons = "; ".join(map(_format_unconverged_reason, unhealthy))
     remedy = "the cluster is still retrying where a restart policy allows it"
     raise NotConverged(f"not healthy after {progress.elapsed_s:.0f} s: {reasons}", remedy)
 
@@ -111,9 +114,8 @@ def is_move_stalled(
     if progress.stalled_s < STALL_TIMEOUT_S / 2 + grace_s:  # most moves end before this costly request is needed
         return False
     try:
-        quiet_s = measure_services(
-            [view for view in client.latest.call(LIST_SERVICES) if view.id in services], progress
-        )
+        moving = [view for view in client.latest.call(LIST_SERVICES) if view.id in services]
+        quiet_s = measure_services(moving, progress)
     except SwarmletError as error:
         if not is_transient_error(error):
             raise
@@ -179,19 +181,16 @@ def _format_unconverged_reason(service: ServiceView) -> str:
 def wait_removed(client: ApiClient, stack: str, timeout_s: float | None, progress: ProgressPrinter) -> None:
     """Wait until all tasks of a removed stack have stopped."""
 
-    def left() -> Sequence[TaskView]:
+    def list_remaining() -> Sequence[TaskView]:
         try:
-            return [
-                task
-                for task in list_target_tasks(client, stack, everything=True, latest=True)
-                if task.phase not in TERMINAL_PHASES
-            ]
+            tasks = list_target_tasks(client, stack, everything=True, latest=True)
+            return [task for task in tasks if task.phase not in TERMINAL_PHASES]
         except ApiError as error:
             if error.problem.status == HTTPStatus.NOT_FOUND:
                 return ()
             raise
 
-    _wait_tasks_stopped(stack, left, timeout_s, progress)
+    _wait_tasks_stopped(stack, list_remaining, timeout_s, progress)
 
 
 def wait_stopped(
@@ -199,35 +198,30 @@ def wait_stopped(
 ) -> None:
     """Wait until the tasks of stopped services have ended. One-off commands continue."""
 
-    def left() -> Sequence[TaskView]:
+    def list_remaining() -> Sequence[TaskView]:
         tasks = list_target_tasks(client, stack, everything=True, latest=True)
-        return [
-            task
-            for task in tasks
-            if task.service in services and not task.is_one_off and task.phase not in TERMINAL_PHASES
-        ]
+        service_tasks = [task for task in tasks if task.service in services and not task.is_one_off]
+        return [task for task in service_tasks if task.phase not in TERMINAL_PHASES]
 
-    _wait_tasks_stopped(stack, left, timeout_s, progress)
+    _wait_tasks_stopped(stack, list_remaining, timeout_s, progress)
 
 
 def wait_scaled_down(client: ApiClient, service: str, timeout_s: float | None, progress: ProgressPrinter) -> None:
     """Wait until a service's surplus tasks have stopped."""
 
-    def left() -> Sequence[TaskView]:
-        stopping = (
-            task for task in list_target_tasks(client, service, everything=True, latest=True) if task.desired == "stop"
-        )
-        return [task for task in stopping if task.phase not in TERMINAL_PHASES]
+    def list_remaining() -> Sequence[TaskView]:
+        tasks = list_target_tasks(client, service, everything=True, latest=True)
+        return [task for task in tasks if task.desired == "stop" and task.phase not in TERMINAL_PHASES]
 
-    _wait_tasks_stopped(service, left, timeout_s, progress)
+    _wait_tasks_stopped(service, list_remaining, timeout_s, progress)
 
 
 def _wait_tasks_stopped(
-    target: str, left: Callable[[], Sequence[TaskView]], timeout_s: float | None, progress: ProgressPrinter
+    target: str, list_remaining: Callable[[], Sequence[TaskView]], timeout_s: float | None, progress: ProgressPrinter
 ) -> None:
     heard_s = progress.elapsed_s
     grace_s = 0.0
-    for tasks in poll_until_timeout(left, timeout_s, progress):
+    for tasks in poll_until_timeout(list_remaining, timeout_s, progress):
         if not tasks:
             return
         if any(task.phase != "unknown" for task in tasks):
@@ -236,6 +230,7 @@ def _wait_tasks_stopped(
             nodes = ", ".join(sorted({task.node for task in tasks}))
             progress.update(f"{nodes} can't be reached: {format_count(len(tasks), 'task')} there will stop later")
             return
+
         grace_s = max(grace_s, *(task.stop_grace_s for task in tasks))
         counts = Counter(task.service for task in tasks)
         summary = ", ".join(format_task_count(count, service) for service, count in sorted(counts.items()))

@@ -85,6 +85,7 @@ def deploy(
         raise typer.BadParameter("expected the output of 'git rev-parse HEAD'", param_hint="'--commit'")
     if rehearse and (no_start or DRY_RUN.get()):
         raise typer.BadParameter("--rehearse starts a clone, so omit --no-start and --dry-run")
+
     stack, given = read_project(files, profile, stack)
     client = connect()
     confirm_removals(client, stack, given, yes or (rehearse and not apply))
@@ -94,6 +95,7 @@ def deploy(
     request.starts = not no_start
     request.snapshot = snapshot
     request.commit = commit
+
     if rehearse:
         from swarmlet.features.clones.commands.rehearsal import rehearse_deploy
 
@@ -109,11 +111,13 @@ def send_deploy(client: ApiClient, stack: str, request: DeployRequest, timeout: 
         reply = retry_after_remedies(client, stack, lambda: deploy_with_uploads(client, stack, request))
     for warning in reply.warnings:
         print(f"warning: {warning}", file=sys.stderr)
-    for line in () if is_machine_readable() else format_volume_changes(reply.volumes, reply.sent_paths):
-        print(line)
+    if not is_machine_readable():
+        for line in format_volume_changes(reply.volumes, reply.sent_paths):
+            print(line)
     if not waits:
         print_result(reply, f"{stack}: committed, {summarize_changes(reply)}")
         return
+
     poll = partial(client.latest.call, GET_STACK, stack)
     with (
         diagnose_on_failure(client, stack),
@@ -122,11 +126,13 @@ def send_deploy(client: ApiClient, stack: str, request: DeployRequest, timeout: 
     ):
         if reply.awaits_snapshot:
             wait_until_started(client, stack, reply.stack_revision, timeout, progress)
-        for name in (volume.name for volume in reply.volumes if volume.action == "convert"):
-            from swarmlet.features.volumes.commands.operations import wait_for_conversion
+        for volume in reply.volumes:
+            if volume.action == "convert":
+                from swarmlet.features.volumes.commands.operations import wait_for_conversion
 
-            wait_for_conversion(client, name, timeout, progress)
+                wait_for_conversion(client, volume.name, timeout, progress)
         view = wait_converged(poll, timeout, progress, reply.revisions)
+
     changed = summarize_changes(reply, undelivered=report_deliveries(reply, view.deliveries))
     summary = f"{stack}: {summarize_health(view.services, progress)}, {changed}"
     print_result(view, chain([summary], format_endpoints(client, view)))

@@ -34,15 +34,21 @@ def summarize_changes(reply: DeployReply, undelivered: Sequence[str] = ()) -> st
     changed = [service for service in reply.changed if service not in reply.removed]
     changed += [f"the certificate of {host}" for host in reply.imported]
     groups = {"changed": changed, "removed": reply.removed, "not fully delivered": undelivered}
-    return "; ".join(f"{verb}: {', '.join(names)}" for verb, names in groups.items() if names) or "nothing changed"
+    parts = []
+    for verb, names in groups.items():
+        if names:
+            parts.append(f"{verb}: {', '.join(names)}")
+    return "; ".join(parts) or "nothing changed"
 
 
 def format_endpoints(client: ApiClient, stack: StackView) -> Iterator[str]:
     """Yield a line for each URL and published port of a stack, then the state of its DNS records and certificates."""
     for service in stack.services:
-        yield from (f"  {service.name}: {url}" for url in service.urls)
+        for url in service.urls:
+            yield f"  {service.name}: {url}"
         for port in service.ports:
             yield f"  {service.name}: port {port}" + (", only from the nodes themselves" if port.is_loopback else "")
+
     routed = {service.id for service in stack.services if service.urls}
     if not routed:
         return
@@ -51,10 +57,15 @@ def format_endpoints(client: ApiClient, stack: StackView) -> Iterator[str]:
     except SwarmletError as error:  # the deploy has succeeded in any case
         yield f"  the DNS records and certificates are unknown: {error}"
         return
+
     routes = [route for route in ingress.routes if route.service in routed]
     public_hosts = sorted({route.host for route in routes if route.is_public})
-    yield from (f"  {line}" for line in describe_dns(public_hosts, ingress.public_addresses))
-    secured = {service.id for service in stack.services if any(url.startswith("https:") for url in service.urls)}
-    yield from sorted(
-        {f"  {route.host}: {route.trust}" for route in routes if route.trust and route.service in secured}
-    )
+    for line in describe_dns(public_hosts, ingress.public_addresses):
+        yield f"  {line}"
+
+    secured = set()
+    for service in stack.services:
+        if any(url.startswith("https:") for url in service.urls):
+            secured.add(service.id)
+    trust_lines = {f"  {route.host}: {route.trust}" for route in routes if route.trust and route.service in secured}
+    yield from sorted(trust_lines)

@@ -42,10 +42,11 @@ def _setting_lines(key: str, value: object) -> Iterator[str]:
 
 def fetch_deployed_settings(client: ApiClient, services: list[schema.ServiceView]) -> dict[str, dict[str, object]]:
     """Return each service's deployed settings by their Compose keys. Secrets are redacted."""
-    declared = (client.call(GET_SERVICE_CONFIG, service.id) for service in services)
-    return {
-        service.id: {key: _decode_setting(key, text) for key, text in service.fields.items()} for service in declared
-    }
+    settings = {}
+    for service in services:
+        declared = client.call(GET_SERVICE_CONFIG, service.id)
+        settings[declared.id] = {key: _decode_setting(key, text) for key, text in declared.fields.items()}
+    return settings
 
 
 def _decode_setting(key: str, text: str) -> object:

@@ -51,10 +51,16 @@ def format_placement_explanation(view: schema.PlacementExplanation) -> Iterator[
 
 
 def _format_requirements(tasks: schema.UnplaceableTasksView) -> str:
-    requirements = [f"{tasks.cpus:g} CPUs"] if tasks.cpus else []
-    requirements += [f"{format_size(tasks.memory_bytes)} of memory"] if tasks.memory_bytes else []
-    requirements += [f"{'all' if count < 0 else count} × {kind}" for kind, count in tasks.devices.items()]
-    requirements += [*tasks.constraints, *([tasks.platform] if tasks.platform else [])]
+    requirements = []
+    if tasks.cpus:
+        requirements.append(f"{tasks.cpus:g} CPUs")
+    if tasks.memory_bytes:
+        requirements.append(f"{format_size(tasks.memory_bytes)} of memory")
+    for kind, count in tasks.devices.items():
+        requirements.append(f"{'all' if count < 0 else count} × {kind}")
+    requirements += tasks.constraints
+    if tasks.platform:
+        requirements.append(tasks.platform)
     return f": each requests {', '.join(requirements)}" if requirements else ""
 
 

@@ -66,7 +66,7 @@ def list_jobs(
         schedule=lambda job: f"{job.schedule} {job.time_zone}" if job.schedule else "-",
         next=lambda job: format_time(job.next_at, "second"),
         last=lambda job: job.last.id if job.last else "-",
-        state=lambda job: "stopped" if job.is_stopped else job.last.state if job.last else "-",
+        state=_format_job_state,
         done=lambda job: _format_completions(job.last) if job.last else "-",
         missed=lambda job: job.missed or "",
         skipped=lambda job: job.skipped or "",
@@ -167,9 +167,13 @@ def logs(
     if not run.tasks:
         why = "no task of it was started" if not run.started_at else "its tasks have been garbage-collected"
         raise ActionFailed("NoLogs", f"{_format_run_name(run)} has no logs: {why}")
-    say = make_log_printer(timestamps=False, names={task.id: f"{task.slot}.{task.id}" for task in run.tasks})
+    names = {task.id: f"{task.slot}.{task.id}" for task in run.tasks}
+    print_line = make_log_printer(timestamps=False, names=names)
     options = LogOptions(follow, tail)
-    follow_task_logs(client, run.tasks, options, say) if follow else print_task_logs(client, run.tasks, options, say)
+    if follow:
+        follow_task_logs(client, run.tasks, options, print_line)
+    else:
+        print_task_logs(client, run.tasks, options, print_line)
 
 
 @app.command()
@@ -225,8 +229,9 @@ def _show_run(run: JobRunDetailView) -> None:
 
 def _format_run_status(run: JobRunView) -> str:
     parts = [f"{run.state}, {_format_completions(run)} done"]
-    counts = ((run.running, "running"), (run.failed, "failed"), (run.lost, "lost"))
-    parts += [f"{count} {what}" for count, what in counts if count]
+    for count, outcome in ((run.running, "running"), (run.failed, "failed"), (run.lost, "lost")):
+        if count:
+            parts.append(f"{count} {outcome}")
     return ", ".join(parts) + (f": {run.reason}" if run.reason else "")
 
 
@@ -237,6 +242,12 @@ def _format_job_settings(job: JobView) -> str:
     if job.deadline_s:
         parts.append(f"deadline after {job.deadline_s:g} s")
     return ", ".join(parts)
+
+
+def _format_job_state(job: JobView) -> str:
+    if job.is_stopped:
+        return "stopped"
+    return job.last.state if job.last else "-"
 
 
 def _format_completions(run: JobRunView) -> str:

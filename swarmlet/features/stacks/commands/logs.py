@@ -76,53 +76,62 @@ def logs(
     """Print the logs of a task, service or stack, or search those of the last seven days."""
     if follow + previous + bool(revision) > 1:
         raise ActionFailed("NothingToFollow", "choose only one of --follow, --previous and --revision")
+
     target = target or require_project()
     now = time.time()
     options = LogOptions(
-        follow,
-        tail,
-        parse_timestamp(since, now) if since else None,
-        parse_timestamp(until, now) if until else float("inf"),
-        _compile_grep(grep) if follow or previous else None,
+        follow=follow,
+        tail=tail,
+        since=parse_timestamp(since, now) if since else None,
+        until=parse_timestamp(until, now) if until else float("inf"),
+        grep=_compile_grep(grep) if follow or previous else None,
     )
     if (options.since or 0.0) > options.until:
         raise ActionFailed("NoSuchTime", f"--since {since} is later than --until {until}: swap them")
+
     client = connect()
     names = dict[str, str]()
-    is_one = TASK_ID.fullmatch(target) is not None
-    say = make_log_printer(timestamps, {} if is_one else names, color)
+    is_single_task = TASK_ID.fullmatch(target) is not None
+    print_line = make_log_printer(timestamps, {} if is_single_task else names, color)
     if previous:
-        if not (runs := select_previous_runs(fetch_crash_records(client, target, everything=True))):
+        runs = select_previous_runs(fetch_crash_records(client, target, everything=True))
+        if not runs:
             raise ActionFailed("NoPreviousRun", f"no previous run of '{target}' found: omit --previous")
         names |= {crash.task: f"{crash.service}.{crash.slot}" for crash, _ in runs}
-        print_run_logs(client, runs, options, say)
+        print_run_logs(client, runs, options, print_line)
         return
+
     is_search = bool(all_tasks or since or until or revision)
     is_following = follow and options.until > now
     known = _list_known_tasks(client, target, may_be_removed=not follow)
     if is_search or (not follow and (grep or not known)):
         followed = {task.id for task in known if is_following}
-        lines = search_logs(client, *build_search(target, known, options, grep, revision), allow_unreached=follow)
-        has_output = _print_archived((line for line in lines if line.task not in followed), say, names, all_tasks)
+        stack, query = build_search(target, known, options, grep, revision)
+        lines = search_logs(client, stack, query, allow_unreached=follow)
+        archived = (line for line in lines if line.task not in followed)
+        has_output = _print_archived(archived, print_line, names, all_tasks)
         if not (has_output or known or follow):
             list_target_tasks(client, target)  # its error suggests similar names
             raise no_such_tasks_error(target)
         if not is_following:
             return
+
     chosen = select_log_tasks(known, is_search)
     left_out = {task.id for task in known} - {task.id for task in chosen}
 
-    def named(tasks: Iterable[TaskView]) -> Sequence[TaskView]:
-        meant = [task for task in tasks if task.id not in left_out]
-        names.update({task.id: f"{task.service}.{task.slot}" + (f" {task.id}" if all_tasks else "") for task in meant})
-        return meant
+    def select_and_name(tasks: Iterable[TaskView]) -> Sequence[TaskView]:
+        shown = [task for task in tasks if task.id not in left_out]
+        for task in shown:
+            names[task.id] = f"{task.service}.{task.slot}" + (f" {task.id}" if all_tasks else "")
+        return shown
+
+    def list_current() -> Sequence[TaskView]:
+        return select_and_name(_list_current_tasks(client, target))
 
     if is_following:
-        follow_task_logs(
-            client, named(chosen), options, say, None if is_one else lambda: named(_list_current_tasks(client, target))
-        )
+        follow_task_logs(client, select_and_name(chosen), options, print_line, None if is_single_task else list_current)
     else:
-        print_task_logs(client, named(chosen), options, say)
+        print_task_logs(client, select_and_name(chosen), options, print_line)
 
 
 def select_log_tasks(tasks: list[TaskView], everything: bool) -> list[TaskView]:
@@ -131,12 +140,14 @@ def select_log_tasks(tasks: list[TaskView], everything: bool) -> list[TaskView]:
     return [task for task in tasks if everything or task.desired == "run" or task.service not in with_running]
 
 
-def _print_archived(lines: Iterable[LogLineView], say: LogLineHandler, names: dict[str, str], with_ids: bool) -> bool:
+def _print_archived(
+    lines: Iterable[LogLineView], print_line: LogLineHandler, names: dict[str, str], with_ids: bool
+) -> bool:
     line = None
     for line in lines:
         if isinstance(line, ArchivedLine):
             names[line.task] = f"{line.service}.{line.slot}" + (f" {line.task}" if with_ids else "")
-        say(line)
+        print_line(line)
     return line is not None
 
 

@@ -43,6 +43,7 @@ def resolve_name(name: str, *, takes_stack: bool = False) -> str:
     """
     if literal := re.fullmatch(r"(\w.*)\.", name):
         return literal[1]
+
     project = find_project()
     if project is not None:
         services = _list_services()
@@ -86,7 +87,9 @@ def suggest_full_names() -> Iterator[None]:
             raise
         services = _list_services()
         stacks = {service.partition(".")[0] for service in services}
-        for name in (name for name in short_names if name not in stacks):
+        for name in short_names:
+            if name in stacks:
+                continue
             if matches := [f"'{service}'" for service in sorted(services) if service.partition(".")[2] == name]:
                 suggestions = " or ".join(matches[:SUGGESTIONS_MAX])
                 message = f"'{name}' is not a service of this directory's project: write {suggestions}"

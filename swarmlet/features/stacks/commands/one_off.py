@@ -30,15 +30,15 @@ def run_one_off(client: ApiClient, service: str, request: OneOffRequest, *, is_a
     try:
         client.call(START_ONE_OFF, service, name, body=request)
         if is_attached:
-            ended = _follow_output(client, service, name, request)
+            final_state = _follow_output(client, service, name, request)
         else:
-            ended = _wait(client, service, name, lambda _: False)
+            final_state = _wait(client, service, name, lambda _: False)
     except KeyboardInterrupt:
         _clean_up(client, service, name)
         raise
     # After any other error the command goes on until its timeout: a broken connection must not abort a migration.
     _clean_up(client, service, name)
-    return ended
+    return final_state
 
 
 def _follow_output(client: ApiClient, service: str, name: str, request: OneOffRequest) -> OneOffView:
@@ -46,6 +46,7 @@ def _follow_output(client: ApiClient, service: str, name: str, request: OneOffRe
     started = _wait(client, service, name, lambda view: view.task is not None and view.task.phase == "running")
     if started.task is None or (started.ended_at is not None and started.exit_code is None):
         return started
+
     # Podman damages a replayed log unless it is a terminal's, so piped input is sent beside a reader of the log.
     attachment = build_session_request(AttachRequest, request.stdin, request.tty, with_log=request.tty)
     session = _attach(client, started, name, attachment) if request.stdin else None
@@ -82,7 +83,9 @@ def _wait(
     for view in poll_until_timeout(lambda: client.latest.call(GET_ONE_OFF, service, name), timeout_s, notices):
         if view.ended_at is not None or until(view):
             break
-        reason = view.reason or (view.task.message if view.task and view.task.phase in ("pending", "pulling") else "")
+        reason = view.reason
+        if not reason and view.task and view.task.phase in ("pending", "pulling"):
+            reason = view.task.message
         if reason:
             notices.update(reason)
     return view

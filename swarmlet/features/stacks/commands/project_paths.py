@@ -67,7 +67,8 @@ class ProjectPaths:
 
     def describe(self, key: str) -> Bundle:
         """Return the bundle for a `BundleRequest.key`, with only a `problem` if it cannot be sent."""
-        return self.scan(BundleRequest.from_key(key))[0]
+        bundle, _ = self.scan(BundleRequest.from_key(key))
+        return bundle
 
     def scan(self, request: BundleRequest) -> tuple[Bundle, Listing]:
         """Return the description and the listing of a path. The listing is empty if there is nothing to send."""
@@ -103,9 +104,12 @@ class ProjectPaths:
 
     def read_all(self, request: BundleRequest) -> tuple[Listing, dict[str, bytes]]:
         """Return the listing of a path, and the contents of its files by name."""
-        listing = self.scan(request)[1]
-        files = (entry for entry in listing.entries if entry.signature.startswith(bundles.FILE))
-        return listing, {entry.path: self._read_file(request, entry) for entry in files}
+        _, listing = self.scan(request)
+        contents = {}
+        for entry in listing.entries:
+            if entry.signature.startswith(bundles.FILE):
+                contents[entry.path] = self._read_file(request, entry)
+        return listing, contents
 
     def read_chunks(self, request: BundleRequest, listing: Listing) -> Iterator[bytes]:
         """Yield the contents of the listed files, in pieces of at most `CHUNK_BYTES_MAX`.
@@ -116,7 +120,8 @@ class ProjectPaths:
 
         pending = bytearray()
         for entry in listing.entries:
-            pending += self._read_file(request, entry) if entry.size_bytes else b""
+            if entry.size_bytes:
+                pending += self._read_file(request, entry)
             is_boundary = zlib.crc32(entry.path.encode()) % CHUNK_BYTES_AVERAGE < entry.size_bytes
             while len(pending) >= (CHUNK_BYTES_MIN if is_boundary else CHUNK_BYTES_MAX):
                 yield bytes(pending[:CHUNK_BYTES_MAX])
@@ -145,6 +150,8 @@ class ProjectPaths:
             disk_bytes = bundles.BLOCK_BYTES
             pending = [(root, bundles.SINGLE_FILE, False)] if strict_paths.exists(root) else []
         excluded = {os.path.relpath(inner, request.path) for inner in request.excluded}
+
+        # Walk the tree depth first. Children are pushed in reverse, so that they are visited in sorted order.
         while pending:
             path, name, is_in_database = pending.pop()
             if name.count("/") >= bundles.BUNDLE_DEPTH_MAX or len(name.encode()) > bundles.PATH_BYTES_MAX:
@@ -158,17 +165,21 @@ class ProjectPaths:
                 raise _CannotSend(
                     f"is larger than {limit}, counting at least {format_size(bundles.BLOCK_BYTES)} per file"
                 )
+
             is_database = is_in_database
             if entry.signature == bundles.DIRECTORY:
                 children = sorted((child.name for child in path.iterdir()), reverse=True)
                 is_database |= any(map(DATABASE_MARKER.fullmatch, children)) or ELASTICSEARCH_MARKERS.issubset(children)
-                names = {f"{name}/{child}".lstrip("/"): child for child in children if child != CACHE_DIRECTORY}
-                pending += [(path / names[inner], inner, is_database) for inner in names if inner not in excluded]
+                for child in children:
+                    child_name = f"{name}/{child}".lstrip("/")
+                    if child != CACHE_DIRECTORY and child_name not in excluded:
+                        pending.append((path / child, child_name, is_database))
             elif entry.signature == bundles.FILE:
                 with open_regular_file(path) as file:
                     content = file.read(entry.size_bytes)
                 entry = replace(entry, signature=bundles.FILE + hashlib.sha256(content).hexdigest())
                 is_database |= _is_sqlite(path, content)
+
             if request.is_seed:
                 entries.append(replace(entry, is_database=is_database))
             else:  # the agent's sandbox forbids the set-group-id bit, which means nothing where nothing is created
@@ -187,9 +198,12 @@ class ProjectPaths:
             size_bytes = status.st_size
             mode_mask = 0o777
         elif stat.S_ISLNK(status.st_mode):
-            signature, size_bytes, mode_mask = bundles.LINK + os.readlink(path), 0, 0  # noqa: PTH115 - not normalized
+            signature = bundles.LINK + os.readlink(path)  # noqa: PTH115 - not normalized
+            size_bytes = 0
+            mode_mask = 0
         else:
             raise _CannotSend(f"contains {name}, which is a socket, pipe or device")
+
         uid = status.st_uid if self._user and status.st_uid != self._user[0] else None
         gid = status.st_gid if self._user and status.st_gid != self._user[1] else None
         return Entry(name, signature, size_bytes, status.st_mode & mode_mask, uid, gid, max(status.st_mtime_ns, 0))

@@ -42,10 +42,13 @@ def ps(
     """
     client = connect()
     project = None if target or node or all_stacks else find_project()
-    if project is not None and project in (stacks := [stack.name for stack in client.call(LIST_STACKS)]):
-        target = project
-        if len(stacks) > 1 and not is_machine_readable():
-            print(f"note: showing the stack {project}; add --all-stacks for the others", file=sys.stderr)
+    if project is not None:
+        stacks = [stack.name for stack in client.call(LIST_STACKS)]
+        if project in stacks:
+            target = project
+            if len(stacks) > 1 and not is_machine_readable():
+                print(f"note: showing the stack {project}; add --all-stacks for the others", file=sys.stderr)
+
     show_table(
         list_target_tasks(client, target, node=node, everything=all_tasks),
         "task=id service node phase health restarts cpu=cpus_used memory=memory_used_bytes exit=exit_code "

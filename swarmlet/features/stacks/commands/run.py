@@ -71,8 +71,10 @@ def run(
     elif arguments and arguments[0].startswith("-") and entrypoint is None:
         problem = f"{quote_for_message(arguments[0])} is not a program"
         raise ActionFailed("BadCommand", f"{problem}: put options before {service}, or '--' before the arguments")
-    if not 0 < (timeout_s := parse_duration_s(timeout)) <= TIMEOUT_S_MAX:
+    timeout_s = parse_duration_s(timeout)
+    if not 0 < timeout_s <= TIMEOUT_S_MAX:
         raise InvalidArgument(timeout, "a duration of more than 0 and at most 168h")
+
     tty = not no_tty and os.isatty(STDIN) and os.isatty(STDOUT)
     request = build_validated_request(
         OneOffRequest,
@@ -86,6 +88,7 @@ def run(
         needs_dependencies=not no_deps,
         timeout_s=timeout_s,
     )
+
     client = connect()
     _deploy_new_project(client, service)
     service = resolve_name(service)
@@ -111,12 +114,17 @@ def _is_input_redirected() -> bool:
 
 def _deploy_new_project(client: ApiClient, service: str) -> None:
     """Deploy this directory's project without starting it, if it has no stack yet and the name refers to it."""
-    if (project := find_project()) is None or "." in (name := service.removeprefix(f"{project}.")):
+    project = find_project()
+    if project is None:
+        return
+    name = service.removeprefix(f"{project}.")
+    if "." in name:
         return
     if project in {stack.name for stack in client.latest.call(LIST_STACKS)}:
         # Docker Compose would use the files as they are now.
         print_notice("using the deployed configuration and files: deploy first if you have changed them")
         return
+
     from swarmlet.compose import parse_stack
     from swarmlet.features.stacks.commands.deploy import deploy
     from swarmlet.features.stacks.commands.variables import read_project

@@ -38,7 +38,9 @@ def report_deliveries(reply: DeployReply, deliveries: Iterable[DeliveryView]) ->
     """Print what a finished deploy has changed in volumes, and return the paths that are not fully delivered."""
     paths = {path.volume: path for path in reply.sent_paths}
     incomplete = [path.path for path in reply.sent_paths if path.problem]
-    for delivery in (delivery for delivery in deliveries if delivery.volume in paths):
+    for delivery in deliveries:
+        if delivery.volume not in paths:
+            continue
         path = paths[delivery.volume]
         result = delivery.result
         if path.is_changed and delivery.revision > reply.revision:
@@ -56,7 +58,8 @@ def report_conflicts_on_failure(client: ApiClient, stack: str, reply: DeployRepl
     except SwarmletError:
         paths = {path.volume: path for path in reply.sent_paths if path.volume}
         with suppress(SwarmletError):
-            for delivery in client.call(GET_STACK, stack).deliveries if paths else ():
+            deliveries = client.call(GET_STACK, stack).deliveries if paths else []
+            for delivery in deliveries:
                 if delivery.volume in paths:
                     _warn_about_undelivered(paths[delivery.volume], delivery.result)
         raise
@@ -68,12 +71,14 @@ def _warn_about_undelivered(path: SentPathView, result: Delivery) -> bool:
     restart = "then deploy again, or restart the service if that changes nothing"
     if result.conflicts:
         more = result.conflict_count - CONFLICTS_SHOWN_MAX
-        names = ", ".join(result.conflicts[:CONFLICTS_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
-        first = shlex.quote(posixpath.join(path.target, result.conflicts[0]))
-        local = shlex.quote(posixpath.join(path.path, result.conflicts[0]))
+        names = ", ".join(result.conflicts[:CONFLICTS_SHOWN_MAX])
+        if more > 0:
+            names += f" and {more} more"
+        remote_file = shlex.quote(posixpath.join(path.target, result.conflicts[0]))
+        local_file = shlex.quote(posixpath.join(path.path, result.conflicts[0]))
         _report(f"warning: {path.path}: you and a service have both changed {names}; the service's version is kept")
-        _report(f"  to use yours: {remove} {first}; {restart}")
-        _report(f"  to keep it: swarmlet task cp {path.service}:{first} {local}; then deploy")
+        _report(f"  to use yours: {remove} {remote_file}; {restart}")
+        _report(f"  to keep it: swarmlet task cp {path.service}:{remote_file} {local_file}; then deploy")
     if result.held_back:
         _report(f"warning: {path.path} lacks most of the files sent earlier, so {result.held_back} are NOT deleted")
         _report(f"  if that was intended: {remove} {shlex.quote(path.target)}/FILE; {restart}")

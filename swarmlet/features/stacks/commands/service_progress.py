@@ -29,6 +29,7 @@ def measure_services(services: Sequence[ServiceView], progress: ProgressPrinter)
     A crash loop sets no new record, since its tasks only repeat their steps.
     """
     for service in services:
+        # Each step counts the tasks that have reached it or a later one.
         reached = service.updated - service.steps.get(TaskStep.OBSERVING, 0)
         progress.measure((service.id, "ready"), reached)
         for step in reversed(TaskStep):
@@ -39,7 +40,9 @@ def measure_services(services: Sequence[ServiceView], progress: ProgressPrinter)
         progress.measure((service.id, service.state, service.rollout and service.rollout.canary_percent))
         if service.pull is not None:  # the total changes when a node starts or finishes
             progress.measure((service.id, service.pull.total_bytes, service.updated), service.pull.done_bytes)
-    return max((math.inf if service.quiet_s is None else service.quiet_s for service in services), default=0)
+
+    quiet_times_s = [math.inf if service.quiet_s is None else service.quiet_s for service in services]
+    return max(quiet_times_s, default=0)
 
 
 def _name_step(service: ServiceView) -> str:

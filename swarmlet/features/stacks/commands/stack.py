@@ -138,45 +138,45 @@ def remove(
     if volumes and detach:
         raise typer.BadParameter("--volumes has to wait for the tasks to stop, so omit --detach")
     client = connect()
-    is_clone = (volumes or (is_interactive() and not yes)) and any(
-        view.parent for view in client.latest.call(LIST_STACKS) if view.name == stack
-    )
-    doomed = (
-        [
-            volume
-            for volume in client.latest.call(LIST_VOLUMES, query=StackQuery(stack=stack))
-            if _is_removed_with_stack(volume)
-        ]
-        if volumes and not is_clone
-        else []
-    )
-    if doomed and stack not in {view.name for view in client.latest.call(LIST_STACKS)}:
+    is_clone = False
+    if volumes or (is_interactive() and not yes):
+        is_clone = any(view.parent for view in client.latest.call(LIST_STACKS) if view.name == stack)
+
+    # A clone's volumes are removed with it.
+    deleted_volumes = []
+    if volumes and not is_clone:
+        stack_volumes = client.latest.call(LIST_VOLUMES, query=StackQuery(stack=stack))
+        deleted_volumes = [volume for volume in stack_volumes if _is_removed_with_stack(volume)]
+    if deleted_volumes and stack not in {view.name for view in client.latest.call(LIST_STACKS)}:
         raise ActionFailed(
             "NoStack", f"the stack {stack} is not deployed: delete its volumes with 'swarmlet volume prune {stack}'"
         )
-    if doomed:
-        question = f"Remove the stack {stack}, and permanently delete {format_count(len(doomed), 'volume')}?"
-        confirm_data_loss(map(describe_removal, doomed), question, yes)
+
+    if deleted_volumes:
+        question = f"Remove the stack {stack}, and permanently delete {format_count(len(deleted_volumes), 'volume')}?"
+        confirm_data_loss(map(describe_removal, deleted_volumes), question, yes)
+    elif is_clone:
+        confirm(f"Remove the clone {stack} with its volumes?", yes)
     else:
-        confirm(
-            f"Remove the clone {stack} with its volumes?"
-            if is_clone
-            else f"Remove the stack {stack} and stop all its tasks?",
-            yes,
-        )
-    if doomed and DRY_RUN.get():  # the plan of the first step alone would say that the volumes are kept
-        print_result(doomed, f"dry run: {stack} would be removed, and then {format_count(len(doomed), 'volume')}")
+        confirm(f"Remove the stack {stack} and stop all its tasks?", yes)
+    if deleted_volumes and DRY_RUN.get():  # the plan of the first step alone would say that the volumes are kept
+        volume_count = format_count(len(deleted_volumes), "volume")
+        print_result(deleted_volumes, f"dry run: {stack} would be removed, and then {volume_count}")
         return
+
     reply = client.call(REMOVE_STACK, stack)
     if not detach:
         wait_removed(client, stack, timeout, ProgressPrinter())
-    remove_volumes(client, doomed)
-    reply.kept_volumes = sorted(set(reply.kept_volumes) - {volume.name for volume in doomed})
-    kept = f"; kept {', '.join(reply.kept_volumes)}: see 'swarmlet volume ls {stack}'" if reply.kept_volumes else ""
+    remove_volumes(client, deleted_volumes)
+
+    reply.kept_volumes = sorted(set(reply.kept_volumes) - {volume.name for volume in deleted_volumes})
+    volumes_note = ""
+    if reply.kept_volumes:
+        volumes_note = f"; kept {', '.join(reply.kept_volumes)}: see 'swarmlet volume ls {stack}'"
     if reply.keeps_variables and not reply.kept_volumes:
         reply = client.call(REMOVE_STACK, stack)
-    also = "; its stored variables and keys stay with them" if reply.keeps_variables else ""
-    print_result(reply, f"{stack}: removed{kept}{also}")
+    variables_note = "; its stored variables and keys stay with them" if reply.keeps_variables else ""
+    print_result(reply, f"{stack}: removed{volumes_note}{variables_note}")
 
 
 def _is_removed_with_stack(volume: VolumeView) -> bool:
@@ -215,6 +215,7 @@ def _check_files(
         stack, given = read_compose_files(paths, profiles, stack=stack)
     except ComposeError as error:
         return ComposeCheckView(files=names, accepted=False, findings=[_make_finding(Severity.ERROR, error)])
+
     first, *others = given.sources
     named = replace(given, sources=(ComposeSource(names[0], first.text), *others))
     checked = check_stack(stack, named)
@@ -242,6 +243,7 @@ def _print_findings(view: ComposeCheckView) -> None:
         place = f"{finding.file}:{finding.line}:{finding.column}"
         key = f"{finding.key}: " if finding.key else ""
         print(f"{place}: {finding.severity}: {key}{finding.message}")
+
     warnings = sum(finding.severity is Severity.WARNING for finding in view.findings)
     errors = len(view.findings) - warnings
     verdict = "accepted" if view.accepted else f"refused, {format_count(errors, 'error')}"
@@ -273,6 +275,7 @@ def config(
     if parsed.errors:
         parsed.errors[0].others = parsed.errors[1:]
         raise parsed.errors[0]
+
     for warning in parsed.warnings:
         print(f"warning: {warning}", file=sys.stderr)
     if not is_reproduced_by_rendering(parsed, given):

@@ -90,6 +90,7 @@ def _control(
     if detach:
         print_result(reply, f"{subject}: {action} committed")
         return
+
     poll = partial(_fetch_services, client, stack, reply.services)
     if action == "stop":
         wait_stopped(client, stack, reply.services, timeout_s, progress)
@@ -98,6 +99,7 @@ def _control(
             raise ActionFailed("NotStopped", "; ".join(problems))
         print_result(view, f"{subject}: stopped after {progress.elapsed_s:.1f} s")
         return
+
     with diagnose_on_failure(client, stack):
         view = wait_converged(poll, timeout_s, progress)
     print_result(view, f"{subject}: {summarize_health(view.services, progress)}")
@@ -105,7 +107,9 @@ def _control(
 
 def _parse_targets(targets: list[str] | None) -> tuple[str, list[str]]:
     """Return the stack, and the names of the chosen services within it."""
-    full_names = [resolve_name(target, takes_stack=True) for target in targets or ()] or [require_project()]
+    full_names = [resolve_name(target, takes_stack=True) for target in targets or ()]
+    if not full_names:
+        full_names = [require_project()]
     stack = full_names[0].partition(".")[0]
     if full_names == [stack]:
         return stack, []

@@ -45,7 +45,7 @@ def list_target_tasks(
     """
     client = client.latest if latest else client
 
-    def listed(stack: str | None, service: str | None) -> list[TaskView]:
+    def list_tasks(stack: str | None, service: str | None) -> list[TaskView]:
         return client.call(LIST_TASKS, query=TasksQuery(stack=stack, service=service, node=node, all=everything))
 
     if target is not None and TASK_ID.fullmatch(target):
@@ -53,15 +53,15 @@ def list_target_tasks(
             return [client.call(GET_TASK, target)]
         except ApiError as unknown:
             with suppress(ApiError):  # a stack's name may look like a task ID
-                return listed(target, None)
+                return list_tasks(target, None)
             raise unknown from None
     if target is None or "." not in target:
-        return listed(target, None)
+        return list_tasks(target, None)
     if (numbered := REPLICA_NAME.fullmatch(target)) is not None:
         # A service's name may itself end in a number. This lookup then fails, and the full name is tried.
         with suppress(ApiError):
-            replicas = [task for task in listed(None, numbered["service"]) if str(task.slot) == numbered["number"]]
+            replicas = [task for task in list_tasks(None, numbered["service"]) if str(task.slot) == numbered["number"]]
             if not replicas:
                 raise no_such_tasks_error(target)
             return replicas
-    return listed(None, target)
+    return list_tasks(None, target)

@@ -128,18 +128,23 @@ def crashes(
         present = client.call(GET_TASK_SNAPSHOT, require_single_task(client, target).id)
         print_result(present, format_crash_record(present))
         return
+
     is_task = TASK_ID.fullmatch(target or "") is not None
     records = fetch_crash_records(client, target, everything or is_task, limit or DEFAULT_RECORD_LIMIT)
     if records and (full or is_task) and not is_machine_readable():
-        print("\n\n".join("\n".join(format_crash_record(crash)) for crash in records[: limit or 1]))
+        reports = ["\n".join(format_crash_record(crash)) for crash in records[: limit or 1]]
+        print("\n\n".join(reports))
         return
-    of = f" of '{target}'" if target else ""
+
+    of_target = f" of '{target}'" if target else ""
+    if everything or is_task:
+        empty = f"no node has recorded an exit{of_target}"
+    else:
+        empty = f"no node has recorded a failure{of_target}; --all also shows normal exits"
     show_table(
         records,
         "task service node ago ran by reason | revision last_line",
-        empty=f"no node has recorded an exit{of}"
-        if everything or is_task
-        else f"no node has recorded a failure{of}; --all also shows normal exits",
+        empty=empty,
         ago=lambda crash: format_age(crash.record.at),
         ran=lambda crash: format_run_time(crash.record),
         by=lambda crash: crash.record.end.by.value if crash.record.end else "",
@@ -214,15 +219,18 @@ def cp(
 
     DIRECTORY/. copies only the directory's contents. The image does not need tar.
     """
-    inside = [found for path in (source, destination) if (found := TASK_PATH.fullmatch(path))]
-    if len(inside) != 1 or not inside[0][2].isprintable():
+    matches = map(TASK_PATH.fullmatch, (source, destination))
+    task_paths = [match for match in matches if match]
+    if len(task_paths) != 1 or not task_paths[0][2].isprintable():
         message = "exactly one side must be TASK:/PATH or STACK.SERVICE:/PATH"
         raise ActionFailed("BadCopy", f"{message}: put ./ before a local name with a colon")
+    argument, target, remote_path = task_paths[0].group(0, 1, 2)
+
     client = connect()
     limit = parse_size_bytes(max_size)
-    path = posixpath.join("/", inside[0][2])
-    task = resolve_task(client, resolve_name(inside[0][1]))
-    if inside[0][0] == source:
+    path = posixpath.join("/", remote_path)
+    task = resolve_task(client, resolve_name(target))
+    if argument == source:
         copied = SessionsApi(client).download(task, path, destination, limit)
         direction = "from"
     else:
@@ -256,11 +264,11 @@ def port_forward(
     client = connect()
     pairs = [_parse_port_pair(mapping) for mapping in ports]
     # Fail early on an unknown name. A service may temporarily have no task.
-    _ = (
+    if target.count(".") == 1:
         client.call(GET_SERVICE, target)
-        if target.count(".") == 1
-        else client.call(GET_TASK, resolve_task(client, target))
-    )
+    else:
+        client.call(GET_TASK, resolve_task(client, target))
+
     with ExitStack() as listening:
         for local, port in pairs:
             forwarder = listening.enter_context(
@@ -272,9 +280,10 @@ def port_forward(
 
 
 def _parse_port_pair(text: str) -> tuple[int, int]:
-    if found := PORTS.fullmatch(text):
-        local = int(found[2] if found[1] is None else found[1] or 0)
-        port = int(found[2])
+    if ports := PORTS.fullmatch(text):
+        local_text, remote_text = ports.groups()
+        port = int(remote_text)
+        local = port if local_text is None else int(local_text or 0)
         if local <= PORT_MAX and 0 < port <= PORT_MAX:
             return local, port
     raise ActionFailed("BadPort", f"{quote_for_message(text)} is not a valid port: expected 80, 8080:80 or :80")

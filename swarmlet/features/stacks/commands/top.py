@@ -18,8 +18,8 @@ app = typer.Typer()
 @listing_command
 def top(target: TargetArgument = None, node: NodeOption = None) -> None:
     """Show CPU and memory usage per task. With --watch, the table is refreshed."""
-    found = list_target_tasks(connect(), target, node=node)
-    measured = [task for task in found if task.cpus_used is not None]
+    tasks = list_target_tasks(connect(), target, node=node)
+    measured = [task for task in tasks if task.cpus_used is not None]
     measured.sort(key=lambda task: (-(task.cpus_used or 0), -(task.memory_used_bytes or 0), task.id))
     show_table(
         measured,
@@ -32,9 +32,9 @@ def top(target: TargetArgument = None, node: NodeOption = None) -> None:
 
 def _format_limit_warnings(task: TaskView) -> str:
     """Return a warning if a task is near its CPU or memory limit, because low usage looks idle even then."""
-    near = []
+    warnings = []
     if task.cpus_limit and (task.cpus_used or 0) >= NEAR_LIMIT_FRACTION * task.cpus_limit:
-        near.append(f"near its CPU limit of {task.cpus_limit:g}")
+        warnings.append(f"near its CPU limit of {task.cpus_limit:g}")
     if task.memory_limit_bytes and (task.memory_used_bytes or 0) >= NEAR_LIMIT_FRACTION * task.memory_limit_bytes:
-        near.append(f"near its memory limit of {format_size(task.memory_limit_bytes)}")
-    return "; ".join(near)
+        warnings.append(f"near its memory limit of {format_size(task.memory_limit_bytes)}")
+    return "; ".join(warnings)

@@ -60,7 +60,8 @@ def set_variables(
     if not (assignments or file or generate):
         raise typer.BadParameter("pass NAME=VALUE, NAME, --file or --generate")
     values = parse_env_file(compose_files.read_text(file), str(file), os.environ) if file else {}
-    for name, has_value, value in (assignment.partition("=") for assignment in assignments or ()):
+    for assignment in assignments or ():
+        name, has_value, value = assignment.partition("=")
         values[name] = value if has_value else _read_value(name)
     _change(stack, VariablesChange.model_construct(values=dict(values), generate=generate or []), "set")
 
@@ -84,6 +85,7 @@ def _change(stack: str, request: VariablesChange, verb: str) -> None:
 
 
 def _read_value(name: str) -> str:
-    if value := getpass(f"{name}: ") if sys.stdin.isatty() else sys.stdin.read().removesuffix("\n"):
+    value = getpass(f"{name}: ") if sys.stdin.isatty() else sys.stdin.read().removesuffix("\n")
+    if value:
         return value
     raise typer.BadParameter(f"the value of {name} is empty, so nothing was stored: write {name}= if you mean that")

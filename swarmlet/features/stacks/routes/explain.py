@@ -21,13 +21,14 @@ def explain_one_task(snapshot: ClusterSnapshot, call: Call) -> PlacementExplanat
     """Explain a task's placement, with each scheduling rule's verdict on each node."""
     task = task_from_path(call, snapshot.state)
     verdicts = explain_task_placement(snapshot.reconcile_input, task.service, task.template, task.id)
-    shown = task_view(snapshot, task)
+    view = task_view(snapshot, task)
     service = snapshot.state.services.get(task.service)
     desired = "should be running" if task.desired is DesiredTaskState.RUN else f"should be stopped ({task.stop_reason})"
+    message = f": {view.message}" if view.message else ""
     return PlacementExplanation.from_sources(
-        shown,
+        view,
         task=task.id,
-        state=f"{desired}; {shown.phase}, {shown.health}{f': {shown.message}' if shown.message else ''}",
+        state=f"{desired}; {view.phase}, {view.health}{message}",
         eviction_reason=verdicts.eviction_reason,
         priority=service.value.spec.priority if service else 0,
         nodes=_nodes(verdicts),
@@ -51,9 +52,10 @@ def explain_one_service(snapshot: ClusterSnapshot, call: Call) -> PlacementExpla
 
 
 def _nodes(verdicts: PlacementVerdicts) -> list[NodeVerdictView]:
-    return [
-        NodeVerdictView.from_sources(verdict, node=verdict.name, node_id=verdict.node) for verdict in verdicts.nodes
-    ]
+    views = []
+    for verdict in verdicts.nodes:
+        views.append(NodeVerdictView.from_sources(verdict, node=verdict.name, node_id=verdict.node))
+    return views
 
 
 @routes.view(endpoints.EXPLAIN_SCALING)

@@ -36,10 +36,12 @@ routes = Routes()
 def list_jobs(snapshot: ClusterSnapshot, call: Call[None, StackQuery]) -> list[JobView]:
     """List the jobs, optionally of one stack."""
     stack = parse_stack_filter(call, snapshot.state)
-    declared = (
-        stored.value for _, stored in sorted(snapshot.state.services.items()) if stored.value.spec.job is not None
-    )
-    return [build_job_view(snapshot, job) for job in declared if stack in (None, job.stack)]
+    views = []
+    for _, stored in sorted(snapshot.state.services.items()):
+        service = stored.value
+        if service.spec.job is not None and stack in (None, service.stack):
+            views.append(build_job_view(snapshot, service))
+    return views
 
 
 @routes.view(endpoints.GET_JOB)

@@ -30,4 +30,8 @@ def network_members(state: ClusterState) -> list[NetworkMember]:
             by_network[network].append(
                 NetworkMember(network=network, service=id_, address=address, names=names, fixed_address=fixed)
             )
-    return [member for _, members in sorted(by_network.items()) for member in members]
+
+    members = []
+    for network_name in sorted(by_network):
+        members += by_network[network_name]
+    return members

@@ -55,8 +55,9 @@ def build_overrides(
         values[SensitiveField.ENTRYPOINT] = request.entrypoint
     if request.environment:
         template = require_service(state, service).value.spec.template
-        own = decrypt_template_field(state, vault, service, template, SensitiveField.ENVIRONMENT)
-        values[SensitiveField.ENVIRONMENT] = (own if isinstance(own, dict) else {}) | request.environment
+        decrypted = decrypt_template_field(state, vault, service, template, SensitiveField.ENVIRONMENT)
+        service_environment = decrypted if isinstance(decrypted, dict) else {}
+        values[SensitiveField.ENVIRONMENT] = service_environment | request.environment
     fields = build_decrypted_update(values)
     if key is not None:
         fields |= encrypt_template_fields(state, vault, key, service, TaskTemplate(image="-").model_copy(update=fields))
@@ -77,10 +78,12 @@ def get_one_off(snapshot: ClusterSnapshot, call: Call) -> OneOffView:
             "it or its service has been removed"
         )
     run = stored.value
-    tasks = (
-        task_view(snapshot, task.value) for task in snapshot.state.all_tasks_of(service) if task.value.run == run.id
-    )
-    return OneOffView.from_sources(run, ended_at=run.ended_at or None, task=next(tasks, None))
+    task = None
+    for stored_task in snapshot.state.all_tasks_of(service):
+        if stored_task.value.run == run.id:
+            task = task_view(snapshot, stored_task.value)
+            break
+    return OneOffView.from_sources(run, ended_at=run.ended_at or None, task=task)
 
 
 @routes.handle(endpoints.REMOVE_ONE_OFF)

@@ -103,9 +103,10 @@ def stack_history(snapshot: ClusterSnapshot, call: Call) -> list[RevisionView]:
     """List the revisions of all services in a stack."""
     stack = require_stack(snapshot.state, StackName(call.path["stack"])).value.name
     services = sorted(stacks.services_of_stack(snapshot.state, stack))
-    vault = call.agent.vault
-    principal = call.principal
-    return [view for service in services for view in revision_views(snapshot.state, vault, service, principal)]
+    views = []
+    for service in services:
+        views += revision_views(snapshot.state, call.agent.vault, service, call.principal)
+    return views
 
 
 @routes.handle(endpoints.ROLL_BACK_SERVICE)

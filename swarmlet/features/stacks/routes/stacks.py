@@ -78,9 +78,12 @@ async def remove_stack(call: Call) -> StackRemovalReply:
     stack = StackName(call.path["stack"])
     entry = build_activity(call.now(), stack, f"{call.principal.name} removed {stack}", kind=ActivityKind.ROLLOUT)
     await call.commit(lambda state: stacks.build_stack_removal(state, stack).merge(entry))
-    kept = [] if stack in call.state.clones else sorted(volume.name for volume in call.state.volumes_of_stack(stack))
+    kept_volumes = []
+    if stack not in call.state.clones:
+        kept_volumes = sorted(volume.name for volume in call.state.volumes_of_stack(stack))
     has_settings = any(stack in call.state.tables[kind].objects for kind in (STACK_VARIABLES, GIT_KEYS))
-    return StackRemovalReply(revision=call.revision, kept_volumes=kept, keeps_variables=bool(kept) and has_settings)
+    keeps_variables = bool(kept_volumes) and has_settings
+    return StackRemovalReply(revision=call.revision, kept_volumes=kept_volumes, keeps_variables=keeps_variables)
 
 
 @routes.handle(endpoints.STOP_STACK)
@@ -121,6 +124,7 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
     stack = StackName(call.path["stack"])
     request = call.body
     changed = list[str]()
+
     if not re.fullmatch(NAME_PATTERN, stack) or is_rehearsal(stack):
         raise web.HTTPBadRequest(text="no stack can be deployed under this name: see 'swarmlet stack ls'")
     for name in (*request.values, *request.generate):
@@ -133,8 +137,10 @@ async def change_variables(call: Call[VariablesChange]) -> VariablesReply:
         if stale := [name for name, value in request.expected.items() if current.get(name) != value]:
             raise web.HTTPConflict(text=f"{stale[0][:128]} has been set or changed meanwhile: review its value first")
         existing = list_variable_names(state, stack)
-        changes = {name: token_hex(32) for name in request.generate if name not in existing} | request.values
-        transaction, changed[:] = build_variables_change(state, call.agent.vault, stack, changes, call.now())
+        generated = {name: token_hex(32) for name in request.generate if name not in existing}
+        changes = generated | request.values
+        transaction, changed_names = build_variables_change(state, call.agent.vault, stack, changes, call.now())
+        changed[:] = changed_names  # a conflict repeats this function, and only its last result counts
         return transaction
 
     await call.commit(build)
@@ -161,18 +167,20 @@ def _text(content: bytes) -> str:
 def stack_view(snapshot: ClusterSnapshot, name: StackName) -> StackView:
     """Build the API representation of a stack. Raises `AdmissionError` if it does not exist."""
     stored = require_stack(snapshot.state, name)
-    own = sorted(id_ for id_, service in snapshot.state.services.items() if service.value.stack == name)
-    services = [service_view(snapshot, snapshot.state.services[id_].value) for id_ in own]
+    service_ids = sorted(id_ for id_, service in snapshot.state.services.items() if service.value.stack == name)
+    services = [service_view(snapshot, snapshot.state.services[id_].value) for id_ in service_ids]
     states = {view.state for view in services}
     by_severity = ServiceState.FAILING, ServiceState.PROGRESSING, ServiceState.STOPPED
     state = next((worst for worst in by_severity if worst in states), ServiceState.HEALTHY)
     if state is ServiceState.STOPPED and len(states) > 1:
         state = ServiceState.PARTLY_STOPPED
-    deliveries = [
-        DeliveryView(volume=volume.value.name, revision=volume.revision, result=volume.value.delivery)
-        for volume in snapshot.state.volumes.values()
-        if volume.value.stack == name and volume.value.delivery
-    ]
+
+    deliveries = []
+    for stored_volume in snapshot.state.volumes.values():
+        volume = stored_volume.value
+        if volume.stack == name and volume.delivery:
+            deliveries.append(DeliveryView(volume=volume.name, revision=stored_volume.revision, result=volume.delivery))
+
     clone = snapshot.state.clones.get(name)
     return StackView.from_sources(
         stored.value,

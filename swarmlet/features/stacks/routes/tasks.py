@@ -35,21 +35,30 @@ async def list_tasks(snapshot: ClusterSnapshot, call: Call[None, TasksQuery]) ->
     Stopped tasks of deleted nodes are omitted, since their exit will never be reported.
     """
     filters = call.query
-    sees = call.principal.can_read
-    chosen = [
-        task.value
-        for task in snapshot.state.tasks.values()
-        if (task.value.desired is DesiredTaskState.RUN or (filters.all and snapshot.is_member(task.value.node)))
-        and (filters.all or not task.value.is_one_off)
-        and filters.service in (None, task.value.service)
-        and filters.stack in (None, task.value.service.partition(".")[0])
-        and filters.node in (None, task.value.node, snapshot.node_name(task.value.node))
-        and sees(task.value.service)
-    ]
+    can_read = call.principal.can_read
+    chosen = []
+    for stored in snapshot.state.tasks.values():
+        task = stored.value
+        if _matches_filters(snapshot, task, filters) and can_read(task.service):
+            chosen.append(task)
+
     # An error only for unknown names would reveal which names exist in other stacks.
-    if not chosen and all(sees(name) for name in (filters.stack, filters.service) if name is not None):
+    if not chosen and all(can_read(name) for name in (filters.stack, filters.service) if name is not None):
         _check_names(snapshot, filters)
     return await snapshot.build_views(task_view, _sort_tasks(chosen))
+
+
+def _matches_filters(snapshot: ClusterSnapshot, task: Task, filters: TasksQuery) -> bool:
+    should_run = task.desired is DesiredTaskState.RUN
+    if not should_run and not (filters.all and snapshot.is_member(task.node)):
+        return False
+    if task.is_one_off and not filters.all:
+        return False
+    return (
+        filters.service in (None, task.service)
+        and filters.stack in (None, task.service.partition(".")[0])
+        and filters.node in (None, task.node, snapshot.node_name(task.node))
+    )
 
 
 def _check_names(snapshot: ClusterSnapshot, filters: TasksQuery) -> None:
@@ -111,7 +120,8 @@ def task_view(snapshot: ClusterSnapshot, task: Task) -> TaskView:
     status = snapshot.task_status(task)
     usage = snapshot.observed.usage_of(task.node, task.id)
     alive = snapshot.observed.liveness(task.node) in (Liveness.ALIVE, Liveness.SUSPECT)
-    phase = (status.phase if status else Phase.PENDING) if alive else "unknown"
+    reported_phase = status.phase if status else Phase.PENDING
+    phase = reported_phase if alive else "unknown"
     return TaskView.from_sources(
         task,
         status,
@@ -152,6 +162,7 @@ async def stream_logs(call: Call[None, LogsQuery]) -> web.StreamResponse:
     node = agent.take_snapshot().node_name(task.node)
     options = call.query
     has_begun = False
+
     async with aclosing(agent.get(TaskRpc).logs(task, options.tail, options.follow)) as lines:
         # Await the first line before responding, so that an error becomes a problem document instead of a truncated
         # body.

@@ -56,22 +56,30 @@ def follow_task_logs(
     check_log_count(tasks)
     threads = _ReaderThreads()
     merger = LineMerger()
+
+    def follow(task: TaskView, tail: int | None) -> None:
+        cursor = LogCursor(tail, options.since)
+        threads.start(_FollowedLog(client, task, cursor, threads.over).lines())
+
     for task in tasks:
-        threads.start(_FollowedLog(client, task, LogCursor(options.tail, options.since), threads.over).lines())
+        follow(task, options.tail)
     if others is not None:
         threads.start(_poll_new_tasks(others, tasks, threads.over))
+
     try:
         while threads.running and time.time() < options.until + LATE_LINE_GRACE_S:
             arrived = threads.take()
             if isinstance(arrived, LogLineView) and options.matches(arrived):
                 merger.add(arrived, time.monotonic())
-            for task in arrived if isinstance(arrived, list) else ():
+
+            new_tasks = arrived if isinstance(arrived, list) else []
+            for task in new_tasks:
                 if threads.running > TASKS_MAX:
-                    print_line(
-                        make_missing_output_notice(task, f"it is not followed: {TASKS_MAX} logs are open already")
-                    )
+                    notice = f"it is not followed: {TASKS_MAX} logs are open already"
+                    print_line(make_missing_output_notice(task, notice))
                 else:
-                    threads.start(_FollowedLog(client, task, LogCursor(None, options.since), threads.over).lines())
+                    follow(task, None)
+
             for line in merger.pop_ready_lines(time.monotonic()):
                 print_line(line)
     finally:
@@ -98,7 +106,8 @@ class _ReaderThreads:
             arrived = self._arriving.get(timeout=REORDER_WINDOW_S / 3)
             if isinstance(arrived, Exception):
                 raise arrived
-            self.running -= arrived is None
+            if arrived is None:  # a reader has ended
+                self.running -= 1
             return arrived
         return None
 
@@ -112,18 +121,18 @@ class _ReaderThreads:
 
 
 def _poll_new_tasks(
-    listed: Callable[[], Sequence[TaskView]], first: Sequence[TaskView], over: threading.Event
+    list_tasks: Callable[[], Sequence[TaskView]], initial_tasks: Sequence[TaskView], over: threading.Event
 ) -> Iterator[list[TaskView]]:
-    seen = {(task.id, task.created_at) for task in first}
+    seen = {(task.id, task.created_at) for task in initial_tasks}
     while not over.wait(NEW_TASK_POLL_S):
         try:
-            new = [task for task in listed() if (task.id, task.created_at) not in seen]
+            new_tasks = [task for task in list_tasks() if (task.id, task.created_at) not in seen]
         except SwarmletError as error:
             if not is_transient_error(error) and _http_status(error) != HTTPStatus.TOO_MANY_REQUESTS:
                 raise
         else:
-            seen |= {(task.id, task.created_at) for task in new}
-            yield new
+            seen |= {(task.id, task.created_at) for task in new_tasks}
+            yield new_tasks
 
 
 class _FollowedLog:
@@ -139,44 +148,46 @@ class _FollowedLog:
         self._is_interrupted = False
 
     def lines(self) -> Iterator[LogLineView]:
-        read: TaskView | None = None  # the task's state before its log was last read to the end
+        last_read: TaskView | None = None  # the task's state before its log was last read to the end
         while True:
             task = self._task
-            is_idle = read is not None and task.phase == read.phase == "backoff" and task.restarts == read.restarts
+            # A task that is still in the same backoff has written nothing new.
+            is_idle = (
+                last_read is not None
+                and task.phase == last_read.phase == "backoff"
+                and task.restarts == last_read.restarts
+            )
             try:
                 if not is_idle:
                     yield from self._read_stream()
-                read = task
+                last_read = task
                 self._failures = 0
                 if task.phase in TERMINAL_PHASES:
                     return
             except SwarmletError as error:
-                read = None
+                last_read = None
                 yield from self._handle_error(error)
+
             if self._over.wait(RECONNECT_S):
                 return
             if not self._is_still_known() or (self._failures > FAILURES_MAX and task.desired != "run"):
-                if read is None:
+                if last_read is None:
                     yield make_missing_output_notice(task, "the rest of its log is missing: the task is gone")
                 return
 
     def _read_stream(self) -> Iterator[LogLineView]:
         cursor = self._cursor
-        lines = self._client.stream(
-            STREAM_LOGS,
-            self._task.id,
-            query=LogsQuery(follow=True, tail=cursor.tail, since=cursor.since or 0.0, gaps=True),
-            may_idle=True,
-        )
+        query = LogsQuery(follow=True, tail=cursor.tail, since=cursor.since or 0.0, gaps=True)
+        lines = self._client.stream(STREAM_LOGS, self._task.id, query=query, may_idle=True)
         if cursor.tail == 0:
             cursor.tail = None
             cursor.since = self._began_at
+
         try:
             for line in cursor.filter_new_lines(lines):
                 if self._is_interrupted:
-                    yield make_missing_output_notice(self._task, "log stream resumed").model_copy(
-                        update={"at": line.at}
-                    )
+                    notice = make_missing_output_notice(self._task, "log stream resumed")
+                    yield notice.model_copy(update={"at": line.at})
                 self._failures = 0
                 self._is_interrupted = False
                 yield line

@@ -32,6 +32,7 @@ class LogCursor:
 
         `lines` is the response to a request with this cursor's `tail` and `since`.
         """
+        # The response starts again with the lines at the cursor's timestamp. `repeated` counts those still expected.
         repeated = self._seen.copy()
         held = list[LogLineView]()
         for line in lines:
@@ -68,7 +69,9 @@ class LineMerger:
         self._waiting: dict[str, deque[tuple[float, LogLineView]]] = {}
         """Buffered lines with their arrival times, by task."""
         self._heads: list[tuple[float, str]] = []
+        """A heap of the timestamp of each task's first buffered line, with that task."""
         self._arrivals: deque[tuple[float, str]] = deque()
+        """The arrival time and task of each line, oldest first."""
 
     def add(self, line: LogLineView, now: float) -> None:
         """Buffer a log line that arrived at the monotonic time `now`."""
@@ -88,8 +91,9 @@ class LineMerger:
     def _pop_earliest(self) -> LogLineView:
         _, task = heapq.heappop(self._heads)
         _, line = self._waiting[task].popleft()
-        if self._waiting[task]:
-            heapq.heappush(self._heads, (self._waiting[task][0][1].at, task))
+        if remaining := self._waiting[task]:
+            _, next_line = remaining[0]
+            heapq.heappush(self._heads, (next_line.at, task))
         else:
             del self._waiting[task]
         return line

@@ -28,30 +28,37 @@ def make_log_printer(timestamps: bool, names: Mapping[str, str], color: bool | N
     """
     colours: dict[str, int] = {}
 
-    def say(line: LogLineView) -> None:
+    def print_line(line: LogLineView) -> None:
         prefix = escape_unprintable(f"{names.get(line.task, line.task)}@{line.node}")
         if is_machine_readable():
             print_record(line)
-        elif line.stream == GAP:
+            return
+        if line.stream == GAP:
             subject = f"{prefix}: " if line.task else ""
             print(f"swarmlet: {subject}{escape_unprintable(line.text)}", file=sys.stderr, flush=True)
-        else:
-            file = sys.stderr if line.stream == "stderr" else sys.stdout
-            if color or (color is None and file.isatty() and not os.environ.get("NO_COLOR")):
-                prefix = (
-                    f"\x1b[{colours.setdefault(line.task, COLOURS[len(colours) % len(COLOURS)])}m{prefix}{RESET_STYLE}"
-                )
-                text = _strip_non_style_escapes(line.text)
-            else:
-                text = strip_terminal_escapes(line.text) if file.isatty() else line.text
-            at = f"{_format_iso_timestamp(line.at)}  " if timestamps else ""
-            print(f"{at}{prefix}  {text}" if line.task in names else at + text, file=file, flush=True)
+            return
 
-    return say
+        file = sys.stderr if line.stream == "stderr" else sys.stdout
+        uses_colour = color or (color is None and file.isatty() and not os.environ.get("NO_COLOR"))
+        if uses_colour:
+            next_colour = COLOURS[len(colours) % len(COLOURS)]
+            colour = colours.setdefault(line.task, next_colour)
+            prefix = f"\x1b[{colour}m{prefix}{RESET_STYLE}"
+            text = _strip_non_style_escapes(line.text)
+        else:
+            text = strip_terminal_escapes(line.text) if file.isatty() else line.text
+
+        if line.task in names:
+            text = f"{prefix}  {text}"
+        timestamp = f"{_format_iso_timestamp(line.at)}  " if timestamps else ""
+        print(timestamp + text, file=file, flush=True)
+
+    return print_line
 
 
 def _strip_non_style_escapes(text: str) -> str:
     parts = STYLE.split(text)
+    # The pattern has a group, so text and style sequences alternate.
     parts[::2] = map(strip_terminal_escapes, parts[::2])
     return "".join(parts) + (RESET_STYLE if len(parts) > 1 else "")
 

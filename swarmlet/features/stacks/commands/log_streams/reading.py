@@ -72,9 +72,12 @@ def select_previous_runs(crashes: Sequence[TaskSnapshotView]) -> list[tuple[Task
     """
     runs: dict[tuple[str, int | str], tuple[TaskSnapshotView, float]] = {}
     for number, crash in enumerate(crashes):
-        if crash.record.started_at is not None:
-            before = next((earlier.record.at for earlier in crashes[number + 1 :] if earlier.task == crash.task), 0.0)
-            runs.setdefault((crash.service, crash.slot or crash.node), (crash, before))
+        if crash.record.started_at is None:
+            continue
+        earlier_ends = (earlier.record.at for earlier in crashes[number + 1 :] if earlier.task == crash.task)
+        preceding_end = next(earlier_ends, 0.0)
+        replica = (crash.service, crash.slot or crash.node)
+        runs.setdefault(replica, (crash, preceding_end))
     return list(runs.values())
 
 
@@ -87,9 +90,9 @@ def print_run_logs(
     def lines(crash: TaskSnapshotView, after: float) -> Iterator[LogLineView]:
         after = max(after, options.since or 0.0)
         why = "it was rotated"
-        during = replace(options, since=after, until=min(options.until, crash.record.at))
+        run_options = replace(options, since=after, until=min(options.until, crash.record.at))
         try:
-            for line in _fetch_lines(client, crash.task, during):
+            for line in _fetch_lines(client, crash.task, run_options):
                 if line.at > crash.record.at:
                     break
                 after = line.at
@@ -98,30 +101,30 @@ def print_run_logs(
                 return
         except SwarmletError as error:
             why = str(error)
+
         message = f"only the last lines of this run are left, from its crash record ({why})"
         yield LogLineView.from_sources(crash, at=after, stream=GAP, text=message)
-        yield from _filter_lines(
-            (LogLineView.from_sources(line, crash) for line in crash.record.lines if line.at > after), during
-        )
+        recorded = (LogLineView.from_sources(line, crash) for line in crash.record.lines if line.at > after)
+        yield from _filter_lines(recorded, run_options)
 
     for line in heapq.merge(*(lines(*run) for run in runs), key=lambda line: line.at):
         print_line(line)
 
 
 def _fetch_lines(client: ApiClient, task: str, options: LogOptions) -> Iterable[LogLineView]:
+    since = options.since or 0.0
     if options.grep is None and options.until == float("inf"):
-        return client.stream(
-            STREAM_LOGS, task, query=LogsQuery(tail=options.tail, since=options.since or 0.0, gaps=True)
-        )
-    return _filter_lines(
-        client.stream(STREAM_LOGS, task, query=LogsQuery(since=options.since or 0.0, gaps=True)), options
-    )
+        return client.stream(STREAM_LOGS, task, query=LogsQuery(tail=options.tail, since=since, gaps=True))
+    # `tail` counts matches, so the node cannot apply it.
+    lines = client.stream(STREAM_LOGS, task, query=LogsQuery(since=since, gaps=True))
+    return _filter_lines(lines, options)
 
 
 def _filter_lines(lines: Iterable[LogLineView], options: LogOptions) -> Iterable[LogLineView]:
     """Filter lines by `until` and `grep`, then apply `tail` to the matches."""
-    shown = filter(options.matches, takewhile(lambda line: line.at <= options.until or line.stream == GAP, lines))
-    return shown if options.tail is None else deque(shown, maxlen=options.tail)
+    lines_in_time = takewhile(lambda line: line.at <= options.until or line.stream == GAP, lines)
+    matches = filter(options.matches, lines_in_time)
+    return matches if options.tail is None else deque(matches, maxlen=options.tail)
 
 
 def make_missing_output_notice(task: TaskView, text: str) -> LogLineView:

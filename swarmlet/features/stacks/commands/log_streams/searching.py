@@ -15,7 +15,9 @@ def build_search(
 ) -> tuple[str, LogSearchQuery]:
     """Return the stack and the query for a target. `known` holds its tasks that the cluster still has."""
     task = next((task for task in known if task.id == target), None)
-    return (task.service if task else target).partition(".")[0], LogSearchQuery(
+    full_name = task.service if task else target
+    stack = full_name.partition(".")[0]
+    return stack, LogSearchQuery(
         service=target if "." in target else None,
         task=task.id if task else None,
         revision=revision,
@@ -37,6 +39,7 @@ def search_logs(client: ApiClient, stack: str, query: LogSearchQuery, allow_unre
         has_more = reply.is_truncated and query.from_start
         gaps |= dict.fromkeys(reply.gaps)
         unreached.update(reply.unreached)
+
         if has_more:  # the lines of one write share their time, so the next page begins with all of them
             since = lines[-1].at
             if lines[0].at == since:
@@ -47,8 +50,11 @@ def search_logs(client: ApiClient, stack: str, query: LogSearchQuery, allow_unre
             query = query.model_copy(update={"since": since - 5e-7, "until": until})
         elif reply.is_truncated and len(lines) < query.tail + (query.tail == LINES_MAX):
             gaps["earlier lines do not fit in one reply: omit --tail"] = None
+
         yield from lines
         if not has_more:
             break
-    yield from (LogLineView(task="", node="", at=time.time(), stream=GAP, text=gap) for gap in gaps)
+
+    for gap in gaps:
+        yield LogLineView(task="", node="", at=time.time(), stream=GAP, text=gap)
     raise_if_logs_unread([f"{node} did not respond" for node in sorted(unreached) if not allow_unreached])

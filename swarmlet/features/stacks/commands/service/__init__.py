@@ -68,13 +68,14 @@ def list_services(
         image=lambda service: service.image.partition("@")[0],
         digest=lambda service: service.image.partition("@")[2],
         endpoints=lambda service: " ".join([*service.urls, *map(str, service.ports)]),
-        problem=lambda service: "; ".join(
-            [
-                prefix_with_diagnosis(service.verdict, service.problem),
-                *(f"{node}: {why}" for node, why in sorted(service.per_node.items())),
-            ]
-        ),
+        problem=_format_problem,
     )
+
+
+def _format_problem(service: schema.ServiceView) -> str:
+    problem = prefix_with_diagnosis(service.verdict, service.problem)
+    node_reasons = [f"{node}: {reason}" for node, reason in sorted(service.per_node.items())]
+    return "; ".join([problem, *node_reasons])
 
 
 @app.command()
@@ -107,23 +108,25 @@ def scale(
     counts = _parse_replica_counts(targets)
     if len(counts) > 1 and DRY_RUN.get():
         raise typer.BadParameter("--dry-run previews one service at a time")
+
     client = connect()
     progress = ProgressPrinter()
-    replies = [
-        client.call(SCALE_SERVICE, service, body=ScaleRequest(replicas=replicas))
-        for service, replicas in counts.items()
-    ]
+    replies = []
+    for service, replicas in counts.items():
+        replies.append(client.call(SCALE_SERVICE, service, body=ScaleRequest(replicas=replicas)))
     if detach:
         lines = [f"{service}: committed, {replicas} replicas" for service, replicas in counts.items()]
         print_result(replies if len(replies) > 1 else replies[0], lines)
         return
+
     views = []
     lines = []
     for service, replicas in counts.items():
         poll = partial(client.latest.call, GET_SERVICE, service)
-        views.append(wait_converged(poll, timeout, progress))
+        view = wait_converged(poll, timeout, progress)
         wait_scaled_down(client, service, timeout, progress)
-        lines.append(f"{service}: {views[-1].ready} of {replicas} replicas ready after {progress.elapsed_s:.1f} s")
+        views.append(view)
+        lines.append(f"{service}: {view.ready} of {replicas} replicas ready after {progress.elapsed_s:.1f} s")
     print_result(views if len(views) > 1 else views[0], lines)
 
 
@@ -172,8 +175,9 @@ def history(
 ) -> None:
     """List a service's revisions, newest first."""
     client = connect()
+    endpoint = LIST_SERVICE_REVISIONS if "." in target else LIST_STACK_REVISIONS
     show_table(
-        client.call(LIST_SERVICE_REVISIONS, target) if "." in target else client.call(LIST_STACK_REVISIONS, target),
+        client.call(endpoint, target),
         "service revision=number image outcome started=started_at changed reason | *number replicas mode",
         empty=f"no rollout of {target} has started yet",
         revision=lambda item: f"{item.number}{' *' if item.current else ''}",

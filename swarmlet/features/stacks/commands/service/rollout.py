@@ -43,6 +43,7 @@ def status(service: ServiceArgument) -> None:
     if rollout is None:
         print("rollout   not started yet")
         return
+
     kind = "rollback" if rollout.rollback else "rollout"
     print(f"{kind:<9} of revision {rollout.number}, {rollout.state}, started {format_age(rollout.started_at)} ago")
     if rollout.canary_percent is not None:
@@ -58,12 +59,8 @@ def status(service: ServiceArgument) -> None:
 @app.command()
 def pause(service: ServiceArgument, _dry_run: DryRunOption = False) -> None:
     """Pause a rollout. Replacements in progress finish, and nothing is rolled back."""
-    report_rollout(
-        service,
-        connect().call(CONTROL_ROLLOUT, service, body=RolloutRequest(action=schema.RolloutAction.PAUSE)),
-        "the rollout is paused",
-        detach=True,
-    )
+    reply = connect().call(CONTROL_ROLLOUT, service, body=RolloutRequest(action=schema.RolloutAction.PAUSE))
+    report_rollout(service, reply, "the rollout is paused", detach=True)
 
 
 @app.command()
