@@ -65,6 +65,7 @@ class NodeSessions:
         if self._open.total() >= SESSIONS_MAX or self._open[stack] >= STACK_SESSIONS_MAX:
             limits = f"{STACK_SESSIONS_MAX} sessions and forwarded connections on a node, and all stacks {SESSIONS_MAX}"
             raise SessionFailed(f"a stack may have {limits}: close some")
+
         self._open[stack] += 1
         try:
             exit_code = await self._serve(order, channel)
@@ -72,6 +73,7 @@ class NodeSessions:
             raise SessionFailed("the session was idle for too long and was closed") from None
         finally:
             self._open -= Counter([stack])
+
         if not 0 <= exit_code <= 255:
             raise SessionFailed("the program has exited, and the engine does not know its exit code")
         await channel.send(FrameType.EXIT.frame(bytes((exit_code,))))
@@ -97,11 +99,11 @@ class NodeSessions:
         """Open a TCP connection to a task's port. Raises `OSError`."""
         status = self._node_loop.statuses().get(task)
         if status is not None and status.address:
-            for family, host in LOOPBACKS.items() if self._engine else ():
-                with suppress(OSError):  # the task may listen only on its own IP
-                    assert self._engine
-                    inside = await self._engine(self._folder).open_socket_in_container(container, family)
-                    return await _connect_socket(inside, host, port)
+            if self._engine:
+                for family, host in LOOPBACKS.items():
+                    with suppress(OSError):  # the task may listen only on its own IP
+                        inside = await self._engine(self._folder).open_socket_in_container(container, family)
+                        return await _connect_socket(inside, host, port)
             return await _connect_socket(socket.socket(), status.address, port)
         for endpoint in status.endpoints if status else ():
             if endpoint.target_port == port and await self._runtime.is_listening_on_port(container, endpoint.port):

@@ -47,6 +47,7 @@ async def admit_debug_container(
     if not may_pull_image(principal, stack, request.image):
         message = f"{principal.name} may not use {request.image}: ask for the permission 'inspect' on its stack"
         raise AdmissionError(AdmissionRefusal("other-stack", task.key, message, RefusalKind.FORBIDDEN))
+
     added = [capability.removeprefix("CAP_") for capability in request.cap_add]  # the form that policy rules use
     changes = {
         "image": request.image,
@@ -58,12 +59,14 @@ async def admit_debug_container(
         "cap_add": tuple(dict.fromkeys((*own.cap_add, *added))),
         "cap_drop": tuple(capability for capability in own.cap_drop if capability not in added),
     }
+
     pinner = ImagePinner(agent, principal, stack)
-    judged = await pinner.pin_template(own.model_copy(update=changes))
+    pinned = await pinner.pin_template(own.model_copy(update=changes))
     now = agent.clocks.now()
-    _refuse(_findings(agent.consensus.replica.state, task, judged, pinner.unverified, request.image), now)
-    if refusals := list(check_image(agent.consensus.replica.state, task.service, judged.image, now, "1h")):
+    _refuse(_findings(agent.consensus.replica.state, task, pinned, pinner.unverified, request.image), now)
+    if refusals := list(check_image(agent.consensus.replica.state, task.service, pinned.image, now, "1h")):
         raise AdmissionError(*refusals)
+
     options = ContainerOptions(
         security=own.options.security,
         group_add=own.options.group_add,
@@ -71,8 +74,10 @@ async def admit_debug_container(
         stdin_open=request.stdin,
         logging=Logging(driver="none"),
     )
-    kept = {name: getattr(judged, name) for name in KEPT_FIELDS}
-    return TaskTemplate(**kept, environment=request.environment, working_dir=request.working_dir or "", options=options)
+    inherited_fields = {name: getattr(pinned, name) for name in KEPT_FIELDS}
+    return TaskTemplate(
+        **inherited_fields, environment=request.environment, working_dir=request.working_dir or "", options=options
+    )
 
 
 def _findings(

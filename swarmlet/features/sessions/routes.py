@@ -103,9 +103,8 @@ async def execute(call: Call[ExecRequest]) -> web.Response:
     if request.user:
         await call.catch_up()
         admit_exec_user(call.state, task, request.user, call.now())
-    return await _run_task_session(
-        call, task, AuthorizedSessionRequest(task=task.id, execute=request), _program(request)
-    )
+    order = AuthorizedSessionRequest(task=task.id, execute=request)
+    return await _run_task_session(call, task, order, _program(request))
 
 
 @routes.handle(endpoints.ATTACH_TO_TASK)
@@ -135,7 +134,8 @@ async def debug(call: Call[DebugRequest]) -> web.Response:
     await _copy_image_to_worker(call.agent, task.node, template.image)
     terminal = AttachRequest(stdin=request.stdin, tty=request.tty, rows=request.rows, columns=request.columns)
     order = AuthorizedSessionRequest(task=task.id, debug=AuthorizedDebugRequest(terminal=terminal, template=template))
-    return await _run_task_session(call, task, order, " ".join((template.image, *request.cap_add, _program(request))))
+    description = " ".join((template.image, *request.cap_add, _program(request)))
+    return await _run_task_session(call, task, order, description)
 
 
 @routes.handle(endpoints.DOWNLOAD_FROM_TASK)
@@ -159,9 +159,8 @@ async def forward_to_task(call: Call[ForwardRequest]) -> web.Response:
     """Forward one TCP connection to a port of the task."""
     task = await _task(call)
     request = call.body
-    return await _run_task_session(
-        call, task, AuthorizedSessionRequest(task=task.id, forward=request), f"port {request.port}"
-    )
+    order = AuthorizedSessionRequest(task=task.id, forward=request)
+    return await _run_task_session(call, task, order, f"port {request.port}")
 
 
 @routes.handle(endpoints.FORWARD_TO_SERVICE)
@@ -176,9 +175,8 @@ async def forward_to_service(call: Call[ForwardRequest]) -> web.Response:
         failures: dict[str, SwarmletError] = {}
         deadline = time.monotonic() + READY_TIMEOUT_S
         while len(failures) < FORWARD_ATTEMPTS_MAX:
-            ready = [
-                candidate for candidate in await _ready_tasks(call, service, deadline) if candidate.id not in failures
-            ]
+            ready = await _ready_tasks(call, service, deadline)
+            ready = [candidate for candidate in ready if candidate.id not in failures]
             if not ready:
                 break
             task = max(ready, key=lambda candidate: (candidate.id == request.prefer, candidate.created_at))
@@ -190,6 +188,7 @@ async def forward_to_service(call: Call[ForwardRequest]) -> web.Response:
                 if session.accepted_by:
                     raise
                 failures[task.id] = error
+
         none_ready = SessionFailed(f"{service} has no ready task: see 'swarmlet diagnose {service}'")
         raise next(iter(failures.values()), none_ready)
 
@@ -233,7 +232,10 @@ async def _copy_image_to_worker(agent: AgentContext, node: NodeId, name: str) ->
 
 def _program(request: ExecRequest) -> str:
     """Return the program name for the audit log, without arguments even if a whole command line was quoted."""
-    return request.command[0].partition(" ")[0].partition("=")[0] + (f" as {request.user}" if request.user else "")
+    command_line = request.command[0]
+    first_word = command_line.partition(" ")[0]
+    program = first_word.partition("=")[0]
+    return f"{program} as {request.user}" if request.user else program
 
 
 async def _run_task_session(call: Call, task: Task, order: AuthorizedSessionRequest, description: str) -> web.Response:

@@ -76,8 +76,8 @@ def _pack_entry(file: Path, root: str, path: tuple[str, ...], report: CopyReport
                 left_bytes -= len(data)
                 yield data
         yield entry.padding
-        report.files = report.files + 1
-        report.size_bytes = report.size_bytes + entry.size_bytes
+        report.files += 1
+        report.size_bytes += entry.size_bytes
     else:
         report.skip((root, *path), "is not a file, directory or link")
 
@@ -194,8 +194,8 @@ class ArchiveExtractor:
         opened = os.open(self._destination.parent, DIRECTORY)
         try:
             for name in path:
-                opened, above = os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=opened), opened
-                os.close(above)
+                opened, parent = os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=opened), opened
+                os.close(parent)
             yield opened
         finally:
             os.close(opened)

@@ -86,13 +86,16 @@ class PortForwarder:
 
     def _serve(self, accepted: socket.socket) -> None:
         def to_client(data: bytes) -> None:
-            return accepted.sendall(data) if data else accepted.shutdown(socket.SHUT_WR)
+            if data:
+                accepted.sendall(data)
+            else:
+                accepted.shutdown(socket.SHUT_WR)
 
         try:
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with self._sessions.connect(self._target, self._port, prefer=self.task) as session:
-                before, self.task = self.task, session.task
-                if before != session.task:
+                previous_task, self.task = self.task, session.task
+                if previous_task != session.task:
                     self._notify(f"port {self.address[1]} is forwarded to task {session.task}")
                 session.communicate(iter(partial(accepted.recv, PAYLOAD_BYTES_MAX), b""), to_client)
         except (SwarmletError, OSError) as error:

@@ -90,10 +90,10 @@ class SessionsApi:
 
     def connect(self, target: str, port: int, prefer: str = "") -> OpenSession:
         """Open one TCP connection to a port of the target."""
-        target = self.resolve_task(target) if SLOT_NAME.fullmatch(target) else target
-        return self._open(
-            FORWARD_TO_SERVICE if "." in target else FORWARD_TO_TASK, target, ForwardRequest(port=port, prefer=prefer)
-        )
+        if SLOT_NAME.fullmatch(target):
+            target = self.resolve_task(target)
+        endpoint = FORWARD_TO_SERVICE if "." in target else FORWARD_TO_TASK
+        return self._open(endpoint, target, ForwardRequest(port=port, prefer=prefer))
 
     def forward(
         self,
@@ -148,14 +148,15 @@ class SessionsApi:
         """Resolve a target to a task id, preferring ready tasks, then running tasks, then the lowest slot."""
         if "." not in target:
             return target
-        service, slot = (match[1], int(match[2])) if (match := SLOT_NAME.fullmatch(target)) else (target, None)
-        if not (
-            tasks := [
-                task
-                for task in self._client.call(LIST_TASKS, query=TasksQuery(service=service))
-                if slot in (None, task.slot)
-            ]
-        ):
+        service = target
+        slot = None
+        if replica := SLOT_NAME.fullmatch(target):
+            service = replica[1]
+            slot = int(replica[2])
+
+        service_tasks = self._client.call(LIST_TASKS, query=TasksQuery(service=service))
+        tasks = [task for task in service_tasks if slot in (None, task.slot)]
+        if not tasks:
             if self._client.call(GET_SERVICE, service).is_stopped:
                 advice = f"use 'swarmlet run {service} COMMAND', or 'swarmlet stack start {service}'"
                 raise ActionFailed("NoTask", f"{service} is stopped: {advice}")

@@ -52,4 +52,5 @@ def exec_(
         ExecRequest, arguments, interactive or no_tty, tty and not no_tty, env, user=user, working_dir=workdir
     )
     client = connect()
-    raise typer.Exit(relay_session(SessionsApi(client).execute(resolve_task(client, target), request), request))
+    session = SessionsApi(client).execute(resolve_task(client, target), request)
+    raise typer.Exit(relay_session(session, request))

@@ -44,9 +44,11 @@ def relay_session(session: OpenSession, request: AttachRequest, *, may_detach: b
         os.set_blocking(signals, False)
         os.set_blocking(wake, False)
         if request.tty:
-            restoring.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(wake, warn_on_full_buffer=False))
+            previous_wake = signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
+            restoring.callback(signal.set_wakeup_fd, previous_wake)
             signal.signal(signal.SIGWINCH, lambda *_: None)
             os.write(wake, b"!")  # the window may have changed while the session was opened
+
         keys = _read_input(session, request, signals)
         if request.tty and request.stdin:
             for number in (signal.SIGTERM, signal.SIGQUIT):
@@ -69,9 +71,12 @@ def _read_input(session: OpenSession, request: AttachRequest, signals: int) -> I
     """Yield standard input, and send window size changes to the session in order with it."""
     size = request.rows, request.columns
     while request.stdin or request.tty:
-        ready = select.select([signals, STDIN] if request.stdin else [signals], [], [])[0]
-        if request.tty and size != (size := terminal_size()):
-            session.resize(*size)
+        watched = [signals, STDIN] if request.stdin else [signals]
+        ready, _, _ = select.select(watched, [], [])
+        if request.tty:
+            previous_size, size = size, terminal_size()
+            if size != previous_size:
+                session.resize(*size)
         if signals in ready:
             os.read(signals, PAYLOAD_BYTES_MAX)
         elif data := os.read(STDIN, PAYLOAD_BYTES_MAX):
@@ -83,10 +88,11 @@ def _read_input(session: OpenSession, request: AttachRequest, signals: int) -> I
 def _until_detached(keys: Iterator[bytes]) -> Iterator[bytes]:
     held = b""
     for data in keys:
-        before, found, _ = (held + data).partition(DETACH_KEYS)
-        held = DETACH_KEYS[:1] if before.endswith(DETACH_KEYS[:1]) else b""
-        yield before.removesuffix(held)
-        if found:
+        typed, detach_keys, _ = (held + data).partition(DETACH_KEYS)
+        # The first detach key is held back until the next read shows whether the second follows.
+        held = DETACH_KEYS[:1] if typed.endswith(DETACH_KEYS[:1]) else b""
+        yield typed.removesuffix(held)
+        if detach_keys:
             raise _Detached
 
 
