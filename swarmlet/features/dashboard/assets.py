@@ -59,6 +59,7 @@ async def serve_file(request: web.Request) -> web.Response:
         content = await asyncio.to_thread(_read_shared, path)
     except OSError:
         raise NotFound("the dashboard has no such file: reload the page") from None
+
     headers = PAGE_HEADERS | {"ETag": f'W/"{hashlib.sha256(content).hexdigest()[:32]}"'}
     if headers["ETag"] in request.headers.get("If-None-Match", ""):
         return web.Response(status=304, headers=headers)

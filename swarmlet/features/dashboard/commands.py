@@ -39,6 +39,7 @@ def dashboard(
         if not no_browser:
             _open_browser(url + link.path)
         return
+
     try:
         listener = socket.create_server(("127.0.0.1", port or 0))
     except OSError as error:

@@ -65,8 +65,10 @@ async def start_oidc_login(request: web.Request) -> web.Response:
     _admit_login(request)
     client = _require_oidc_client(request)
     outbound = request.app[AGENT].outbound
-    code = await device_flow.request_device_code(outbound, client, await discover_provider(outbound, client))
-    if not (url := code.verification_uri_complete or code.verification_uri).startswith("https://"):
+    provider = await discover_provider(outbound, client)
+    code = await device_flow.request_device_code(outbound, client, provider)
+    url = code.verification_uri_complete or code.verification_uri
+    if not url.startswith("https://"):
         raise web.HTTPBadGateway(text="the OIDC provider's verification URL does not start with https://")
     timing = {"interval_s": max(code.interval, 1.0), "expires_in_s": code.expires_in}
     return web.json_response({"device_code": code.device_code, "code": code.user_code, "url": url, **timing})
@@ -91,11 +93,13 @@ async def log_in(request: web.Request) -> web.Response:
         hint = "paste one from 'swarmlet auth token', or run 'swarmlet dashboard'"
         raise Unauthenticated(refusal.cause, refusal.hint and hint) from None
     await authorize(agent, principal, in_any_stack(Permission.READ), {})
+
     # Host clock: a session exists only on this node.
     now = time.time()
     if login.renewal is not None and principal.expires_at is not None:
         interval_s = (principal.expires_at - now) * sessions.REFRESH_AFTER_FRACTION
         login = replace(login, renewal=replace(login.renewal, interval_s=interval_s, due_at=now + interval_s))
+
     # Cookies ignore ports, so the name must tell apart the dashboards on one host name.
     site = hashlib.sha256(f"{agent.node_id} {origin}".encode()).hexdigest()[:12]
     csrf_token = f"{site}.{secrets.token_hex(sessions.SECRET_BYTES)}"
@@ -104,6 +108,7 @@ async def log_in(request: web.Request) -> web.Response:
     login = replace(login, origin=origin, expires_at=now + SESSION_TTL_S)
     await gate.sessions.store(f"{sessions.SESSION_PREFIX}{csrf_token} {cookie}", principal.name, login)
     record_request(agent.audit, principal, request[CALLER].source, "POST", request.path, "done", reason="log in")
+
     response = web.json_response({"csrf_token": csrf_token}, headers=NO_STORE)
     name = sessions.format_cookie_name(csrf_token)
     is_secure = origin.startswith("https://")
@@ -116,7 +121,8 @@ async def log_in(request: web.Request) -> web.Response:
 async def log_out(request: web.Request) -> web.Response:
     """End the session, even if its credential cannot be verified right now."""
     response = web.json_response({})
-    if owner := await request.app[AUTHENTICATOR].sessions.remove(sessions.read_session_secret(request.headers) or ""):
+    secret = sessions.read_session_secret(request.headers) or ""
+    if owner := await request.app[AUTHENTICATOR].sessions.remove(secret):
         request.app[AGENT].audit.record(owner, "DELETE", request.path, "done", request[CALLER].source, reason="log out")
         response.del_cookie(sessions.format_cookie_name(sessions.read_csrf_token(request.headers) or ""))
     return response
@@ -152,6 +158,7 @@ async def _obtain_credential(request: web.Request) -> sessions.BrowserLogin:
             body = LoginRequest.model_validate_json(await request.clone(client_max_size=BODY_BYTES_MAX).read())
     except TimeoutError:
         raise web.HTTPRequestTimeout from None
+
     if body.link:
         table = request.app[AUTHENTICATOR].sessions
         secret = sessions.LINK_PREFIX + body.link
@@ -159,6 +166,7 @@ async def _obtain_credential(request: web.Request) -> sessions.BrowserLogin:
             raise Unauthenticated("this link was used, has expired or is for another node: run 'swarmlet dashboard'")
         await table.remove(secret)
         return login
+
     if not body.device_code:
         return sessions.BrowserLogin(0.0, f"Bearer {body.token}")
     client = _require_oidc_client(request)

@@ -16,14 +16,18 @@ def compute_patch(before: bytes, after: bytes) -> dict[str, object] | None:
         fields = _split_fields(after)
         old_items = msgspec.json.decode(_split_fields(before)["items"], type=list[Raw])
         positions = {bytes(item): position for position, item in enumerate(old_items)}
+
         items: list[Raw | list[int]] = []
         for item in msgspec.json.decode(fields["items"], type=list[Raw]):
-            if not (text := bytes(item)).startswith(b"{"):
+            text = bytes(item)
+            if not text.startswith(b"{"):
                 return None
-            if (position := positions.get(text)) is None:
+            position = positions.get(text)
+            previous = items[-1] if items else None
+            if position is None:
                 items.append(item)
-            elif items and isinstance(run := items[-1], list) and run[1] == position:
-                run[1] += 1
+            elif isinstance(previous, list) and previous[1] == position:
+                previous[1] += 1  # the run of unchanged items continues
             else:
                 items.append([position, position + 1])
         return {**fields, "items": items}
@@ -34,7 +38,9 @@ def is_same_content(before: bytes, after: bytes) -> bool:
     """Return True if two responses are equal, ignoring the store revision of a listing."""
     old = _split_fields(before)
     new = _split_fields(after)
-    return old.get("items") == new["items"] if new.keys() == {"revision", "items"} else before == after
+    if new.keys() == {"revision", "items"}:
+        return old.get("items") == new["items"]
+    return before == after
 
 
 def _split_fields(response: bytes) -> dict[str, Raw]:

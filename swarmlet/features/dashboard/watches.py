@@ -72,14 +72,15 @@ class Watches:
         if (watch := self._watches.get((client, path))) is None:
             watch = self._watches[client, path] = _Watch()
             watch.task = self._scope.spawn(self._keep_current(watch, client, path))
-        sent = 0
+
+        sent_version = 0
         try:
             with subscribe_to_signals(watch.changed) as changed:
                 while True:
                     changed.clear()
-                    previous, sent = sent, watch.version
-                    if sent != previous:
-                        await send(watch.update if sent == previous + 1 else watch.snapshot)
+                    previous_version, sent_version = sent_version, watch.version
+                    if sent_version != previous_version:
+                        await send(watch.update if sent_version == previous_version + 1 else watch.snapshot)
                     await changed.wait()
         finally:
             if not watch.changed.listeners:
@@ -87,7 +88,7 @@ class Watches:
 
     async def _keep_current(self, watch: _Watch, client: SessionClient, path: str) -> None:
         factor = FAN_OUT_REST_FACTOR if FAN_OUT_PATHS.match(path) else 1
-        before = b""
+        previous_body = b""
         with subscribe_to_signals(self._agent.consensus.applied, self._agent.membership.changed) as changed:
             while True:
                 try:
@@ -101,15 +102,16 @@ class Watches:
                             fetching.cancel()
                             raise
                     body = await fetching
-                    if not before or not is_same_content(before, body):
-                        watch.publish({"data": msgspec.Raw(body)}, compute_patch(before, body))
-                        before = body
+                    if not previous_body or not is_same_content(previous_body, body):
+                        watch.publish({"data": msgspec.Raw(body)}, compute_patch(previous_body, body))
+                        previous_body = body
                 except SubrequestFailed as error:
-                    before = b""
+                    previous_body = b""
                     if watch.snapshot != {"error": error.problem}:
                         watch.publish({"error": error.problem})
                     if error.status in FINAL_STATUSES:
                         return
+
                 rest_s = factor * max(REST_S_MIN, REST_FACTOR * (time.monotonic() - started))
                 await asyncio.sleep(min(rest_s, REST_S_MAX))
                 await wait_for_event(changed, POLL_INTERVAL_S)

@@ -220,6 +220,5 @@ class _Tab:
         # Encode under the lock, so that a stalled tab holds one encoded message, not one per channel.
         async with self._sending:
             with suppress(ConnectionError):  # the reader notices it too, and closes all channels
-                await self._socket.send_frame(
-                    message if isinstance(message, bytes) else msgspec.json.encode(message), kind
-                )
+                frame = message if isinstance(message, bytes) else msgspec.json.encode(message)
+                await self._socket.send_frame(frame, kind)
