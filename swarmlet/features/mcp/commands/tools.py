@@ -57,7 +57,8 @@ class Tools:
 
     async def status(self, context: Context, stack: Annotated[str, Field(pattern=f"^$|{NAME_PATTERN}")] = "") -> str:
         """List the stacks and their health, or show the services, tasks and URLs of one stack."""
-        return await self._run(context, stack, *(("stack", "inspect", stack) if stack else ("stack", "ls")))
+        command = ("inspect", stack) if stack else ("ls",)
+        return await self._run(context, stack, "stack", *command)
 
     async def diagnose(self, context: Context, stack: Stack, service: Service = "") -> str:
         """Show the evidence for why a stack or a service fails, and the cause if a measurement supports one."""
@@ -144,6 +145,7 @@ class Tools:
             secret_texts = await run_sync(self._list_secrets, stack)
         except SwarmletError as error:
             raise ToolError(format_response(str(error), ())) from error
+
         async with await anyio.open_process(command, stdin=DEVNULL, stderr=STDOUT) as process:
             assert process.stdout is not None
             with anyio.move_on_after(COMMAND_TIMEOUT_S):
@@ -151,12 +153,17 @@ class Tools:
                     output += chunk
                     await context.report_progress(len(output))  # it keeps the client waiting
                     if len(output) > OUTPUT_BYTES_MAX:
-                        del output[: output.find(b"\n", OUTPUT_BYTES_MAX // 2) + 1 or len(output)]
+                        # Drop the older half, up to the end of a line.
+                        line_end = output.find(b"\n", OUTPUT_BYTES_MAX // 2) + 1
+                        del output[: line_end or len(output)]
                 await process.wait()
             if process.returncode is None:
                 process.terminate()
+
         response = format_response(output.decode(errors="replace"), secret_texts)
-        if process.returncode and not (process.returncode == UNSAFE_STATUS and "--rehearse" in arguments):
+        # A rehearsal that ends with this status has passed.
+        is_unsafe_rehearsal = process.returncode == UNSAFE_STATUS and "--rehearse" in arguments
+        if process.returncode and not is_unsafe_rehearsal:
             raise ToolError(response)
         return response
 
@@ -166,7 +173,9 @@ class Tools:
         with suppress(SwarmletError):  # the command reports a malformed file
             local += load_variables(Path(), {}).items()
         texts = [value for name, value in local if SOUNDS_SECRET.search(name)]
-        for name in [stack] if stack else [view.name for view in self._client.call(LIST_STACKS)]:
+
+        stacks = [stack] if stack else [view.name for view in self._client.call(LIST_STACKS)]
+        for name in stacks:
             try:
                 texts += fetch_stored_variables(self._client, name).values()
             except ApiError as error:
@@ -182,7 +191,8 @@ def build_server(client: ApiClient, *, writes: bool, is_confined: bool) -> MCPSe
     reading = (tools.status, tools.diagnose, tools.logs, tools.activity, tools.history, tools.source, tools.plan)
     copying = (tools.clone, tools.rehearse)
     changing = (tools.deploy, tools.rollback)
-    for tool in (*reading, *copying, *changing) if writes else reading:
+    offered = (*reading, *copying, *changing) if writes else reading
+    for tool in offered:
         hints = ToolAnnotations(read_only_hint=tool in reading, destructive_hint=tool in changing)
         server.add_tool(tool, annotations=hints, structured_output=False)
     return server
