@@ -303,10 +303,13 @@ class TasksComponent(AgentComponent):
                 changed.clear()
                 templates = [task.template for task in self.loop.local_tasks()]
                 templates += [stored.value.spec.template for stored in self._cluster.state.services.values()]
-                used = {file.value for template in templates for file in template.files if file.path}
+                used: set[str] = set()
+                for template in templates:
+                    used.update(file.value for file in template.files if file.path)
                 containers = self.loop.active_containers()
                 if used != kept and containers is not None and all(container.task for container in containers):
-                    await self.bundles.remove_all_except(kept := used)
+                    kept = used
+                    await self.bundles.remove_all_except(used)
                 await asyncio.sleep(BUNDLE_SWEEP_S)
                 await changed.wait()
 

@@ -118,7 +118,10 @@ class NetworkComponent(AgentComponent):
 
     @override
     def problems(self) -> list[str]:
-        return [*self.data_plane.problems(), *(problem for vip in self._vips for problem in vip.problems())]
+        problems = list(self.data_plane.problems())
+        for vip in self._vips:
+            problems += vip.problems()
+        return problems
 
     @override
     def counters(self) -> CounterGroups:
