@@ -22,7 +22,8 @@ log = structlog.get_logger()
 
 def raft_settings(config: Config) -> RaftSettings:
     """Return the Raft settings for the configuration."""
-    defaults, scale = RaftSettings(), config.timeouts.election_scale
+    defaults = RaftSettings()
+    scale = config.timeouts.election_scale
     return RaftSettings(
         # A floating IP's lease would expire during a longer election.
         election_scale_max=1.0 if config.ingress.vip else defaults.election_scale_max,
@@ -34,7 +35,8 @@ def raft_settings(config: Config) -> RaftSettings:
 
 def gossip_settings(config: Config) -> GossipSettings:
     """Return the gossip settings for the configuration."""
-    defaults, scale = GossipSettings(), config.timeouts.gossip_scale
+    defaults = GossipSettings()
+    scale = config.timeouts.gossip_scale
     return GossipSettings(
         probe_interval_s=scale * defaults.probe_interval_s,
         probe_timeout_max_s=scale * defaults.probe_timeout_max_s,
@@ -89,8 +91,12 @@ def allocatable_resources(config: Config) -> Resources:
 
 def read_memory_bytes(name: str) -> int:
     """Return a field of /proc/meminfo."""
-    meminfo = dict(line.partition(":")[::2] for line in Path("/proc/meminfo").read_text().splitlines())
-    return int(meminfo[name].split()[0]) * 1024
+    meminfo = {}
+    for line in Path("/proc/meminfo").read_text().splitlines():
+        field, _, value = line.partition(":")
+        meminfo[field] = value
+    size_kib = meminfo[name].split()[0]
+    return int(size_kib) * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,22 +110,23 @@ class AddressRanges:
 
 def address_ranges(config: Config) -> AddressRanges:
     """Return the service and task IP ranges, omitting a range that overlaps one of the host's networks."""
-    virtual, tasks = service_ip_range(config), config.proxy.task_addresses
+    virtual = service_ip_range(config)
+    tasks = config.proxy.task_addresses
     if not virtual:
         return AddressRanges()
-    if own := find_overlapping_network(virtual, ROUTES.read_text()):
+    if host_network := find_overlapping_network(virtual, ROUTES.read_text()):
         return AddressRanges(
             problem=(
                 f"service discovery is disabled here: proxy.service_addresses ({virtual}) overlaps a network of "
-                f"this host ({own}), choose another range on all nodes"
+                f"this host ({host_network}), choose another range on all nodes"
             )
         )
-    if tasks and (own := find_overlapping_network(tasks, ROUTES.read_text())):
+    if tasks and (host_network := find_overlapping_network(tasks, ROUTES.read_text())):
         return AddressRanges(
             virtual,
             problem=(
                 f"tasks on this node get no cluster-wide IP addresses: proxy.task_addresses ({tasks}) "
-                f"overlaps a network of this host ({own}), choose another range on all nodes"
+                f"overlaps a network of this host ({host_network}), choose another range on all nodes"
             ),
         )
     return AddressRanges(virtual, tasks)

@@ -16,7 +16,8 @@ class KnownPeers:
     """Peer addresses that survive a restart."""
 
     def __init__(self, data: DataDirectory, join: Sequence[Address]) -> None:
-        self._data, self._join = data, join
+        self._data = data
+        self._join = join
         self._addresses = data.load_peers()
 
     def address(self, node: NodeId) -> Address | None:
@@ -34,17 +35,19 @@ class KnownPeers:
                 network.inbound.member_hosts = {address.host for address in self.seed_addresses()}
                 await changed.wait()
                 changed.clear()
-                members, previous = membership.members().values(), dict(self._addresses)
+                members = membership.members().values()
+                previous = dict(self._addresses)
+
                 if consensus.leader_id is not None:
                     nodes = consensus.replica.state.nodes
                     self._addresses = {id_: address for id_, address in self._addresses.items() if id_ in nodes}
-                self._addresses |= {
-                    node.id: node.route
-                    for node in membership.observed().nodes.values()
-                    if node.id != consensus.node_id and node.liveness is Liveness.ALIVE
-                }
+                for node in membership.observed().nodes.values():
+                    if node.id != consensus.node_id and node.liveness is Liveness.ALIVE:
+                        self._addresses[node.id] = node.route
+
                 for member in members:
                     if member.liveness is Liveness.DEAD:
                         network.abort_connections(member.node_id)
+
                 if self._addresses != previous:
                     await asyncio.to_thread(self._data.save_peers, dict(self._addresses))

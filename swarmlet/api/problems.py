@@ -74,10 +74,10 @@ class NotFound(web.HTTPNotFound):
 
 
 def problem_response(problem: Problem, original_headers: Mapping[str, str] | None = None) -> web.Response:
-    """Build an HTTP error response (RFC 9457). `told` holds the headers of the response that it replaces."""
-    headers = (
-        {name: original_headers[name] for name in KEPT_HEADERS if name in original_headers} if original_headers else {}
-    )
+    """Build an HTTP error response (RFC 9457). `original_headers` are those of the response that it replaces."""
+    headers = {}
+    if original_headers:
+        headers = {name: original_headers[name] for name in KEPT_HEADERS if name in original_headers}
     if problem.status in (429, 503):
         headers["Retry-After"] = str(RETRY_AFTER_S)
     return web.Response(
@@ -117,7 +117,8 @@ def _error_response(error: Exception, request: web.Request) -> web.Response:
             problem = Problem(title=error.title, status=error.status, detail=str(error))
         case SwarmletError():
             status, title = next((code, title) for kind, code, title in ERROR_STATUSES if _is_a(error, kind))
-            safe_to_retry, detail = _nothing_done(error) or None, _name_peers(str(error), request)
+            safe_to_retry = _nothing_done(error) or None
+            detail = _name_peers(str(error), request)
             problem = Problem(title=title, status=status, detail=detail, safe_to_retry=safe_to_retry)
             if _is_a(error, NoContainerYet):
                 problem.type = ProblemType.NO_LOG_YET
@@ -132,7 +133,7 @@ def _error_response(error: Exception, request: web.Request) -> web.Response:
 def _name_peers(message: str, request: web.Request) -> str:
     """Replace the IDs by which the transport knows peers with the names by which users do."""
     find_name = request.app.get(NODE_NAME, str)
-    return PEER_ID.sub(lambda found: f"node {find_name(NodeId(found[1]))}", message)
+    return PEER_ID.sub(lambda peer: f"node {find_name(NodeId(peer[1]))}", message)
 
 
 def _problem_from_refusals(refused: AdmissionError) -> Problem:

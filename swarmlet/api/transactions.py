@@ -21,7 +21,8 @@ from swarmlet.workloads.admission.limits import check_stored_bytes
 from swarmlet.workloads.controllers.nodes.feature_level import outdated_node_names
 
 BuildTransaction = Callable[[ClusterState], Transaction | Awaitable[Transaction]]
-CONFLICT_ATTEMPTS_MAX, CONFLICT_BACKOFF = 20, Backoff(0.01, 0.5)
+CONFLICT_ATTEMPTS_MAX = 20
+CONFLICT_BACKOFF = Backoff(0.01, 0.5)
 """All deploys with secrets write the data key, so one wins each round and the others back off randomly."""
 SALT_BYTES = 8
 FEATURE_LEVEL_WAIT_S = 3.0
@@ -84,7 +85,8 @@ async def wait_for_feature_level(agent: AgentContext) -> None:
 
     Returns at once if older nodes hold the level back.
     """
-    consensus, deadline = agent.consensus, time.monotonic() + FEATURE_LEVEL_WAIT_S
+    consensus = agent.consensus
+    deadline = time.monotonic() + FEATURE_LEVEL_WAIT_S
     with subscribe_to_signals(consensus.replica.changed, agent.membership.changed) as changed:
         while (state := consensus.replica.state).feature_level is None or state.active_feature_level < SUPPORTED_LEVEL:
             changed.clear()
@@ -96,7 +98,7 @@ async def wait_for_feature_level(agent: AgentContext) -> None:
 async def _build(agent: AgentContext, build: BuildTransaction) -> Transaction:
     """Build the transaction. If it is refused, catch up and try again, since this replica may be stale."""
 
-    async def by_this_replica() -> Transaction:
+    async def build_from_replica() -> Transaction:
         transaction = build(agent.consensus.replica.state)
         if not isinstance(transaction, Transaction):
             transaction = await transaction
@@ -104,9 +106,9 @@ async def _build(agent: AgentContext, build: BuildTransaction) -> Transaction:
         return transaction
 
     try:
-        return await by_this_replica()
+        return await build_from_replica()
     except AdmissionError:
         # Without a leader, decide from local state. A refusal is safe: nothing was written.
         with suppress(NoLeader, RemoteError):
             await agent.consensus.read_barrier()
-        return await by_this_replica()
+        return await build_from_replica()

@@ -35,8 +35,10 @@ SSH_OPTIONS = (
 )
 CONTROL_DIRECTORY_CHARS_MAX = 37
 """A socket's path has at most 103 characters on macOS. The file's name takes 49, and ssh appends 17."""
-MESSAGE_LINES_MAX, MESSAGE_CHARS_MAX = 3, 500
-SSH_FAILED, COMMAND_NOT_FOUND = 255, 127
+MESSAGE_LINES_MAX = 3
+MESSAGE_CHARS_MAX = 500
+SSH_FAILED = 255
+COMMAND_NOT_FOUND = 127
 
 
 class SshFailed(ConnectionError):
@@ -58,13 +60,17 @@ class SshDestination(NamedTuple):
     def parse(cls, text: str) -> "SshDestination | None":
         """Parse an `ssh://` address. Return None if it is malformed."""
         match = SSH_ADDRESS.fullmatch(text)
-        if match is None or (match[4] and not 0 < int(match[4]) < 2**16):
+        if match is None:
             return None
-        return cls(match[2] or match[3], match[1], int(match[4]) if match[4] else None)
+        user, host, ipv6_host, port = match.groups()
+        if port and not 0 < int(port) < 2**16:
+            return None
+        return cls(host or ipv6_host, user, int(port) if port else None)
 
     def build_arguments(self) -> list[str]:
         """Return the arguments that select this destination. They must follow all other options of ssh."""
-        user, port = ["-l", self.user] if self.user else [], ["-p", str(self.port)] if self.port else []
+        user = ["-l", self.user] if self.user else []
+        port = ["-p", str(self.port)] if self.port else []
         return [*user, *port, "--", self.host]
 
     def build_command(self, remote_command: str) -> list[str]:
@@ -121,7 +127,8 @@ def _start_ssh(command: list[str], connection: int, errors: int) -> subprocess.P
 
 def _await_greeting(connection: socket.socket) -> bool:
     """Read up to the end of the relay's greeting, skipping any output of the login shell."""
-    deadline, received = time.monotonic() + GREETING_TIMEOUT_S, b""
+    deadline = time.monotonic() + GREETING_TIMEOUT_S
+    received = b""
     with suppress(TimeoutError):
         while received != GREETING and (remaining_s := deadline - time.monotonic()) > 0:
             connection.settimeout(remaining_s)
@@ -139,7 +146,7 @@ def _create_control_directory() -> Path:
     if not is_usable or len(str(directory)) > CONTROL_DIRECTORY_CHARS_MAX:
         directory = Path("/tmp", name)  # nosec B108 # its owner and mode are checked
     directory.mkdir(mode=0o700, exist_ok=True)
-    found = directory.lstat()
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+    status = directory.lstat()
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
         raise SshFailed(f"{directory} is not a private directory of yours", "remove it, or set XDG_RUNTIME_DIR")
     return directory

@@ -35,7 +35,9 @@ class TlsFiles(NamedTuple):
     @classmethod
     def from_environment(cls) -> "TlsFiles":
         """Read the paths from the `SWARMLET_*_FILE` environment variables."""
-        return cls(*(Path(path) if (path := os.environ.get(name)) else None for name in VARIABLES))
+        values = [os.environ.get(name) for name in VARIABLES]
+        paths = [Path(value) if value else None for value in values]
+        return cls(*paths)
 
     def create_context(self, root: bytes | None = None) -> ssl.SSLContext:
         """Create a TLS context from the files, also trusting `root` (DER). Raises `ActionFailed`."""
@@ -61,7 +63,8 @@ class ClientTls:
     """Decides whether a client uses TLS, and caches its TLS context."""
 
     def __init__(self, files: TlsFiles, token: str | None) -> None:
-        self._files, self._issued = files, ISSUED_TOKEN.fullmatch(token or "")
+        self._files = files
+        self._issued = ISSUED_TOKEN.fullmatch(token or "")
         self._context: ssl.SSLContext | None = None
 
     @property
@@ -86,7 +89,8 @@ class ClientTls:
         """
         if self._context is None:
             pin = self._issued["pin"] if self._issued and self._files.ca is None else None
-            self._context = self._files.create_context(_pinned_root(host, port, pin, timeout_s) if pin else None)
+            root = _pinned_root(host, port, pin, timeout_s) if pin else None
+            self._context = self._files.create_context(root)
         return self._context
 
 
@@ -107,7 +111,8 @@ def _pinned_root(host: str, port: int, pin: str, timeout_s: float) -> bytes:
     from swarmlet.api.schema import ROOTS_PATH, ApiRootsView
 
     unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
+    unverified.check_hostname = False
+    unverified.verify_mode = ssl.CERT_NONE
     with closing(http.client.HTTPSConnection(host, port, timeout=timeout_s, context=unverified)) as connection:
         connection.request("GET", f"{ROOTS_PATH}?pin={pin}")
         with connection.getresponse() as response:

@@ -31,7 +31,8 @@ class ApiComponent(AgentComponent):
         token: str | None,
         routes: Sequence[Routes],
     ) -> None:
-        self._config, self._cluster = config, cluster
+        self._config = config
+        self._cluster = cluster
         issuer = ApiCertificates(
             cluster.consensus, cluster.network, cluster.trust, cluster.vault, self._own_names, cluster.address_of
         )
@@ -58,5 +59,6 @@ class ApiComponent(AgentComponent):
     def _own_names(self) -> list[str]:
         config = self._config
         addresses = (config.api.listen, config.address, self._cluster.address_of(self._cluster.node_id))
-        names = {config.name, *config.api.names, *LOCAL_NAMES, *(address.host for address in addresses if address)}
+        names = {config.name, *config.api.names, *LOCAL_NAMES}
+        names.update(address.host for address in addresses if address)
         return sorted(names - WILDCARD_ADDRESSES)

@@ -37,12 +37,15 @@ from swarmlet.outbound.rules import OutboundRules
 
 SESSIONS_FILE = "dashboard-sessions"
 CSRF_HEADER = "Swarmlet-Csrf"
-LINK_PREFIX, SESSION_PREFIX = "link ", "session "
+LINK_PREFIX = "link "
+SESSION_PREFIX = "session "
 """Prefixes of secrets, so that a link cannot be used as a session."""
-SECRET_BYTES, NONCE_BYTES = 32, 12
+SECRET_BYTES = 32
+NONCE_BYTES = 12
 RECORDS_MAX = 512
 SAVE_TIMEOUT_S = 5.0
-REFRESH_AFTER_FRACTION, REFRESH_RETRY_S = 0.75, 10.0
+REFRESH_AFTER_FRACTION = 0.75
+REFRESH_RETRY_S = 10.0
 log = structlog.get_logger()
 
 
@@ -90,7 +93,10 @@ def read_session_secret(headers: Mapping[str, str]) -> str | None:
     """Return the session secret that a request claims, or None if it is not from the dashboard."""
     if (csrf_token := read_csrf_token(headers)) is None:
         return None
-    cookies = dict(cookie.strip().partition("=")[::2] for cookie in headers.get("Cookie", "").split(";"))
+    cookies = {}
+    for cookie in headers.get("Cookie", "").split(";"):
+        name, _, value = cookie.strip().partition("=")
+        cookies[name] = value
     return f"{SESSION_PREFIX}{csrf_token} {cookies.get(format_cookie_name(csrf_token))}"
 
 
@@ -99,7 +105,9 @@ class BrowserSessions:
 
     def __init__(self, path: Path | None, outbound: OutboundRules) -> None:
         """Create an empty table. Without `path`, logins end with the process."""
-        self._path, self._saving, self._scope = path, asyncio.Lock(), TaskScope("dashboard sessions")
+        self._path = path
+        self._saving = asyncio.Lock()
+        self._scope = TaskScope("dashboard sessions")
         self._outbound = outbound
         self._records: dict[bytes, _Record] = {}
         self._renewals: dict[str, asyncio.Task[None]] = {}
@@ -138,13 +146,16 @@ class BrowserSessions:
 
     async def store(self, secret: str, owner: str, login: BrowserLogin) -> None:
         """Store a login. If the table is full, the principal with the most logins loses its oldest."""
-        nonce, now = secrets.token_bytes(NONCE_BYTES), time.time()
+        nonce = secrets.token_bytes(NONCE_BYTES)
+        now = time.time()
         ciphertext = AESGCM(_derive(secret, b"key")).encrypt(nonce, msgspec.msgpack.encode(login), None)
         records = self._records = {key: record for key, record in self._records.items() if record.expires_at > now}
         records[_derive(secret, b"id")] = _Record(owner, login.expires_at, nonce, ciphertext)
+
         if len(records) > RECORDS_MAX:
             [(busiest, _)] = Counter(record.owner for record in records.values()).most_common(1)
-            del records[next(key for key, record in records.items() if record.owner == busiest)]
+            oldest_key = next(key for key, record in records.items() if record.owner == busiest)
+            del records[oldest_key]
         await asyncio.wait([self._scope.spawn(self._save())], timeout=SAVE_TIMEOUT_S)
 
     async def remove(self, secret: str) -> str | None:
@@ -161,7 +172,8 @@ class BrowserSessions:
         except SwarmletError as error:
             log.info("dashboard_token_renewal_failed", error=str(error))
             is_revoked = isinstance(error, OAuthGrantRefused) and error.code == "invalid_grant"
-            login = replace(login, expires_at=0.0) if is_revoked else login
+            if is_revoked:
+                login = replace(login, expires_at=0.0)
             renewal = replace(renewal, due_at=time.time() + REFRESH_RETRY_S)
         else:
             login = replace(login, authorization=f"Bearer {issued.id_token}")

@@ -33,10 +33,12 @@ class MemoryConnection(asyncio.Transport):
     def __init__(self, server: asyncio.Protocol, caller: ApiCaller, channel: Channel | None = None) -> None:
         """Create the transport. `channel` leads to the client if the request opens a session."""
         super().__init__({"caller": caller, "channel": channel})
-        self._server, self._parser = server, HttpResponseParser(self)
+        self._server = server
+        self._parser = HttpResponseParser(self)
         self._headers: dict[str, str] = {}
         self._parts: deque[bytes] = deque()
-        self._changed, self._wants_input = asyncio.Event(), asyncio.Event()
+        self._changed = asyncio.Event()
+        self._wants_input = asyncio.Event()
         self._wants_input.set()
         self._is_closed = self._is_complete = self._is_paused = self._is_head = False
 
@@ -63,7 +65,10 @@ class MemoryConnection(asyncio.Transport):
 
     async def feed_body(self, source: Channel) -> None:
         """Deliver a chunked request body during `exchange`, as fast as the server reads. An empty message ends it."""
-        while await self._wants_input.wait() and (chunk := await source.receive()) and not self._is_closed:
+        while await self._wants_input.wait():
+            chunk = await source.receive()
+            if not chunk or self._is_closed:
+                break
             self._server.data_received(b"%x\r\n%b\r\n" % (len(chunk), chunk))
         if not self._is_closed:
             self._server.data_received(b"0\r\n\r\n")

@@ -20,13 +20,16 @@ from swarmlet.api.schema import JSON
 from swarmlet.features.dashboard.patches import compute_patch, is_same_content
 from swarmlet.features.dashboard.subrequests import SessionClient, SubrequestFailed
 
-REST_S_MIN, REST_S_MAX, REST_FACTOR = 0.25, 10.0, 2.0
+REST_S_MIN = 0.25
+REST_S_MAX = 10.0
+REST_FACTOR = 2.0
 FAN_OUT_PATHS = re.compile(r"/v1/(diagnose|crashes|audit|doctor|traffic|metrics|voters|tasks/[^/]+/snapshot)")
 FAN_OUT_REST_FACTOR = 12
 """How much longer a watch rests if its route queries other nodes."""
 POLL_INTERVAL_S = 5.0
 """Responses also depend on the time and on other nodes, for which there is no change signal."""
-TURN_S_MAX, REQUEST_TIMEOUT_S = 0.03, 30.0
+TURN_S_MAX = 0.03
+REQUEST_TIMEOUT_S = 30.0
 FINAL_STATUSES = (400, 403, 406)
 """Not retried: each denial is audited, and a change of roles closes the WebSocket."""
 Message = dict[str, object]
@@ -38,13 +41,15 @@ class _Watch:
     task: asyncio.Task[None]
 
     def __init__(self) -> None:
-        self.changed, self.version = ChangeSignal(), 0
+        self.changed = ChangeSignal()
+        self.version = 0
         self.snapshot: Message = {}
         self.update: Message = {}
         """The message for a tab that has the previous version."""
 
     def publish(self, snapshot: Message, patch: Message | None = None) -> None:
-        self.snapshot, self.update = snapshot, {"patch": patch} if patch else snapshot
+        self.snapshot = snapshot
+        self.update = {"patch": patch} if patch else snapshot
         self.version += 1
         self.changed.notify()
 
@@ -53,7 +58,9 @@ class Watches:
     """The active watches of all sessions on this node."""
 
     def __init__(self, agent: AgentContext) -> None:
-        self._agent, self._turn, self._scope = agent, asyncio.Lock(), TaskScope("dashboard watches")
+        self._agent = agent
+        self._turn = asyncio.Lock()
+        self._scope = TaskScope("dashboard watches")
         self._watches: dict[tuple[SessionClient, str], _Watch] = {}
 
     async def close(self, _app: web.Application) -> None:
@@ -65,21 +72,23 @@ class Watches:
         if (watch := self._watches.get((client, path))) is None:
             watch = self._watches[client, path] = _Watch()
             watch.task = self._scope.spawn(self._keep_current(watch, client, path))
-        sent = 0
+
+        sent_version = 0
         try:
             with subscribe_to_signals(watch.changed) as changed:
                 while True:
                     changed.clear()
-                    previous, sent = sent, watch.version
-                    if sent != previous:
-                        await send(watch.update if sent == previous + 1 else watch.snapshot)
+                    previous_version, sent_version = sent_version, watch.version
+                    if sent_version != previous_version:
+                        await send(watch.update if sent_version == previous_version + 1 else watch.snapshot)
                     await changed.wait()
         finally:
             if not watch.changed.listeners:
                 self._watches.pop((client, path)).task.cancel()
 
     async def _keep_current(self, watch: _Watch, client: SessionClient, path: str) -> None:
-        factor, before = FAN_OUT_REST_FACTOR if FAN_OUT_PATHS.match(path) else 1, b""
+        factor = FAN_OUT_REST_FACTOR if FAN_OUT_PATHS.match(path) else 1
+        previous_body = b""
         with subscribe_to_signals(self._agent.consensus.applied, self._agent.membership.changed) as changed:
             while True:
                 try:
@@ -93,15 +102,16 @@ class Watches:
                             fetching.cancel()
                             raise
                     body = await fetching
-                    if not before or not is_same_content(before, body):
-                        watch.publish({"data": msgspec.Raw(body)}, compute_patch(before, body))
-                        before = body
+                    if not previous_body or not is_same_content(previous_body, body):
+                        watch.publish({"data": msgspec.Raw(body)}, compute_patch(previous_body, body))
+                        previous_body = body
                 except SubrequestFailed as error:
-                    before = b""
+                    previous_body = b""
                     if watch.snapshot != {"error": error.problem}:
                         watch.publish({"error": error.problem})
                     if error.status in FINAL_STATUSES:
                         return
+
                 rest_s = factor * max(REST_S_MIN, REST_FACTOR * (time.monotonic() - started))
                 await asyncio.sleep(min(rest_s, REST_S_MAX))
                 await wait_for_event(changed, POLL_INTERVAL_S)

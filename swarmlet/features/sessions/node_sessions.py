@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from swarmlet.node.runtime.podman.sessions.serving import PodmanSessions
 
 SESSION_RPC = DuplexRpc("node.session", AuthorizedSessionRequest, TrustLevel.VOTER)
-SESSIONS_MAX, STACK_SESSIONS_MAX = 160, 40
+SESSIONS_MAX = 160
+STACK_SESSIONS_MAX = 40
 CONNECT_TIMEOUT_S = 2.0
 LOOPBACKS = {socket.AF_INET: LOOPBACK, socket.AF_INET6: "::1"}
 
@@ -35,7 +36,9 @@ class NodeSessions:
     """Server for exec, attach, debug, copy and port-forward sessions on this node."""
 
     def __init__(self, node_loop: NodeReconciler, runtime: Runtime, folder: Path) -> None:
-        self._node_loop, self._runtime, self._folder = node_loop, runtime, folder
+        self._node_loop = node_loop
+        self._runtime = runtime
+        self._folder = folder
         self._engine: Callable[[Path], PodmanSessions] | None = getattr(runtime, "sessions", None)
         self._open = Counter[str]()
         self._is_swept = asyncio.Event()
@@ -62,6 +65,7 @@ class NodeSessions:
         if self._open.total() >= SESSIONS_MAX or self._open[stack] >= STACK_SESSIONS_MAX:
             limits = f"{STACK_SESSIONS_MAX} sessions and forwarded connections on a node, and all stacks {SESSIONS_MAX}"
             raise SessionFailed(f"a stack may have {limits}: close some")
+
         self._open[stack] += 1
         try:
             exit_code = await self._serve(order, channel)
@@ -69,6 +73,7 @@ class NodeSessions:
             raise SessionFailed("the session was idle for too long and was closed") from None
         finally:
             self._open -= Counter([stack])
+
         if not 0 <= exit_code <= 255:
             raise SessionFailed("the program has exited, and the engine does not know its exit code")
         await channel.send(FrameType.EXIT.frame(bytes((exit_code,))))
@@ -94,11 +99,11 @@ class NodeSessions:
         """Open a TCP connection to a task's port. Raises `OSError`."""
         status = self._node_loop.statuses().get(task)
         if status is not None and status.address:
-            for family, host in LOOPBACKS.items() if self._engine else ():
-                with suppress(OSError):  # the task may listen only on its own IP
-                    assert self._engine
-                    inside = await self._engine(self._folder).open_socket_in_container(container, family)
-                    return await _connect_socket(inside, host, port)
+            if self._engine:
+                for family, host in LOOPBACKS.items():
+                    with suppress(OSError):  # the task may listen only on its own IP
+                        inside = await self._engine(self._folder).open_socket_in_container(container, family)
+                        return await _connect_socket(inside, host, port)
             return await _connect_socket(socket.socket(), status.address, port)
         for endpoint in status.endpoints if status else ():
             if endpoint.target_port == port and await self._runtime.is_listening_on_port(container, endpoint.port):
@@ -122,7 +127,8 @@ async def _connect_socket(sock: socket.socket, host: str, port: int) -> socket.s
 
 async def _relay(connected: socket.socket, channel: Channel) -> None:
     """Relay data until both directions have closed."""
-    loop, input_ended = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    input_ended = asyncio.Event()
 
     async def to_task() -> None:
         with suppress(OSError):  # the task stopped reading; still deliver its response

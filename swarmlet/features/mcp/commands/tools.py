@@ -31,7 +31,9 @@ from swarmlet.features.stacks.endpoints import GET_STACK, LIST_STACKS
 from swarmlet.model.ids import NAME_PATTERN
 from swarmlet.model.redaction import SOUNDS_SECRET
 
-COMMAND_TIMEOUT_S, OUTPUT_BYTES_MAX, CLONE_TTL = 3600.0, 1 << 20, "1d"
+COMMAND_TIMEOUT_S = 3600.0
+OUTPUT_BYTES_MAX = 1 << 20
+CLONE_TTL = "1d"
 INSTRUCTIONS = (
     "Compose projects run here as stacks. To fix a failing one: diagnose it, read its logs and history, edit the "
     "project's files, then rehearse. Deploy to production only if the user has asked for that."
@@ -49,11 +51,14 @@ class Tools:
     """The tools for one cluster and one project directory. Their docstrings are shown to the model."""
 
     def __init__(self, client: ApiClient, is_confined: bool) -> None:
-        self._client, self._is_confined, self._writing = client, is_confined, anyio.Lock()
+        self._client = client
+        self._is_confined = is_confined
+        self._writing = anyio.Lock()
 
     async def status(self, context: Context, stack: Annotated[str, Field(pattern=f"^$|{NAME_PATTERN}")] = "") -> str:
         """List the stacks and their health, or show the services, tasks and URLs of one stack."""
-        return await self._run(context, stack, *(("stack", "inspect", stack) if stack else ("stack", "ls")))
+        command = ("inspect", stack) if stack else ("ls",)
+        return await self._run(context, stack, "stack", *command)
 
     async def diagnose(self, context: Context, stack: Stack, service: Service = "") -> str:
         """Show the evidence for why a stack or a service fails, and the cause if a measurement supports one."""
@@ -140,6 +145,7 @@ class Tools:
             secret_texts = await run_sync(self._list_secrets, stack)
         except SwarmletError as error:
             raise ToolError(format_response(str(error), ())) from error
+
         async with await anyio.open_process(command, stdin=DEVNULL, stderr=STDOUT) as process:
             assert process.stdout is not None
             with anyio.move_on_after(COMMAND_TIMEOUT_S):
@@ -147,12 +153,17 @@ class Tools:
                     output += chunk
                     await context.report_progress(len(output))  # it keeps the client waiting
                     if len(output) > OUTPUT_BYTES_MAX:
-                        del output[: output.find(b"\n", OUTPUT_BYTES_MAX // 2) + 1 or len(output)]
+                        # Drop the older half, up to the end of a line.
+                        line_end = output.find(b"\n", OUTPUT_BYTES_MAX // 2) + 1
+                        del output[: line_end or len(output)]
                 await process.wait()
             if process.returncode is None:
                 process.terminate()
+
         response = format_response(output.decode(errors="replace"), secret_texts)
-        if process.returncode and not (process.returncode == UNSAFE_STATUS and "--rehearse" in arguments):
+        # A rehearsal that ends with this status has passed.
+        is_unsafe_rehearsal = process.returncode == UNSAFE_STATUS and "--rehearse" in arguments
+        if process.returncode and not is_unsafe_rehearsal:
             raise ToolError(response)
         return response
 
@@ -162,7 +173,9 @@ class Tools:
         with suppress(SwarmletError):  # the command reports a malformed file
             local += load_variables(Path(), {}).items()
         texts = [value for name, value in local if SOUNDS_SECRET.search(name)]
-        for name in [stack] if stack else [view.name for view in self._client.call(LIST_STACKS)]:
+
+        stacks = [stack] if stack else [view.name for view in self._client.call(LIST_STACKS)]
+        for name in stacks:
             try:
                 texts += fetch_stored_variables(self._client, name).values()
             except ApiError as error:
@@ -173,10 +186,13 @@ class Tools:
 
 def build_server(client: ApiClient, *, writes: bool, is_confined: bool) -> MCPServer:
     """Return a server with the read-only tools, and with `writes` also the others."""
-    tools, server = Tools(client, is_confined), MCPServer("swarmlet", instructions=INSTRUCTIONS, log_level="WARNING")
+    tools = Tools(client, is_confined)
+    server = MCPServer("swarmlet", instructions=INSTRUCTIONS, log_level="WARNING")
     reading = (tools.status, tools.diagnose, tools.logs, tools.activity, tools.history, tools.source, tools.plan)
-    copying, changing = (tools.clone, tools.rehearse), (tools.deploy, tools.rollback)
-    for tool in (*reading, *copying, *changing) if writes else reading:
+    copying = (tools.clone, tools.rehearse)
+    changing = (tools.deploy, tools.rollback)
+    offered = (*reading, *copying, *changing) if writes else reading
+    for tool in offered:
         hints = ToolAnnotations(read_only_hint=tool in reading, destructive_hint=tool in changing)
         server.add_tool(tool, annotations=hints, structured_output=False)
     return server

@@ -82,13 +82,15 @@ def _control(
     action: Literal["stop", "start", "restart"], targets: list[str] | None, detach: bool, timeout_s: float | None
 ) -> None:
     stack, names = _parse_targets(targets)
-    client, progress = connect(), ProgressPrinter()
+    client = connect()
+    progress = ProgressPrinter()
     endpoint = {"stop": STOP_STACK, "start": START_STACK, "restart": RESTART_STACK}[action]
     reply = client.call(endpoint, stack, body=ServiceSelection(services=names))
     subject = ", ".join(reply.services) if names else stack
     if detach:
         print_result(reply, f"{subject}: {action} committed")
         return
+
     poll = partial(_fetch_services, client, stack, reply.services)
     if action == "stop":
         wait_stopped(client, stack, reply.services, timeout_s, progress)
@@ -97,6 +99,7 @@ def _control(
             raise ActionFailed("NotStopped", "; ".join(problems))
         print_result(view, f"{subject}: stopped after {progress.elapsed_s:.1f} s")
         return
+
     with diagnose_on_failure(client, stack):
         view = wait_converged(poll, timeout_s, progress)
     print_result(view, f"{subject}: {summarize_health(view.services, progress)}")
@@ -104,7 +107,9 @@ def _control(
 
 def _parse_targets(targets: list[str] | None) -> tuple[str, list[str]]:
     """Return the stack, and the names of the chosen services within it."""
-    full_names = [resolve_name(target, takes_stack=True) for target in targets or ()] or [require_project()]
+    full_names = [resolve_name(target, takes_stack=True) for target in targets or ()]
+    if not full_names:
+        full_names = [require_project()]
     stack = full_names[0].partition(".")[0]
     if full_names == [stack]:
         return stack, []

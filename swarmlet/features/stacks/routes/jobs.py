@@ -36,10 +36,12 @@ routes = Routes()
 def list_jobs(snapshot: ClusterSnapshot, call: Call[None, StackQuery]) -> list[JobView]:
     """List the jobs, optionally of one stack."""
     stack = parse_stack_filter(call, snapshot.state)
-    declared = (
-        stored.value for _, stored in sorted(snapshot.state.services.items()) if stored.value.spec.job is not None
-    )
-    return [build_job_view(snapshot, job) for job in declared if stack in (None, job.stack)]
+    views = []
+    for _, stored in sorted(snapshot.state.services.items()):
+        service = stored.value
+        if service.spec.job is not None and stack in (None, service.stack):
+            views.append(build_job_view(snapshot, service))
+    return views
 
 
 @routes.view(endpoints.GET_JOB)
@@ -60,7 +62,8 @@ def list_runs(snapshot: ClusterSnapshot, call: Call) -> list[JobRunView]:
 @routes.handle(endpoints.RUN_JOB)
 async def run_job(call: Call[JobRunRequest]) -> JobRunReply:
     """Start a run of a job now. A `token` makes the request safe to retry."""
-    job, request = ServiceId(call.path["job"]), call.body
+    job = ServiceId(call.path["job"])
+    request = call.body
     token = request.token or secrets.token_hex(16)
     agent = call.agent
 
@@ -90,7 +93,8 @@ async def cancel_run(call: Call) -> WriteReply:
 
 def build_job_view(snapshot: ClusterSnapshot, service: Service) -> JobView:
     """Build the API representation of a job."""
-    policy, runs = service.spec.job, snapshot.state.job_runs_of(service.id)
+    policy = service.spec.job
+    runs = snapshot.state.job_runs_of(service.id)
     assert policy is not None, f"{service.id} is not a job"
     stored = snapshot.state.jobs.get(service.id)
     job = stored.value if stored else Job(service=service.id)

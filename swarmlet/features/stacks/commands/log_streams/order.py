@@ -21,7 +21,8 @@ class LogCursor:
     """A position in a task's log, for resuming a stream without losing or repeating lines."""
 
     def __init__(self, tail: int | None, since: float | None) -> None:
-        self.tail, self.since = tail, since
+        self.tail = tail
+        self.since = since
         """The parameters of the next log request."""
         self.at: float | None = None
         self._seen = Counter[tuple[str, str]]()
@@ -31,7 +32,9 @@ class LogCursor:
 
         `lines` is the response to a request with this cursor's `tail` and `since`.
         """
-        repeated, held = self._seen.copy(), list[LogLineView]()
+        # The response starts again with the lines at the cursor's timestamp. `repeated` counts those still expected.
+        repeated = self._seen.copy()
+        held = list[LogLineView]()
         for line in lines:
             key = line.stream, line.text
             if line.at != self.at or not repeated:
@@ -53,7 +56,9 @@ class LogCursor:
         if line.at != self.at:
             self._seen.clear()
         self._seen[line.stream, line.text] += 1
-        self.tail, self.since, self.at = None, max(0.0, line.at - TIMESTAMP_EPSILON_S), line.at
+        self.tail = None
+        self.since = max(0.0, line.at - TIMESTAMP_EPSILON_S)
+        self.at = line.at
         return line
 
 
@@ -64,7 +69,9 @@ class LineMerger:
         self._waiting: dict[str, deque[tuple[float, LogLineView]]] = {}
         """Buffered lines with their arrival times, by task."""
         self._heads: list[tuple[float, str]] = []
+        """A heap of the timestamp of each task's first buffered line, with that task."""
         self._arrivals: deque[tuple[float, str]] = deque()
+        """The arrival time and task of each line, oldest first."""
 
     def add(self, line: LogLineView, now: float) -> None:
         """Buffer a log line that arrived at the monotonic time `now`."""
@@ -84,8 +91,9 @@ class LineMerger:
     def _pop_earliest(self) -> LogLineView:
         _, task = heapq.heappop(self._heads)
         _, line = self._waiting[task].popleft()
-        if self._waiting[task]:
-            heapq.heappush(self._heads, (self._waiting[task][0][1].at, task))
+        if remaining := self._waiting[task]:
+            _, next_line = remaining[0]
+            heapq.heappush(self._heads, (next_line.at, task))
         else:
             del self._waiting[task]
         return line
