@@ -22,7 +22,9 @@ class ChildProcess:
     """A running child. Only the streams that were requested with `PIPE` exist."""
 
     def __init__(self, process: subprocess.Popen[bytes], streams: dict[str, Streams]) -> None:
-        self._process, self._streams, self.pid = process, streams, process.pid
+        self._process = process
+        self._streams = streams
+        self.pid = process.pid
 
     @property
     def stdin(self) -> asyncio.StreamWriter:
@@ -42,7 +44,9 @@ class ChildProcess:
     async def wait(self) -> int:
         """Wait for the child to exit, and return its status, or the negated number of the signal that killed it."""
         if self._process.poll() is None:
-            loop, exited, pidfd = asyncio.get_running_loop(), asyncio.Event(), os.pidfd_open(self.pid)
+            loop = asyncio.get_running_loop()
+            exited = asyncio.Event()
+            pidfd = os.pidfd_open(self.pid)
             try:
                 loop.add_reader(pidfd, exited.set)
                 await exited.wait()

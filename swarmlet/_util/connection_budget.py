@@ -18,11 +18,16 @@ DESCRIPTORS_USED_MAX = 65_536
 """The process could not serve more connections, even if the system allows more descriptors."""
 CONTROL_PART = 0.25
 CONTROL_MAX = 2_048
-API_PART, API_MAX = 0.10, 1_024
-PEERS_PART, PEERS_MAX = 0.15, 4_096
-RELAYS_PART, RELAYS_MAX = 0.25, 8_192
-DATAGRAMS_PART, DATAGRAMS_MAX = 0.05, 4_096
-UNAUTHENTICATED_PART, UNAUTHENTICATED_MAX = 0.05, 256
+API_PART = 0.10
+API_MAX = 1_024
+PEERS_PART = 0.15
+PEERS_MAX = 4_096
+RELAYS_PART = 0.25
+RELAYS_MAX = 8_192
+DATAGRAMS_PART = 0.05
+DATAGRAMS_MAX = 4_096
+UNAUTHENTICATED_PART = 0.05
+UNAUTHENTICATED_MAX = 256
 """Fractions of what remains after the control plane's share. Published ports get the remainder."""
 PORT_FACTOR = 3
 """A port may take three quarters of what the other ports have left."""
@@ -36,7 +41,8 @@ class DescriptorReservation:
     __slots__ = ("_account", "_descriptors", "_holders", "_stack")
 
     def __init__(self, account: "DescriptorQuota", descriptors: int, stack: str) -> None:
-        self._account, self._stack = account, stack
+        self._account = account
+        self._stack = stack
         self._descriptors = descriptors
         self._holders = 1
 

@@ -15,7 +15,8 @@ async def find_first_result(
 
     The next attempt starts when one returns None, or after `delay_s`. Each attempt must set its own timeout.
     """
-    waiting, running = [*options][::-1], set[asyncio.Task[ResultT | None]]()
+    waiting = [*options][::-1]
+    running = set[asyncio.Task[ResultT | None]]()
     try:
         while waiting or running:
             if waiting:

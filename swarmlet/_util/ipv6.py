@@ -9,7 +9,8 @@ IPV6_SETTINGS = Path("/proc/sys/net/ipv6/conf")
 OUTSIDE = ("2001:db8::1", 9)
 """A documentation address (RFC 3849), which only a default route covers."""
 ADDRESSES = Path("/proc/net/if_inet6")
-GLOBAL_SCOPE, IFA_F_TEMPORARY = "00", 0x01
+GLOBAL_SCOPE = "00"
+IFA_F_TEMPORARY = 0x01
 
 
 def list_ipv6_addresses() -> list[str]:

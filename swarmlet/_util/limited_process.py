@@ -31,7 +31,8 @@ from swarmlet._util.interpreter import GC_THRESHOLD, forbid_core_dumps
 from swarmlet.errors import SwarmletError
 
 T = TypeVar("T")
-OUT_OF_MEMORY_STATUS, RESULT_TOO_LARGE_STATUS = 3, 4
+OUT_OF_MEMORY_STATUS = 3
+RESULT_TOO_LARGE_STATUS = 4
 ALLOCATION_FAILURES = (OUT_OF_MEMORY_STATUS, -signal.SIGABRT, -signal.SIGSEGV)
 """Exit statuses after a failed allocation. Rust code aborts, and C code may crash."""
 

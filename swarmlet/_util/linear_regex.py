@@ -9,7 +9,8 @@ from itertools import islice
 from typing import Any
 
 PATTERN_BYTES_MAX = 1_000
-INSTRUCTIONS_MAX, GROUPS_MAX = 500, 20
+INSTRUCTIONS_MAX = 500
+GROUPS_MAX = 20
 """Limits for the compiled pattern. The cost per input byte grows with both."""
 MEMORY_BYTES_MAX = 256 << 10
 MATCHES_MAX = 32
@@ -31,7 +32,8 @@ class Substitution:
 
     def apply(self, text: bytes) -> bytes | None:
         """Replace all matches, or return None if there is none. Raises `ValueError` if a limit is exceeded."""
-        result, end = b"", -1
+        result = b""
+        end = -1
         for number, match in enumerate(islice(self._regex.finditer(text), MATCHES_MAX + 1)):
             if match.end() > end:  # Go skips an empty match that directly follows another match
                 result += text[max(end, 0) : match.start()] + self._expand((match[0], *match.groups(b"")))
@@ -63,14 +65,16 @@ class LineFinder:
             end = text.find(b"\n", match.start())
             end = len(text) if end < 0 else end
             yield number, text[text.rfind(b"\n", 0, match.start()) + 1 : end]
-            number, start = number + 1, end + 1
+            number = number + 1
+            start = end + 1
 
 
 def _compile(pattern: str, memory_bytes_max: int, *, is_by_line: bool) -> Any:
     import re2
 
     options = re2.Options()
-    options.max_mem, options.log_errors = memory_bytes_max, False
+    options.max_mem = memory_bytes_max
+    options.log_errors = False
     options.never_nl = options.never_capture = is_by_line
     try:
         regex = re2.compile(pattern.encode(), options)

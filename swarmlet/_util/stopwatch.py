@@ -8,7 +8,8 @@ class Stopwatch:
     """Measures the total time that is spent in `running` blocks, which must not overlap."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock, self._earlier_s = clock, 0.0
+        self._clock = clock
+        self._earlier_s = 0.0
         self._started_at: float | None = None
 
     @property
@@ -23,4 +24,5 @@ class Stopwatch:
         try:
             yield
         finally:
-            self._earlier_s, self._started_at = self.total_s, None
+            self._earlier_s = self.total_s
+            self._started_at = None

@@ -30,7 +30,8 @@ class LoopSupervisor:
 
     async def run(self, loop: Loop, name: str = "") -> None:
         """Run a loop until it returns or is cancelled. Problems name its function, unless it is given a `name`."""
-        name, failures = name or _name_of(loop), 0
+        name = name or _name_of(loop)
+        failures = 0
         while True:
             started_at = self._clock()
             try:

@@ -10,7 +10,8 @@ from pathlib import Path
 from swarmlet._util.child_process import run_child
 
 QUERY_TIMEOUT_S = 5.0
-BOOTED_WITH_SYSTEMD, JOURNAL_SOCKET = Path("/run/systemd/system"), Path("/run/systemd/journal/socket")
+BOOTED_WITH_SYSTEMD = Path("/run/systemd/system")
+JOURNAL_SOCKET = Path("/run/systemd/journal/socket")
 UNIT_OUT_OF_MEMORY = "MESSAGE_ID=fe6faa94e7774663a0da52717891d8ef"
 """SD_MESSAGE_UNIT_OUT_OF_MEMORY in sd-messages.h."""
 

@@ -42,7 +42,8 @@ class DeadlineTimer:
         """Fire the timer now and clear its deadline."""
         if self._timer is not None:
             self._timer.cancel()
-        self._at, self._timer = inf, None
+        self._at = inf
+        self._timer = None
         self._fired.set()
 
     async def wait(self) -> None:

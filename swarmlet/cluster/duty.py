@@ -46,7 +46,8 @@ INTERRUPTED_S_MAX = 60.0
 """A duty that is interrupted for longer is failing: a leader that has lost its quorum would have stepped down."""
 REFUSAL_SHOWN_S = 10.0
 """How long a refusal outlasts the rounds that do not repeat it, since a duty may not try every write in each round."""
-REFUSALS_SHOWN_MAX, REASON_CHARACTERS_MAX = 20, 200
+REFUSALS_SHOWN_MAX = 20
+REASON_CHARACTERS_MAX = 200
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -127,8 +128,10 @@ class Term:
     """A duty's access to the cluster during one term of leadership."""
 
     def __init__(self, number: int, consensus: Consensus, clocks: VoterClocks, counters: DutyCounters) -> None:
-        self.number, self.clocks = number, clocks
-        self._consensus, self._counters = consensus, counters
+        self.number = number
+        self.clocks = clocks
+        self._consensus = consensus
+        self._counters = counters
         self.resources = AsyncExitStack()
         """Released when the duty's state is discarded."""
         self.woken = ChangeSignal()
@@ -200,7 +203,9 @@ class DutyRunner:
     """Runs one duty whenever this node leads."""
 
     def __init__(self, duty: LeaderDuty, consensus: Consensus, clocks: VoterClocks) -> None:
-        self.duty, self._consensus, self._clocks = duty, consensus, clocks
+        self.duty = duty
+        self._consensus = consensus
+        self._clocks = clocks
         self.counters = DutyCounters()
         self.failure = ""
         """The problem of the last round, if it failed."""
@@ -239,7 +244,8 @@ class DutyRunner:
 
     async def _work(self, term: Term) -> None:
         """Wait for work, and run rounds until there is none."""
-        duty, changed = self.duty, self._consensus.replica.changed
+        duty = self.duty
+        changed = self._consensus.replica.changed
         if not duty.has_work(term.state):
             self._clear_problems()
             await wait_until(lambda: duty.has_work(term.state), changed)
@@ -247,7 +253,8 @@ class DutyRunner:
         for module in duty.modules:
             await import_in_thread(module)
         await self._retry_interruptions(self._consensus.read_barrier)
-        self._refusals, step = term.refusals, duty.begin(term)
+        self._refusals = term.refusals
+        step = duty.begin(term)
         with subscribe_to_signals(changed, term.woken, *duty.signals) as woken:
             while True:
                 woken.clear()
@@ -273,7 +280,9 @@ class DutyRunner:
         for transaction in result.transactions:
             await term.commit(transaction)
         problems = [*result.problems, *self._report_faults(result.faults)]
-        self.failure, self._failures_in_a_row, self._step_problems = "", 0, problems
+        self.failure = ""
+        self._failures_in_a_row = 0
+        self._step_problems = problems
         for key, refusal in list(term.refusals.items()):
             if refusal.at < started_at - REFUSAL_SHOWN_S:
                 del term.refusals[key]
@@ -311,4 +320,7 @@ class DutyRunner:
             yield problem
 
     def _clear_problems(self) -> None:
-        self.failure, self._failures_in_a_row, self._step_problems, self._refusals = "", 0, (), {}
+        self.failure = ""
+        self._failures_in_a_row = 0
+        self._step_problems = ()
+        self._refusals = {}

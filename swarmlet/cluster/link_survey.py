@@ -25,9 +25,12 @@ from swarmlet.model.ids import NO_ADDRESS, Address, NodeId, describe_peer_ports
 from swarmlet.model.observed import Liveness, ObservedNode
 
 NEIGHBOURS_PER_SIDE = 4
-LINK_TEST_TIMEOUT_S, RESPONSE_TIMEOUT_S = 2.0, 5.0
+LINK_TEST_TIMEOUT_S = 2.0
+RESPONSE_TIMEOUT_S = 5.0
 PROBE_INTERVAL_S = 0.1
-MONITOR_EVERY_S, CONFIRM_EVERY_S, CONFIRMATIONS = 30.0, 5.0, 3
+MONITOR_EVERY_S = 30.0
+CONFIRM_EVERY_S = 5.0
+CONFIRMATIONS = 3
 """A link is reported once it has failed this often in a row, which outlasts a restart of the peer's data plane."""
 CLOCK_S_MAX = 1e11
 RESPONSE_BYTES_MAX = 4_096
@@ -50,7 +53,8 @@ class ClusterProber:
     """Requests clock and connectivity tests from nodes, and runs them for peers."""
 
     def __init__(self, network: PeerNetwork, membership: Memberlist) -> None:
-        self._network, self._membership = network, membership
+        self._network = network
+        self._membership = membership
         self._failures: dict[NodeId, tuple[int, ConnectivityResult]] = {}
         """How often in a row the link to a peer has failed, and how."""
         network.serve(TRY_LINKS, self._on_try_links)
@@ -59,7 +63,8 @@ class ClusterProber:
         """Test the links to this node's live neighbours among the cluster's `members`, until cancelled."""
         while True:
             await asyncio.sleep(CONFIRM_EVERY_S if self._failures else MONITOR_EVERY_S)
-            observed, own = self._membership.observed(), self._network.node_id
+            observed = self._membership.observed()
+            own = self._network.node_id
             ring = sorted({own, *(node for node in members() if observed.liveness(node) is Liveness.ALIVE)})
             results = await self._test_links(ring_neighbours(ring, ring.index(own)))
             counts = {node: count for node, (count, _) in self._failures.items()}

@@ -27,9 +27,15 @@ from swarmlet.outbound.sockets import BUFFER_BYTES, Streams, open_tunnel
 CONNECTIONS_MAX = 64
 HANDSHAKE_TIMEOUT_S = 10.0
 USER = "swarmlet"
-VERSION, PASSWORD_METHOD, PASSWORD_VERSION, CONNECT = 5, 2, 1, 1
-IPV4, NAME, IPV6 = 1, 3, 4
-SUCCEEDED, FAILED = 0, 1
+VERSION = 5
+PASSWORD_METHOD = 2
+PASSWORD_VERSION = 1
+CONNECT = 1
+IPV4 = 1
+NAME = 3
+IPV6 = 4
+SUCCEEDED = 0
+FAILED = 1
 _HOST = re.compile(r"[\w.:-]+", re.ASCII)
 
 
@@ -37,7 +43,8 @@ class Guard:
     """The proxy of one program. Create it with `open_guard`."""
 
     def __init__(self, rules: OutboundRules, scheme: str) -> None:
-        self._rules, self._scheme = rules, scheme
+        self._rules = rules
+        self._scheme = scheme
         self._password = secrets.token_hex(16)
         self._connections = TaskScope("outbound guard")
         self._last_failure: tuple[Address, ConnectionFailed] | None = None

@@ -31,7 +31,8 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 async def resolve_allowed(rules: OutboundRules, host: str, port: int) -> list[str]:
     """Return those of a host's IP addresses that may be called. There is at least one."""
-    allowed, refusals = list[str](), list[AddressRefused]()
+    allowed = list[str]()
+    refusals = list[AddressRefused]()
     for address in await _resolve(host, port):
         try:
             rules.check_address(address, port)
@@ -64,7 +65,8 @@ async def check_before_proxy(rules: OutboundRules, url: URL) -> None:
     With TLS only a literal address is checked: the host may have no DNS for outside names, and a server on the proxy's
     loopback has no certificate for the name.
     """
-    host, port = url.raw_host or "", url.port or 0
+    host = url.raw_host or ""
+    port = url.port or 0
     try:
         addresses = await _resolve(host, port, socket.AI_NUMERICHOST if url.scheme == "https" else 0)
     except ConnectionFailed:
@@ -75,7 +77,8 @@ async def check_before_proxy(rules: OutboundRules, url: URL) -> None:
 
 async def open_tunnel(rules: OutboundRules, url: URL) -> Streams:
     """Connect to the server of an HTTP or HTTPS URL, through the host's proxy if it has one for that URL."""
-    host, port = url.raw_host or "", url.port or 0
+    host = url.raw_host or ""
+    port = url.port or 0
     proxy = rules.find_proxy(url)
     with _translate_errors():
         if proxy is None:

@@ -19,7 +19,8 @@ from swarmlet.cluster.audit.records import AuditRecord, AuditTrail
 SEGMENT_BYTES_MAX = 512 * 1024
 """A reader holds one segment per trail in memory."""
 SEGMENTS_MIN = 8
-ENCODER, DECODER = msgspec.json.Encoder(), msgspec.json.Decoder(AuditRecord)
+ENCODER = msgspec.json.Encoder()
+DECODER = msgspec.json.Decoder(AuditRecord)
 log = structlog.get_logger()
 
 
@@ -28,7 +29,9 @@ class AuditTrailFiles:
 
     def __init__(self, directory: Path, trail: AuditTrail, size_bytes_max: int) -> None:
         """Scan the existing segments. Nothing is written, so that the agent can start on a full disk."""
-        self._directory, self._trail, self._size_bytes_max = directory, trail, size_bytes_max
+        self._directory = directory
+        self._trail = trail
+        self._size_bytes_max = size_bytes_max
         self._segment_bytes = min(SEGMENT_BYTES_MAX, size_bytes_max // SEGMENTS_MIN)
         paths = sorted(directory.glob(f"{trail}-{'[0-9]' * 20}.jsonl"))
         self._sizes = {int(path.stem.rpartition("-")[2]): path.stat().st_size for path in paths}
@@ -66,7 +69,8 @@ class AuditTrailFiles:
         if not size_bytes:
             sync_directory(self._directory)
             sync_directory(self._directory.parent)
-        self._sizes[segment], self.last = size_bytes + len(lines), records[-1].sequence
+        self._sizes[segment] = size_bytes + len(lines)
+        self.last = records[-1].sequence
 
     def read_forward(self, after: int) -> Iterator[AuditRecord]:
         """Yield records in order, starting with the segment that holds the first record after `after`."""
@@ -84,7 +88,8 @@ class AuditTrailFiles:
         return self._directory / f"{self._trail}-{segment:020}.jsonl"
 
     def _read(self, segment: int) -> list[AuditRecord]:
-        path, size_bytes = self._path(segment), self._sizes.get(segment, 0)
+        path = self._path(segment)
+        size_bytes = self._sizes.get(segment, 0)
         try:
             lines = path.read_bytes()[:size_bytes].splitlines()
         except FileNotFoundError:

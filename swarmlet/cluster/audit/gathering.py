@@ -41,7 +41,8 @@ class AuditAggregator:
         self, names: Mapping[NodeId, str], query: AuditQuery, cursors: Mapping[NodeId, int] | None = None
     ) -> MergedAuditRecords:
         """Return the latest records across the given nodes, or with `cursors`, each node's next records."""
-        gathered, semaphore = MergedAuditRecords(), asyncio.Semaphore(CONCURRENT_CALLS_MAX)
+        gathered = MergedAuditRecords()
+        semaphore = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
 
         async def ask(node: NodeId) -> None:
             node_query = query if cursors is None else replace(query, after=cursors.get(node, 0))

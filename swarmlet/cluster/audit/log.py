@@ -43,13 +43,15 @@ class AuditLog:
     """The local audit log of one node."""
 
     def __init__(self, data_dir: Path, node: str, size_bytes_max: int = SIZE_BYTES_MAX) -> None:
-        self.directory, self.node = data_dir / "audit", node
+        self.directory = data_dir / "audit"
+        self.node = node
         self._files = {trail: AuditTrailFiles(self.directory, trail, size_bytes_max // len(TRAILS)) for trail in TRAILS}
         self._sequence = max(time.time_ns() // 1_000, *(files.last for files in self._files.values()))
         self._buffered: dict[AuditTrail, list[AuditRecord]] = {trail: [] for trail in TRAILS}
         self._lost = Counter[AuditTrail]()
         self._attempted = AwaitableCounter(self._sequence)
-        self._has_pending, self._is_urgent = asyncio.Event(), asyncio.Event()
+        self._has_pending = asyncio.Event()
+        self._is_urgent = asyncio.Event()
         self._read_lock = asyncio.Lock()
         self._failure = ""
 
@@ -97,7 +99,8 @@ class AuditLog:
         """Return a status message if the log cannot be written."""
         if not self._failure:
             return []
-        waiting, lost = sum(map(len, self._buffered.values())), self._lost.total()
+        waiting = sum(map(len, self._buffered.values()))
+        lost = self._lost.total()
         return [
             (
                 f"the audit log can't be written to {self.directory} ({self._failure}): "
@@ -121,7 +124,8 @@ class AuditLog:
     async def _write(self) -> None:
         self._has_pending.clear()
         self._is_urgent.clear()
-        through, failure = self._sequence, ""
+        through = self._sequence
+        failure = ""
         for trail, waiting in self._buffered.items():
             if batch := list(waiting):
                 try:
@@ -143,7 +147,8 @@ class AuditLog:
         """Search the records up to sequence number `last`, ignoring concurrent writes."""
 
         def of(trail: AuditTrail) -> Iterator[AuditRecord]:
-            files, in_memory = self._files[trail], waiting[trail]
+            files = self._files[trail]
+            in_memory = waiting[trail]
             end = in_memory[0].sequence if in_memory else last + 1
             if query.after is None:
                 return chain(reversed(in_memory), (record for record in files.read_backward() if record.sequence < end))

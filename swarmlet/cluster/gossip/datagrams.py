@@ -76,7 +76,8 @@ class DatagramEndpoint:
     """An encrypted UDP socket with non-blocking `on_datagram` and `on_unreachable` callbacks."""
 
     def __init__(self, listen: Address, cipher: PairwiseCipher) -> None:
-        self._listen, self.cipher = listen, cipher
+        self._listen = listen
+        self.cipher = cipher
         self.on_datagram: Callable[[Address, bytes, NodeId | None], object] = lambda *_: None
         """Called with the source address, the payload and the authenticated sender, if any."""
         self.on_unreachable: Callable[[Address], object] = lambda _address: None

@@ -73,8 +73,12 @@ class DuplicateNodeGuard:
         `seen` signals a duplicate at the address that `suspected` returns. `remember` stores an address to check at the
         next start, and may block.
         """
-        self._network, self._address, self._data_dir = network, address, data_dir
-        self._suspected, self._seen, self._remember = suspected, seen, remember
+        self._network = network
+        self._address = address
+        self._data_dir = data_dir
+        self._suspected = suspected
+        self._seen = seen
+        self._remember = remember
         self._started_at = time.monotonic()
         network.serve(IDENTITY, self._on_identity_request)
 

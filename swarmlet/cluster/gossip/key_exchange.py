@@ -48,7 +48,9 @@ class KeyExchange:
     """The client and server of the call that gives a datagram endpoint its keys."""
 
     def __init__(self, datagrams: DatagramEndpoint, network: PeerNetwork) -> None:
-        self._datagrams, self._cipher, self._network = datagrams, datagrams.cipher, network
+        self._datagrams = datagrams
+        self._cipher = datagrams.cipher
+        self._network = network
         self._pending: set[Address] = set()
         self.tasks = TaskScope("gossip keys")
         self._cipher.on_keys_needed = self._begin

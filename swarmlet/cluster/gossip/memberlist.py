@@ -70,7 +70,9 @@ class Memberlist:
         """The address of that duplicate agent."""
         self.undecodable = 0
         self.unpublishable = 0
-        self._gossip, self._datagrams, self._network = gossip, datagrams, network
+        self._gossip = gossip
+        self._datagrams = datagrams
+        self._network = network
         self._nodes: dict[NodeId, ObservedNode] = {}
         self._usage: dict[NodeId, records.NodeUsage] = {}
         self._uses: dict[NodeId, records.ServiceUseCounts] = {}
@@ -277,7 +279,8 @@ class Memberlist:
 
     def _send_datagram(self, datagram: events.SendDatagram) -> None:
         """Send by UDP, or over the peer connection if either node is behind a NAT that UDP may not pass."""
-        node, address = self._nodes.get(datagram.receiver) if datagram.receiver else None, datagram.address
+        node = self._nodes.get(datagram.receiver) if datagram.receiver else None
+        address = datagram.address
         if node and (self.is_outbound_only or node.connectivity.is_outbound_only):
             self._network.notify(node.id, DATAGRAM, datagram.payload, StreamPriority.URGENT)
         elif address != NO_ADDRESS:
@@ -297,7 +300,9 @@ class Memberlist:
             self._exchanges.spawn(self._exchange(request))
 
     async def _exchange(self, request: events.StartPushPull) -> None:
-        address, payload, peer = request.address, request.payload, request.receiver
+        address = request.address
+        payload = request.payload
+        peer = request.receiver
         outcome: events.Event = events.ExchangeFailed(address)
         try:
             if peer is not None:
@@ -373,19 +378,23 @@ class Memberlist:
 
     def _with_prefixed_record(self, node: ObservedNode, key: str, value: bytes | None) -> ObservedNode:
         if key.startswith(records.TASK_KEY_PREFIX):
-            task, tasks = TaskId(key.removeprefix(records.TASK_KEY_PREFIX)), dict(node.tasks)
+            task = TaskId(key.removeprefix(records.TASK_KEY_PREFIX))
+            tasks = dict(node.tasks)
             _set(tasks, task, self._decode_record(records.TaskStatus, value))
             return replace(node, tasks=tasks)
         if key.startswith(records.PROBLEM_KEY_PREFIX):
-            service, problems = ServiceId(key.removeprefix(records.PROBLEM_KEY_PREFIX)), dict(node.problems)
+            service = ServiceId(key.removeprefix(records.PROBLEM_KEY_PREFIX))
+            problems = dict(node.problems)
             _set(problems, service, self._decode_record(records.ServiceProblem, value))
             return replace(node, problems=problems)
         if key.startswith(records.CANARY_KEY_PREFIX):
-            service, canaries = ServiceId(key.removeprefix(records.CANARY_KEY_PREFIX)), dict(node.canaries)
+            service = ServiceId(key.removeprefix(records.CANARY_KEY_PREFIX))
+            canaries = dict(node.canaries)
             _set(canaries, service, self._decode_record(records.CanaryCounts, value))
             return replace(node, canaries=canaries)
         if key.startswith(records.VOLUME_KEY_PREFIX):
-            volume, volumes = VolumeId(key.removeprefix(records.VOLUME_KEY_PREFIX)), dict(node.volumes)
+            volume = VolumeId(key.removeprefix(records.VOLUME_KEY_PREFIX))
+            volumes = dict(node.volumes)
             _set(volumes, volume, self._decode_record(CopyReport, value))
             return replace(node, volumes=volumes)
         return node

@@ -36,7 +36,8 @@ class TcpProbeRunner:
     """Executor of the gossip core's TCP fallback probes."""
 
     def __init__(self, network: PeerNetwork, tell: Callable[[TcpProbeFinished], object]) -> None:
-        self._network, self._report = network, tell
+        self._network = network
+        self._report = tell
         self.tasks = TaskScope("gossip probes")
         network.serve(PROBE, self._on_probe)
 

@@ -46,8 +46,12 @@ class ApiCertificates:
         own_names: Callable[[], Sequence[str]],
         address_of: Callable[[NodeId], Address | None],
     ) -> None:
-        self._consensus, self._network, self._trust, self._vault = consensus, network, trust, vault
-        self._own_names, self._address_of = own_names, address_of
+        self._consensus = consensus
+        self._network = network
+        self._trust = trust
+        self._vault = vault
+        self._own_names = own_names
+        self._address_of = address_of
         network.serve(API_CERTIFICATE, self._on_certificate_request)
 
     @property

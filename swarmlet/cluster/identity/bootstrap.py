@@ -53,13 +53,15 @@ class ClusterBootstrapper:
     """Writes a new cluster's CA and tokens to an offline store, either empty or restored from a backup."""
 
     def __init__(self, store: Store, index: int) -> None:
-        self._store, self._replica = store, ClusterStateReplica(store)
+        self._store = store
+        self._replica = ClusterStateReplica(store)
         self.index = index
         """Log index of the last change."""
 
     def create_ca(self, directory: DataDirectory, name: str, now: float) -> None:
         """Create the first voter's identity, the data key, the root CA and the node's trust file."""
-        key, state = NodeKey.load_or_create(directory.path), self._replica.state
+        key = NodeKey.load_or_create(directory.path)
+        state = self._replica.state
         vault = Vault(key)
         # Rotating a restored data key rewrites objects, which would otherwise get placeholders for their texts.
         state.use_text_keys(partial(StateKeyring.load, vault))
@@ -115,7 +117,8 @@ def bootstrap_cluster(
         AlreadyMember: If the data directory is not blank.
     """
     with DataDirectory.open(data_dir, cluster, name) as directory, _blank_log(directory) as log:
-        store, now = Store(), time.time()
+        store = Store()
+        now = time.time()
         bootstrapper = ClusterBootstrapper(store, 0)
         bootstrapper.create_ca(directory, name, now)
         bootstrapper.create_settings(settings or {})

@@ -69,7 +69,10 @@ class CaController:
     """The controller for the cluster CA, node admission and join tokens."""
 
     def __init__(self, consensus: Consensus, vault: Vault, trust: TrustStore, clocks: VoterClocks) -> None:
-        self._consensus, self._vault, self._trust, self._clocks = consensus, vault, trust, clocks
+        self._consensus = consensus
+        self._vault = vault
+        self._trust = trust
+        self._clocks = clocks
         self._write_lock = asyncio.Lock()
 
     @property
@@ -147,7 +150,8 @@ class CaController:
         return not self._is_rotating(observed())
 
     def _is_rotating(self, observed: ObservedState) -> bool:
-        state, root = self._state, signing_root(self._state)
+        state = self._state
+        root = signing_root(self._state)
         # A joining host refuses a voter whose certificate is not from the root in its token.
         lagging = (node for node, used in state.tables[NODE_CERTIFICATES].objects.items() if used.value.root != root.id)
         voters = (node for node in lagging if state.role_of(node) is NodeRole.VOTER)
@@ -176,7 +180,8 @@ class CaController:
 
     async def on_renewal(self, sender: NodeId, request: RenewalRequest) -> str:
         """Handle a `RenewalRequest` by issuing a new certificate or recording the current one."""
-        now, identity = self._clocks.now(), self._trust.current.identities.get(sender)
+        now = self._clocks.now()
+        identity = self._trust.current.identities.get(sender)
         if identity is None or identity.is_removed or identity.keys != request.keys:
             raise CaOperationRefused(f"the cluster knows no node {sender} with these keys")
         root = signing_root(self._state)

@@ -43,7 +43,10 @@ class TrustBundleSync:
     def __init__(
         self, trust: TrustStore, consensus: Consensus, network: PeerNetwork, lineage: Callable[[], LogLineage]
     ) -> None:
-        self._trust, self._consensus, self._network, self._lineage = trust, consensus, network, lineage
+        self._trust = trust
+        self._consensus = consensus
+        self._network = network
+        self._lineage = lineage
         network.serve(FETCH_TRUST, self._on_trust_request)
 
     async def run(self) -> None:

@@ -31,8 +31,10 @@ from swarmlet.model.frozen import decode, encode
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import API_PORT, PEER_PORT, Address, NodeId
 
-GREETING_TIMEOUT_S, RESPONSE_TIMEOUT_S = 3.0, 10.0
-GREETING_BYTES_MAX, RESPONSE_BYTES_MAX = 64 * 1024, 8 * 1024 * 1024
+GREETING_TIMEOUT_S = 3.0
+RESPONSE_TIMEOUT_S = 10.0
+GREETING_BYTES_MAX = 64 * 1024
+RESPONSE_BYTES_MAX = 8 * 1024 * 1024
 REFERRALS_MAX = 7
 T = TypeVar("T")
 
@@ -46,7 +48,8 @@ class JoinClient:
 
     def __init__(self, addresses: Sequence[Address], anchor: ParsedJoinToken | TrustBundle) -> None:
         """Create a client that authenticates the cluster with `anchor`, a join token or a trust bundle."""
-        self._addresses, self._anchor = list(dict.fromkeys(addresses)), anchor
+        self._addresses = list(dict.fromkeys(addresses))
+        self._anchor = anchor
         self._addresses_max = len(self._addresses) + REFERRALS_MAX
         self.voters: dict[NodeId, Address] = {}
         """The voters that sent a valid greeting."""
@@ -60,7 +63,8 @@ class JoinClient:
         return await self._try_addresses(partial(self._join_at, cluster, request, key))
 
     async def _try_addresses(self, ask: Callable[[Address], Awaitable[T]]) -> T:
-        refusals, failures = [], []
+        refusals = []
+        failures = []
         for address in self._addresses:  # referrals extend the list during iteration
             try:
                 return await ask(address)

@@ -51,8 +51,12 @@ class JoinServer:
         audit: AuditLog,
         address_of: Callable[[NodeId], Address | None],
     ) -> None:
-        self._cluster, self._key, self._trust = cluster, key, trust
-        self._authority, self._audit, self._address_of = authority, audit, address_of
+        self._cluster = cluster
+        self._key = key
+        self._trust = trust
+        self._authority = authority
+        self._audit = audit
+        self._address_of = address_of
         self._context = lru_cache(maxsize=1)(create_join_tls_context)
         self.on_download: Callable[[JoinStream, bytes, bytes, str], Awaitable[None]] | None = None
         """Handler for a release download, given the request, the greeting and the source. It sets its deadline."""
@@ -82,7 +86,8 @@ class JoinServer:
             await stream.wait_closed()
 
     def _greeting(self) -> JoinGreeting:
-        trust, trusted = self._trust, self._trust.current
+        trust = self._trust
+        trusted = self._trust.current
         others = () if parse_node_certificate(trust.certificate).role is NodeRole.VOTER else trusted.identities
         voters = (self._address_of(node) for node in others if trusted.role_of(node) is NodeRole.VOTER)
         return JoinGreeting(
@@ -117,7 +122,8 @@ class JoinServer:
 
     def _sign_for_recovery(self, request: JoinRequest) -> str:
         """Issue a member's certificate after `cluster ca recover`, however long ago its old one expired."""
-        recovery, member = self._trust.bundle.recovery, find_rejoining_member(request, self._trust.current)
+        recovery = self._trust.bundle.recovery
+        member = find_rejoining_member(request, self._trust.current)
         if member is None or recovery is None or time.time() > recovery.until or recovery.root not in self._trust.roots:
             return ""
         private_key = self._key.unwrap(RECOVERY_PURPOSE, b64decode(recovery.wrapped_key))

@@ -28,7 +28,8 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.authority import NODE_CERTIFICATES, CertificateInUse
 from swarmlet.model.ids import Address, NodeId
 
-PAUSE_FIRST_S, PAUSE_MAX_S = 2.0, 15.0
+PAUSE_FIRST_S = 2.0
+PAUSE_MAX_S = 15.0
 """Initial and maximum delay between rejoin attempts while there is no leader."""
 REJOIN_PEERS_MAX = 3
 
@@ -47,8 +48,12 @@ class CertificateRenewer:
         network: PeerNetwork,
         peers: Callable[[], Sequence[Address]],
     ) -> None:
-        self._cluster, self._key, self._trust = cluster, key, trust
-        self._consensus, self._network, self._peers = consensus, network, peers
+        self._cluster = cluster
+        self._key = key
+        self._trust = trust
+        self._consensus = consensus
+        self._network = network
+        self._peers = peers
         self._read = lru_cache(maxsize=1)(parse_node_certificate)
         self._is_certain = False
         self._failure = self._refusal = ""
@@ -60,16 +65,20 @@ class CertificateRenewer:
 
     async def run(self) -> None:
         """Renew the certificate when due, and rejoin when out of contact, until cancelled."""
-        asked_at, pause_s = time.monotonic(), PAUSE_FIRST_S
+        asked_at = time.monotonic()
+        pause_s = PAUSE_FIRST_S
         while True:
             await sleep_until_next_interval(POLL_INTERVAL_S)
             is_in_touch = await self._renew()
             certificate = self.current_certificate
             if is_in_touch and certificate.is_valid_at(time.time()):
-                asked_at, pause_s, self._refusal = time.monotonic(), PAUSE_FIRST_S, ""
+                asked_at = time.monotonic()
+                pause_s = PAUSE_FIRST_S
+                self._refusal = ""
             elif time.monotonic() >= asked_at + pause_s:
                 await self._rejoin(certificate)
-                asked_at, pause_s = time.monotonic(), min(2 * pause_s, PAUSE_MAX_S)
+                asked_at = time.monotonic()
+                pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
     def problems(self) -> list[str]:
         """Return status messages about a refused or overdue renewal."""
@@ -105,12 +114,14 @@ class CertificateRenewer:
 
         After most clocks were far ahead for a while, all new certificates are not yet valid and no node can connect.
         """
-        former, now = self._trust.bundle.former_certificate, time.time()
+        former = self._trust.bundle.former_certificate
+        now = time.time()
         if former and not self.current_certificate.is_valid_at(now) and parse_node_certificate(former).is_valid_at(now):
             self._install_certificate(former)
 
     def _needs_request(self) -> bool:
-        state, certificate = self._consensus.replica.state, self.current_certificate
+        state = self._consensus.replica.state
+        certificate = self.current_certificate
         if is_renewal_due(certificate, self._trust.current, signing_root(state).id, time.time()):
             return True
         recorded = state.tables[NODE_CERTIFICATES].objects.get(certificate.node)
@@ -128,7 +139,8 @@ class CertificateRenewer:
         request = JoinRequest(node=certificate.node, name=certificate.name, keys=self._key.public, has_log=True)
         try:
             bundle = await client.join(self._cluster, request, self._key)
-            self._refusal, self._is_certain = "", False
+            self._refusal = ""
+            self._is_certain = False
             self._trust.adopt_newer_bundle(bundle)
             if is_renewal_due(
                 certificate, bundle.trusted_nodes, parse_node_certificate(bundle.certificate).root, time.time()
@@ -140,7 +152,8 @@ class CertificateRenewer:
             self._trust.set_reported_removed(True)
             log.error("node_removed")
         except JoinUnanswered as error:
-            self._failure, self._refusal = str(error), ""
+            self._failure = str(error)
+            self._refusal = ""
         except SwarmletError as error:
             self._refusal = f"this node can't obtain a certificate: {error}"
             log.warning("certificate_refused", problem=str(error))

@@ -51,7 +51,8 @@ class TrustStore:
 
     def replace_bundle(self, bundle: TrustBundle) -> None:
         """Replace the trust bundle and notify listeners."""
-        self.bundle, self.current = bundle, bundle.trusted_nodes
+        self.bundle = bundle
+        self.current = bundle.trusted_nodes
         self.changed.notify()
 
     def adopt_newer_bundle(self, remote: TrustBundle) -> None:
@@ -98,7 +99,8 @@ class TrustStore:
                 bundle = self.bundle
                 try:
                     await asyncio.to_thread(save_trust_bundle, self._data_dir, bundle)
-                    self._saved, self._failure = bundle, ""
+                    self._saved = bundle
+                    self._failure = ""
                 except BadTrustFile as error:
                     self._failure = str(error)
                     await asyncio.sleep(SAVE_RETRY_S)

@@ -33,7 +33,8 @@ VALID_FROM = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 VALID_UNTIL = datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
 DAY_S = 86_400.0
 CERTIFICATE_LIFETIME_S = 30 * DAY_S
-RENEW_AFTER_S, ALARM_AFTER_S = CERTIFICATE_LIFETIME_S / 3, 2 * CERTIFICATE_LIFETIME_S / 3
+RENEW_AFTER_S = CERTIFICATE_LIFETIME_S / 3
+ALARM_AFTER_S = 2 * CERTIFICATE_LIFETIME_S / 3
 CLOCK_SKEW_S = 2 * DAY_S
 """Certificates are backdated by this much to tolerate clock skew."""
 CLIENT_URI_PREFIX = "swarmlet:client:"
@@ -42,7 +43,8 @@ NO_HOST = "invalid"
 ROOT_ID_DIGITS = 12
 CROSS_SIGNED_MAX = 4
 """Number of CA rotations that a node can miss and still catch up."""
-SERVER, CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
+SERVER = ExtendedKeyUsageOID.SERVER_AUTH
+CLIENT = ExtendedKeyUsageOID.CLIENT_AUTH
 
 
 class UntrustedCertificate(SwarmletError):
@@ -74,8 +76,11 @@ class ClusterCa:
     """A root CA with its private key. It issues PEM chains: the new certificate, then the cross-signed roots."""
 
     def __init__(self, certificate: str, private_key: bytes, cross_signed: Sequence[str] = ()) -> None:
-        self.certificate, self.private_key, self.cross_signed = certificate, private_key, tuple(cross_signed)
-        self._root, self._key = x509.load_pem_x509_certificate(certificate.encode()), parse_private_key(private_key)
+        self.certificate = certificate
+        self.private_key = private_key
+        self.cross_signed = tuple(cross_signed)
+        self._root = x509.load_pem_x509_certificate(certificate.encode())
+        self._key = parse_private_key(private_key)
         self.id = _root_id(self._root.subject)
 
     @classmethod

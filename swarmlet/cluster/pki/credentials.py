@@ -14,7 +14,8 @@ class NodeCredentials(PeerTlsContexts):
     """The mTLS contexts built from a node's key and trust bundle."""
 
     def __init__(self, key: NodeKey, bundle: TrustBundle) -> None:
-        self._key, self._bundle = key, bundle
+        self._key = key
+        self._bundle = bundle
         super().__init__(*self._pem())
 
     def renew(self, bundle: TrustBundle) -> bool:

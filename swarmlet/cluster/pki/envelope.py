@@ -20,7 +20,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from swarmlet.cluster.pki.node_key import HPKE_SUITE
 from swarmlet.errors import SwarmletError
 
-KEY_BYTES, NONCE_BYTES, TAG_BYTES, FINGERPRINT_BYTES = 32, 12, 16, 32
+KEY_BYTES = 32
+NONCE_BYTES = 12
+TAG_BYTES = 16
+FINGERPRINT_BYTES = 32
 
 
 class BadEnvelope(SwarmletError):

@@ -78,7 +78,8 @@ def parse_certificate_chain(certificates_pem: bytes, key: ServerKey) -> Certific
         load_chain_from_memory(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pem + key_pem(key))
     except ssl.SSLError as error:
         raise CertificateRefused(f"the certificate can't be served: {error.reason or error}") from error
-    valid_from, expires_at = leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp()
+    valid_from = leaf.not_valid_before_utc.timestamp()
+    expires_at = leaf.not_valid_after_utc.timestamp()
     return CertificateChain(pem.decode(), names, _issuer(leaf), valid_from, expires_at)
 
 

@@ -24,7 +24,8 @@ from swarmlet.model.token_formats import JOIN_TOKEN_PREFIX
 from swarmlet.model.transaction import Versioned
 
 PREFIX = JOIN_TOKEN_PREFIX + "1"
-SECRET_BYTES, ID_DIGITS = 16, 12
+SECRET_BYTES = 16
+ID_DIGITS = 12
 TOKENS_MAX = 1_000
 
 
@@ -64,7 +65,8 @@ def create_join_token(state: ClusterState, terms: JoinTokenOptions, now: float) 
     """Create a join token, and return its text and the object to store. Raises `CaOperationRefused`."""
     if len(state.tables[JOIN_TOKENS].objects) >= TOKENS_MAX:
         raise CaOperationRefused(f"the cluster has {TOKENS_MAX} join tokens: create fewer, with more --uses each")
-    root, secret = signing_root(state), secrets.token_hex(SECRET_BYTES)
+    root = signing_root(state)
+    secret = secrets.token_hex(SECRET_BYTES)
     if is_root_compromised(state, root):
         raise CaOperationRefused("the CA is being rotated, which would end the new token: try again in a moment")
     stored = JoinToken(
@@ -100,7 +102,8 @@ def token_rejection_reason(token: JoinToken, state: ClusterState, trusted: Trust
 
 def list_valid_tokens(state: ClusterState, now: float) -> set[str]:
     """Return the ids of the join tokens that a host could still use."""
-    trusted, tokens = TrustedNodes.from_state(state), state.tables[JOIN_TOKENS].objects
+    trusted = TrustedNodes.from_state(state)
+    tokens = state.tables[JOIN_TOKENS].objects
     return {id_ for id_, token in tokens.items() if not token_rejection_reason(token.value, state, trusted, now)}
 
 

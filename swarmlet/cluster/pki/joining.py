@@ -168,7 +168,8 @@ def build_join_transaction(state: ClusterState, vault: Vault, request: JoinReque
     Raises `JoinRefused`.
     """
     trusted = TrustedNodes.from_state(state)
-    member, token = find_rejoining_member(request, trusted), find_join_token(state, request.secret)
+    member = find_rejoining_member(request, trusted)
+    token = find_join_token(state, request.secret)
     if member is None and request.has_log:
         raise JoinRefused(f"node {request.name} has a Raft log but is not a member of this cluster: {REJOIN_HINT}")
     if member is not None and not request.secret:
@@ -185,7 +186,8 @@ def build_join_transaction(state: ClusterState, vault: Vault, request: JoinReque
     transaction = token.build_update(f"node {request.name} joins", used_by=(*token.value.used_by, request.node))
     transaction = transaction.merge(build_write(in_use, state.tables[NODE_CERTIFICATES].objects.get(request.node)))
     if member is None:
-        role, labels = token.value.role, token.value.labels
+        role = token.value.role
+        labels = token.value.labels
         new = NodeIdentity(
             node=request.node,
             name=request.name,

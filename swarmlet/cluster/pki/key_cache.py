@@ -24,7 +24,9 @@ class KeyCache:
     """Key material by name, kept in one file."""
 
     def __init__(self, path: Path, key: NodeKey) -> None:
-        self._path, self._key, self._saving = path, key, asyncio.Lock()
+        self._path = path
+        self._key = key
+        self._saving = asyncio.Lock()
         self.entries: Mapping[str, bytes] = {}
         try:
             if strict_paths.exists(path):

@@ -39,7 +39,8 @@ class NodeKey:
     """A node's signing and wrapping keys, and the keys derived from them."""
 
     def __init__(self, signing: ec.EllipticCurvePrivateKey, wrapping: X25519PrivateKey) -> None:
-        self.signing, self.wrapping = signing, wrapping
+        self.signing = signing
+        self.wrapping = wrapping
         seed = hmac.digest(wrapping.private_bytes_raw(), _label("relays"), "sha512")
         self.relay = ec.derive_private_key(int.from_bytes(seed) % (CURVE.group_order - 1) + 1, CURVE)
         """The derived TLS key for relays (FIPS 186-5, A.2.1)."""

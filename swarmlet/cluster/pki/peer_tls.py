@@ -15,7 +15,8 @@ from swarmlet.cluster.pki.peer_gate import PeerAuthorizer, PeerRejection
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 
-ALPN_RPC, ALPN_RELAY = "swarmlet-calls", "swarmlet-relays"
+ALPN_RPC = "swarmlet-calls"
+ALPN_RELAY = "swarmlet-relays"
 """ALPN protocol names (RFC 7301). The `mux` handshake then negotiates a version."""
 OFFERED = "-offered"
 """Appended to either name if the dialling side serves (`transport.offers`)."""
@@ -134,7 +135,8 @@ def extract_signing_key(certificate_der: bytes) -> str:
 
 def _der_value(der: bytes) -> tuple[bytes, bytes]:
     """Split DER data into the content of its first value and the remaining bytes."""
-    length, start = int.from_bytes(der[1:2]), 2
+    length = int.from_bytes(der[1:2])
+    start = 2
     if length & 0x80:
         start += length & 0x7F
         length = int.from_bytes(der[2:start])

@@ -117,9 +117,11 @@ class Vault:
         """
         if not self.is_ready(state):
             raise NoDataKey
-        usable, holders = self._usable_keys(state), _holders(state)
+        usable = self._usable_keys(state)
+        holders = _holders(state)
         if usable and usable[0].holders <= holders.names:
-            stored, key = usable[0], self._plaintext_keys[usable[0].id]
+            stored = usable[0]
+            key = self._plaintext_keys[usable[0].id]
         else:
             stored, key = _generate_data_key()
         step = build_write(holders.wrap_key(stored, key), _keys(state).get(stored.id))
@@ -182,7 +184,9 @@ class Vault:
 
     def plan_key_maintenance(self, state: ClusterState) -> Transaction | None:
         """Return the leader's next data key maintenance step (rotate, wrap, re-encrypt or delete), or None."""
-        keys, usable, holders = _keys(state), self._usable_keys(state), _holders(state)
+        keys = _keys(state)
+        usable = self._usable_keys(state)
+        holders = _holders(state)
         if not keys or not self.is_data_key_holder(state) or (not usable and self.is_awaiting_data_key(state)):
             return None
         if not usable or not usable[0].holders <= holders.names:

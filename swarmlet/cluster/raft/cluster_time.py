@@ -58,7 +58,8 @@ class ClusterTime:
 
     def begin_term(self) -> None:
         """Force a new comparison because the leader has changed."""
-        self._compare_at, self._unheard_since = -inf, None
+        self._compare_at = -inf
+        self._unheard_since = None
 
     def compare(self, others_ahead_s: Collection[float], voters: int, wall: float, monotonic: float) -> bool:
         """Update the correction from the voters' clock offsets. Return False if too few have responded yet.
@@ -76,7 +77,8 @@ class ClusterTime:
             )
 
         if len(clocks) >= majority(voters):
-            chosen_s, self._unheard_since = max(clocks, key=weight), None
+            chosen_s = max(clocks, key=weight)
+            self._unheard_since = None
         else:
             self._unheard_since = monotonic if self._unheard_since is None else self._unheard_since
             if monotonic - self._unheard_since < MAJORITY_TIMEOUT_S:

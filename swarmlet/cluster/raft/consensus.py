@@ -46,7 +46,8 @@ from swarmlet.model.voting import MembershipChange
 
 STARTUP_CATCH_UP_S = 3.0
 """How long after a start reads wait for a leader; longer than an election. Without a quorum no more can be learned."""
-FIRST_PAUSE_S, PAUSE_MAX_S = 0.25, 5.0
+FIRST_PAUSE_S = 0.25
+PAUSE_MAX_S = 5.0
 """Bounds of the exponential backoff between attempts to reopen a failed disk."""
 ROUND_TRIP_REFRESH_S = 0.25
 
@@ -80,7 +81,10 @@ class Consensus:
         self.encrypt_texts: Callable[[Transaction], Awaitable[Transaction]] | None = None
         """Returns the stored form of each submitted transaction. An agent sets it (`workloads.encryption.commits`)."""
         self.quota = StoreQuota()
-        self._settings, self._storage, self._network, self._rng = settings, storage, network, rng
+        self._settings = settings
+        self._storage = storage
+        self._network = network
+        self._rng = rng
         self._failure: BaseException | None = None
         """The error that has stopped, or is about to stop, the core."""
         self._alarm = DeadlineTimer()
@@ -100,7 +104,8 @@ class Consensus:
         self._logs = RaftMessageFilter(storage)
         self.machine = StateMachine(restored.snapshot, self._requests.on_applied)
         self.machine.apply(entry for entry in restored.entries if entry.index <= restored.commit_index)
-        self.replica, self.applied = self.machine.replica, self.machine.applied
+        self.replica = self.machine.replica
+        self.applied = self.machine.applied
         self.snapshots = SnapshotManager(self.machine, snapshot_every, self._stage, self._compact)
         self.leader_calls = LeaderClient(node_id, network, lambda: self.leader_id)
         self.raft = Raft(node_id, settings, restored, rng, time.monotonic())
@@ -225,7 +230,8 @@ class Consensus:
 
     async def _apply_own_log(self) -> None:
         """Apply the persisted log directly, since a sole voter can't elect itself without writing."""
-        log, step = self.raft.log, self._settings.apply_entries_max
+        log = self.raft.log
+        step = self._settings.apply_entries_max
         for first in range(max(self.applied_index, log.base_index) + 1, log.persisted_index + 1, step):
             self.machine.apply(log.slice(first, min(first + step - 1, log.persisted_index)))
             await asyncio.sleep(0)
@@ -244,12 +250,14 @@ class Consensus:
                 log.info("disk_still_failing", error=str(error), retry_s=pause_s)
 
     def _restart_core(self, restored: RestoredState) -> None:
-        snapshot, machine = restored.snapshot, self.machine
+        snapshot = restored.snapshot
+        machine = self.machine
         if snapshot is not None and machine.received is None:
             machine.receive_snapshot(snapshot)
         self._logs.reload_lineage()
         self.raft = Raft(self.node_id, self._settings, restored, self._rng, time.monotonic())
-        self._failure, self._is_suspended = None, False
+        self._failure = None
+        self._is_suspended = False
         log.info("disk_recovered", last_index=self.raft.last_index, term=self.raft.term)
         self._notify_role_change()
 

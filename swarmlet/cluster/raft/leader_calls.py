@@ -121,7 +121,9 @@ class LeaderClient:
     """
 
     def __init__(self, node_id: NodeId, network: PeerNetwork, leader: Callable[[], NodeId | None]) -> None:
-        self._node_id, self._network, self._leader = node_id, network, leader
+        self._node_id = node_id
+        self._network = network
+        self._leader = leader
         self._changed = ChangeSignal()
         self._pending: dict[asyncio.Future[Any], float] = {}
         """The attempts in progress and their deadlines."""

@@ -26,7 +26,8 @@ class ReplicationProgressRpc:
     """The client and server of the RPC that returns replication progress."""
 
     def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
-        self._consensus, self._network = consensus, network
+        self._consensus = consensus
+        self._network = network
         network.serve(LOG_POSITIONS, self._on_call)
 
     async def fetch(self) -> LogPositions | None:

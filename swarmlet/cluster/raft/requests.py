@@ -63,7 +63,9 @@ class PendingRaftRequests:
 
     def take_batch(self) -> list[Propose]:
         """Empty the batch and return the proposals that are still awaited."""
-        gathered, self._gathered, self._gathered_bytes = self._gathered, [], 0
+        gathered = self._gathered
+        self._gathered = []
+        self._gathered_bytes = 0
         abandoned = [proposal.request for proposal in gathered if self._proposed[proposal.request].result.done()]
         for request in abandoned:
             del self._proposed[request]
@@ -112,7 +114,8 @@ class PendingRaftRequests:
         """Fail all pending requests because the core has stopped."""
         proposals = (*self._proposed.values(), *self._in_log.values())
         waiting: list[asyncio.Future[Any]] = [*(proposal.result for proposal in proposals), *self._reading.values()]
-        self._gathered, self._gathered_bytes = [], 0
+        self._gathered = []
+        self._gathered_bytes = 0
         for unanswered in (self._proposed, self._in_log, self._reading):
             unanswered.clear()
         for result in waiting:

@@ -73,7 +73,8 @@ async def encode_snapshot_incrementally(
             steps.end()
             await stage(index, staged, parts[staged:])
             steps.begin()
-            staged, waiting_bytes = len(parts), 0
+            staged = len(parts)
+            waiting_bytes = 0
         else:
             await steps.yield_to_loop(PACKING_SHARE)
     if 0 < staged < len(parts):
@@ -99,7 +100,10 @@ class SnapshotManager:
         self, machine: StateMachine, every: int, stage: StageChunks, compact: Callable[[CompactLog], None]
     ) -> None:
         """Create the manager. A snapshot is due after `every` entries; `compact` hands it to Raft."""
-        self._machine, self._every, self._stage, self._compact = machine, every, stage, compact
+        self._machine = machine
+        self._every = every
+        self._stage = stage
+        self._compact = compact
         self.taken = self.installed = 0
         self.longest_step_s = 0.0
         """The longest time that one step has blocked the event loop."""
@@ -129,8 +133,11 @@ class SnapshotManager:
         return entries >= self._every or machine.bytes_since_snapshot >= SNAPSHOT_AFTER_BYTES or machine.is_snapshot_due
 
     async def _take(self) -> None:
-        machine, steps = self._machine, EventLoopPacer()
-        index, view, epoch = machine.applied_index, machine.store.view(), machine.epoch
+        machine = self._machine
+        steps = EventLoopPacer()
+        index = machine.applied_index
+        view = machine.store.view()
+        epoch = machine.epoch
         data = await encode_snapshot_incrementally(view, index, self._stage, steps)
         if machine.epoch != epoch:
             return  # the state was replaced meanwhile, so this snapshot is obsolete

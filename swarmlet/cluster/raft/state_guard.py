@@ -39,7 +39,9 @@ class StateDivergenceGuard:
     """The background task that detects diverged replicas and repairs this node's state."""
 
     def __init__(self, consensus: Consensus, membership: Memberlist, transfer: StateTransfer) -> None:
-        self._consensus, self._membership, self._transfer = consensus, membership, transfer
+        self._consensus = consensus
+        self._membership = membership
+        self._transfer = transfer
         self._comparison = StateHashComparison()
         self._own: StateDivergence | None = None
         """The last divergence found in this node's own state."""
@@ -70,7 +72,8 @@ class StateDivergenceGuard:
 
     async def run(self) -> None:
         """Publish and compare state hashes until cancelled, repairing this node's state if needed."""
-        consensus, membership = self._consensus, self._membership
+        consensus = self._consensus
+        membership = self._membership
         signals = (
             consensus.applied,
             consensus.role_changed,
@@ -115,7 +118,8 @@ class StateDivergenceGuard:
         self._report(before)
         machine = self._consensus.machine
         if (divergence := self._comparison.wrong.get(self._consensus.node_id)) is not None:
-            self._own, machine.is_diverged = divergence, True
+            self._own = divergence
+            machine.is_diverged = True
         # A detected divergence stands until the state is replaced, even after its checkpoints expire.
         if machine.is_diverged and self._own is not None and time.monotonic() >= self._next_attempt_at:
             await self._heal(self._own)

@@ -107,7 +107,9 @@ class StateMachine:
 
     def install_snapshot(self, snapshot: Snapshot, store: Store) -> None:
         """Replace the state with a decoded snapshot and apply the buffered entries."""
-        waiting, self._waiting, self.received = self._waiting, [], None
+        waiting = self._waiting
+        self._waiting = []
+        self.received = None
         self._replace(store, snapshot.last_index)
         self.replica.reset(store)
         self.snapshot_taken(snapshot.last_index)
@@ -133,7 +135,8 @@ class StateMachine:
             self._notify_progress()
 
     def _replace(self, store: Store, index: int) -> None:
-        self.store, self.applied_index = store, index
+        self.store = store
+        self.applied_index = index
         self.epoch += 1
         self.trail.clear()
         self.is_diverged = False
@@ -170,7 +173,8 @@ class ClusterStateReplica:
 
     def advance_to(self, store: Store) -> None:
         """Update the view from a later store of the same history. Unchanged objects keep their identity."""
-        state, before = self.state, self.state.revision
+        state = self.state
+        before = self.state.revision
         keys = [prefix + name for prefix, table in state.tables.items() for name in table.objects]
         for key in (*keys, *state.unreadable):
             if store.get(key) is None:

@@ -25,7 +25,8 @@ class StateRefresh:
     """The background task that polls the leader's state while the local disk has failed."""
 
     def __init__(self, consensus: Consensus, transfer: StateTransfer) -> None:
-        self._consensus, self._transfer = consensus, transfer
+        self._consensus = consensus
+        self._transfer = transfer
 
     async def run(self) -> None:
         """Refresh the state whenever this node can't participate in Raft, until cancelled."""

@@ -50,7 +50,8 @@ class StateTransfer:
     """The client and server of the RPC that copies the whole store between nodes."""
 
     def __init__(self, consensus: Consensus, network: PeerNetwork) -> None:
-        self._consensus, self._network = consensus, network
+        self._consensus = consensus
+        self._network = network
         network.serve(STATE, self._serve_state)
 
     async def fetch(self, peer: NodeId, from_index: int) -> tuple[Store, int]:

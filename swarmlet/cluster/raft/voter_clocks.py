@@ -28,7 +28,9 @@ class VoterClocks:
 
     def __init__(self, consensus: Consensus, network: PeerNetwork, wall: Callable[[], float] = time.time) -> None:
         """Register the clock RPCs. `wall` reads this node's own clock."""
-        self._consensus, self._network, self._wall = consensus, network, wall
+        self._consensus = consensus
+        self._network = network
+        self._wall = wall
         self._time = ClusterTime(wall(), time.monotonic())
         self._leadership: tuple[int, NodeId | None] = (0, None)
         """The term and its leader."""
@@ -108,7 +110,8 @@ class VoterClocks:
         return self._time.is_comparison_due(self._wall(), time.monotonic())
 
     async def _compare(self) -> None:
-        before_s, ahead_s = self._time.correction_s, await self._poll_offsets_s()
+        before_s = self._time.correction_s
+        ahead_s = await self._poll_offsets_s()
         voters = len(self._consensus.raft.membership.voters)
         if not self._time.compare(ahead_s, voters, self._wall(), time.monotonic()):
             raise TimeoutError("a majority of voters has not reported its time yet")
@@ -125,7 +128,8 @@ class VoterClocks:
 
     async def fetch_clock_offsets_s(self) -> list[float]:
         """Return the clock offsets of the responding voters, or none if this process stalled meanwhile."""
-        began, others = time.monotonic(), self._consensus.raft.membership.voters - {self._consensus.node_id}
+        began = time.monotonic()
+        others = self._consensus.raft.membership.voters - {self._consensus.node_id}
         responses = await asyncio.gather(*map(self._fetch_offset_s, others))
         return (
             [offset_s for response in responses for offset_s in response]

@@ -86,7 +86,8 @@ class PeerRoute(Struct):
             self.checked_at = -inf
         if self.verified not in candidates:
             self.verified = None
-        self.candidates, self.liveness = candidates, liveness
+        self.candidates = candidates
+        self.liveness = liveness
 
     def is_check_due(self, now: float, *, may_be_indirect: bool) -> bool:
         """Return whether to check the peer's addresses now. There is no need without an alternative."""
@@ -99,7 +100,8 @@ class PeerRoute(Struct):
 
     def record_check(self, working: Address | None, now: float) -> None:
         """Record the best address that works, if any."""
-        self.checked_at, self.is_doubted = now, False
+        self.checked_at = now
+        self.is_doubted = False
         self.verified, self.failures = (working, 0) if working else (self.verified, self.failures + 1)
 
     def select(self, node: ObservedNode, *, may_be_indirect: bool) -> Address:

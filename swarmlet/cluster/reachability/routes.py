@@ -25,7 +25,9 @@ class RouteFinder:
     """The service that chooses routes, and offers connections to the peers while this node accepts none."""
 
     def __init__(self, network: PeerNetwork, membership: Memberlist, is_voter: Callable[[NodeId], bool]) -> None:
-        self._network, self._membership, self._is_voter = network, membership, is_voter
+        self._network = network
+        self._membership = membership
+        self._is_voter = is_voter
         self._routes: dict[NodeId, PeerRoute] = {}
         self._checking: set[NodeId] = set()
         membership.on_unanswered = self._doubt
@@ -38,7 +40,8 @@ class RouteFinder:
 
     def list_voters(self) -> list[NodeId]:
         """Return the other live voters, the nearest first."""
-        observed, own = self._membership.observed(), self._network.node_id
+        observed = self._membership.observed()
+        own = self._network.node_id
         alive = (node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE and node.id != own)
         voters = [node.id for node in alive if self._is_voter(node.id)]
         return sorted(voters, key=lambda voter: observed.distance_ms(own, voter))
@@ -62,9 +65,11 @@ class RouteFinder:
         membership = self._membership
         peers = {id_: node for id_, node in membership.observed().nodes.items() if id_ != self._network.node_id}
         self._routes = {id_: self._routes.get(id_) or PeerRoute() for id_ in peers}
-        due, offers = [], {}
+        due = []
+        offers = {}
         for id_, node in peers.items():
-            route, may_be_indirect = self._routes[id_], self._may_be_indirect(node)
+            route = self._routes[id_]
+            may_be_indirect = self._may_be_indirect(node)
             route.update(list_candidates(node, membership.seed_addresses.get(id_)), node.liveness)
             address = route.select(node, may_be_indirect=may_be_indirect)
             if address != node.route:

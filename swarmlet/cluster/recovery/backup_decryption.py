@@ -73,7 +73,8 @@ def _is_replaced(state: ClusterState, value: object) -> bool:
 
 def reencrypt_state_keys(state: ClusterState, head: BackupHeader, own: NodeKey) -> Transaction:
     """Build a transaction that encrypts a backup's plaintext state keys for the restoring node."""
-    vault, change = Vault(own), Transaction((), (), reason="import the state keys of a backup")
+    vault = Vault(own)
+    change = Transaction((), (), reason="import the state keys of a backup")
     for id_, stored in state.tables[STATE_KEYS].objects.items():
         if id_ in head.state_keys:
             data_key, secret = vault.encrypt_with_new_data_key(bytes.fromhex(head.state_keys[id_]))

@@ -24,7 +24,10 @@ from swarmlet.model.releases.versions import BACKUP_FORMAT
 
 MAGIC = b"SWLTBKUP"
 FRAME = struct.Struct(">BII")
-HEAD, PIECE, END, IMAGES = 1, 2, 3, 4
+HEAD = 1
+PIECE = 2
+END = 3
+IMAGES = 4
 PIECE_BYTES_MAX = 16 * 1024 * 1024
 JSON_BYTES_MAX = 64 * 1024
 DIGEST_BYTES = 32
@@ -66,7 +69,8 @@ class BackupEncoder:
     """Produces the bytes of a backup file: call `start`, then `add` for each chunk, then `finish`."""
 
     def __init__(self) -> None:
-        self._digest, self._size_bytes = hashlib.sha256(), 0
+        self._digest = hashlib.sha256()
+        self._size_bytes = 0
 
     def start(self, head: BackupHeader) -> bytes:
         """Return the beginning of the file."""
@@ -122,7 +126,8 @@ def _read_verified(file: BinaryIO, take: Take, take_images: Take) -> BackupHeade
     kind, content = _next_frame(file, digest)
     if kind != HEAD:
         raise BadBackup("it is damaged: its header is missing")
-    head, size_bytes = _parse_header(content), 0
+    head = _parse_header(content)
+    size_bytes = 0
     while (frame := _next_frame(file, digest))[0] in (PIECE, IMAGES):
         size_bytes += len(frame[1])
         (take if frame[0] == PIECE else take_images)(frame[1])

@@ -98,7 +98,8 @@ def recover_from_survivor(config: NodeLocation, confirmed: ConfirmCallback) -> N
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         finish_log_archiving(directory.raft_log)
         with closing(LogDatabase.open(directory.raft_log)) as database:
-            restored, node = database.load(), directory.node_id
+            restored = database.load()
+            node = directory.node_id
             if restored.snapshot is None and not restored.entries:
                 raise _no_state_error(config)
             store, voters = _replay_log(restored)
@@ -108,7 +109,8 @@ def recover_from_survivor(config: NodeLocation, confirmed: ConfirmCallback) -> N
                     "a node with that role; if none is left, `swarmlet cluster restore` a backup"
                 )
             if confirmed(_findings(node, restored, database.lineage, store, voters)):
-                (last_index, _), term = _last_entry(restored), restored.hard_state.term + 1
+                (last_index, _) = _last_entry(restored)
+                term = restored.hard_state.term + 1
                 membership = encode_membership(Membership(voters=frozenset({node})))
                 entries = [Entry(last_index + 1, term, EntryKind.MEMBERSHIP, membership)]
                 if listed := tuple(Delete(entry.key) for entry in store.scan(VOTERS)):
@@ -197,7 +199,8 @@ def discard_damaged_log(config: NodeLocation, confirmed: ConfirmCallback) -> Pat
                 f"{directory.raft_log} and its progress marker are both unreadable, so this node's votes and "
                 f"acknowledgements are unknown, and it can't rejoin under its id: {REJOIN}"
             )
-        last_index, term = max(progress.last_index, progress.lost_index), max(progress.term, progress.lost_term)
+        last_index = max(progress.last_index, progress.lost_index)
+        term = max(progress.term, progress.lost_term)
         findings = [
             f"this node had acknowledged the log up to entry {last_index}, and was in term {term}",
             (
@@ -307,7 +310,8 @@ def recover_certificates(config: NodeLocation, now: float) -> float:
             raise _no_state_error(config)
         with closing(LogDatabase.open(directory.raft_log)) as database:
             state = ClusterStateReplica(_replay_log(database.load())[0]).state
-        trusted, key = TrustedNodes.from_state(state), NodeKey.load_or_create(directory.path)
+        trusted = TrustedNodes.from_state(state)
+        key = NodeKey.load_or_create(directory.path)
         if trusted.role_of(directory.node_id) is not NodeRole.VOTER:
             raise RecoveryRefused(f"node {config.name} is not a voter, so it has no signing key: run this on a voter")
         signer = load_signing_ca(state, Vault(key))

@@ -133,7 +133,8 @@ def encode_snapshot_chunks(
         size_bytes += len(stored.value)
         if size_bytes >= CHUNK_SIZE_BYTES or len(batch) >= OBJECTS_PER_CHUNK_MAX:
             yield encode(batch)
-            batch, size_bytes = [], 0
+            batch = []
+            size_bytes = 0
     if batch:
         yield encode(batch)
     remaining = iter(clients)

@@ -37,12 +37,14 @@ KEY_SIZE_BYTES_MAX = 512
 CLIENT_ID_SIZE_BYTES_MAX = 128
 """Maximum size of a client id. Every replica keeps ten thousand of them."""
 
-QUOTA_KEY, RAISE_QUOTA = SETTINGS + "store.size_max", f"{SET_COMMAND} store.size_max=SIZE"
+QUOTA_KEY = SETTINGS + "store.size_max"
+RAISE_QUOTA = f"{SET_COMMAND} store.size_max=SIZE"
 
 MIB = 1024 * 1024
 STORE_SIZE_BYTES_MAX = 512 * MIB
 """The default store quota. A node holds the data in memory twice: as objects and as a snapshot."""
-NEARLY_FULL_FRACTION, USER_DATA_FRACTION = 0.8, 0.875
+NEARLY_FULL_FRACTION = 0.8
+USER_DATA_FRACTION = 0.875
 """The fractions of the quota at which operators are warned, and at which the reserve begins."""
 
 
@@ -133,7 +135,8 @@ class StoreQuota:
         # A shrinking transaction may yet fail its comparisons, so its space is not offered to others.
         if growth_bytes <= 0 or all(operation.key == QUOTA_KEY for operation in transaction.operations):
             return 0
-        size_bytes, adds_user_data = store.size_bytes + self._reserved_bytes, _adds_user_data(store, transaction)
+        size_bytes = store.size_bytes + self._reserved_bytes
+        adds_user_data = _adds_user_data(store, transaction)
         allowed_bytes = self.user_bytes_max if adds_user_data else self.size_bytes_max
         if size_bytes + growth_bytes > allowed_bytes and (adds_user_data or not _is_status_change(store, transaction)):
             raise StoreFull(size_bytes, growth_bytes, allowed_bytes)
@@ -158,7 +161,8 @@ class StoreQuota:
 def _adds_user_data(store: Store, transaction: Transaction) -> bool:
     """Return whether a transaction is a deploy, which always writes its stack, or creates other data of a user."""
     for key, value in transaction.final_values().items():
-        kind, is_new = kind_of(key), not store.size_bytes_of(key)
+        kind = kind_of(key)
+        is_new = not store.size_bytes_of(key)
         if value is not None and (kind is None or kind.prefix == STACKS or (kind.is_user_data and is_new)):
             return True
     return False

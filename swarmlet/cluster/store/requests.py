@@ -38,7 +38,8 @@ class RequestDeduplicationTable:
     def copy(self) -> "RequestDeduplicationTable":
         """Return a shallow copy of the table."""
         copy = RequestDeduplicationTable(clients_max=self._clients_max)
-        copy.hash, copy._last = self.hash, self._last.copy()
+        copy.hash = self.hash
+        copy._last = self._last.copy()
         return copy
 
     def __len__(self) -> int:

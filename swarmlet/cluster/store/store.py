@@ -84,7 +84,8 @@ class Store:
     def apply(self, index: int, transaction: Transaction) -> TransactionResult:
         """Apply a committed transaction and return its result. `index` is its log index, which must increase."""
         assert index > self.applied_index, f"entry {index} comes after {self.applied_index} was applied"
-        self.applied_index, self.last_changes = index, []
+        self.applied_index = index
+        self.last_changes = []
         request = transaction.request
         if request is not None and (earlier := self._requests.earlier_result(request, self.revision)) is not None:
             return earlier
@@ -103,13 +104,15 @@ class Store:
                 return TransactionResult(
                     succeeded=False, revision=self.revision, failed=tuple(failed[:FAILED_COMPARES_MAX])
                 )
-        revision, changes = self.revision + 1, []
+        revision = self.revision + 1
+        changes = []
         for key, value in transaction.final_values().items():
             if value is not None or key in self._rows:
                 changes.append(Change(revision, key, value, transaction.reason))
                 self._write(key, value, revision)
         if changes:
-            self.revision, self.last_changes = revision, changes
+            self.revision = revision
+            self.last_changes = changes
             self._history.record(changes)
         return TransactionResult(succeeded=True, revision=self.revision)
 
@@ -195,7 +198,8 @@ class Store:
             self._put_row(stored.key, stored.value, stored.created_revision, stored.modified_revision)
 
     def _finish_restore(self, head: SnapshotHeader, clients: Iterable[ClientRow]) -> None:
-        self.revision, self.applied_index = head.revision, head.applied_index
+        self.revision = head.revision
+        self.applied_index = head.applied_index
         self._requests = RequestDeduplicationTable(clients)
         self._history = ChangeHistory(floor=head.revision)
 
@@ -263,7 +267,8 @@ class SnapshotLoader:
         if version != SNAPSHOT_FORMAT:
             raise UnreadableSnapshot(f"its format is {version!r}, this version knows {SNAPSHOT_FORMAT}")
         self._head = SnapshotHeader(*fields)
-        self._objects_left, self._clients_left = self._head.objects, self._head.clients
+        self._objects_left = self._head.objects
+        self._clients_left = self._head.clients
 
 
 def _typed(value: Any, kind: type[T]) -> T:

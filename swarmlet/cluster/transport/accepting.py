@@ -33,7 +33,8 @@ class Acceptor:
     def __init__(
         self, listener: socket.socket, on_accepted: Callable[[socket.socket, Any], None], batch_max: int = BATCH_MAX
     ) -> None:
-        self._listener, self._batch_max = listener, batch_max
+        self._listener = listener
+        self._batch_max = batch_max
         self._on_accepted = on_accepted
         self._loop = asyncio.get_running_loop()
         self._pause: asyncio.TimerHandle | None = None
@@ -94,7 +95,8 @@ async def peek_first_bytes(accepted: socket.socket, timeout_s: float) -> bytes:
 
 async def _until_readable(connection: socket.socket) -> None:
     """Wait until the socket has data or is closed."""
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
     loop.add_reader(connection, readable.set)
     try:
         await readable.wait()

@@ -70,7 +70,8 @@ class RemoteError(CallFailed):
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message or code)
-        self.code, self.message = code, message
+        self.code = code
+        self.message = message
 
 
 class MalformedMessage(RemoteError):

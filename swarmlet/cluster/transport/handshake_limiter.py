@@ -68,7 +68,8 @@ class HandshakeLimiter:
         if not is_member and not self._take_token(_network(host), now):
             return HandshakeAdmission(None)
         admitted = Handshake(host, is_member, now)
-        own_pool, evicted = self._pools.get(admitted.pool_key, {}), None
+        own_pool = self._pools.get(admitted.pool_key, {})
+        evicted = None
         is_full = len(own_pool) >= (MEMBER_HANDSHAKES_MAX if is_member else self._unknown_hosts_max)
         if is_full or not has_descriptor:
             pool = own_pool if is_full else self._fullest_pool(is_member)

@@ -21,7 +21,8 @@ class JoinStream:
     """A TLS connection that carries the length-prefixed messages of the join protocol."""
 
     def __init__(self, reader: asyncio.StreamReader, transport: asyncio.WriteTransport) -> None:
-        self._reader, self._transport = reader, transport
+        self._reader = reader
+        self._transport = transport
 
     @property
     def server_key(self) -> str:
@@ -70,7 +71,8 @@ def create_join_tls_context(chain_pem: bytes | None = None) -> ssl.SSLContext:
 @asynccontextmanager
 async def join_stream(to: Address | socket.socket, context: ssl.SSLContext) -> AsyncIterator[JoinStream]:
     """Open a join connection to an address, or serve one on an accepted socket. Raises `OSError`."""
-    loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
+    loop = asyncio.get_running_loop()
+    reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)
     if isinstance(to, Address):
         transport, _ = await loop.create_connection(lambda: protocol, *to, ssl=context)

@@ -42,8 +42,13 @@ class PeerLink:
         tunnels: Tunnels,
     ) -> None:
         """Create an unconnected link. `on_failed` is called for every failed dial."""
-        self._target, self._resolve, self._credentials, self._scope = target, resolve, credentials, scope
-        self._dial_limiter, self._report_failed, self._tunnels = turns, on_failed, tunnels
+        self._target = target
+        self._resolve = resolve
+        self._credentials = credentials
+        self._scope = scope
+        self._dial_limiter = turns
+        self._report_failed = on_failed
+        self._tunnels = tunnels
         self._redial = RedialPolicy(rng)
         self._closed = False
         self._loop = asyncio.get_running_loop()
@@ -159,7 +164,9 @@ class PeerLink:
 
     async def _select_path(self, address: Address) -> Address:
         """Return the peer's own address, or the entrance of a tunnel to it. Raises `NoConnection`."""
-        needs_detour, self._needs_detour, self.is_detour = self._needs_detour, False, False
+        needs_detour = self._needs_detour
+        self._needs_detour = False
+        self.is_detour = False
         if isinstance(self._target, Address):
             return address
         if address == NO_ADDRESS:

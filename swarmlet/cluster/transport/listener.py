@@ -116,7 +116,8 @@ class InboundConnection(ServedConnection):
 
     def __init__(self, listener: "PeerListener", accepted: socket.socket, handshake: Handshake) -> None:
         super().__init__(listener)
-        self.accepted, self.handshake = accepted, handshake
+        self.accepted = accepted
+        self.handshake = handshake
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Authorize the peer and hand the connection over."""
@@ -126,7 +127,8 @@ class InboundConnection(ServedConnection):
         except UnknownPeer:
             self.abort()
             return
-        self.peer, is_rpc = self.proof.node, self.proof.protocol == ALPN_RPC
+        self.peer = self.proof.node
+        is_rpc = self.proof.protocol == ALPN_RPC
         if (barred := self._listener.rejection_reason(self.proof)) is not None:
             self._reject(transport, says_why=barred is PeerRejection.REMOVED and is_rpc and not self.proof.is_offered)
         elif self.proof.is_offered:
@@ -161,8 +163,12 @@ class PeerListener:
         """Create an unbound listener. `on_peer` is told of every client, and `on_offer` takes offered connections."""
         self.listener: socket.socket | None = None
         """The listening socket, which the owner binds and sets once."""
-        self._credentials, self._budget = credentials, budget
-        self.handlers, self.scope, self.on_peer, self.on_offer = handlers, scope, on_peer, on_offer
+        self._credentials = credentials
+        self._budget = budget
+        self.handlers = handlers
+        self.scope = scope
+        self.on_peer = on_peer
+        self.on_offer = on_offer
         self._handshakes = HandshakeLimiter(budget.strangers.limit)
         self._handshaking: dict[Handshake, InboundConnection] = {}
         self._acceptor: Acceptor | None = None
@@ -253,7 +259,8 @@ class PeerListener:
             grant.release()
 
     def _on_accepted(self, accepted: socket.socket, source: tuple[str, int]) -> None:
-        now, host = asyncio.get_running_loop().time(), source[0].removeprefix(IPV4_MAPPED)
+        now = asyncio.get_running_loop().time()
+        host = source[0].removeprefix(IPV4_MAPPED)
         is_member = host in self.member_hosts or host in self._authenticated_hosts
         account = self._budget.peers if is_member else self._budget.strangers
         verdict = self._handshakes.begin(host, is_member, now, has_descriptor=account.used < account.limit)
@@ -327,7 +334,8 @@ class PeerListener:
 
     async def _take_over(self, connection: InboundConnection, *, is_relay: bool) -> None:
         """Run the server side of the mTLS handshake. Raises `OSError` or `UnknownPeer` for non-members."""
-        loop, accepted = asyncio.get_running_loop(), connection.accepted
+        loop = asyncio.get_running_loop()
+        accepted = connection.accepted
         if is_relay:  # it carries users' traffic, which must not decide the size of its buffers
             context = self._credentials.server_context
             tls = TlsTransport(connection, context, is_server=True, shutdown_timeout_s=SHUTDOWN_TIMEOUT_S)

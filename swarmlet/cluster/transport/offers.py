@@ -57,7 +57,10 @@ class ConnectionOffers:
         *,
         is_rpc: bool,
     ) -> None:
-        self._credentials, self._listener, self._scope, self._resolve = credentials, listener, scope, resolve
+        self._credentials = credentials
+        self._listener = listener
+        self._scope = scope
+        self._resolve = resolve
         self._is_rpc = is_rpc
         self._slots: dict[tuple[NodeId, int], asyncio.Task[None]] = {}
         self._dials = 0
@@ -72,7 +75,8 @@ class ConnectionOffers:
 
     async def _keep_offering(self, peer: NodeId, number: int) -> None:
         # The first slot finds out quickly that a peer is back. The others need not also dial it every second.
-        backoff, failures = Backoff(BACKOFF.initial_s, BACKOFF.max_s * (1 + number)), 0
+        backoff = Backoff(BACKOFF.initial_s, BACKOFF.max_s * (1 + number))
+        failures = 0
         while True:
             failures = 0 if await self._offer(peer) else failures + 1
             if failures:
@@ -80,7 +84,8 @@ class ConnectionOffers:
 
     async def _offer(self, peer: NodeId) -> bool:
         """Offer one connection and wait until it is spent. Return False if the peer did not keep it."""
-        address, credentials = self._resolve(peer), self._credentials
+        address = self._resolve(peer)
+        credentials = self._credentials
         if address is None or not address.host:
             return False
         connection = _OfferedConnection(self._listener, is_rpc=self._is_rpc)

@@ -110,10 +110,13 @@ class PeerNetwork:
     ) -> None:
         """Create the network. `budget` limits file descriptors and defaults to the usual Linux limit."""
         self.node_id = node_id
-        self._credentials, self._listen, self._resolve = credentials, listen, resolve
+        self._credentials = credentials
+        self._listen = listen
+        self._resolve = resolve
         self._budget = budget or ConnectionBudget.from_descriptor_limit(DEFAULT_DESCRIPTOR_LIMIT)
         self._rng = SystemRandom()
-        self._handlers, self._dial_limiter = RpcHandlers(), DialLimiter()
+        self._handlers = RpcHandlers()
+        self._dial_limiter = DialLimiter()
         self._scope = TaskScope("peers")
         self._links: dict[Target, PeerLink] = {}
         self._relays = RelayPool(credentials, self._scope, self._budget.relays.limit // IDLE_RELAYS_DIVISOR)
@@ -170,9 +173,13 @@ class PeerNetwork:
     @property
     def counters(self) -> PeerCounters:
         """The current connection and message statistics."""
-        counters, handlers, links = self._counters, self._handlers, self._links.values()
-        counters.notifies_failed, counters.violations = handlers.notifies_failed, handlers.violations
-        counters.links, counters.connected = len(links), sum(link.connection is not None for link in links)
+        counters = self._counters
+        handlers = self._handlers
+        links = self._links.values()
+        counters.notifies_failed = handlers.notifies_failed
+        counters.violations = handlers.violations
+        counters.links = len(links)
+        counters.connected = sum(link.connection is not None for link in links)
         return counters
 
     # Handlers
@@ -269,7 +276,8 @@ class PeerNetwork:
 
         Without `keep_open`, a connection that was opened for this call is closed unless another call uses it.
         """
-        is_temporary, link = not keep_open and address not in self._links, self._link(address)
+        is_temporary = not keep_open and address not in self._links
+        link = self._link(address)
         client = link.client()
         response = await self.call(address, rpc, request)
         if is_temporary and self._links.get(address) is link and not link.is_busy:
@@ -324,7 +332,8 @@ class PeerNetwork:
 
     async def is_at(self, node: NodeId, address: Address) -> bool:
         """Return whether a new connection to an address reaches this very node."""
-        probe, credentials = PeerProtocol(), self._credentials
+        probe = PeerProtocol()
+        credentials = self._credentials
         try:
             async with self._dial_limiter.acquire_slot():
                 await dial(node, address, credentials.context_for(ALPN_RPC), probe, credentials.check_rpc_peer)

@@ -10,7 +10,8 @@ from swarmlet.model.ids import Address
 
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 HEAD = struct.Struct("!12sBBH")
-LOCAL, PROXIED = 0x20, 0x21
+LOCAL = 0x20
+PROXIED = 0x21
 """Version 2 with the command: the sender's own connection, or one proxied for a client."""
 STREAM = 1
 FAMILIES = {socket.AF_INET: 1 << 4, socket.AF_INET6: 2 << 4}

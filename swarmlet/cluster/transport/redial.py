@@ -66,4 +66,6 @@ class RedialPolicy:
 
     def reset(self) -> None:
         """Clear all failure history."""
-        self._failures, self._retry_at, self._redials_left = 0, float("-inf"), 0
+        self._failures = 0
+        self._retry_at = float("-inf")
+        self._redials_left = 0

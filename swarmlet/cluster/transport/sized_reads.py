@@ -8,7 +8,8 @@ import asyncio
 from swarmlet._util.memory_budget import MemoryAccount, MemoryBudget
 from swarmlet.cluster.transport.tls_transport import TCP_TRANSPORT
 
-LARGE_READ_BYTES, SMALL_READ_BYTES = 256_000, 16 << 10
+LARGE_READ_BYTES = 256_000
+SMALL_READ_BYTES = 16 << 10
 _LARGE_BUFFER = memoryview(bytearray(LARGE_READ_BYTES))
 _SMALL_BUFFER = _LARGE_BUFFER[:SMALL_READ_BYTES]
 """All connections share these, because each read is copied before the next one starts."""

@@ -45,7 +45,8 @@ class CoarseTimeouts:
         self._timer = asyncio.get_running_loop().call_later(RESOLUTION_S, self._expire)
 
     def _expire(self) -> None:
-        now, self._timer = time.monotonic(), None
+        now = time.monotonic()
+        self._timer = None
         for task in [task for task, until in self._deadlines.items() if until <= now]:
             del self._deadlines[task]
             self._overdue.add(task)

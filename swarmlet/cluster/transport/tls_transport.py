@@ -33,7 +33,8 @@ STATE_BYTES = 24 << 10
 """What OpenSSL keeps for an established connection."""
 HANDSHAKE_BYTES = 56 << 10
 """What OpenSSL keeps during a handshake, apart from the peer's messages."""
-TCP_TRANSPORT, TLS_BYTES = "tcp_transport", "tls_bytes"
+TCP_TRANSPORT = "tcp_transport"
+TLS_BYTES = "tls_bytes"
 """The keys of `get_extra_info` for the underlying transport, and for the result of `measure_memory`."""
 
 

@@ -84,8 +84,11 @@ class Tunnels:
         scope: TaskScope,
     ) -> None:
         """`is_adjacent` tells whether a peer is reached without a tunnel. `own_port` is this agent's listener."""
-        self._duplex, self._is_adjacent, self._is_connected = duplex, is_adjacent, is_connected
-        self._own_port, self._scope = own_port, scope
+        self._duplex = duplex
+        self._is_adjacent = is_adjacent
+        self._is_connected = is_connected
+        self._own_port = own_port
+        self._scope = scope
         self.list_gateways: Callable[[], list[NodeId]] = list
         """Returns the nodes that forward tunnels, the best first."""
         self.is_alive: Callable[[NodeId], bool] = lambda _node: False
@@ -137,7 +140,9 @@ class Tunnels:
     async def deliver(self, _sender: NodeId, _request: None, channel: Channel) -> None:
         """Connect a tunnel to this agent's own peer port."""
         host, port = self._own_port()
-        host, local = LOOPBACK if host in ("0.0.0.0", "::") else host, _SocketChannel()  # nosec B104 # binds nothing
+        # nosec B104 # binds nothing
+        host = LOOPBACK if host in ("0.0.0.0", "::") else host
+        local = _SocketChannel()
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         with socket.socket(family) as local.connection, suppress(EOFError, OSError):
             local.connection.setblocking(False)

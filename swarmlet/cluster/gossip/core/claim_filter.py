@@ -50,7 +50,9 @@ class UnauthorizedGossipFilter(GossipComponent):
         self, shared: SharedGossipState, signers: NodeSignatures, records: RecordStore, sender: NodeId
     ) -> None:
         super().__init__(shared)
-        self._signers, self._records, self._sender = signers, records, sender
+        self._signers = signers
+        self._records = records
+        self._sender = sender
         self._sender_is_voter = signers.is_voter(sender)
         self._checks_left = SIGNATURE_CHECKS_MAX
         self.unverified = UnverifiedClaims()
@@ -138,7 +140,8 @@ class UnauthorizedGossipFilter(GossipComponent):
     # Records
 
     def _delta(self, delta: NodeDelta) -> NodeDelta | None:
-        owner, generation = delta.node_id, delta.generation
+        owner = delta.node_id
+        generation = delta.generation
         if self._is_trusted_about(owner):
             return delta
         copy = self._records.get_copy(owner)

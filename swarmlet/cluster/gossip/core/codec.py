@@ -69,7 +69,8 @@ class UnsupportedGossipVersion(GossipError):
 
     def __init__(self, sender: NodeId, version: int) -> None:
         super().__init__(f"node {sender} speaks protocol version {version}")
-        self.sender, self.version = sender, version
+        self.sender = sender
+        self.version = version
 
 
 # Field types and their limits
@@ -253,7 +254,8 @@ def _from_fields(kind: MessageKind, fields: list[Any], signature: bytes) -> mess
             return messages.PingRequest(sequence, target, _parse_address(host, port))
         case MessageKind.ALIVE:
             node_id, name, host, port, generation, incarnation, *versions = fields
-            address, version_range = _parse_address(host, port), messages.VersionRange(*versions)
+            address = _parse_address(host, port)
+            version_range = messages.VersionRange(*versions)
             return messages.Member(node_id, name, address, generation, incarnation, version_range, signature=signature)
         case MessageKind.RECORD:
             node_id, generation, version, key, value = fields
@@ -272,7 +274,8 @@ COMPRESSED = b"\xc1"
 """Prefix of a compressed exchange: the only byte that msgpack never uses."""
 COMPRESSION_LEVEL = 1
 """The fastest level. The next ones save 5 % more and take twice as long."""
-COMPRESSED_SIZE_BYTES_MIN, COMPRESSED_SIZE_BYTES_MAX = 1 << 10, 1 << 20
+COMPRESSED_SIZE_BYTES_MIN = 1 << 10
+COMPRESSED_SIZE_BYTES_MAX = 1 << 20
 """Smaller bodies are not worth compressing; larger ones would block the agent for over 50 ms."""
 
 LIVENESS_CODES = (Liveness.ALIVE, Liveness.SUSPECT, Liveness.DEAD, Liveness.LEFT)
@@ -393,7 +396,8 @@ def _decompress(payload: bytes) -> bytes:
 
 
 def _member_row(claim: messages.MemberClaim) -> list[Any]:
-    member, age_s = claim.member, round(claim.age_s, 1)
+    member = claim.member
+    age_s = round(claim.age_s, 1)
     located = [member.node_id, member.name, *member.address, LIVENESS_CODES.index(member.liveness)]
     row = [*located, member.generation, member.incarnation, age_s, *member.versions]
     return [*row, member.signature] if member.signature else row
@@ -401,7 +405,8 @@ def _member_row(claim: messages.MemberClaim) -> list[Any]:
 
 def _claim(row: MemberRow) -> messages.MemberClaim:
     located = NodeId(row.node_id), row.name, _parse_address(row.host, row.port)
-    versions, liveness = messages.VersionRange(row.lowest, row.highest), LIVENESS_CODES[row.liveness]
+    versions = messages.VersionRange(row.lowest, row.highest)
+    liveness = LIVENESS_CODES[row.liveness]
     member = messages.Member(*located, row.generation, row.incarnation, versions, liveness, row.signature)
     return messages.MemberClaim(member, row.age_s)
 

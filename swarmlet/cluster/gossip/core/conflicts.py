@@ -76,12 +76,14 @@ class ConflictDetector(ProblemReporter):
             return
         if entry.moved_from == member.address and now - entry.moved_at < ADDRESS_FLAP_WINDOW_S:
             self._report(ConflictKind.NODE_ID, before, member)
-        entry.moved_from, entry.moved_at = before.address, now
+        entry.moved_from = before.address
+        entry.moved_at = now
 
     def check_duplicate_node(self, local: Member, claimed: Member, now: float) -> bool:
         """Check whether another agent announced this node's ID, and return whether to refute the announcement now."""
         if now - self._earlier_runs_since > EARLIER_RUNS_WINDOW_S:
-            self._earlier_runs, self._earlier_runs_since = 0, now
+            self._earlier_runs = 0
+            self._earlier_runs_since = now
         self._earlier_runs += claimed.generation > local.generation
         if claimed.address == local.address and self._earlier_runs <= EARLIER_RUNS_MAX:
             return True

@@ -102,7 +102,9 @@ class FailureDetector(GossipComponent):
         now: float,
     ) -> None:
         super().__init__(shared)
-        self._verdicts, self._broadcaster, self._digests = verdicts, broadcaster, digests
+        self._verdicts = verdicts
+        self._broadcaster = broadcaster
+        self._digests = digests
         self._sequence = self._rng.getrandbits(24)
         self._probe_at = now + self._rng.random() * self._settings.probe_interval_s
         self._probes: dict[int, Probe] = {}
@@ -213,7 +215,8 @@ class FailureDetector(GossipComponent):
     def _succeed(self, probe: Probe, round_trip_s: float | None) -> None:
         """Complete a successful probe. `round_trip_s` is None unless the first direct ping was acked."""
         del self._probes[probe.sequence]
-        entry, settings = self._members.get(probe.target), self._settings
+        entry = self._members.get(probe.target)
+        settings = self._settings
         if entry is None:
             return
         entry.needs_stream = False
@@ -244,7 +247,8 @@ class FailureDetector(GossipComponent):
     def _start(self, entry: MemberEntry, now: float) -> Probe | None:
         if self._probe_of(entry.node_id) is not None or len(self._probes) >= PROBES_MAX:
             return None
-        settings, stretch = self._settings, self._awareness.multiplier
+        settings = self._settings
+        stretch = self._awareness.multiplier
         timeout_s = entry.round_trip.timeout_s(settings.probe_timeout_min_s, settings.probe_timeout_max_s, stretch)
         length_s = min(stretch * settings.probe_interval_s, PROBE_TIMEOUTS * timeout_s)
         length_s = max(length_s, PROBE_TIMEOUTS * entry.round_trip.response_time_s)

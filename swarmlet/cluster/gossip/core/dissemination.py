@@ -120,7 +120,8 @@ class Broadcaster(GossipComponent):
 
     def __init__(self, shared: SharedGossipState) -> None:
         super().__init__(shared)
-        self._version, self._prefix = self._local.versions.lowest, b""
+        self._version = self._local.versions.lowest
+        self._prefix = b""
         self._set_protocol_version(self._version)
         self._sent_at = self._gossip_at = -inf
         self._urgent = False
@@ -145,7 +146,8 @@ class Broadcaster(GossipComponent):
 
     def queue_broadcast(self, subject: Subject, message: Message) -> bool:
         """Queue a message for broadcast to all nodes. Return False if it is too large for a datagram."""
-        item, queue = encode_message(message), self._record_queue if isinstance(message, Record) else self._member_queue
+        item = encode_message(message)
+        queue = self._record_queue if isinstance(message, Record) else self._member_queue
         if len(item) > self._capacity_bytes - VERDICT_BYTES_MAX:
             queue.drop(subject)
             return False
@@ -179,7 +181,8 @@ class Broadcaster(GossipComponent):
             self.send(target.address, target.node_id, ())
         self._urgent = False
         self._urgent_at = now + self._settings.gossip_urgent_gap_s
-        self._sent_at, self._gossip_at = now, now + self._interval_s()
+        self._sent_at = now
+        self._gossip_at = now + self._interval_s()
         self._dropped_before = self.dropped
 
     def _interval_s(self) -> float:

@@ -11,7 +11,8 @@ from collections import deque
 from swarmlet.model.observed import DISTANT_MS
 
 SAMPLES_KEPT = 32
-AGREEING_SAMPLES_MIN, AGREEING_SHARE_MIN = 5, 0.5
+AGREEING_SAMPLES_MIN = 5
+AGREEING_SHARE_MIN = 0.5
 TOLERANCE = 1.3
 """Round-trip times that differ by less than this factor count as equal."""
 

@@ -115,7 +115,10 @@ class StateExchanger(GossipComponent):
         now: float,
     ) -> None:
         super().__init__(shared)
-        self._verdicts, self._records, self._record_news, self._decoder = verdicts, records, record_news, decoder
+        self._verdicts = verdicts
+        self._records = records
+        self._record_news = record_news
+        self._decoder = decoder
         self._shared = shared
         self._scheduled: dict[NodeId, Address] = {}
         self._peer_ahead: tuple[NodeId, Address] | None = None
@@ -174,7 +177,8 @@ class StateExchanger(GossipComponent):
             return node_id, address
         partner = self._members.get(self._partners.popleft()) if len(self._partners) == PARTNERS else None
         if partner is not None and partner.liveness in LIVE:
-            node_id, address = partner.node_id, partner.address
+            node_id = partner.node_id
+            address = partner.address
         self._partners.append(node_id)
         return node_id, address
 
@@ -193,14 +197,13 @@ class StateExchanger(GossipComponent):
 
     def on_request(self, payload: bytes, sender: NodeId | None, now: float) -> None:
         """Merge the state in a peer's request and emit the response."""
-        state, reply = self._decoded(payload, sender), b""
+        state = self._decoded(payload, sender)
+        reply = b""
         if state is not None:
             self._merge(state, now)
             if state.wants_response:
-                lacking, (deltas, cut) = (
-                    self._digests_to_request(state.digests),
-                    self._deltas(state.digests, whole_state=True),
-                )
+                lacking = self._digests_to_request(state.digests)
+                (deltas, cut) = self._deltas(state.digests, whole_state=True)
                 answer = ExchangeState(self._local.node_id, False, self._claims(now), lacking, deltas, truncated=cut)
                 reply = self._encoded(answer)
         self._effects.append(ExchangeReply(reply))
@@ -222,7 +225,8 @@ class StateExchanger(GossipComponent):
 
     def supersede_stale_own_records(self, generation: int, version: int, now: float) -> None:
         """Raise this node's generation if a peer holds newer records of it, left by an earlier run."""
-        own, local_generation = self._records.own, self._local.member.generation
+        own = self._records.own
+        local_generation = self._local.member.generation
         same_start = generation == local_generation == own.generation
         if generation > local_generation or (same_start and version > own.version):
             self._local.raise_incarnation_above(max(generation, local_generation + 1), 0)
@@ -315,7 +319,8 @@ class DigestComparer(GossipComponent):
 
     def __init__(self, shared: SharedGossipState, records: RecordStore, exchanger: StateExchanger) -> None:
         super().__init__(shared)
-        self._records, self._exchanger = records, exchanger
+        self._records = records
+        self._exchanger = exchanger
         self._differences: dict[NodeId, DigestMismatch] = {}
 
     def sample(self) -> Digest:

@@ -178,7 +178,8 @@ class Gossip(GossipComponent):
             self._verdicts.announce(now)
 
     def _evict_removed_nodes(self, now: float) -> None:
-        signers, local = self._local.signers, self._local.member
+        signers = self._local.signers
+        local = self._local.member
         if signers is None:
             return
         for entry in self._members.entries():

@@ -47,7 +47,9 @@ class LivenessTracker(GossipComponent):
         now: float,
     ) -> None:
         super().__init__(shared)
-        self._broadcaster, self._record_news, self._decoder = broadcaster, record_news, decoder
+        self._broadcaster = broadcaster
+        self._record_news = record_news
+        self._decoder = decoder
         self._conflicts = ConflictDetector(shared)
         self._isolation = IsolationDetector(self._settings, now)
         self._suspicions: dict[NodeId, Suspicion] = {}
@@ -177,7 +179,8 @@ class LivenessTracker(GossipComponent):
         self._change(entry, replace(entry.member, liveness=Liveness.DEAD), now)
 
     def _own_verdict(self, entry: MemberEntry, liveness: Liveness) -> LivenessVerdict:
-        verdict, signers = LivenessVerdict.for_member(entry.member, self._local.node_id, liveness), self._local.signers
+        verdict = LivenessVerdict.for_member(entry.member, self._local.node_id, liveness)
+        signers = self._local.signers
         return sign_message(verdict, signers) if signers and signers.is_voter(self._local.node_id) else verdict
 
     def _notify_voters(self, verdict: LivenessVerdict) -> None:

@@ -37,7 +37,8 @@ class RoundTripEstimator:
     def add_sample(self, sample_s: float) -> None:
         """Update the estimate with a round-trip time sample."""
         if self._mean_s is None:
-            self._mean_s, self._variation_s = sample_s, sample_s / 2
+            self._mean_s = sample_s
+            self._variation_s = sample_s / 2
             return
         error = sample_s - self._mean_s
         self._variation_s += VARIATION_GAIN * (abs(error) - self._variation_s)

@@ -68,9 +68,11 @@ class KnownVersions(Struct):
         if first <= self.base + 1:
             self.base = max(self.base, last)
         elif self.has_no_gaps or first > self.top + 1:
-            self.top_from, self.top = first, last
+            self.top_from = first
+            self.top = last
         elif last >= self.top_from - 1:
-            self.top_from, self.top = min(self.top_from, first), max(self.top, last)
+            self.top_from = min(self.top_from, first)
+            self.top = max(self.top, last)
         if self.top_from <= self.base + 1:
             self.base = self.top = self.top_from = max(self.base, self.top)
 
@@ -88,7 +90,8 @@ class KnownVersions(Struct):
 
 def _without(span: Span, first: int, last: int) -> list[Span]:
     """Return the parts of a span that lie outside `first` to `last`."""
-    below, above = (span[0], min(span[1], first - 1)), (max(span[0], last + 1), span[1])
+    below = (span[0], min(span[1], first - 1))
+    above = (max(span[0], last + 1), span[1])
     return [part for part in (below, above) if part[0] <= part[1]]
 
 

@@ -38,7 +38,8 @@ class SeedJoiner(GossipComponent):
         """Replace the seed addresses and reset the backoff."""
         own = self._local.member.address
         self._addresses = tuple(address for address in addresses[:ADDRESSES_MAX] if address != own)
-        self._delay_s, self._next_at = self._settings.join_retry_min_s, -inf
+        self._delay_s = self._settings.join_retry_min_s
+        self._next_at = -inf
 
     def deadline(self) -> float:
         """Return the time of the next join attempt, or infinity if none is needed."""
@@ -73,7 +74,9 @@ class DeadMemberReaper(GossipComponent):
         now: float,
     ) -> None:
         super().__init__(shared)
-        self._records, self._record_news, self._broadcaster = records, record_news, broadcaster
+        self._records = records
+        self._record_news = record_news
+        self._broadcaster = broadcaster
         self._reclaim_at = now
         self._sweep_at = now + self._settings.sweep_interval_s
         self._non_members: set[NodeId] = set()

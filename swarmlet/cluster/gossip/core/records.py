@@ -26,7 +26,8 @@ class RecordStore:
     ) -> None:
         self.own = NodeRecordsReplica(local, generation)
         self._copies: dict[NodeId, NodeRecordsReplica] = {local: self.own}
-        self._counters, self._signers = counters, signers
+        self._counters = counters
+        self._signers = signers
 
     def nodes(self) -> list[NodeId]:
         """Return the IDs of the nodes whose records are stored."""
@@ -90,7 +91,8 @@ class RecordStore:
 
     def apply_write(self, record: Record, from_owner: bool, now: float) -> list[Change] | None:
         """Apply a broadcast write and return the changes, or None if it is a duplicate, outdated or over a limit."""
-        entry, span = record.entry, (record.version, record.version)
+        entry = record.entry
+        span = (record.version, record.version)
         changes, news = self.merge(NodeDelta(record.node_id, record.generation, (span,), (entry,)), from_owner, now)
         return changes if news or changes else None
 
@@ -154,7 +156,8 @@ class RecordPublisher(GossipComponent):
 
     def __init__(self, shared: SharedGossipState, records: RecordStore, broadcaster: Broadcaster) -> None:
         super().__init__(shared)
-        self._records, self._broadcaster = records, broadcaster
+        self._records = records
+        self._broadcaster = broadcaster
 
     def set_local_record(self, key: str, value: bytes, now: float) -> bool:
         """Write and broadcast a record of this node. Return False if it is too large to broadcast."""

@@ -21,7 +21,9 @@ class LocalNode:
     """This node's identity and current membership state."""
 
     def __init__(self, member: Member, cluster: str, signers: NodeSignatures | None) -> None:
-        self.node_id, self.versions, self.cluster = member.node_id, member.versions, cluster
+        self.node_id = member.node_id
+        self.versions = member.versions
+        self.cluster = cluster
         self.member = member
         """The state that this node currently announces."""
         self.signers = signers
@@ -77,7 +79,8 @@ class CpuBackoff:
     """
 
     def __init__(self, settings: GossipSettings) -> None:
-        self._step_s, self._multiplier_max = settings.pace_step_s, settings.pace_max
+        self._step_s = settings.pace_step_s
+        self._multiplier_max = settings.pace_max
         self._lateness_s = 0.0
 
     def record_timer_delay(self, late_s: float) -> None:
@@ -141,7 +144,8 @@ class SharedGossipState:
     def __init__(
         self, local: Member, cluster: str, settings: GossipSettings, rng: Random, signers: NodeSignatures | None = None
     ) -> None:
-        self.settings, self.rng = settings, rng
+        self.settings = settings
+        self.rng = rng
         self.local = LocalNode(local, cluster, signers)
         self.members = MemberTable(self.local.node_id, rng)
         self.awareness = LocalHealthScore(settings.awareness_max)
@@ -155,6 +159,11 @@ class GossipComponent:
     """Base class that gives a component of the gossip core access to the shared state."""
 
     def __init__(self, shared: SharedGossipState) -> None:
-        self._settings, self._rng, self._pace = shared.settings, shared.rng, shared.pace
-        self._local, self._members, self._awareness = shared.local, shared.members, shared.awareness
-        self._effects, self._counters = shared.effects, shared.counters
+        self._settings = shared.settings
+        self._rng = shared.rng
+        self._pace = shared.pace
+        self._local = shared.local
+        self._members = shared.members
+        self._awareness = shared.awareness
+        self._effects = shared.effects
+        self._counters = shared.counters

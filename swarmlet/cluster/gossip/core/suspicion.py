@@ -84,15 +84,14 @@ class IsolationDetector:
     """
 
     def __init__(self, settings: GossipSettings, now: float) -> None:
-        self._isolated_after_s, self._isolation_max_s = (
-            SILENT_INTERVALS * settings.probe_interval_s,
-            settings.isolation_max_s,
-        )
+        self._isolated_after_s = SILENT_INTERVALS * settings.probe_interval_s
+        self._isolation_max_s = settings.isolation_max_s
         self._heard_at = now
 
     def record_contact(self, now: float) -> float:
         """Record contact with a peer. Return the length of the isolation that this ends, or 0."""
-        gap_s, self._heard_at = now - self._heard_at, now
+        gap_s = now - self._heard_at
+        self._heard_at = now
         return gap_s if gap_s >= self._isolated_after_s else 0.0
 
     def isolated_until(self, peers: int, now: float) -> float:

@@ -28,9 +28,12 @@ from swarmlet.cluster.pki.datagram_security import DatagramDecryptResult, DropRe
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.releases.versions import GOSSIP_ENCRYPTION_VERSION
 
-DATA, RESET = bytes([GOSSIP_ENCRYPTION_VERSION, 0]), bytes([GOSSIP_ENCRYPTION_VERSION, 1])
+DATA = bytes([GOSSIP_ENCRYPTION_VERSION, 0])
+RESET = bytes([GOSSIP_ENCRYPTION_VERSION, 1])
 """The prefixes of the two kinds of packet. A RESET's body is the ID of a session that its sender does not know."""
-SESSION_ID_BYTES, KEY_BYTES, SENT_BYTES = 8, 32, 4
+SESSION_ID_BYTES = 8
+KEY_BYTES = 32
+SENT_BYTES = 4
 HEADER = struct.Struct(f"!{len(DATA)}s{SESSION_ID_BYTES}sI")
 OVERHEAD_BYTES = HEADER.size + SENT_BYTES + datagram_security.TAG_SIZE_BYTES
 RENEWAL_GRACE_S = 3600.0
@@ -97,7 +100,8 @@ class PairwiseCipher:
         # Session IDs are visible on the wire, and a peer must not replace another peer's session.
         if keys.session_id in self._sessions or not self.signers.name_of(peer):
             return []
-        route, session = self._route(address), EncryptionSession(peer, keys, now, address)
+        route = self._route(address)
+        session = EncryptionSession(peer, keys, now, address)
         self._begin(session)
         route.session_id = keys.session_id
         return [_encrypt(session, payload, now) for _, payload in _recent_payloads(route, now)]
@@ -163,7 +167,8 @@ class PairwiseCipher:
             return unproven
         if not self.signers.name_of(peer := session.peer):
             return DatagramDecryptResult(refusal=DropReason.REMOVED) if self.signers.is_removed(peer) else unproven
-        header, ciphertext = packet[: HEADER.size], packet[HEADER.size :]
+        header = packet[: HEADER.size]
+        ciphertext = packet[HEADER.size :]
         try:
             plaintext = AESGCM(session.keys.receiving).decrypt(
                 counter.to_bytes(datagram_security.NONCE_SIZE_BYTES), ciphertext, header

@@ -36,7 +36,9 @@ class GossipSigners:
 
     def __init__(self, node_id: NodeId, key: NodeKey, trust: TrustStoreView, wall_clock: Callable[[], float]) -> None:
         self.node_id = node_id
-        self._key, self._trust, self._wall_clock = key, trust, wall_clock
+        self._key = key
+        self._trust = trust
+        self._wall_clock = wall_clock
         self._introduced: dict[NodeId, tuple[NodeIdentity, tuple[str, ...]]] = {}
         """Identities learned from certificates, with the roots at that time. Only the cluster CA can grow it."""
 

@@ -126,8 +126,10 @@ class VersionedMessageCodec:
 
     def __init__(self, dialects: Mapping[int, WireFormat] = WIRE_FORMATS, envelope: bytes = b"") -> None:
         """Create the codec. `envelope` is a prefix for outgoing messages, which the shell strips before decoding."""
-        self._formats, self._envelope = dialects, envelope
-        self.oldest_version, self.newest = min(dialects), max(dialects)
+        self._formats = dialects
+        self._envelope = envelope
+        self.oldest_version = min(dialects)
+        self.newest = max(dialects)
         self._peers: dict[NodeId, int] = {}
         """The newest version that each peer has announced. Bounded by the number of members."""
         self._last: tuple[Message | None, int, bytes] = (None, 0, b"")
@@ -158,7 +160,8 @@ class VersionedMessageCodec:
         """
         if len(data) < HEADER_BYTES:
             raise InvalidRaftMessage("it is too short")
-        version, self._peers[sender] = data[0], data[1]
+        version = data[0]
+        self._peers[sender] = data[1]
         if version == NOTICE_VERSION:
             return None
         dialect = self._formats.get(version)

@@ -109,7 +109,8 @@ class Follower:
         return None
 
     def _append(self, leader: NodeId, append: messages.AppendEntries) -> None:
-        server, log = self._server, self._server.log
+        server = self._server
+        log = self._server.log
         # The logs are known to match up to the commit index, and that part may be compacted here.
         committed_count = max(0, server.commit_index - append.prev_index)
         entries = append.entries[committed_count:]
@@ -131,7 +132,8 @@ class Follower:
         server.outbox.send_when_persisted(leader, messages.AppendAccepted(server.term, match_index))
 
     def _reject(self, leader: NodeId, append: messages.AppendEntries) -> None:
-        server, log = self._server, self._server.log
+        server = self._server
+        log = self._server.log
         hint_index = log.last_index_with_term_at_most(append.prev_index, append.prev_term)
         if hint_index is None:
             hint_index = server.commit_index  # every leader's log contains the commit index

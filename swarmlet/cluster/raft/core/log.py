@@ -32,7 +32,8 @@ class RaftLog:
             self._entries.clear()
         elif self._entries and self._entries[0].index <= self.base_index:
             first = self._entries.pop(0)
-            self.base_index, self.base_term = first.index, first.term
+            self.base_index = first.index
+            self.base_term = first.term
         assert not self._entries or self._entries[0].index == self.base_index + 1, "the log has a hole"
         self.persisted_index = self.last_index
         """The highest index known to be on disk. The server updates it when writes complete."""
@@ -126,7 +127,8 @@ class RaftLog:
     def reset_to_snapshot(self, snapshot: Snapshot) -> None:
         """Replace the whole log with a snapshot received from the leader."""
         self.snapshot = snapshot
-        self.base_index, self.base_term = snapshot.last_index, snapshot.last_term
+        self.base_index = snapshot.last_index
+        self.base_term = snapshot.last_term
         self._entries.clear()
         # Nothing may be applied until the snapshot is on disk. Its completed write raises this again.
         self.persisted_index = 0

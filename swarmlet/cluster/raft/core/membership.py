@@ -24,12 +24,15 @@ from swarmlet.model.voting import AddLearners, ChangeVoters, MembershipChange, R
 def apply_membership_change(membership: Membership, change: MembershipChange) -> Membership:
     """Return the membership that results from applying a change to a non-joint membership."""
     assert not membership.is_joint, "one change at a time"
-    voters, learners, outgoing = membership.voters, membership.learners, membership.outgoing
+    voters = membership.voters
+    learners = membership.learners
+    outgoing = membership.outgoing
     match change:
         case AddLearners(nodes):
             learners |= nodes - voters
         case RemoveMember(node):
-            voters, learners = voters - {node}, learners - {node}
+            voters = voters - {node}
+            learners = learners - {node}
         case ChangeVoters(desired, removed):
             # C_old,new. A demoted voter is already listed as a learner, but still votes in the outgoing set.
             learners = (learners | voters) - desired - removed

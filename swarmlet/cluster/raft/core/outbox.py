@@ -137,7 +137,9 @@ class Outbox:
         effects += self._sends
         effects += self._answers
         effects += self._applied
-        self._sends, self._answers, self._applied = [], [], []
+        self._sends = []
+        self._answers = []
+        self._applied = []
         return effects
 
     @property
@@ -148,7 +150,8 @@ class Outbox:
     def _write(self, now: float) -> events.Persist:
         self._sequence += 1
         write = replace(self._staged, sequence=self._sequence, entries=tuple(self._entries))
-        self._staged, self._entries = EMPTY_PERSIST, []
+        self._staged = EMPTY_PERSIST
+        self._entries = []
         installed = write.snapshot if write.truncate_from == 0 else None
         index = write.entries[-1].index if write.entries else installed.last_index if installed else 0
         self._unsynced.append(PendingWrite(self._sequence, index, installed, now))

@@ -180,7 +180,8 @@ class LogReplicator:
 
     def drop_removed_members(self) -> None:
         """Stop tracking removed members that have timed out or were sent the commit of their removal."""
-        removed_at, now = self._server.memberships.latest_index, self._server.now
+        removed_at = self._server.memberships.latest_index
+        now = self._server.now
         for node, progress in list(self._followers.items()):
             if progress.leaving_at is not None and (now >= progress.leaving_at or progress.commit_sent >= removed_at):
                 del self._followers[node]
@@ -202,7 +203,8 @@ class LogReplicator:
 
     def handle_append_rejected(self, node: NodeId, response: messages.AppendRejected) -> None:
         """Move a follower's next index back after it rejected an append. Stale rejections are ignored."""
-        progress, log = self._followers[node], self._server.log
+        progress = self._followers[node]
+        log = self._server.log
         self._pending.add(node)
         if progress.sending is ReplicationMode.REPLICATE and response.prev_index > progress.match_index:
             progress.probe_from(progress.match_index + 1)
@@ -216,7 +218,8 @@ class LogReplicator:
 
     def handle_heartbeat_response(self, node: NodeId) -> None:
         """Resume replication to a follower that acknowledged a heartbeat, retrying lost messages."""
-        progress, server = self._followers[node], self._server
+        progress = self._followers[node]
+        server = self._server
         if (transfer := progress.transfer) is not None:
             if server.now - transfer.sent_at >= server.settings.snapshot_retry_s * transfer.backoff:
                 transfer.backoff = min(2 * transfer.backoff, SNAPSHOT_BACKOFF_MAX)
@@ -258,7 +261,8 @@ class LogReplicator:
 
     def _send_append(self, node: NodeId, progress: FollowerProgress) -> bool:
         """Send the next batch of entries. Returns False if they are compacted."""
-        server, log = self._server, self._server.log
+        server = self._server
+        log = self._server.log
         prev_index = progress.next_index - 1
         prev_term = log.term_at(prev_index)
         if prev_term is None:
@@ -302,7 +306,8 @@ class LogReplicator:
         self._send_chunk(node, progress.transfer)
 
     def _send_chunk(self, node: NodeId, transfer: SnapshotTransfer) -> None:
-        server, snapshot = self._server, transfer.snapshot
+        server = self._server
+        snapshot = transfer.snapshot
         end = transfer.offset + server.settings.snapshot_chunk_bytes
         transfer.sent_at = server.now
         chunk = messages.InstallSnapshot(

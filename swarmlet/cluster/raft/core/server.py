@@ -126,7 +126,8 @@ class RaftState:
     def enter_term(self, term: int, voted_for: NodeId | None = None) -> None:
         """Move to a later term, forget the leader, and persist the term and vote."""
         assert term > self.term, "terms only grow"
-        self.term, self.voted_for = term, voted_for
+        self.term = term
+        self.voted_for = voted_for
         self.leader_id = None
         self.outbox.write_hard_state(HardState(term, voted_for))
 
@@ -166,7 +167,8 @@ class RaftState:
 
         Each server has its own, and it changes at any time. Raft's safety does not depend on it.
         """
-        settings, members = self.settings, len(self.membership.voters) + len(self.membership.learners)
+        settings = self.settings
+        members = len(self.membership.voters) + len(self.membership.learners)
         for_size = min(timeout_scale_factor(members), settings.election_scale_max)
         return for_size + settings.election_round_trips * self.round_trip_s / settings.election_timeout_min_s
 

@@ -56,7 +56,8 @@ class UnsupportedDirectoryFormat(SwarmletError):
 
     def __init__(self, path: Path, found: int, supported: int) -> None:
         if found > supported:
-            writer, fix = "a newer", "Upgrade swarmlet on this host"
+            writer = "a newer"
+            fix = "Upgrade swarmlet on this host"
         else:
             writer = "an older"
             fix = (

@@ -35,8 +35,10 @@ from swarmlet.model.ids import NodeId, new_node_id
 from swarmlet.model.observed import Address
 from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT
 
-IDENTITY_FILE, PEERS_FILE = "identity.json", "peers.json"
-ADDRESS_FILE, PUBLIC_ADDRESS_FILE = "address.json", "public-address.json"
+IDENTITY_FILE = "identity.json"
+PEERS_FILE = "peers.json"
+ADDRESS_FILE = "address.json"
+PUBLIC_ADDRESS_FILE = "public-address.json"
 GENERATION_FILE = "generation.json"
 PEERS_MAX = 10_000
 """Maximum number of saved peers. Only a few of them need to respond at the next start."""

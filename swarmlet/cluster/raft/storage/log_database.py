@@ -191,7 +191,8 @@ class LogDatabase:
             return None
         last_index, last_term, membership, size_bytes = header
         data = combine_chunks(self._pieces(last_index))
-        self._snapshot_index, self._has_unused_pieces = last_index, True
+        self._snapshot_index = last_index
+        self._has_unused_pieces = True
         if len(data) != size_bytes:
             raise DamagedLog(self._path, "the snapshot", f"has {len(data)} bytes of {size_bytes}")
         return Snapshot(last_index, last_term, membership, data)
@@ -300,7 +301,8 @@ class LogDatabase:
 
     def write_with_lineage(self, persist: Persist, lineage: LogLineage, lost_tail: LostLogTail | None = None) -> None:
         """Apply one write with a new lineage and sync the progress file too. Raises `StorageFailed`."""
-        self.lineage, self.lost_tail = lineage, lost_tail
+        self.lineage = lineage
+        self.lost_tail = lost_tail
         with translate_storage_errors(self._path):
             self.write([persist])
             self.mark.sync()
@@ -316,7 +318,8 @@ class LogDatabase:
         if persist.snapshot is not None:
             self._write_snapshot(persist.snapshot)
         if persist.compact_to is not None:
-            self._compacted_to, self._has_unused_entries = persist.compact_to, True
+            self._compacted_to = persist.compact_to
+            self._has_unused_entries = True
 
     def _write_snapshot(self, snapshot: Snapshot) -> None:
         header = (snapshot.last_index, snapshot.last_term, snapshot.membership, len(snapshot.data))
@@ -325,7 +328,8 @@ class LogDatabase:
             between = "DELETE FROM snapshot_piece WHERE position BETWEEN ? AND ?"
             self._connection.execute(between, _piece_positions(snapshot.last_index))
             self._insert_pieces(snapshot.last_index, 0, iter_chunks(snapshot.data))
-        self._snapshot_index, self._has_unused_pieces = snapshot.last_index, True
+        self._snapshot_index = snapshot.last_index
+        self._has_unused_pieces = True
 
     def _is_staged(self, snapshot: Snapshot) -> bool:
         query = "SELECT count(*), max(position), sum(length(record)) FROM snapshot_piece WHERE position BETWEEN ? AND ?"
@@ -417,7 +421,8 @@ def _stored_progress(path: Path) -> LogProgress | None:
 def _advance_progress(progress: LogProgress, persist: Persist) -> LogProgress:
     _, term, voted_for, snapshot_index, last_index, *_ = progress
     if persist.hard_state is not None:
-        term, voted_for = persist.hard_state.term, persist.hard_state.voted_for
+        term = persist.hard_state.term
+        voted_for = persist.hard_state.voted_for
     if persist.truncate_from is not None:
         last_index = min(last_index, persist.truncate_from - 1)
     if persist.entries:

@@ -164,7 +164,8 @@ class Connection:
         heard, self._heard = self._heard, False
         is_waiting = self.has_output or any(not stream.has_ended_remotely for stream in self._streams.values())
         if heard or not is_waiting or self._silent_since is None:
-            self._silent_since, self._pings_sent = now, 0
+            self._silent_since = now
+            self._pings_sent = 0
         if now - self._silent_since < PING_AFTER_S:
             return True
         if self._pings_sent >= PINGS_MAX:

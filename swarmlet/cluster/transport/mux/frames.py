@@ -117,7 +117,8 @@ def decode_hello(payload: Buffer) -> tuple[int, frozenset[str]]:
     """Return the highest common version and the peer's features. Raises `ProtocolViolation` if there is none."""
     if len(payload) < len(VERSIONS):
         raise ProtocolViolation("a hello without versions")
-    lowest, highest = payload[0], payload[1]
+    lowest = payload[0]
+    highest = payload[1]
     version = min(highest, VERSIONS[1])
     if version < max(lowest, VERSIONS[0]):
         raise ProtocolViolation(f"the peer speaks versions {lowest} to {highest}, not {VERSIONS[0]} to {VERSIONS[1]}")
@@ -140,9 +141,11 @@ class FrameReader:
     def feed(self, data: bytes) -> list[Frame]:
         """Parse received bytes into frames. Raises `ProtocolViolation`."""
         if self._buffered:
-            data, self._buffered = self._buffered + data, b""
+            data = self._buffered + data
+            self._buffered = b""
         frames: list[Frame] = []
-        position, size = 0, len(data)
+        position = 0
+        size = len(data)
         if self._remaining_bytes:
             position = self._continue(data, frames)
             if self._remaining_bytes:
@@ -157,7 +160,9 @@ class FrameReader:
                 if kind == DATA and size - start >= PART_BYTES_MIN:
                     ends = flags & (ENDS_MESSAGE | ENDS | FAILS)
                     frames.append((kind, flags - ends, number, memoryview(data)[start:], True))
-                    self._remaining_bytes, self._flags, self._number = end - size, ends, number
+                    self._remaining_bytes = end - size
+                    self._flags = ends
+                    self._number = number
                     return frames
                 break
             frames.append((kind, flags, number, _cut(data, start, end), True))

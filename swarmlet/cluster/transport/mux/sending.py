@@ -82,7 +82,9 @@ class SendScheduler:
 
     def _send_quantum(self, stream: Stream, window_bytes: int, output: list[Buffer]) -> int:
         """Emit one quantum of a stream's data and return the window bytes used."""
-        queue, used_bytes, done_bytes = stream.queue, 0, 0
+        queue = stream.queue
+        used_bytes = 0
+        done_bytes = 0
         window_bytes = min(window_bytes, stream.send_window_bytes)
         while queue and used_bytes < QUANTUM_BYTES:
             data, flags = queue[0]
@@ -96,7 +98,9 @@ class SendScheduler:
             else:
                 view = memoryview(data)
                 queue[0] = view[fitting_bytes:], flags
-                data, flags, size_bytes = view[:fitting_bytes], 0, fitting_bytes
+                data = view[:fitting_bytes]
+                flags = 0
+                size_bytes = fitting_bytes
             if not stream.number:
                 flags |= self._number(stream)
             output.append(frames.HEADER.pack(frames.DATA, flags, size_bytes, stream.number))

@@ -154,7 +154,8 @@ class MessageAssembler:
             return 0 if self._complete else self._release_partial_credit()
         if self._parts:
             self._parts.append(data)
-            data, self._parts = b"".join(self._parts), []
+            data = b"".join(self._parts)
+            self._parts = []
         self._complete.append((bytes(data), self._parts_cost_bytes))
         self.arriving_bytes = self._parts_cost_bytes = 0
         return 0

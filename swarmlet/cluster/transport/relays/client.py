@@ -43,8 +43,10 @@ class RelayClient(RelayConnection):
         on_lost: Callable[["RelayClient"], None],
     ) -> None:
         super().__init__(has_dialled=True)
-        self.peer, self.address = target, address
-        self._on_idle, self._on_lost = on_idle, on_lost
+        self.peer = target
+        self.address = address
+        self._on_idle = on_idle
+        self._on_lost = on_lost
         self.is_fresh = True
         """Whether the connection is newly dialled and has never been pooled."""
         self.is_unused = True
@@ -69,7 +71,8 @@ class RelayClient(RelayConnection):
         """Request a relay and return its transport. Raises `RemoteError` if refused, or `PeerUnavailable`."""
         if self.wire is None:
             raise PeerUnavailable(self.peer, "connection closed")
-        self._factory, self.is_unused = factory, False
+        self._factory = factory
+        self.is_unused = False
         self._answer = asyncio.get_running_loop().create_future()
         self.mux.send(self.mux.open(), encode_request(RequestKind.RELAY, "", header), ends_message=True)
         self.flush_output()
@@ -145,7 +148,8 @@ class RelayPool:
 
     def __init__(self, credentials: PeerTlsContexts, scope: TaskScope, idle_max: int) -> None:
         """Create an empty pool whose dials run in `scope`."""
-        self._credentials, self._scope = credentials, scope
+        self._credentials = credentials
+        self._scope = scope
         self._idle_max = idle_max
         self.connections: set[RelayClient] = set()
         self._idle: dict[NodeId, list[RelayClient]] = {}

@@ -31,8 +31,11 @@ class RelayServer(RelayConnection):
         on_lost: Callable[[Exception | None], None],
     ) -> None:
         super().__init__(has_dialled=False)
-        self.peer, self._handlers, self._scope = peer, handlers, scope
-        self._on_hello, self._on_lost = on_hello, on_lost
+        self.peer = peer
+        self._handlers = handlers
+        self._scope = scope
+        self._on_hello = on_hello
+        self._on_lost = on_lost
         self._handler_task: asyncio.Task[None] | None = None
         self.on_request: Callable[[], None] = lambda: None
 

@@ -6,7 +6,8 @@ at once, and connections are kept longer and dialled before they are needed.
 
 NEAR_S = 0.002
 """Round-trip time below which a handshake is CPU-bound."""
-DIALS_PER_PEER_MIN, DIALS_PER_PEER_MAX = 8, 64
+DIALS_PER_PEER_MIN = 8
+DIALS_PER_PEER_MAX = 64
 """Bounds of the limit on concurrent dials. A handshake costs as much as ten short relays; 32 saturate a near peer."""
 ROUND_TRIP_PER_DIAL_S = 0.003
 """This makes 170 handshakes a second at any distance. More would saturate a core, and they would all time out."""
@@ -15,12 +16,15 @@ TURNOVER_S = 0.5
 
 IDLE_PER_PEER_MAX = 256
 IDLE_S = 30.0
-RESERVE_PER_PEER, SURPLUS_IDLE_S = 16, 3.0
+RESERVE_PER_PEER = 16
+SURPLUS_IDLE_S = 3.0
 """Connections to a nearby peer beyond the reserve idle only briefly.
 
 Closing them at once would make each burst pay for handshakes, fall behind and so cause the next burst.
 """
-WARM_PER_PEER, WARM_PEERS_MAX, WARM_IDLE_S = 4, 16, 300.0
+WARM_PER_PEER = 4
+WARM_PEERS_MAX = 16
+WARM_IDLE_S = 300.0
 """The connections that are dialled in advance. They are few, because each sends a keepalive probe every second."""
 OFFERS_PER_PROCESS = 8
 """The unused connections that a node which accepts none keeps open to each process of a peer's data plane."""

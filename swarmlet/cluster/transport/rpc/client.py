@@ -35,7 +35,8 @@ class RpcClient(RpcSession):
 
     def __init__(self, target: Target, on_lost: Callable[["RpcClient"], None]) -> None:
         super().__init__(has_dialled=True)
-        self._target, self._on_lost = target, on_lost
+        self._target = target
+        self._on_lost = on_lost
         self._calls: dict[Stream, asyncio.Future[bytes]] = {}
         self._items: dict[Stream, DuplexStream] = {}
         self._notifications: dict[tuple[str, StreamPriority], Stream] = {}
@@ -175,7 +176,8 @@ class RpcClient(RpcSession):
 
     def _fail(self, stream: Stream, error: Exception) -> None:
         """End the call or stream with an error, unless it has already completed."""
-        response, items = self._calls.pop(stream, None), self._items.get(stream)
+        response = self._calls.pop(stream, None)
+        items = self._items.get(stream)
         if response is not None and not response.done():
             is_end = isinstance(error, StopAsyncIteration)
             response.set_exception(PeerUnavailable(self._target, "it sent no response") if is_end else error)

@@ -21,11 +21,13 @@ class DuplexStream:
     """One end of a bidirectional message stream on an RPC connection."""
 
     def __init__(self, session: RpcSession, stream: Stream, message_bytes_max: int = DUPLEX_MESSAGE_BYTES_MAX) -> None:
-        self._session, self._stream = session, stream
+        self._session = session
+        self._stream = stream
         self._messages = MessageAssembler(message_bytes_max)
         self._arrived = asyncio.Event()
         self._error: Exception | None = None
-        self._consumed_bytes, self._tuned_at = 0, time.monotonic()
+        self._consumed_bytes = 0
+        self._tuned_at = time.monotonic()
         """How much has been read since the window was last tuned, and when that was."""
 
     async def accept(self) -> None:
@@ -77,6 +79,7 @@ class DuplexStream:
         if self._consumed_bytes >= self._stream.read_window.size_bytes and self._session.is_open:
             now = time.monotonic()
             self._session.mux.tune_window(self._stream, now - self._tuned_at, self._session.round_trip_s)
-            self._consumed_bytes, self._tuned_at = 0, now
+            self._consumed_bytes = 0
+            self._tuned_at = now
         if self._session.mux.has_output:
             self._session.flush_output()

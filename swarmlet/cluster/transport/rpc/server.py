@@ -47,8 +47,11 @@ class RpcServer(RpcSession):
         on_lost: Callable[[Exception | None], None],
     ) -> None:
         super().__init__(has_dialled=False)
-        self.peer, self._handlers, self._scope = peer, handlers, scope
-        self._on_hello, self._on_lost = on_hello, on_lost
+        self.peer = peer
+        self._handlers = handlers
+        self._scope = scope
+        self._on_hello = on_hello
+        self._on_lost = on_lost
         self._running: dict[Stream, asyncio.Future[Any]] = {}
         self._duplex: dict[Stream, DuplexStream] = {}
         self._notified: dict[Stream, str] = {}

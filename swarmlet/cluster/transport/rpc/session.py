@@ -15,7 +15,8 @@ from swarmlet.cluster.transport.sockets import limit_unsent_bytes, smoothed_roun
 BACKLOG_BYTES_MAX = 32 << 20
 """Four maximum-size messages, so that a snapshot chunk never displaces heartbeats."""
 TRANSPORT_BUFFER_BYTES = 256 << 10
-SLOW_ROUND_TRIP_S, SLOW_BUFFER_BYTES = 0.005, 64 << 10
+SLOW_ROUND_TRIP_S = 0.005
+SLOW_BUFFER_BYTES = 64 << 10
 """A distant or congested link drains slowly, so its buffers are smaller. On a fast link that would only cost CPU."""
 STREAM_BACKLOG_BYTES = 64 << 10
 """Backlog above which a stream's sender waits."""
@@ -69,7 +70,8 @@ class RpcSession(MuxProtocol):
                 return bytes(received.data)
             self._arriving = {other: parts for other, parts in self._arriving.items() if not other.is_closed}
             messages = self._arriving[stream] = MessageAssembler(REQUEST_BYTES_MAX)
-        cost_bytes, message = messages.add(received), None
+        cost_bytes = messages.add(received)
+        message = None
         if messages:
             message, rest_bytes = messages.pop_message()
             cost_bytes += rest_bytes
