@@ -77,6 +77,7 @@ async def start_child(
                     our_ends.callback(streams[name][1].close)
             # Not in a thread: a parent-death signal fires when the thread that started the child ends.
             process = subprocess.Popen(argv, **options)  # noqa: ASYNC220
+
         child = ChildProcess(process, streams)
         try:
             yield child

@@ -18,6 +18,8 @@ DESCRIPTORS_USED_MAX = 65_536
 """The process could not serve more connections, even if the system allows more descriptors."""
 CONTROL_PART = 0.25
 CONTROL_MAX = 2_048
+
+# Fractions of what remains after the control plane's share. Published ports get the remainder.
 API_PART = 0.10
 API_MAX = 1_024
 PEERS_PART = 0.15
@@ -28,7 +30,7 @@ DATAGRAMS_PART = 0.05
 DATAGRAMS_MAX = 4_096
 UNAUTHENTICATED_PART = 0.05
 UNAUTHENTICATED_MAX = 256
-"""Fractions of what remains after the control plane's share. Published ports get the remainder."""
+
 PORT_FACTOR = 3
 """A port may take three quarters of what the other ports have left."""
 WARNING_DURATION_S = 30.0
@@ -129,15 +131,15 @@ class ConnectionBudget(Struct, frozen=True):
     def from_descriptor_limit(cls, descriptors: int, memory_bytes_max: int = BASE_BYTES) -> "ConnectionBudget":
         """Divide the process's descriptor limit (RLIMIT_NOFILE) into quotas."""
         total = min(descriptors, DESCRIPTORS_USED_MAX)
-        outside = total - min(int(total * CONTROL_PART), CONTROL_MAX)
-        api = min(int(outside * API_PART), API_MAX)
-        peers = min(int(outside * PEERS_PART), PEERS_MAX)
-        relays = min(int(outside * RELAYS_PART), RELAYS_MAX)
-        datagrams = min(int(outside * DATAGRAMS_PART), DATAGRAMS_MAX)
-        strangers = min(int(outside * UNAUTHENTICATED_PART), UNAUTHENTICATED_MAX)
+        remaining = total - min(int(total * CONTROL_PART), CONTROL_MAX)
+        api = min(int(remaining * API_PART), API_MAX)
+        peers = min(int(remaining * PEERS_PART), PEERS_MAX)
+        relays = min(int(remaining * RELAYS_PART), RELAYS_MAX)
+        datagrams = min(int(remaining * DATAGRAMS_PART), DATAGRAMS_MAX)
+        strangers = min(int(remaining * UNAUTHENTICATED_PART), UNAUTHENTICATED_MAX)
         return cls(
             api=DescriptorQuota("API", api),
-            published=DescriptorQuota("published ports", outside - api - peers - relays - datagrams - strangers),
+            published=DescriptorQuota("published ports", remaining - api - peers - relays - datagrams - strangers),
             peers=DescriptorQuota("peers", peers),
             relays=DescriptorQuota("clients that other nodes relay here", relays),
             datagrams=DescriptorQuota("clients of UDP ports that other nodes relay here", datagrams),

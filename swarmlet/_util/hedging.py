@@ -15,7 +15,8 @@ async def find_first_result(
 
     The next attempt starts when one returns None, or after `delay_s`. Each attempt must set its own timeout.
     """
-    waiting = [*options][::-1]
+    waiting = list(options)
+    waiting.reverse()  # so that `pop` takes the first
     running = set[asyncio.Task[ResultT | None]]()
     try:
         while waiting or running:

@@ -104,7 +104,9 @@ class LimitedProcess:
     def _run(self, function: Callable[[], T]) -> T:
         if self._child is not None and self._child[0].poll() is not None:
             self._stop_child()
-        child, connection = self._child = self._child or _start_child()
+        self._child = self._child or _start_child()
+        child, connection = self._child
+
         limits = self._limits
         with suppress(EOFError, OSError, subprocess.TimeoutExpired):
             try:
@@ -114,6 +116,8 @@ class LimitedProcess:
                     return result
             except (EOFError, ConnectionError):
                 child.wait(limits.timeout_s)
+
+        # No result has arrived. The child's exit status tells which limit it has exceeded.
         status = self._stop_child()
         if status == -signal.SIGPROF:
             raise LimitExceeded(f"{limits.cpu_s:g} s of CPU time")

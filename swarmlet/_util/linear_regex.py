@@ -9,9 +9,9 @@ from itertools import islice
 from typing import Any
 
 PATTERN_BYTES_MAX = 1_000
+# Limits for the compiled pattern. The cost per input byte grows with both.
 INSTRUCTIONS_MAX = 500
 GROUPS_MAX = 20
-"""Limits for the compiled pattern. The cost per input byte grows with both."""
 MEMORY_BYTES_MAX = 256 << 10
 MATCHES_MAX = 32
 """Matches per text. The search for each may read all the remaining text."""

@@ -22,8 +22,9 @@ SYSTEM_PROGRAMS = "/usr/sbin:/sbin"
 FD_SETSIZE = 1024
 PROGRAM_TIMEOUT_S = 30.0
 WITH_HANDLES = 1 << 3
+"""NFT_CTX_OUTPUT_HANDLE: libnftables(3)"""
 TERSE = 1 << 11
-"""NFT_CTX_OUTPUT_HANDLE and _TERSE: libnftables(3)"""
+"""NFT_CTX_OUTPUT_TERSE: libnftables(3)"""
 _LIBRARY_LOCK = Lock()
 """All library contexts share one interface cache, which each command frees."""
 

@@ -194,7 +194,8 @@ class Term:
         self._background.spawn(work, is_heard=True).add_done_callback(self._on_background_done)
 
     def _on_background_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, Exception):
             self.background_failure = error
         self.woken.notify()
 
@@ -249,10 +250,12 @@ class DutyRunner:
         if not duty.has_work(term.state):
             self._clear_problems()
             await wait_until(lambda: duty.has_work(term.state), changed)
+
         await asyncio.sleep(duty.delay_s)
         for module in duty.modules:
             await import_in_thread(module)
         await self._retry_interruptions(self._consensus.read_barrier)
+
         self._refusals = term.refusals
         step = duty.begin(term)
         with subscribe_to_signals(changed, term.woken, *duty.signals) as woken:
@@ -261,7 +264,8 @@ class DutyRunner:
                 wake_at = await self._retry_interruptions(lambda: self._run_round(term, step))
                 if wake_at is None:
                     return
-                wait_s = min(max(wake_at - term.now(), SHORTEST_WAIT_S), seconds_until_next_interval(duty.interval_s))
+                until_wake_s = max(wake_at - term.now(), SHORTEST_WAIT_S)
+                wait_s = min(until_wake_s, seconds_until_next_interval(duty.interval_s))
                 await asyncio.sleep(min(wait_s, duty.pause_s))
                 await wait_for_event(woken, wait_s - duty.pause_s)
 
@@ -274,15 +278,19 @@ class DutyRunner:
             return None
         if term.background_failure is not None:
             raise term.background_failure
+
         self.counters.rounds += 1
         started_at = time.monotonic()
         result = await step()
         for transaction in result.transactions:
             await term.commit(transaction)
+
         problems = [*result.problems, *self._report_faults(result.faults)]
         self.failure = ""
         self._failures_in_a_row = 0
         self._step_problems = problems
+
+        # Forget old refusals, and pause if this round has met a new one.
         for key, refusal in list(term.refusals.items()):
             if refusal.at < started_at - REFUSAL_SHOWN_S:
                 del term.refusals[key]

@@ -64,12 +64,17 @@ class ClusterProber:
         while True:
             await asyncio.sleep(CONFIRM_EVERY_S if self._failures else MONITOR_EVERY_S)
             observed = self._membership.observed()
-            own = self._network.node_id
-            ring = sorted({own, *(node for node in members() if observed.liveness(node) is Liveness.ALIVE)})
-            results = await self._test_links(ring_neighbours(ring, ring.index(own)))
-            counts = {node: count for node, (count, _) in self._failures.items()}
-            failed = {node: result for node, result in results.items() if result != ConnectivityResult()}
-            self._failures = {node: (counts.get(node, 0) + 1, result) for node, result in failed.items()}
+            local_node = self._network.node_id
+            live_nodes = (node for node in members() if observed.liveness(node) is Liveness.ALIVE)
+            ring = sorted({local_node, *live_nodes})
+            results = await self._test_links(ring_neighbours(ring, ring.index(local_node)))
+
+            # Count failures in a row: a link that works, or is no longer tested, starts again at zero.
+            earlier_counts = {node: count for node, (count, _) in self._failures.items()}
+            self._failures = {}
+            for node, result in results.items():
+                if result != ConnectivityResult():
+                    self._failures[node] = (earlier_counts.get(node, 0) + 1, result)
 
     def describe_broken_links(self) -> list[str]:
         """Return a problem for each live peer that `monitor_links` cannot reach on all ports."""
@@ -152,6 +157,7 @@ class ClusterProber:
 def _describe_broken_link(node: ObservedNode, result: ConnectivityResult) -> str:
     if node.route == NO_ADDRESS:
         return f"cannot reach {node.name}, which accepts no connections: see `swarmlet status` there"
+
     host, port = node.route
     passed = {
         f"TCP {port}": result.reaches_agent,

@@ -129,11 +129,13 @@ async def _open_through_proxy(proxy: URL, server: Address) -> Streams:
     if proxy.user:
         login = b64encode(f"{proxy.user}:{proxy.password or ''}".encode()).decode()
         lines.append(f"Proxy-Authorization: Basic {login}")
+
     uses_tls = proxy.scheme == "https"
     try:
         reader, writer = await asyncio.open_connection(proxy.raw_host, proxy.port, ssl=uses_tls, limit=BUFFER_BYTES)
     except OSError as error:
         raise ConnectionFailed("the proxy accepts no connection") from error
+
     with ExitStack() as on_failure:
         on_failure.callback(writer.close)
         writer.write("\r\n".join([*lines, "", ""]).encode())

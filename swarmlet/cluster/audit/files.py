@@ -51,24 +51,30 @@ class AuditTrailFiles:
     def append(self, records: Sequence[AuditRecord]) -> None:
         """Write records durably. After an `OSError`, the same records may be passed again."""
         lines = ENCODER.encode_lines(records)
+
+        # Choose the newest segment, or begin another if it is full.
         segment = max(self._sizes, default=0)
         if self._sizes.get(segment, 0) >= self._segment_bytes:
             segment = self.last
         size_bytes = self._sizes.setdefault(segment, 0)
+
+        # Make room by deleting the oldest segments.
         while len(self._sizes) > 1 and sum(self._sizes.values()) + len(lines) > self._size_bytes_max:
             oldest = min(self._sizes)
             self._path(oldest).unlink(missing_ok=True)
             del self._sizes[oldest]
+
         self._directory.mkdir(mode=0o700, exist_ok=True)
         with os.fdopen(os.open(self._path(segment), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "ab") as file:
             size_bytes = min(size_bytes, os.fstat(file.fileno()).st_size)  # the file may have been deleted externally
-            file.truncate(size_bytes)
+            file.truncate(size_bytes)  # drops what a failed attempt has left
             file.write(lines)
             file.flush()
             os.fdatasync(file.fileno())
         if not size_bytes:
             sync_directory(self._directory)
             sync_directory(self._directory.parent)
+
         self._sizes[segment] = size_bytes + len(lines)
         self.last = records[-1].sequence
 
@@ -94,7 +100,7 @@ class AuditTrailFiles:
             lines = path.read_bytes()[:size_bytes].splitlines()
         except FileNotFoundError:
             return []  # deleted by rotation in the meantime
-        records = [record for line in lines if (record := _decode_line(line)) is not None]
+        records = [record for record in map(_decode_line, lines) if record is not None]
         if len(records) < len(lines):
             log.warning("audit_lines_damaged", file=str(path), lines=len(lines) - len(records))
         return records

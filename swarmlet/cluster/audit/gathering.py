@@ -52,6 +52,7 @@ class AuditAggregator:
             except (SwarmletError, UnicodeError, TimeoutError) as error:
                 gathered.missing[node] = str(error)[:TEXT_LENGTH_MAX] or "it did not respond in time"
                 return
+
             gathered.cursors[node] = page.cursor
             if page.has_gap:
                 gathered.missing[node] = "it has deleted old records before they were read"

@@ -115,7 +115,8 @@ class AuditLog:
             while True:
                 await self._has_pending.wait()
                 await wait_for_event(self._is_urgent, RETRY_S if self._failure else BATCH_S)
-                await asyncio.shield(writing := asyncio.create_task(self._write()))
+                writing = asyncio.create_task(self._write())
+                await asyncio.shield(writing)
         finally:
             if writing is not None:
                 await writing
@@ -124,8 +125,9 @@ class AuditLog:
     async def _write(self) -> None:
         self._has_pending.clear()
         self._is_urgent.clear()
-        through = self._sequence
+        last_sequence = self._sequence
         failure = ""
+
         for trail, waiting in self._buffered.items():
             if batch := list(waiting):
                 try:
@@ -134,32 +136,42 @@ class AuditLog:
                 except OSError as error:
                     failure = error.strerror or str(error)
                     self._has_pending.set()
+
         if failure and not self._failure:
             log.warning("audit_log_not_written", error=failure)
         self._failure = failure
+
+        # The disk works, so the log can now tell how many records it had to drop.
         if not failure:
             lost, self._lost = self._lost, Counter()
             for trail, count in lost.items():
                 self.record(f"node:{self.node}", "audit.lost", trail, "unknown", reason=f"{count} records")
-        self._attempted.advance(through)
+        self._attempted.advance(last_sequence)
 
     def _find(self, query: AuditQuery, waiting: Mapping[AuditTrail, list[AuditRecord]], last: int) -> AuditPage:
         """Search the records up to sequence number `last`, ignoring concurrent writes."""
 
-        def of(trail: AuditTrail) -> Iterator[AuditRecord]:
+        def read_trail(trail: AuditTrail) -> Iterator[AuditRecord]:
             files = self._files[trail]
             in_memory = waiting[trail]
+            # A buffered record may have reached the disk meanwhile, and must not appear twice.
             end = in_memory[0].sequence if in_memory else last + 1
             if query.after is None:
-                return chain(reversed(in_memory), (record for record in files.read_backward() if record.sequence < end))
-            return chain((record for record in files.read_forward(query.after) if record.sequence < end), in_memory)
+                on_disk = (record for record in files.read_backward() if record.sequence < end)
+                return chain(reversed(in_memory), on_disk)
+            on_disk = (record for record in files.read_forward(query.after) if record.sequence < end)
+            return chain(on_disk, in_memory)
 
-        merged = heapq.merge(*map(of, TRAILS), key=attrgetter("sequence"), reverse=query.after is None)
+        merged = heapq.merge(*map(read_trail, TRAILS), key=attrgetter("sequence"), reverse=query.after is None)
         matches = list(islice(filter(query.matches, merged), query.limit))
         if query.after is None:
             return AuditPage(matches[::-1], last)
-        has_gap = 0 < query.after < max(files.last_deleted_sequence for files in self._files.values())
-        return AuditPage(matches, matches[-1].sequence if matches and len(matches) == query.limit else last, has_gap)
+
+        last_deleted = max(files.last_deleted_sequence for files in self._files.values())
+        has_gap = 0 < query.after < last_deleted
+        is_page_full = matches and len(matches) == query.limit
+        cursor = matches[-1].sequence if is_page_full else last
+        return AuditPage(matches, cursor, has_gap)
 
 
 def _sanitize(text: str) -> str:

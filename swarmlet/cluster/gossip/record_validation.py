@@ -7,7 +7,7 @@ themselves, since a released field is never narrowed.
 
 import math
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from swarmlet.model import observed as records
 from swarmlet.model.frozen import FrozenModel
@@ -25,6 +25,10 @@ DIGEST = re.compile(r"([a-z0-9]+:[0-9a-f]+)?")
 def find_invalid_field(record: FrozenModel) -> str:
     """Return the name of the record's first field with an impossible value, or "" if there is none."""
     return next((name for name, is_plausible in _checks(record).items() if not is_plausible), "")
+
+
+def _is_finite_series(series: Mapping[str, float]) -> bool:
+    return all(map(math.isfinite, series.values()))
 
 
 def _checks(record: FrozenModel) -> dict[str, bool]:
@@ -62,7 +66,7 @@ def _checks(record: FrozenModel) -> dict[str, bool]:
         case records.NodeUsage(tasks=tasks, metrics=metrics):
             return {
                 "tasks": all(map(_within, tasks.values())),
-                "metrics": all(math.isfinite(value) for series in metrics.values() for value in series.values()),
+                "metrics": all(map(_is_finite_series, metrics.values())),
             }
     return {}
 

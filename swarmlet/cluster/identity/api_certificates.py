@@ -78,17 +78,20 @@ class ApiCertificates:
             key = ec.EllipticCurvePublicKey.from_encoded_point(CURVE, request.point)
         except ValueError as error:
             raise CaOperationRefused("the key is not a P-256 key") from error
-        others = (
-            id_ for id_, identity in self._trust.current.identities.items() if id_ != worker and not identity.is_removed
-        )
-        taken = {*self._own_names(), *(address.host for address in map(self._address_of, others) if address)}
-        seen = set(self._network.inbound.list_source_hosts(worker))
-        if not seen - taken:
+
+        # The certificate names only hosts that the worker connects from and that no other node has.
+        identities = self._trust.current.identities
+        other_nodes = (node for node, identity in identities.items() if node != worker and not identity.is_removed)
+        taken_hosts = set(self._own_names())
+        taken_hosts.update(address.host for address in map(self._address_of, other_nodes) if address)
+        source_hosts = set(self._network.inbound.list_source_hosts(worker))
+        free_hosts = source_hosts - taken_hosts
+        if not free_hosts:
             raise CaOperationRefused(
-                f"this worker connects from {', '.join(sorted(seen))}, which is another node's address, too: remove "
-                "that node if it is gone, or set api.cert_file"
+                f"this worker connects from {', '.join(sorted(source_hosts))}, which is another node's address, too: "
+                "remove that node if it is gone, or set api.cert_file"
             )
-        return self._sign(key, sorted(seen - taken))
+        return self._sign(key, sorted(free_hosts))
 
     def _sign(self, key: ec.EllipticCurvePublicKey, names: Sequence[str]) -> tuple[str, str]:
         authority = self.load_ca()

@@ -65,19 +65,22 @@ class ClusterBootstrapper:
         vault = Vault(key)
         # Rotating a restored data key rewrites objects, which would otherwise get placeholders for their texts.
         state.use_text_keys(partial(StateKeyring.load, vault))
+
         identity = NodeIdentity(
             node=directory.node_id, name=name, role=NodeRole.VOTER, keys=key.public, relay_key=key.public_relay
         )
-        first = FeatureLevel(level=SUPPORTED_LEVEL), identity
-        self._apply(Transaction((), tuple(put(stored.key, stored) for stored in first)))
+        first_objects = FeatureLevel(level=SUPPORTED_LEVEL), identity
+        self._apply(Transaction((), tuple(put(stored.key, stored) for stored in first_objects)))
+
+        # The root's private key is stored encrypted, so the data key comes first.
         while change := vault.plan_missing_data_key(state) or vault.plan_key_maintenance(state):
             self._apply(change)
         self._apply(build_new_root_ca(state, vault, now))
+
         certificate = load_signing_ca(state, vault).sign_node(identity, now)
         parsed = parse_node_certificate(certificate)
-        self._apply(
-            build_write(CertificateInUse(node=parsed.node, root=parsed.root, expires_at=parsed.expires_at), None)
-        )
+        in_use = CertificateInUse(node=parsed.node, root=parsed.root, expires_at=parsed.expires_at)
+        self._apply(build_write(in_use, None))
         save_trust_bundle(directory.path, TrustBundle(certificate=certificate).updated_from_state(state))
 
     def create_token(self, terms: JoinTokenOptions, now: float) -> str:

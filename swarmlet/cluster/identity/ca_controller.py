@@ -184,21 +184,24 @@ class CaController:
         identity = self._trust.current.identities.get(sender)
         if identity is None or identity.is_removed or identity.keys != request.keys:
             raise CaOperationRefused(f"the cluster knows no node {sender} with these keys")
+
         root = signing_root(self._state)
         if not request.certificate or is_renewal_due(
             parse_node_certificate(request.certificate), self._trust.current, root.id, now
         ):
             return load_signing_ca(self._state, self._vault).sign_node(identity, now)
+
+        # No renewal is due: the node reports the certificate that it uses.
         certificate = verify_node_certificate(request.certificate, [root.certificate])
         if certificate.node != sender:
             raise CaOperationRefused("that is the certificate of another node")
         in_use = CertificateInUse(node=sender, root=certificate.root, expires_at=certificate.expires_at)
-        before = self._state.tables[NODE_CERTIFICATES].objects.get(sender)
-        if before is not None and certificate.expires_at < before.value.expires_at <= now + CERTIFICATE_LIFETIME_S:
+        recorded = self._state.tables[NODE_CERTIFICATES].objects.get(sender)
+        if recorded is not None and certificate.expires_at < recorded.value.expires_at <= now + CERTIFICATE_LIFETIME_S:
             # The recorded expiry never decreases, or a node could flood the log by alternating two certificates.
             return load_signing_ca(self._state, self._vault).sign_node(identity, now)
-        if before is None or before.value != in_use:
-            await self._consensus.submit(build_write(in_use, before, f"node {identity.name} uses a new certificate"))
+        if recorded is None or recorded.value != in_use:
+            await self._consensus.submit(build_write(in_use, recorded, f"node {identity.name} uses a new certificate"))
         return ""
 
     def _is_member(self, request: joining.JoinRequest, now: float) -> bool:

@@ -111,10 +111,13 @@ class JoinClient:
             tls_key = stream.server_key
             greeting = decode(JoinGreeting, await stream.receive(GREETING_BYTES_MAX))
             certificate = self._verify_greeting(greeting, tls_key)
+
+            # Only a voter can admit a node. A worker names voters to try instead.
             if certificate.role is not NodeRole.VOTER:
                 referred = [voter for voter in greeting.voters if voter not in self._addresses]
                 self._addresses += referred[: self._addresses_max - len(self._addresses)]
                 raise JoinUnanswered(f"{certificate.name} is not a voter")
+
             self.voters[certificate.node] = address
             deadline.reschedule(asyncio.get_running_loop().time() + RESPONSE_TIMEOUT_S)
             yield stream, greeting
@@ -124,13 +127,14 @@ class JoinClient:
         if isinstance(anchor, ParsedJoinToken):
             roots = [root for root in greeting.roots if fingerprint(root) == anchor.root_hash]
             return verify_join_greeting(greeting, tls_key, roots, time.time())
+
         certificate = verify_join_greeting(greeting, tls_key, anchor.roots, time.time())
         identity = anchor.trusted_nodes.identities.get(certificate.node)
         if identity is not None and (identity.is_removed or identity.keys.signing != tls_key):
             raise JoinRefused(f"{certificate.name} was removed from the cluster, or has a different key")
-        if anchor.trusted_nodes.role_of(
-            certificate.node
-        ) is not NodeRole.VOTER and anchor.trusted_nodes.has_exposed_root(anchor.roots):
+
+        is_known_voter = anchor.trusted_nodes.role_of(certificate.node) is NodeRole.VOTER
+        if not is_known_voter and anchor.trusted_nodes.has_exposed_root(anchor.roots):
             # Treat it as a worker, because its response would replace this node's whole trust bundle.
             return replace(certificate, role=NodeRole.NODE)
         return certificate

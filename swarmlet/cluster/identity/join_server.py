@@ -66,14 +66,16 @@ class JoinServer:
         context = self._context(self._trust.certificate.encode() + key_pem(self._key.signing))
         async with asyncio.timeout(GREETING_TIMEOUT_S) as deadline, join_stream(accepted, context) as stream:
             greeting = self._greeting()
-            stream.send(encoded := encode(greeting))
+            encoded_greeting = encode(greeting)
+            stream.send(encoded_greeting)
             try:
                 message = await stream.receive(REQUEST_BYTES_MAX)
             except ConnectionResetError:
                 return  # the client only wanted the greeting
+
             if self.on_download is not None and message.startswith(DOWNLOAD_PREFIX):
                 deadline.reschedule(None)
-                await self.on_download(stream, message, encoded, source)
+                await self.on_download(stream, message, encoded_greeting, source)
                 deadline.reschedule(asyncio.get_running_loop().time() + GREETING_TIMEOUT_S)
                 await stream.wait_closed()
                 return
@@ -82,14 +84,17 @@ class JoinServer:
             except ValueError as error:
                 raise ConnectionError("its request to join is malformed") from error
             deadline.reschedule(asyncio.get_running_loop().time() + RESPONSE_TIMEOUT_S)
-            stream.send(encode(await self._handle_request(request, greeting.nonce, source)))
+            response = await self._handle_request(request, greeting.nonce, source)
+            stream.send(encode(response))
             await stream.wait_closed()
 
     def _greeting(self) -> JoinGreeting:
         trust = self._trust
         trusted = self._trust.current
-        others = () if parse_node_certificate(trust.certificate).role is NodeRole.VOTER else trusted.identities
-        voters = (self._address_of(node) for node in others if trusted.role_of(node) is NodeRole.VOTER)
+        # A worker admits nobody, so it refers the client to the voters.
+        is_voter = parse_node_certificate(trust.certificate).role is NodeRole.VOTER
+        candidates = () if is_voter else trusted.identities
+        voters = (self._address_of(node) for node in candidates if trusted.role_of(node) is NodeRole.VOTER)
         return JoinGreeting(
             cluster=self._cluster,
             certificate=trust.certificate,
@@ -108,6 +113,8 @@ class JoinServer:
             return JoinResponse(problem=str(error), is_final=True, is_removed=isinstance(error, NodeRemoved))
         except (SwarmletError, TimeoutError) as error:
             return JoinResponse(problem=str(error))
+
+        # The node gets this voter's bundle, without the fields that describe the voter itself.
         node_fields = {
             "certificate": certificate,
             "former_certificate": "",

@@ -28,9 +28,9 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.authority import NODE_CERTIFICATES, CertificateInUse
 from swarmlet.model.ids import Address, NodeId
 
+# Initial and maximum delay between rejoin attempts while there is no leader.
 PAUSE_FIRST_S = 2.0
 PAUSE_MAX_S = 15.0
-"""Initial and maximum delay between rejoin attempts while there is no leader."""
 REJOIN_PEERS_MAX = 3
 
 log = structlog.get_logger()
@@ -135,16 +135,17 @@ class CertificateRenewer:
 
     async def _rejoin(self, certificate: NodeCertificate) -> None:
         peers = list(set(self._peers()))
-        client = JoinClient(SystemRandom().sample(peers, min(len(peers), REJOIN_PEERS_MAX)), self._trust.bundle)
+        chosen_peers = SystemRandom().sample(peers, min(len(peers), REJOIN_PEERS_MAX))
+        client = JoinClient(chosen_peers, self._trust.bundle)
         request = JoinRequest(node=certificate.node, name=certificate.name, keys=self._key.public, has_log=True)
+
         try:
             bundle = await client.join(self._cluster, request, self._key)
             self._refusal = ""
             self._is_certain = False
             self._trust.adopt_newer_bundle(bundle)
-            if is_renewal_due(
-                certificate, bundle.trusted_nodes, parse_node_certificate(bundle.certificate).root, time.time()
-            ):
+            current_root = parse_node_certificate(bundle.certificate).root
+            if is_renewal_due(certificate, bundle.trusted_nodes, current_root, time.time()):
                 self._install_certificate(bundle.certificate)
         except NodeRemoved:
             # After a CA rotation no peer accepts this node's certificate, so only this protocol can tell it.

@@ -158,7 +158,10 @@ def verify_node_certificate(chain: str, roots: Sequence[str]) -> NodeCertificate
     """
     try:
         certificates = x509.load_pem_x509_certificates(chain.encode())[: 1 + CROSS_SIGNED_MAX]
-        trusted = {root.subject: root for root in (x509.load_pem_x509_certificate(pem.encode()) for pem in roots)}
+        root_certificates = (x509.load_pem_x509_certificate(pem.encode()) for pem in roots)
+        trusted = {root.subject: root for root in root_certificates}
+
+        # Walk up the chain until a trusted root has issued a certificate. Every issuer must be a CA.
         for certificate, following in zip(certificates, [*certificates[1:], None], strict=True):
             issuer = trusted.get(certificate.issuer, following)
             if issuer is None or not issuer.extensions.get_extension_for_class(x509.BasicConstraints).value.ca:

@@ -67,17 +67,21 @@ def parse_certificate_chain(certificates_pem: bytes, key: ServerKey) -> Certific
         certificates = x509.load_pem_x509_certificates(certificates_pem)
     except ValueError as error:
         raise CertificateRefused("there is no certificate: it begins with -----BEGIN CERTIFICATE-----") from error
+
     leaf = next((certificate for certificate in certificates if certificate.public_key() == key.public_key()), None)
     if leaf is None:
         raise CertificateRefused("the private key does not match the certificate")
     names = _host_names(leaf)
     if not names:
         raise CertificateRefused("the certificate names no host (subjectAltName)")
+
+    # Load the chain as a server would, so that it is refused now and not when it is served.
     pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in _sort_chain(leaf, certificates))
     try:
         load_chain_from_memory(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pem + key_pem(key))
     except ssl.SSLError as error:
         raise CertificateRefused(f"the certificate can't be served: {error.reason or error}") from error
+
     valid_from = leaf.not_valid_before_utc.timestamp()
     expires_at = leaf.not_valid_after_utc.timestamp()
     return CertificateChain(pem.decode(), names, _issuer(leaf), valid_from, expires_at)

@@ -69,6 +69,7 @@ def create_join_token(state: ClusterState, terms: JoinTokenOptions, now: float) 
     secret = secrets.token_hex(SECRET_BYTES)
     if is_root_compromised(state, root):
         raise CaOperationRefused("the CA is being rotated, which would end the new token: try again in a moment")
+
     stored = JoinToken(
         id=_hash_secret(secret)[:ID_DIGITS],
         secret_hash=_hash_secret(secret),

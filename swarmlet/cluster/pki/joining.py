@@ -115,9 +115,12 @@ def verify_join_greeting(greeting: JoinGreeting, tls_key: str, roots: Sequence[s
         raise JoinRefused(message) from error
     if certificate.signing_key != tls_key:
         raise JoinRefused("it presented the certificate of another node")
-    if abs(ahead_s := now - greeting.now) > CLOCK_SKEW_S:
+
+    ahead_s = now - greeting.now
+    if abs(ahead_s) > CLOCK_SKEW_S:
+        direction = "ahead of" if ahead_s > 0 else "behind"
         raise JoinRefused(
-            f"this host's clock is {format_duration(abs(ahead_s))} {'ahead of' if ahead_s > 0 else 'behind'} "
+            f"this host's clock is {format_duration(abs(ahead_s))} {direction} "
             f"{certificate.name}'s ({format_time(now, 'day')} here, {format_time(greeting.now, 'day')} there): "
             "correct the wrong clock (timedatectl, or chrony)"
         )
@@ -170,6 +173,7 @@ def build_join_transaction(state: ClusterState, vault: Vault, request: JoinReque
     trusted = TrustedNodes.from_state(state)
     member = find_rejoining_member(request, trusted)
     token = find_join_token(state, request.secret)
+
     if member is None and request.has_log:
         raise JoinRefused(f"node {request.name} has a Raft log but is not a member of this cluster: {REJOIN_HINT}")
     if member is not None and not request.secret:
@@ -180,24 +184,26 @@ def build_join_transaction(state: ClusterState, vault: Vault, request: JoinReque
         raise JoinRefused(f"the token is unknown: {NEW_TOKEN_HINT}")
     if reason := token_rejection_reason(token.value, state, trusted, now):
         raise JoinRefused(f"the token is {reason}: {NEW_TOKEN_HINT}")
+
+    # Spend one use of the token, and record the certificate that the node will get.
     in_use = CertificateInUse(
         node=request.node, root=signing_root(state).id, expires_at=int(now + CERTIFICATE_LIFETIME_S)
     )
     transaction = token.build_update(f"node {request.name} joins", used_by=(*token.value.used_by, request.node))
-    transaction = transaction.merge(build_write(in_use, state.tables[NODE_CERTIFICATES].objects.get(request.node)))
+    recorded_certificate = state.tables[NODE_CERTIFICATES].objects.get(request.node)
+    transaction = transaction.merge(build_write(in_use, recorded_certificate))
+
     if member is None:
-        role = token.value.role
-        labels = token.value.labels
-        new = NodeIdentity(
+        identity = NodeIdentity(
             node=request.node,
             name=request.name,
-            role=role,
+            role=token.value.role,
             keys=request.keys,
-            labels=labels,
+            labels=token.value.labels,
             taints=token.value.taints,
             relay_key=request.relay_key,
         )
-        return transaction.merge(build_node_registration(state, vault, new))
+        return transaction.merge(build_node_registration(state, vault, identity))
     if member.role is NodeRole.VOTER and token.value.role is not NodeRole.VOTER:
         raise JoinRefused(f"node {request.name} is a voter: it needs a token created with --role voter")
     return transaction

@@ -44,16 +44,18 @@ def local_certificate_warning(certificate: NodeCertificate, now: float) -> str:
 def peer_certificate_warnings(state: ClusterState, trusted: TrustedNodes, local_node: NodeId, now: float) -> list[str]:
     """Return warnings about other nodes, including offline ones, whose certificates are overdue for renewal."""
     in_use = state.tables[NODE_CERTIFICATES].objects
-    others = (
-        identity for identity in trusted.identities.values() if identity.node != local_node and not identity.is_removed
-    )
-    return [
-        f"the certificate of {identity.name} was not renewed and is valid until {format_time(expires_at, 'day')}: "
-        f"start its agent, or run `swarmlet node rm {identity.name}`"
-        for identity in others
-        if identity.node in in_use
-        and now > (expires_at := in_use[identity.node].value.expires_at) - CERTIFICATE_LIFETIME_S + ALARM_AFTER_S
-    ]
+    warnings = []
+    for identity in trusted.identities.values():
+        if identity.node == local_node or identity.is_removed or identity.node not in in_use:
+            continue
+        expires_at = in_use[identity.node].value.expires_at
+        issued_at = expires_at - CERTIFICATE_LIFETIME_S
+        if now > issued_at + ALARM_AFTER_S:
+            warnings.append(
+                f"the certificate of {identity.name} was not renewed and is valid until "
+                f"{format_time(expires_at, 'day')}: start its agent, or run `swarmlet node rm {identity.name}`"
+            )
+    return warnings
 
 
 def plan_ca_maintenance(

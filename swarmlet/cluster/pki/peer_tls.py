@@ -15,9 +15,9 @@ from swarmlet.cluster.pki.peer_gate import PeerAuthorizer, PeerRejection
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 
+# ALPN protocol names (RFC 7301). The `mux` handshake then negotiates a version.
 ALPN_RPC = "swarmlet-calls"
 ALPN_RELAY = "swarmlet-relays"
-"""ALPN protocol names (RFC 7301). The `mux` handshake then negotiates a version."""
 OFFERED = "-offered"
 """Appended to either name if the dialling side serves (`transport.offers`)."""
 ALPN_JOIN = "swarmlet-join"
@@ -144,8 +144,12 @@ def _der_value(der: bytes) -> tuple[bytes, bytes]:
 
 
 def _subject_attribute(connection: ssl.SSLObject | ssl.SSLSocket, attribute: str) -> str:
-    parts = (connection.getpeercert() or {}).get("subject", ())
-    return next((str(name[1]) for part in parts for name in part if name[0] == attribute), "")
+    certificate = connection.getpeercert() or {}
+    for relative_name in certificate.get("subject", ()):
+        for name_and_value in relative_name:
+            if name_and_value[0] == attribute:
+                return str(name_and_value[1])
+    return ""
 
 
 def _context(protocol: int, chain_pem: bytes, trusted_pem: bytes) -> ssl.SSLContext:

@@ -6,7 +6,6 @@
 """
 
 from collections.abc import Collection
-from functools import reduce
 
 from swarmlet.cluster.pki.authority import ClusterCa
 from swarmlet.cluster.pki.vault import Vault, has_former_holder
@@ -59,9 +58,14 @@ def build_new_root_ca(state: ClusterState, vault: Vault, now: float, overlap_s: 
         first_encrypted_by=encrypted_key.by,
         created_at=now,
     )
-    end = now + overlap_s
-    retiring = (old_root.build_update(retires_at=min(old_root.value.retires_at or end, end)) for old_root in older)
-    return reduce(Transaction.merge, retiring, build_write(root, None, f"create root CA {root.id}"))
+
+    # An older root that is due to retire sooner keeps its date.
+    overlap_ends_at = now + overlap_s
+    transaction = build_write(root, None, f"create root CA {root.id}")
+    for old_root in older:
+        retires_at = min(old_root.value.retires_at or overlap_ends_at, overlap_ends_at)
+        transaction = transaction.merge(old_root.build_update(retires_at=retires_at))
+    return transaction
 
 
 def is_root_key_exposed(root: RootCa) -> bool:

@@ -28,7 +28,9 @@ class TrustedNodes(Struct, frozen=True):
         """Build the peer authorizer for these identities and the roots that this node trusts."""
         removed = tuple(node for node, identity in self.identities.items() if identity.is_removed)
         keys = {node: identity.keys.signing for node, identity in self.identities.items() if not identity.is_removed}
-        keys |= {relay_key_entry_name(node): key for node in keys if (key := self.identities[node].relay_key)}
+        for node in list(keys):
+            if relay_key := self.identities[node].relay_key:
+                keys[relay_key_entry_name(node)] = relay_key
         return PeerAuthorizer(removed, keys, accepts_unknown=not self.has_exposed_root(roots))
 
     def has_exposed_root(self, roots: Iterable[str]) -> bool:
@@ -36,7 +38,9 @@ class TrustedNodes(Struct, frozen=True):
 
         If so, only the registered keys prove a node's identity.
         """
-        exposed = {root for identity in self.identities.values() for root in identity.known_roots}
+        exposed: set[str] = set()
+        for identity in self.identities.values():
+            exposed.update(identity.known_roots)
         return not exposed.isdisjoint(map(root_digest, roots))
 
     def role_of(self, node: NodeId) -> NodeRole | None:

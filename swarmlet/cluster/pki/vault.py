@@ -147,7 +147,12 @@ class Vault:
 
     def export_data_keys(self, state: ClusterState) -> dict[str, str]:
         """Return the data keys that this vault can unwrap, in plaintext hex by ID."""
-        return {id_: key.hex() for id_ in _keys(state) if (key := self._get_key(state, id_)) is not None}
+        hex_keys: dict[str, str] = {}
+        for key_id in _keys(state):
+            key = self._get_key(state, key_id)
+            if key is not None:
+                hex_keys[key_id] = key.hex()
+        return hex_keys
 
     def wrap_data_keys_for(
         self, state: ClusterState, nodes: tuple[PublicKeys, ...] = (), people: tuple[str, ...] = ()
@@ -197,16 +202,20 @@ class Vault:
 
     def _retire_old_keys(self, state: ClusterState, current: DataKeyId) -> Transaction | None:
         """Re-encrypt a batch of secrets with the current key, or delete old keys that are no longer used."""
-        others = [entry for entry in iter_encrypted_fields(state) if entry.ciphertext.by != current]
-        readable = (entry for entry in others if not self.is_data_key_missing(state, entry.ciphertext))
-        steps = [
-            entry.stored.build_update(**{entry.field: self.encrypt(state, self.decrypt(state, entry.ciphertext))})
-            for entry in islice(readable, REENCRYPT_BATCH_SIZE)
-        ]
+        outdated = [entry for entry in iter_encrypted_fields(state) if entry.ciphertext.by != current]
+        readable = (entry for entry in outdated if not self.is_data_key_missing(state, entry.ciphertext))
+        steps = []
+        for entry in islice(readable, REENCRYPT_BATCH_SIZE):
+            ciphertext = self.encrypt(state, self.decrypt(state, entry.ciphertext))
+            steps.append(entry.stored.build_update(**{entry.field: ciphertext}))
+
         if not steps:
-            used = {current, *(entry.ciphertext.by for entry in others)}
-            steps = [entry.build_delete() for id_, entry in _keys(state).items() if id_ not in used]
-        return replace(reduce(Transaction.merge, steps), reason="re-encrypt secrets") if steps else None
+            # A key that this vault lacks stays while something is encrypted with it.
+            used_key_ids = {current, *(entry.ciphertext.by for entry in outdated)}
+            steps = [stored.build_delete() for key_id, stored in _keys(state).items() if key_id not in used_key_ids]
+        if not steps:
+            return None
+        return replace(reduce(Transaction.merge, steps), reason="re-encrypt secrets")
 
     # Data keys
 
@@ -256,7 +265,10 @@ class Vault:
 
 def get_backup_recipients(state: ClusterState) -> tuple[str, ...]:
     """Return the age recipients that can decrypt backups."""
-    return tuple(name for stored in state.tables[RECIPIENTS].objects.values() for name in stored.value.recipients)
+    recipients: list[str] = []
+    for stored in state.tables[RECIPIENTS].objects.values():
+        recipients += stored.value.recipients
+    return tuple(recipients)
 
 
 def _holders(state: ClusterState) -> _Holders:

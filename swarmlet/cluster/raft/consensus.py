@@ -46,9 +46,9 @@ from swarmlet.model.voting import MembershipChange
 
 STARTUP_CATCH_UP_S = 3.0
 """How long after a start reads wait for a leader; longer than an election. Without a quorum no more can be learned."""
+# Bounds of the exponential backoff between attempts to reopen a failed disk.
 FIRST_PAUSE_S = 0.25
 PAUSE_MAX_S = 5.0
-"""Bounds of the exponential backoff between attempts to reopen a failed disk."""
 ROUND_TRIP_REFRESH_S = 0.25
 
 RAFT = Notification("raft", bytes, TrustLevel.CERTIFIED)  # only responses, unless the sender `may_lead`
@@ -437,11 +437,8 @@ class Consensus:
                     self.machine.cache_transaction(index, term, transaction)
             case events.SendMessage(to, message):
                 # Heartbeats need no ordering, so they may overtake entries and snapshots.
-                urgency = (
-                    StreamPriority.URGENT
-                    if isinstance(message, Heartbeat | HeartbeatResponse)
-                    else StreamPriority.NORMAL
-                )
+                is_heartbeat = isinstance(message, Heartbeat | HeartbeatResponse)
+                urgency = StreamPriority.URGENT if is_heartbeat else StreamPriority.NORMAL
                 self._network.notify(to, RAFT, self._logs.wire.encode(to, message), urgency)
             case events.Persist():
                 self._persist(effect, self._persisted)

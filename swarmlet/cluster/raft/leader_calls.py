@@ -167,13 +167,14 @@ class LeaderClient:
         """
         timeout_s = rpc.timeout_s if timeout_s is None else timeout_s
         deadline = time.monotonic() + timeout_s
-        last = ""
+        last_error = ""
         while (left_s := deadline - time.monotonic()) > 0:
             fence()
             leader = self._leader()
             if leader is None:
                 await self._wait_for_change(left_s)
                 continue
+
             try:
                 if leader != self._node_id:
                     body = await self._await_response(self._network.start_call(leader, rpc, request), deadline)
@@ -183,15 +184,16 @@ class LeaderClient:
                 response = _run_with_early_completion(self._network.call(leader, rpc, request, timeout_s))
                 return await self._await_response(response, deadline)
             except (RaftRequestRejected, PeerUnavailable, PeerTimeout, _Interrupted) as error:
-                last = str(error)
+                last_error = str(error)
             except (TooManyWrites, RemoteError) as error:
-                if not _is_retryable(error, is_first=not last):
+                if not _is_retryable(error, is_first=not last_error):
                     raise
-                last = str(error)
+                last_error = str(error)
+
             if self._leader() == leader:
                 # The leader is unchanged, so an immediate retry would fail the same way.
                 await self._wait_for_change(min(RETRY_PAUSE_S, deadline - time.monotonic()))
-        raise NoLeader(timeout_s, last)
+        raise NoLeader(timeout_s, last_error)
 
     async def _await_response(self, response: asyncio.Future[ResponseT], deadline: float) -> ResponseT:
         self._pending[response] = deadline

@@ -80,6 +80,8 @@ class RaftMessageFilter:
             if isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
                 self._leader = (sender, time.monotonic())
             return self._readable(message)
+
+        # The sender's lineage is not this log's. A node without a log adopts its leader's.
         lineage, rest = _split_envelope(body)
         message = self.wire.decode(sender, rest)
         is_from_leader = isinstance(message, FromLeader)
@@ -88,6 +90,7 @@ class RaftMessageFilter:
             self.reload_lineage()
             self._leader = (sender, time.monotonic())  # a node without leader contact gets no tasks
             return self._readable(message)
+
         match self._lineage.relation_of(lineage):
             case LineageRelation.NEWER if is_from_leader:
                 raise LogSuperseded(self._lineage, lineage)
@@ -113,14 +116,13 @@ class RaftMessageFilter:
     def problems(self) -> list[str]:
         """Return one line for each recent sender of another cluster's log, and for an unreadable format."""
         since = time.monotonic() - PROBLEM_REPORT_S
-        problems = [
-            (
-                f"node {node} has the log of another cluster, or of another recovery of this one, and logs can't be "
-                "merged: move away the data directory of the node whose state should be discarded"
-            )
-            for node, heard_at in sorted(self._foreign.items())
-            if heard_at > since
-        ]
+        problems = []
+        for node, heard_at in sorted(self._foreign.items()):
+            if heard_at > since:
+                problems.append(
+                    f"node {node} has the log of another cluster, or of another recovery of this one, and logs can't "
+                    "be merged: move away the data directory of the node whose state should be discarded"
+                )
         if self._newer is not None and self._newer[1] > since:
             problems.append(
                 f"{self._newer[0]}, which this version can't read: replication is paused until this node is upgraded"

@@ -51,17 +51,18 @@ class StateDivergenceGuard:
 
     def problems(self) -> list[str]:
         """Return one line for each divergence and how it is being handled."""
-        own = self._consensus.node_id
+        local_node = self._consensus.node_id
         problems = []
-        wrong = dict(self._comparison.wrong)
+        divergences = dict(self._comparison.wrong)
         if self._consensus.machine.is_diverged and self._own is not None:
-            wrong[own] = self._own
-        for node, divergence in sorted(wrong.items()):
-            subject = "this node's state" if node == own else f"the state of {self._name(node)}"
+            divergences[local_node] = self._own
+        for node, divergence in sorted(divergences.items()):
+            subject = "this node's state" if node == local_node else f"the state of {self._name(node)}"
             problems.append(
                 f"{subject} differs from the majority's at log index {divergence.point.index}: "
                 "it is repaired automatically from a node in the majority"
             )
+
         for index, nodes in self._comparison.undecided.items():
             names = ", ".join(self._name(node) for node in sorted(nodes))
             problems.append(

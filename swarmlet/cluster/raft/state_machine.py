@@ -54,6 +54,7 @@ class StateMachine:
         if self.received is not None:
             self._waiting.extend(entries)
             return
+
         changes: list[Change] = []
         for entry in entries:
             if entry.index <= self.applied_index:
@@ -67,6 +68,7 @@ class StateMachine:
             if entry.index % HASH_INTERVAL_ENTRIES == 0:
                 self.trail.record(StateHash(index=entry.index, term=entry.term, hash=self.store.state_hash()))
             self._on_applied(entry, result)
+
         if changes:
             self.replica.apply_changes(changes)
         self._notify_progress()
@@ -174,15 +176,22 @@ class ClusterStateReplica:
     def advance_to(self, store: Store) -> None:
         """Update the view from a later store of the same history. Unchanged objects keep their identity."""
         state = self.state
-        before = self.state.revision
-        keys = [prefix + name for prefix, table in state.tables.items() for name in table.objects]
+        previous_revision = self.state.revision
+
+        # Drop the objects that the store no longer has.
+        keys: list[str] = []
+        for prefix, table in state.tables.items():
+            keys += [prefix + name for name in table.objects]
         for key in (*keys, *state.unreadable):
             if store.get(key) is None:
                 state.delete(key, store.revision)
+
+        # Decode only the objects that were written since.
         for prefix in KINDS:
             for entry in store.scan(prefix):
-                if entry.modified_revision > before:
+                if entry.modified_revision > previous_revision:
                     self._put(entry.key, entry.value, entry.modified_revision, entry.created_revision)
+
         state.revision = store.revision
         self.changed.notify()
 
@@ -208,13 +217,13 @@ class ClusterStateReplica:
         by_name: dict[str, str] = {}
         for key, unreadable in self.state.unreadable.items():
             by_name.setdefault(unreadable.service or key, unreadable.problem)
-        problems = [
-            (
+
+        problems = []
+        for name, problem in sorted(by_name.items())[:UNREADABLE_SHOWN_MAX]:
+            problems.append(
                 f"{name} was written by a newer version and can't be fully read here ({problem}): its running tasks "
                 "are left unchanged; upgrade this node"
             )
-            for name, problem in sorted(by_name.items())[:UNREADABLE_SHOWN_MAX]
-        ]
         if len(by_name) > UNREADABLE_SHOWN_MAX:
             problems.append(f"{len(by_name) - UNREADABLE_SHOWN_MAX} more objects can't be read here")
         return problems

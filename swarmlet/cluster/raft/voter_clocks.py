@@ -131,11 +131,12 @@ class VoterClocks:
         began = time.monotonic()
         others = self._consensus.raft.membership.voters - {self._consensus.node_id}
         responses = await asyncio.gather(*map(self._fetch_offset_s, others))
-        return (
-            [offset_s for response in responses for offset_s in response]
-            if time.monotonic() < began + 4 * CLOCK.timeout_s
-            else []
-        )
+
+        offsets_s: list[float] = []
+        if time.monotonic() < began + 4 * CLOCK.timeout_s:
+            for response in responses:
+                offsets_s += response
+        return offsets_s
 
     async def _poll_offsets_s(self) -> list[float]:
         """Return the other voters' clock offsets, omitting those that respond slowly."""

@@ -45,15 +45,17 @@ def _prepare_operation(operation: Operation, state: ClusterState, store: Store) 
         return operation
     if kind.since > state.active_feature_level:
         raise NeedsUpgrade(f"an object under '{kind.prefix}'", kind.since)
+
     written = decode_tolerantly(kind.model, operation.value)
     if written.value is None or written.problem:
         return operation  # not written by this release
     lowered = downgrade_to_level(written.value, state.active_feature_level)
     value = operation.value if lowered is written.value else encode(lowered)
+
+    # Keep the fields that a newer version has written and this one does not know.
     if operation.key in state.unreadable and (before := store.get(operation.key)) is not None:
-        value = preserve_unknown_fields(
-            kind.model, before.value, value, partial(state.resolve_extension, operation.key)
-        )
+        resolve_extension = partial(state.resolve_extension, operation.key)
+        value = preserve_unknown_fields(kind.model, before.value, value, resolve_extension)
     return Put(operation.key, value)
 
 
@@ -64,4 +66,5 @@ def is_leader_only(transaction: Transaction) -> bool:
 
 
 def _kinds_written(transaction: Transaction) -> list[ObjectKind]:
-    return [kind for operation in transaction.operations if (kind := kind_of(operation.key)) is not None]
+    kinds = (kind_of(operation.key) for operation in transaction.operations)
+    return [kind for kind in kinds if kind is not None]

@@ -36,9 +36,14 @@ def find_public_address(
     """
     if not reports:
         return previous
-    reached = {address for report in reports for address in report.reached}
+
+    reached: set[Address] = set()
+    for report in reports:
+        reached.update(report.reached)
     if any(not report.reached and not _should_reach(report.source, reached) for report in reports):
         return NO_ADDRESS
+
+    # Find the voters that missed the configured address, but reached the one that this node connects from.
     missed = (report for report in reports if configured not in report.reached)
     needed = [report.source for report in missed if report.source in report.reached]
     # A neighbor finds a private address among the others, and nobody else could use it.

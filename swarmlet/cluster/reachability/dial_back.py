@@ -44,7 +44,9 @@ class DialBackRpc:
         claimed = request.addresses
         hosts = self._network.inbound.list_source_hosts(sender)
         source = Address(hosts[-1], claimed[0].port) if hosts else None
-        candidates = [address for address in dict.fromkeys((*claimed, source)) if address and is_peer_address(address)]
+        distinct_addresses = dict.fromkeys((*claimed, source))
+        candidates = [address for address in distinct_addresses if address and is_peer_address(address)]
+
         results = await run_all(*(self._network.is_at(sender, address) for address in candidates))
         reached = tuple(address for address, is_reached in zip(candidates, results, strict=True) if is_reached)
         return DialBackReport(source, reached)

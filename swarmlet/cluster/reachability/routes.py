@@ -63,24 +63,30 @@ class RouteFinder:
     def _update(self, now: float) -> list[NodeId]:
         """Apply the current routes and offers, and return the peers that are due for a check."""
         membership = self._membership
-        peers = {id_: node for id_, node in membership.observed().nodes.items() if id_ != self._network.node_id}
-        self._routes = {id_: self._routes.get(id_) or PeerRoute() for id_ in peers}
-        due = []
+        nodes = membership.observed().nodes
+        peers = {peer_id: node for peer_id, node in nodes.items() if peer_id != self._network.node_id}
+        self._routes = {peer_id: self._routes.get(peer_id) or PeerRoute() for peer_id in peers}
+
+        due_peers = []
         offers = {}
-        for id_, node in peers.items():
-            route = self._routes[id_]
+        for peer_id, node in peers.items():
+            route = self._routes[peer_id]
             may_be_indirect = self._may_be_indirect(node)
-            route.update(list_candidates(node, membership.seed_addresses.get(id_)), node.liveness)
+            route.update(list_candidates(node, membership.seed_addresses.get(peer_id)), node.liveness)
             address = route.select(node, may_be_indirect=may_be_indirect)
             if address != node.route:
                 log.info("route_changed", node=node.name, address=str(address) if address.host else "indirect")
-            membership.set_route(id_, address)
-            if id_ not in self._checking and route.is_check_due(now, may_be_indirect=may_be_indirect):
-                due.append(id_)
+            membership.set_route(peer_id, address)
+
+            if peer_id not in self._checking and route.is_check_due(now, may_be_indirect=may_be_indirect):
+                due_peers.append(peer_id)
+
+            # A peer cannot dial a node that accepts no connections, so that node offers one.
             if membership.is_outbound_only and address.host and not node.connectivity.is_outbound_only:
-                offers[id_] = 1
+                offers[peer_id] = 1
+
         self._network.offered_links.maintain(offers)
-        return sorted(due, key=lambda id_: self._routes[id_].checked_at)
+        return sorted(due_peers, key=lambda id_: self._routes[peer_id].checked_at)
 
     def _may_be_indirect(self, node: ObservedNode) -> bool:
         # The voters are the gateways, so a route to one through another would only delay the recovery from an outage.

@@ -3,7 +3,7 @@
 The key file is either a recipient's age key or the `node.key` of a former voter.
 """
 
-from collections import Counter
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -43,6 +43,7 @@ def verify_backup(file: Path, key_file: Path | None, take_images: Take = len) ->
     head, store = load_backup(file, take_images)
     state = build_state_from_store(store)
     encrypted_fields = list(iter_encrypted_fields(state))
+
     if key_file is not None:
         vault = load_vault_from_key_file(state, key_file)
         encrypted_fields = [
@@ -57,8 +58,10 @@ def verify_backup(file: Path, key_file: Path | None, take_images: Take = len) ->
                     vault.load_envelope(state, entry.stored.value).decrypt()
             except (SecretUndecryptable, BadEnvelope, InvalidTag):
                 raise BadBackup(f"{key_file} does not decrypt {entry.stored.key}") from None
-    are_values = Counter(isinstance(entry.stored.value, SecretValue) for entry in encrypted_fields)
-    return BackupSummary(head, len(state.stacks), are_values[True], are_values[False], get_backup_recipients(state))
+
+    secret_count = sum(isinstance(entry.stored.value, SecretValue) for entry in encrypted_fields)
+    other_count = len(encrypted_fields) - secret_count
+    return BackupSummary(head, len(state.stacks), secret_count, other_count, get_backup_recipients(state))
 
 
 def _is_replaced(state: ClusterState, value: object) -> bool:
@@ -96,10 +99,9 @@ def load_backup(file: Path, take_images: Take = len) -> tuple[BackupHeader, Stor
 
 def build_state_from_store(store: Store) -> ClusterState:
     """Build a typed cluster state from a store."""
-    entries = (entry for prefix in KINDS for entry in store.scan(prefix))
-    return ClusterState.from_entries(
-        ((entry.key, entry.value, entry.modified_revision) for entry in entries), store.revision
-    )
+    entries = chain.from_iterable(store.scan(prefix) for prefix in KINDS)
+    rows = ((entry.key, entry.value, entry.modified_revision) for entry in entries)
+    return ClusterState.from_entries(rows, store.revision)
 
 
 def load_vault_from_key_file(state: ClusterState, key_file: Path) -> Vault:
@@ -119,7 +121,9 @@ def load_vault_from_key_file(state: ClusterState, key_file: Path) -> Vault:
         vault = Vault(NodeKey.load_or_create(key_file.parent))
     else:
         raise ActionFailed("UnknownKey", f"{key_file} is neither an age key nor a file named {NODE_KEY_FILE}")
-    if {vault.is_data_key_missing(state, entry.ciphertext) for entry in iter_encrypted_fields(state)} == {True}:
+
+    lacks_key = [vault.is_data_key_missing(state, entry.ciphertext) for entry in iter_encrypted_fields(state)]
+    if lacks_key and all(lacks_key):
         recipients = ", ".join(get_backup_recipients(state)) or "none"
         remedy = f"give a voter's {NODE_KEY_FILE} or a recipient's age key"
         raise BadBackup(f"{key_file} can't decrypt any of its encrypted data (its recipients: {recipients}); {remedy}")

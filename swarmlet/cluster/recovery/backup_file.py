@@ -127,11 +127,17 @@ def _read_verified(file: BinaryIO, take: Take, take_images: Take) -> BackupHeade
     if kind != HEAD:
         raise BadBackup("it is damaged: its header is missing")
     head = _parse_header(content)
+
     size_bytes = 0
-    while (frame := _next_frame(file, digest))[0] in (PIECE, IMAGES):
-        size_bytes += len(frame[1])
-        (take if frame[0] == PIECE else take_images)(frame[1])
-    kind, content = frame
+    kind, content = _next_frame(file, digest)
+    while kind in (PIECE, IMAGES):
+        size_bytes += len(content)
+        if kind == PIECE:
+            take(content)
+        else:
+            take_images(content)
+        kind, content = _next_frame(file, digest)
+
     if kind != END or content != _encode_trailer(size_bytes):
         raise BadBackup("it is damaged: chunks are missing, or there are two headers")
     if _read_exactly(file, DIGEST_BYTES) != digest.digest():

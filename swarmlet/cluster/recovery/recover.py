@@ -102,21 +102,25 @@ def recover_from_survivor(config: NodeLocation, confirmed: ConfirmCallback) -> N
             node = directory.node_id
             if restored.snapshot is None and not restored.entries:
                 raise _no_state_error(config)
+
             store, voters = _replay_log(restored)
             if ClusterStateReplica(store).state.role_of(node) is not NodeRole.VOTER:
                 raise RecoveryRefused(
                     f"node {config.name} does not have the role voter, so no other node would follow it: run this on "
                     "a node with that role; if none is left, `swarmlet cluster restore` a backup"
                 )
+
             if confirmed(_findings(node, restored, database.lineage, store, voters)):
-                (last_index, _) = _last_entry(restored)
+                # Append, in a new term, a membership in which this node is the only voter.
+                last_index, _ = _last_entry(restored)
                 term = restored.hard_state.term + 1
                 membership = encode_membership(Membership(voters=frozenset({node})))
                 entries = [Entry(last_index + 1, term, EntryKind.MEMBERSHIP, membership)]
-                if listed := tuple(Delete(entry.key) for entry in store.scan(VOTERS)):
+                voter_deletions = tuple(Delete(entry.key) for entry in store.scan(VOTERS))
+                if voter_deletions:
                     # The listed voters may never return, and no other node could become a voter until they did.
-                    data = encode_transaction(Transaction((), listed, reason="voters: chosen by the leader again"))
-                    entries.append(Entry(last_index + 2, term, EntryKind.NORMAL, data))
+                    transaction = Transaction((), voter_deletions, reason="voters: chosen by the leader again")
+                    entries.append(Entry(last_index + 2, term, EntryKind.NORMAL, encode_transaction(transaction)))
                 change = Persist(0, HardState(term, None), None, tuple(entries), None, None)
                 database.write_with_lineage(change, database.lineage.next_epoch())
 
@@ -151,37 +155,41 @@ def _replay_log(restored: RestoredState) -> tuple[Store, Membership]:
 def _findings(
     node: NodeId, restored: RestoredState, lineage: LogLineage, store: Store, membership: Membership
 ) -> list[str]:
-    names = {found.key.removeprefix(NODES): decode(Node, found.value).name for found in store.scan(NODES)}
+    names = {entry.key.removeprefix(NODES): decode(Node, entry.value).name for entry in store.scan(NODES)}
     voters = {voter: names.get(voter, voter) for voter in membership.voters | membership.outgoing}
-    others = sorted(name for voter, name in voters.items() if voter != node)
+    other_voters = sorted(name for voter, name in voters.items() if voter != node)
     last_index, last_term = _last_entry(restored)
-    certain = max(restored.commit_index, restored.snapshot.last_index if restored.snapshot else 0)
-    found = [
-        f"this node has the log up to entry {last_index} of term {last_term}, store revision {store.revision}, "
-        f"epoch {lineage.epoch}; it knew of term {restored.hard_state.term}",
-        f"entries up to {certain} are certainly committed; the later ones are kept too",
-        f"the voters were: {', '.join(sorted(voters.values())) or 'none'}",
-        (
-            f"anything that {', '.join(others)} committed after entry {last_index} will be LOST: "
+    committed_index = max(restored.commit_index, restored.snapshot.last_index if restored.snapshot else 0)
+
+    if other_voters:
+        possible_loss = (
+            f"anything that {', '.join(other_voters)} committed after entry {last_index} will be LOST: "
             "compare `swarmlet cluster recover --survivor` without --yes on the other survivors, and choose the one "
             "whose last entry has the highest term, and then the highest index"
         )
-        if others
-        else "nothing is lost: there was no other voter",
+    else:
+        possible_loss = "nothing is lost: there was no other voter"
+
+    findings = [
+        f"this node has the log up to entry {last_index} of term {last_term}, store revision {store.revision}, "
+        f"epoch {lineage.epoch}; it knew of term {restored.hard_state.term}",
+        f"entries up to {committed_index} are certainly committed; the later ones are kept too",
+        f"the voters were: {', '.join(sorted(voters.values())) or 'none'}",
+        possible_loss,
         (
             "this node will be the only voter; other survivors archive their logs when they learn of the recovery, and "
             "rejoin automatically. So do failed nodes when they come back"
         ),
     ]
     if any(store.scan(VOTERS)):
-        found.append("the manually set list of voters is cleared: the leader chooses them again")
+        findings.append("the manually set list of voters is cleared: the leader chooses them again")
     if (lost := restored.lost_tail) is not None:
-        found.insert(
+        findings.insert(
             1,
             f"its disk has LOST acknowledged entries: they went up to {lost.last_index}, in term {lost.term} at the "
             "latest; another survivor may have them",
         )
-    return found
+    return findings
 
 
 def discard_damaged_log(config: NodeLocation, confirmed: ConfirmCallback) -> Path | None:
@@ -199,6 +207,7 @@ def discard_damaged_log(config: NodeLocation, confirmed: ConfirmCallback) -> Pat
                 f"{directory.raft_log} and its progress marker are both unreadable, so this node's votes and "
                 f"acknowledgements are unknown, and it can't rejoin under its id: {REJOIN}"
             )
+
         last_index = max(progress.last_index, progress.lost_index)
         term = max(progress.term, progress.lost_term)
         findings = [
@@ -238,6 +247,7 @@ def restore_backup(
             f"the backup is of cluster '{head.cluster}', the configuration is of '{config.cluster}': set `cluster` to "
             f"'{head.cluster}', or give --other-cluster to restore it under the configured name"
         )
+
     state = build_state_from_store(store)
     vault = load_vault_from_key_file(state, key_file) if key_file is not None else load_vault_from_header(head)
     has_secrets = state.tables[SECRETS].objects or state.tables[STACK_VARIABLES].objects
@@ -250,16 +260,27 @@ def restore_backup(
     if dry_run:
         _check_restorable(config)
         return head
+
+    # Omit the objects that belong to the old nodes.
     index = head.index + 1
-    node_bound_keys = (entry.key for kind in KINDS.values() if kind.is_node_bound for entry in store.scan(kind.prefix))
-    store.apply(index, Transaction((), tuple(map(Delete, node_bound_keys)), reason="restored from a backup"))
+    deletions: list[Delete] = []
+    for kind in KINDS.values():
+        if kind.is_node_bound:
+            deletions += [Delete(entry.key) for entry in store.scan(kind.prefix)]
+    store.apply(index, Transaction((), tuple(deletions), reason="restored from a backup"))
+
     with DataDirectory.open(config.data_dir, config.cluster, config.name) as directory:
         finish_log_archiving(directory.raft_log)
         with closing(LogDatabase.open(directory.raft_log)) as database:
             _check_empty(config, database)
-            if vault and (handed := vault.wrap_data_keys_for(state, (NodeKey.load_or_create(directory.path).public,))):
-                index += 1
-                store.apply(index, handed)
+
+            # Give the new node's key access to the data keys.
+            if vault:
+                node_key = NodeKey.load_or_create(directory.path)
+                if key_handover := vault.wrap_data_keys_for(state, (node_key.public,)):
+                    index += 1
+                    store.apply(index, key_handover)
+
             if amend:
                 index += 1
                 state.use_text_keys(partial(load_text_keys, head, vault))
@@ -270,10 +291,13 @@ def restore_backup(
             if vault is None and head.state_keys:
                 index += 1
                 store.apply(index, reencrypt_state_keys(state, head, NodeKey.load_or_create(directory.path)))
+
             # Create a new CA, so that nodes of the old cluster cannot connect.
             bootstrapper = ClusterBootstrapper(store, index)
             bootstrapper.create_ca(directory, config.name, time.time())
             index = bootstrapper.index
+
+            # The new log begins with a snapshot of the result, in which this node is the only voter.
             membership = Membership(voters=frozenset({directory.node_id}))
             snapshot = Snapshot(index, head.term, membership, combine_chunks(store.view().snapshot_chunks()))
             database.initialize(RestoredState(HardState(head.term, None), snapshot, ()), new_lineage())
@@ -309,11 +333,13 @@ def recover_certificates(config: NodeLocation, now: float) -> float:
         if not strict_paths.exists(directory.raft_log):
             raise _no_state_error(config)
         with closing(LogDatabase.open(directory.raft_log)) as database:
-            state = ClusterStateReplica(_replay_log(database.load())[0]).state
+            store, _ = _replay_log(database.load())
+            state = ClusterStateReplica(store).state
         trusted = TrustedNodes.from_state(state)
         key = NodeKey.load_or_create(directory.path)
         if trusted.role_of(directory.node_id) is not NodeRole.VOTER:
             raise RecoveryRefused(f"node {config.name} is not a voter, so it has no signing key: run this on a voter")
+
         signer = load_signing_ca(state, Vault(key))
         recovery = CaRecovery(
             until=now + CA_RECOVERY_WINDOW_S,
@@ -322,7 +348,6 @@ def recover_certificates(config: NodeLocation, now: float) -> float:
             wrapped_key=b64encode(wrap_for_node(key.public, RECOVERY_PURPOSE, signer.private_key)).decode(),
         )
         certificate = signer.sign_node(trusted.identities[directory.node_id], now)
-        save_trust_bundle(
-            directory.path, TrustBundle(certificate=certificate, recovery=recovery).updated_from_state(state)
-        )
+        bundle = TrustBundle(certificate=certificate, recovery=recovery).updated_from_state(state)
+        save_trust_bundle(directory.path, bundle)
     return recovery.until

@@ -40,7 +40,10 @@ class StateHashHistory:
 
     def recent_hashes(self) -> tuple[StateHash, ...]:
         """Return the retained state hashes in log order."""
-        unique = {point.index: point for points in self._levels.values() for point in points}
+        unique: dict[int, StateHash] = {}
+        for points in self._levels.values():
+            for point in points:
+                unique[point.index] = point
         return tuple(unique[index] for index in sorted(unique))
 
     def clear(self) -> None:

@@ -44,8 +44,9 @@ MIB = 1024 * 1024
 STORE_SIZE_BYTES_MAX = 512 * MIB
 """The default store quota. A node holds the data in memory twice: as objects and as a snapshot."""
 NEARLY_FULL_FRACTION = 0.8
+"""The fraction of the quota at which operators are warned."""
 USER_DATA_FRACTION = 0.875
-"""The fractions of the quota at which operators are warned, and at which the reserve begins."""
+"""The fraction of the quota at which the reserve begins."""
 
 
 class TransactionRefused(SwarmletError):
@@ -80,16 +81,20 @@ def check_transaction(transaction: Transaction, encoded_bytes: int | None = None
         raise _limit_error(len(transaction.operations), "operations", OPERATIONS_MAX)
     if len(transaction.compares) > COMPARES_MAX:
         raise _limit_error(len(transaction.compares), "comparisons", COMPARES_MAX)
-    if (request := transaction.request) is not None and not (
-        _fits(request.client, CLIENT_ID_SIZE_BYTES_MAX) and 0 <= request.sequence < 2**63
-    ):
-        raise InvalidRequestId(request.client, request.sequence)
+
+    request = transaction.request
+    if request is not None:
+        is_valid_id = _fits(request.client, CLIENT_ID_SIZE_BYTES_MAX) and 0 <= request.sequence < 2**63
+        if not is_valid_id:
+            raise InvalidRequestId(request.client, request.sequence)
+
     for step in (*transaction.compares, *transaction.operations):
         if not _fits(step.key, KEY_SIZE_BYTES_MAX):
             raise InvalidKey(step.key)
         if isinstance(step, Put) and len(step.value) > OBJECT_SIZE_BYTES_MAX:
             size = f"{len(step.value)} bytes; {OBJECT_SIZE_BYTES_MAX} are allowed"
             raise TransactionRefused(f"object {step.key} has {size}")
+
     size_bytes = len(encode_transaction(transaction)) if encoded_bytes is None else encoded_bytes
     if size_bytes > TRANSACTION_SIZE_BYTES_MAX:
         raise _limit_error(size_bytes, "bytes", TRANSACTION_SIZE_BYTES_MAX)
@@ -135,6 +140,7 @@ class StoreQuota:
         # A shrinking transaction may yet fail its comparisons, so its space is not offered to others.
         if growth_bytes <= 0 or all(operation.key == QUOTA_KEY for operation in transaction.operations):
             return 0
+
         size_bytes = store.size_bytes + self._reserved_bytes
         adds_user_data = _adds_user_data(store, transaction)
         allowed_bytes = self.user_bytes_max if adds_user_data else self.size_bytes_max

@@ -104,6 +104,7 @@ class Store:
                 return TransactionResult(
                     succeeded=False, revision=self.revision, failed=tuple(failed[:FAILED_COMPARES_MAX])
                 )
+
         revision = self.revision + 1
         changes = []
         for key, value in transaction.final_values().items():

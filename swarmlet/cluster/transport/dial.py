@@ -112,14 +112,17 @@ async def dial(
         raise PeerRefused(target, f"{address}: {describe_os_error(error)}") from error
     except (OSError, SwarmletError) as error:
         raise failure(target, f"{address}: {describe_os_error(error)}") from error
+
+    # The certificate is valid, but it may be of the wrong node, or of one that is no longer admitted.
     if not isinstance(target, Address) and proof.node != target:
         transport.abort()
         raise PeerUnavailable(target, f"{address} belongs to node {proof.node} now")
-    if (barred := bars(proof)) is not None:
+    if (rejection := bars(proof)) is not None:
         transport.abort()
-        raise PeerUnavailable(target, f"node {proof.node} at {address} {barred}")
+        raise PeerUnavailable(target, f"node {proof.node} at {address} {rejection}")
     if transport.is_closing():
         raise PeerUnavailable(target, f"{address} closed the connection immediately")
+
     protocol.attach(transport, proof)
     if undecided.early:
         cast(asyncio.Protocol, transport.get_protocol()).data_received(undecided.early)  # it may have handed over

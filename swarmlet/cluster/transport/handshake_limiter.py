@@ -67,25 +67,25 @@ class HandshakeLimiter:
         """
         if not is_member and not self._take_token(_network(host), now):
             return HandshakeAdmission(None)
+
         admitted = Handshake(host, is_member, now)
         own_pool = self._pools.get(admitted.pool_key, {})
         evicted = None
         is_full = len(own_pool) >= (MEMBER_HANDSHAKES_MAX if is_member else self._unknown_hosts_max)
+
+        # Make room by evicting a handshake that is silent or slow.
         if is_full or not has_descriptor:
             pool = own_pool if is_full else self._fullest_pool(is_member)
-            evicted = next(
-                (
-                    pending
-                    for pending in pool
-                    if not pending.has_sent_data or now - pending.began_at > EVICTABLE_AFTER_S
-                ),
-                None,
-            )
+            for pending in pool:
+                if not pending.has_sent_data or now - pending.began_at > EVICTABLE_AFTER_S:
+                    evicted = pending
+                    break
             if evicted is None and is_full and is_member:
                 evicted = next(iter(own_pool))
             if evicted is None:
                 return HandshakeAdmission(None)
             self.end(evicted)
+
         self._pools.setdefault(admitted.pool_key, {})[admitted] = None
         return HandshakeAdmission(admitted, evicted)
 

@@ -127,10 +127,13 @@ class InboundConnection(ServedConnection):
         except UnknownPeer:
             self.abort()
             return
+
         self.peer = self.proof.node
         is_rpc = self.proof.protocol == ALPN_RPC
-        if (barred := self._listener.rejection_reason(self.proof)) is not None:
-            self._reject(transport, says_why=barred is PeerRejection.REMOVED and is_rpc and not self.proof.is_offered)
+        rejection = self._listener.rejection_reason(self.proof)
+        if rejection is not None:
+            says_why = rejection is PeerRejection.REMOVED and is_rpc and not self.proof.is_offered
+            self._reject(transport, says_why=says_why)
         elif self.proof.is_offered:
             self._listener.forget(self)
             self._listener.on_offer(transport, self.proof)
@@ -262,26 +265,30 @@ class PeerListener:
         now = asyncio.get_running_loop().time()
         host = source[0].removeprefix(IPV4_MAPPED)
         is_member = host in self.member_hosts or host in self._authenticated_hosts
-        account = self._budget.peers if is_member else self._budget.strangers
-        verdict = self._handshakes.begin(host, is_member, now, has_descriptor=account.used < account.limit)
-        if verdict.evicted is not None:
-            self._evict(verdict.evicted)
-        if verdict.begun is None:
+        quota = self._budget.peers if is_member else self._budget.strangers
+
+        admission = self._handshakes.begin(host, is_member, now, has_descriptor=quota.used < quota.limit)
+        if admission.evicted is not None:
+            self._evict(admission.evicted)
+        if admission.begun is None:
             self._refuse(accepted)
             if is_member:
-                account.record_refusal(now)
+                quota.record_refusal(now)
             else:
                 self._log("too_many_unauthenticated_connections", source=host, refused=self.counters.over_limit)
             return
-        grant = account.reserve(1, now)
-        if grant is None:
-            self._handshakes.end(verdict.begun)
+
+        reservation = quota.reserve(1, now)
+        if reservation is None:
+            self._handshakes.end(admission.begun)
             self._refuse(accepted)
             return
-        connection = InboundConnection(self, accepted, verdict.begun)
-        self.connections[connection] = grant
-        self._handshaking[verdict.begun] = connection
-        self.scope.spawn(self._authenticate(connection)).add_done_callback(partial(self._ended, connection))
+
+        connection = InboundConnection(self, accepted, admission.begun)
+        self.connections[connection] = reservation
+        self._handshaking[admission.begun] = connection
+        authentication = self.scope.spawn(self._authenticate(connection))
+        authentication.add_done_callback(partial(self._ended, connection))
 
     def _evict(self, handshake: Handshake) -> None:
         """Evict a handshake by shutting down its socket. Its task then closes the connection."""
@@ -327,6 +334,8 @@ class PeerListener:
             )
         else:
             self.counters.accepted += 1
+
+            # From now on the host counts as a member's. The oldest such host is forgotten first.
             if not handshake.is_member:
                 self._authenticated_hosts[handshake.host] = None
             if len(self._authenticated_hosts) > AUTHENTICATED_HOSTS_MAX:

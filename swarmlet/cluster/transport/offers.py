@@ -67,7 +67,10 @@ class ConnectionOffers:
 
     def maintain(self, counts: Mapping[NodeId, int]) -> None:
         """Keep this many connections on offer to each peer from now on. Others stay open, but are not replaced."""
-        slots = {(peer, number) for peer, count in counts.items() for number in range(count)}
+        slots: set[tuple[NodeId, int]] = set()
+        for peer, count in counts.items():
+            slots.update((peer, number) for number in range(count))
+
         for slot in self._slots.keys() - slots:
             self._slots.pop(slot).cancel()
         for slot in slots - self._slots.keys():
@@ -88,6 +91,7 @@ class ConnectionOffers:
         credentials = self._credentials
         if address is None or not address.host:
             return False
+
         connection = _OfferedConnection(self._listener, is_rpc=self._is_rpc)
         context = credentials.context_for((ALPN_RPC if self._is_rpc else ALPN_RELAY) + OFFERED)
         check = credentials.check_rpc_peer if self._is_rpc else credentials.check_peer
@@ -98,6 +102,7 @@ class ConnectionOffers:
             return False
         finally:
             self._dials -= 1
+
         loop = asyncio.get_running_loop()
         connected_at = loop.time()
         await connection.is_spent.wait()

@@ -416,6 +416,7 @@ class PeerNetwork:
         link = self._links.get(target)
         if link is not None and not self._closed:
             return link
+
         self._check_open(target)
         if len(self._links) >= LINKS_MAX:
             self._drop_unused_link(target)
@@ -490,8 +491,12 @@ class PeerNetwork:
 
     def _clean_up(self, now: float) -> None:
         self._relays.expire(now)
-        warm = self.list_warm_peers()[:WARM_PEERS_MAX]
-        self._relays.keep_warm({peer: address for peer in warm if (address := self._resolve(peer))})
+        warm_addresses = {}
+        for peer in self.list_warm_peers()[:WARM_PEERS_MAX]:
+            if address := self._resolve(peer):
+                warm_addresses[peer] = address
+        self._relays.keep_warm(warm_addresses)
+
         for target, link in list(self._links.items()):
             if link.connection is not None:
                 link.connection.check_keepalive(now)

@@ -11,8 +11,9 @@ from swarmlet.model.ids import Address
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 HEAD = struct.Struct("!12sBBH")
 LOCAL = 0x20
+"""Version 2 with the command for the sender's own connection."""
 PROXIED = 0x21
-"""Version 2 with the command: the sender's own connection, or one proxied for a client."""
+"""Version 2 with the command for a connection that is proxied for a client."""
 STREAM = 1
 FAMILIES = {socket.AF_INET: 1 << 4, socket.AF_INET6: 2 << 4}
 PORTS = struct.Struct("!HH")

@@ -34,8 +34,9 @@ STATE_BYTES = 24 << 10
 HANDSHAKE_BYTES = 56 << 10
 """What OpenSSL keeps during a handshake, apart from the peer's messages."""
 TCP_TRANSPORT = "tcp_transport"
+"""The key of `get_extra_info` for the underlying transport."""
 TLS_BYTES = "tls_bytes"
-"""The keys of `get_extra_info` for the underlying transport, and for the result of `measure_memory`."""
+"""The key of `get_extra_info` for the result of `measure_memory`."""
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
@@ -114,6 +115,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         size_bytes = len(data)
         if size_bytes > self._largest_read_bytes:
             self._largest_read_bytes = size_bytes
+
         chunks: list[bytes] = []
         try:
             if not self._is_established:
@@ -122,6 +124,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLError as error:
             self._fail(error)
             return
+
         if self._outgoing.pending:
             self._send_replies()
         if chunks and not self._is_closing:
@@ -270,10 +273,11 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         size_bytes = len(data)
         start = 0
         while start + RECORD_HEADER_BYTES <= size_bytes:
-            body_bytes = data[start + 3] << 8 | data[start + 4]
+            body_bytes = data[start + 3] << 8 | data[start + 4]  # the header ends with the length, big-endian
             end = start + RECORD_HEADER_BYTES + body_bytes
             if end > size_bytes:
                 break
+
             self._incoming.write(data[start:end])
             start = end
             try:

@@ -140,8 +140,8 @@ class Tunnels:
     async def deliver(self, _sender: NodeId, _request: None, channel: Channel) -> None:
         """Connect a tunnel to this agent's own peer port."""
         host, port = self._own_port()
-        # nosec B104 # binds nothing
-        host = LOOPBACK if host in ("0.0.0.0", "::") else host
+        if host in ("0.0.0.0", "::"):  # nosec B104 # binds nothing
+            host = LOOPBACK
         local = _SocketChannel()
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         with socket.socket(family) as local.connection, suppress(EOFError, OSError):

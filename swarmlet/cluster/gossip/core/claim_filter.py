@@ -64,11 +64,16 @@ class UnauthorizedGossipFilter(GossipComponent):
 
     def filter_exchange(self, state: ExchangeState) -> ExchangeState:
         """Return a push-pull state exchange without the members and record updates that its sender can't prove."""
-        members = tuple(
-            replace(claim, member=member) for claim in state.members if (member := self._member(claim.member))
-        )
-        deltas = tuple(passed for delta in state.deltas if (passed := self._delta(delta)))
-        return replace(state, members=members, deltas=deltas)
+        members = []
+        for claim in state.members:
+            if member := self._member(claim.member):
+                members.append(replace(claim, member=member))
+
+        deltas = []
+        for delta in state.deltas:
+            if proven_delta := self._delta(delta):
+                deltas.append(proven_delta)
+        return replace(state, members=tuple(members), deltas=tuple(deltas))
 
     def _message(self, message: messages.Message) -> messages.Message | None:
         match message:
@@ -77,10 +82,9 @@ class UnauthorizedGossipFilter(GossipComponent):
             case LivenessVerdict():
                 return self._verdict(message)
             case Record(node_id):
-                is_allowed = self._is_trusted_about(node_id) or (
-                    self._is_new(message) and self._verify_signature(message)
-                )
-                return message if is_allowed else None
+                if self._is_trusted_about(node_id):
+                    return message
+                return message if self._is_new(message) and self._verify_signature(message) else None
             case Digest(entries):
                 return Digest(tuple([entry for entry in entries if self._may_describe(entry.node_id)]))
             case messages.PingRequest(_, target, address) if not self._sender_is_voter:
@@ -92,12 +96,14 @@ class UnauthorizedGossipFilter(GossipComponent):
     # Members
 
     def _member(self, claimed: Member) -> Member | None:
-        name = self._signers.name_of(claimed.node_id)
-        if name != claimed.name and not (name is None and self._sender_is_voter):
+        registered_name = self._signers.name_of(claimed.node_id)
+        is_introduced_by_voter = registered_name is None and self._sender_is_voter
+        if registered_name != claimed.name and not is_introduced_by_voter:
             self._counters.claims_refused += 1
             return None
         if self._is_trusted_about(claimed.node_id):
             return claimed
+
         current = self._members.view.get(claimed.node_id)
         if current is None or current.liveness not in LIVE:
             # A claim against a live peer is only forwarded to that peer, but any other claim would be applied as is.
@@ -105,11 +111,9 @@ class UnauthorizedGossipFilter(GossipComponent):
                 return None
             if claimed.liveness is Liveness.SUSPECT:
                 claimed = replace(claimed, liveness=Liveness.ALIVE)
-        return (
-            claimed
-            if (current is None or claimed.precedence > current.precedence) and self._verify_signature(claimed)
-            else None
-        )
+
+        is_news = current is None or claimed.precedence > current.precedence
+        return claimed if is_news and self._verify_signature(claimed) else None
 
     def _verdict(self, verdict: LivenessVerdict) -> LivenessVerdict | None:
         if self._is_trusted_about(verdict.node_id):
@@ -147,12 +151,17 @@ class UnauthorizedGossipFilter(GossipComponent):
         copy = self._records.get_copy(owner)
         if generation < copy.generation or self._signers.name_of(owner) is None:
             return None
+
         new_writes = [entry for entry in delta.entries if self._is_new(entry.to_record(owner, generation))]
         proven = tuple(entry for entry in new_writes if self._verify_signature(entry.to_record(owner, generation)))
-        top = max([copy.version if generation == copy.generation else 0, *(entry.version for entry in proven)])
+        known_version = copy.version if generation == copy.generation else 0
+        top = max([known_version, *(entry.version for entry in proven)])
+
+        # The spans are accepted only if every new write is signed and they claim no version beyond those.
         is_complete = len(proven) == len(new_writes) and all(last <= top for _, last in delta.spans)
         if is_complete and not delta.reset and not copy.has_diverged:
             return NodeDelta(owner, generation, delta.spans, proven) if top else None
+
         self.unverified.incomplete.append(owner)
         # Without spans, the unproven versions stay missing and are requested again. Without `reset`, nothing is deleted
         # by omission.

@@ -50,8 +50,10 @@ LIVENESS_BY_KIND = {
 KIND_BY_LIVENESS = {liveness: kind for kind, liveness in LIVENESS_BY_KIND.items()}
 SIGNED = 0x20
 """Flag added to the kind of a message whose last field is a signature."""
+_UNSIGNED_BROADCAST_KINDS = (MessageKind.ALIVE, *LIVENESS_BY_KIND, MessageKind.RECORD)
 BROADCAST_KINDS = frozenset(
-    bytes([kind + flag]) for kind in (MessageKind.ALIVE, *LIVENESS_BY_KIND, MessageKind.RECORD) for flag in (0, SIGNED)
+    [bytes([kind]) for kind in _UNSIGNED_BROADCAST_KINDS]
+    + [bytes([kind + SIGNED]) for kind in _UNSIGNED_BROADCAST_KINDS]
 )
 """Second byte of the encoded messages that are rebroadcast from node to node."""
 DECODE_CACHE_SIZE = 512
@@ -275,8 +277,9 @@ COMPRESSED = b"\xc1"
 COMPRESSION_LEVEL = 1
 """The fastest level. The next ones save 5 % more and take twice as long."""
 COMPRESSED_SIZE_BYTES_MIN = 1 << 10
+"""Smaller bodies are not worth compressing."""
 COMPRESSED_SIZE_BYTES_MAX = 1 << 20
-"""Smaller bodies are not worth compressing; larger ones would block the agent for over 50 ms."""
+"""Compressing larger bodies would block the agent for over 50 ms."""
 
 LIVENESS_CODES = (Liveness.ALIVE, Liveness.SUSPECT, Liveness.DEAD, Liveness.LEFT)
 SPANS_MAX = 4
@@ -366,12 +369,15 @@ def decode_exchange(
     """
     if len(payload) > settings.EXCHANGE_SIZE_BYTES_MAX:
         raise MalformedPacket("exceeds the maximum size")
+
     body = _decompress(payload) if payload[:1] == COMPRESSED else payload
     try:
         parts = _EXCHANGE.decode(body)
     except (MsgspecError, UnicodeDecodeError) as error:
+        # Another cluster or version is the more useful error, if that is the cause.
         check_header(_decode_untyped(body), cluster, versions)
         raise MalformedPacket(f"not an exchange: {error}") from error
+
     sender = check_header(parts, cluster, versions)
     _, _, _, wants_answer, members, digests, deltas, truncated = parts
     return messages.ExchangeState(

@@ -123,13 +123,17 @@ class FailureDetector(GossipComponent):
 
     def on_time(self, now: float) -> None:
         """Handle expired probe timeouts and start the next periodic probe."""
-        for probe in [probe for probe in self._probes.values() if probe.due_at <= now]:
+        due_probes = [probe for probe in self._probes.values() if probe.due_at <= now]
+        for probe in due_probes:
             if probe.ends_at <= now:
                 self._fail(probe, now)
             else:
                 self._probe_indirectly(probe, now)
-        for sequence in [sequence for sequence, relay in self._relays.items() if relay.due_at <= now]:
+
+        due_relays = [sequence for sequence, relay in self._relays.items() if relay.due_at <= now]
+        for sequence in due_relays:
             self._relay_due(sequence, now)
+
         if now >= self._probe_at and self._members.live:
             # In a large cluster, the probes of other nodes make up for those that an overloaded node skips.
             stretch = max(self._awareness.multiplier, min(self._pace.multiplier, self._members.interval_scale_factor))
@@ -193,14 +197,24 @@ class FailureDetector(GossipComponent):
 
     def on_ack(self, sender: NodeId, ack: Ack, now: float) -> None:
         """Complete the probe that an ack belongs to, or forward the ack of an indirect probe."""
-        if (probe := self._probe_of(sender)) is not None and ack.sequence in (probe.sequence, probe.retry_sequence):
-            if ack.sequence == probe.sequence and (entry := self._members.get(sender)) is not None:
-                entry.distance.add_sample(now - probe.started_at)
-            self._succeed(probe, now - probe.started_at if ack.sequence == probe.sequence else None)
+        # The target has responded to this node's own ping.
+        probe = self._probe_of(sender)
+        if probe is not None and ack.sequence in (probe.sequence, probe.retry_sequence):
+            round_trip_s = None
+            if ack.sequence == probe.sequence:
+                round_trip_s = now - probe.started_at
+                if (entry := self._members.get(sender)) is not None:
+                    entry.distance.add_sample(round_trip_s)
+            self._succeed(probe, round_trip_s)
             return
-        if (probe := self._probes.get(ack.sequence)) is not None and sender in probe.relays:
+
+        # A peer has reached the target on behalf of this node.
+        probe = self._probes.get(ack.sequence)
+        if probe is not None and sender in probe.relays:
             self._succeed(probe, None)
             return
+
+        # This node has reached the target on behalf of a peer.
         relay = self._relays.get(ack.sequence)
         if relay is not None and sender == relay.target:
             del self._relays[ack.sequence]
@@ -219,10 +233,13 @@ class FailureDetector(GossipComponent):
         settings = self._settings
         if entry is None:
             return
+
         entry.needs_stream = False
         timely_s = max(settings.probe_timeout_max_s, entry.round_trip.response_time_s)
         if round_trip_s is not None and not probe.is_interrupted:
             entry.round_trip.add_sample(round_trip_s)  # also a late one, or a distant peer would never be measured
+
+        # The outcome also tells how healthy this node is.
         if round_trip_s is None:
             self._awareness.apply(-1)
         elif probe.asked:
@@ -273,12 +290,16 @@ class FailureDetector(GossipComponent):
         entry = self._members.get(probe.target)
         if entry is None:
             return
-        for peer in self._members.random_live_peers(
+
+        helpers = self._members.random_live_peers(
             self._settings.indirect_probes, excluded=probe.target, alive_only=True
-        ):
+        )
+        for peer in helpers:
             probe.relays.add(peer.node_id)
             request = PingRequest(probe.sequence, probe.target, entry.address)
             self._broadcaster.send(peer.address, peer.node_id, [request])
+
+        # Meanwhile, try the direct path again: by datagram, and over TCP.
         if not probe.refused:
             probe.retry_sequence = self._next_sequence()
             self._ping(entry.address, entry.node_id, probe.retry_sequence)
@@ -326,11 +347,13 @@ class FailureDetector(GossipComponent):
             return
         if len(self._relays) >= INDIRECT_PROBES_MAX:
             return
+
         entry = self._members.get(request.target)
         settings = self._settings
         timeout_s = settings.probe_timeout_max_s
         if entry is not None:
             timeout_s = entry.round_trip.timeout_s(settings.probe_timeout_min_s, settings.probe_timeout_max_s)
+
         sequence = self._next_sequence()
         self._relays[sequence] = IndirectProbe(
             sender,

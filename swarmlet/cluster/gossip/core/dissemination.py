@@ -204,14 +204,19 @@ class Broadcaster(GossipComponent):
         version = self._members.common_protocol_version(self._local.versions)
         if version != self._version:
             self._set_protocol_version(version)
+
         parts = [encode_message(message) for message in messages]
         entry = self._members.get(receiver) if receiver is not None else None
         if self._settings.buddy_system and entry is not None and entry.liveness is not Liveness.ALIVE:
             parts.append(encode_message(LivenessVerdict.for_member(entry.member, self._local.node_id)))
+
+        # Fill the remaining space with broadcasts, those about members first.
         budget = self._capacity_bytes - sum(map(len, parts))
         limit = transmit_limit(self._settings.retransmit_mult, self._members.node_count)
-        of_members = self._member_queue.take_for_datagram(budget, limit)
-        parts += of_members + self._record_queue.take_for_datagram(budget - sum(map(len, of_members)), limit)
+        member_broadcasts = self._member_queue.take_for_datagram(budget, limit)
+        budget -= sum(map(len, member_broadcasts))
+        record_broadcasts = self._record_queue.take_for_datagram(budget, limit)
+        parts += member_broadcasts + record_broadcasts
         self._effects.append(SendDatagram(address, encode_packet(self._prefix, parts), receiver))
 
     def _set_protocol_version(self, version: int) -> None:

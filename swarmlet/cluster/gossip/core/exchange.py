@@ -62,8 +62,9 @@ def trim_deltas_to_budget(deltas: Iterable[NodeDelta], budget_bytes: int) -> tup
             if share.count < len(share.delta.entries):
                 unfinished.append(share)
         growing = unfinished
-    taken = tuple(share.result() for share in shares if share.count or not share.cut)
-    return taken, any(share.cut for share in shares)
+
+    trimmed_deltas = tuple(share.result() for share in shares if share.count or not share.cut)
+    return trimmed_deltas, any(share.cut for share in shares)
 
 
 class _DeltaAllocation(Struct):
@@ -248,14 +249,18 @@ class StateExchanger(GossipComponent):
         if state is not None and state.sender == self._local.node_id:
             self._counters.own_echoes += 1
             return None
+
         signers = self._local.signers
         if state is None or signers is None:
             return state
         screening = UnauthorizedGossipFilter(self._shared, signers, self._records, state.sender)
         state = screening.filter_exchange(state)
+
+        # Ask for what the sender could not prove: a voter, or else one of the records' owners.
         if owners := screening.unverified.incomplete:
             voters = [entry for entry in self._members.live if signers.is_voter(entry.node_id)]
-            for peer in self._members.sample(voters or [e for e in self._members.live if e.node_id in owners], 1):
+            sources = voters or [entry for entry in self._members.live if entry.node_id in owners]
+            for peer in self._members.sample(sources, 1):
                 self.schedule_exchange(peer.node_id, peer.address)
         return state
 
@@ -266,14 +271,17 @@ class StateExchanger(GossipComponent):
         # A joining node learns the whole cluster here, which is not worth rebroadcasting.
         unknown_count = sum(claim.member.node_id not in self._members.view for claim in state.members)
         rebroadcast = unknown_count <= len(self._members.view)
-        accused = [claim for claim in state.members if self._verdicts.merge(claim, state.sender, rebroadcast, now)]
+        accused = []
+        for claim in state.members:
+            if self._verdicts.merge(claim, state.sender, rebroadcast, now):
+                accused.append(claim)
         for claim in self._rng.sample(accused, min(FORWARDED_MAX, len(accused))):
             self._verdicts.notify_accused(claim, state.sender)
+
         for delta in state.deltas:
             if delta.node_id == self._local.node_id:
-                self.supersede_stale_own_records(
-                    delta.generation, max((last for _, last in delta.spans), default=0), now
-                )
+                last_version = max((last for _, last in delta.spans), default=0)
+                self.supersede_stale_own_records(delta.generation, last_version, now)
             else:
                 self._record_news.merge(delta, state.sender, now)
 
@@ -335,6 +343,7 @@ class DigestComparer(GossipComponent):
             if entry.node_id == self._records.own.node_id:
                 self._exchanger.supersede_stale_own_records(entry.generation, entry.top, now)
                 continue
+
             copy = self._records.get_copy(entry.node_id)
             if self._local.signers:
                 copy.overfull = False  # not an excuse here: a worker may have filled it with old writes
@@ -345,11 +354,9 @@ class DigestComparer(GossipComponent):
                 copy.has_diverged = True
                 if self._local.signers and (owner := self._members.get(sender)):
                     self._exchanger.schedule_exchange(sender, owner.address)
-            if (
-                copy.is_behind(entry)
-                and entry.node_id not in self._differences
-                and len(self._differences) < WATCHED_MAX
-            ):
+
+            is_new_mismatch = copy.is_behind(entry) and entry.node_id not in self._differences
+            if is_new_mismatch and len(self._differences) < WATCHED_MAX:
                 due_at = now + self._members.interval_scale_factor * self._settings.digest_patience_s
                 self._differences[entry.node_id] = DigestMismatch(entry, sender, due_at)
 

@@ -197,6 +197,7 @@ class Gossip(GossipComponent):
         if packet.sender == self._local.node_id:
             self.counters.own_echoes += 1
             return
+
         self._note_sender(packet.sender, source, now)
         if signers := self._local.signers:
             screening = UnauthorizedGossipFilter(self._shared, signers, self.records, packet.sender)

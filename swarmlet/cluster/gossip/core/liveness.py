@@ -90,6 +90,7 @@ class LivenessTracker(GossipComponent):
             if alive.precedence > local.precedence and self._conflicts.check_duplicate_node(local, alive, now):
                 self._refute(alive, now)
             return None
+
         if not self._decoder.is_compatible(alive):
             return None
         entry = self._members.get(alive.node_id)
@@ -97,6 +98,7 @@ class LivenessTracker(GossipComponent):
             if self._add(alive, now) is not None and passed_on:
                 self._broadcast(alive)
             return None
+
         before = entry.member
         if alive.precedence <= before.precedence:
             return None
@@ -113,6 +115,7 @@ class LivenessTracker(GossipComponent):
         if verdict.node_id == self._local.node_id:
             self._refute(verdict, now)
             return None
+
         entry = self._members.get(verdict.node_id)
         if entry is None:
             return None
@@ -121,11 +124,13 @@ class LivenessTracker(GossipComponent):
             return None
         if verdict.precedence <= entry.member.precedence:
             return None
+
         is_evidently_alive = entry.liveness is Liveness.ALIVE and now - entry.heard_at < self._settings.evidence_s
         if verdict.liveness is Liveness.DEAD and is_evidently_alive:
             # Tell the node directly, so that it can refute. The weakened verdict is not the one that was signed.
             self._broadcaster.send(entry.address, entry.node_id, [verdict])
             verdict = replace(verdict, liveness=Liveness.SUSPECT, signature=b"")
+
         if verdict.liveness is Liveness.SUSPECT:
             self._suspect(entry, verdict, now)
             return LivenessTransition.SUSPECTED

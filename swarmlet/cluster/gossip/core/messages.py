@@ -84,7 +84,10 @@ class KnownVersions(Struct):
         """Return the ranges of record versions that were seen here but not in `other`, oldest first."""
         spans = self.spans()
         for first, last in other.spans():
-            spans = [part for span in spans for part in _without(span, first, last)]
+            remaining: list[Span] = []
+            for span in spans:
+                remaining += _without(span, first, last)
+            spans = remaining
         return spans
 
 

@@ -128,17 +128,19 @@ class NodeRecordsReplica(Struct, eq=False):
         """Return the writes that a peer with this digest lacks, if any. No digest means an empty copy."""
         if self.generation == 0 or (peer is not None and peer.generation > self.generation):
             return None
-        theirs = KnownVersions()
+
+        peer_versions = KnownVersions()
         if peer is not None and peer.generation == self.generation:
             if peer.fingerprint == self.fingerprint and peer.top == self.known.top:
                 return None
-            theirs = peer.known_versions
-            if theirs.base < self.floor:
+            peer_versions = peer.known_versions
+            if peer_versions.base < self.floor:
                 # The peer may have missed a deletion whose tombstone is purged. Only the full state reveals that.
                 return self._reset()
         elif not self.known.top:
             return NodeDelta(self.node_id, self.generation, (), ())
-        spans = self.known.spans_missing_from(theirs)
+
+        spans = self.known.spans_missing_from(peer_versions)
         return NodeDelta(self.node_id, self.generation, tuple(spans), self._within(spans)) if spans else None
 
     def is_behind(self, peer: DigestEntry) -> bool:
@@ -166,7 +168,10 @@ class NodeRecordsReplica(Struct, eq=False):
         return NodeDelta(self.node_id, self.generation, tuple(self.known.spans()), entries, True, self.floor)
 
     def _within(self, spans: list[Span]) -> tuple[RecordEntry, ...]:
-        matching = [entry for entry in self.entries() if any(first <= entry.version <= last for first, last in spans)]
+        matching = []
+        for entry in self.entries():
+            if any(first <= entry.version <= last for first, last in spans):
+                matching.append(entry)
         # `trim_deltas_to_budget` relies on this order: it cuts the tail and derives the spans from the rest.
         matching.sort(key=lambda entry: entry.version, reverse=True)
         return tuple(matching)

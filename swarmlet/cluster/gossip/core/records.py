@@ -101,12 +101,14 @@ class RecordStore:
         copy = self._copy_to_write(delta.node_id)
         if copy is None or delta.generation < copy.generation:
             return [], []
+
         changes = [] if delta.generation == copy.generation else copy.begin_generation(delta.generation)
         new_writes: list[Record] = []
         for entry in delta.entries:
             if self._is_new(copy, entry, from_owner):
                 changes += copy.write(entry, now)
                 new_writes.append(entry.to_record(delta.node_id, delta.generation))
+
         if delta.reset:
             # A third party's copy may have gaps, so above its floor an absent key does not prove a deletion.
             known_to = max((last for _, last in delta.spans), default=0) if from_owner else delta.floor

@@ -29,8 +29,9 @@ from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.releases.versions import GOSSIP_ENCRYPTION_VERSION
 
 DATA = bytes([GOSSIP_ENCRYPTION_VERSION, 0])
+"""The prefix of a packet with an encrypted payload."""
 RESET = bytes([GOSSIP_ENCRYPTION_VERSION, 1])
-"""The prefixes of the two kinds of packet. A RESET's body is the ID of a session that its sender does not know."""
+"""The prefix of a packet whose body is the ID of a session that its sender does not know."""
 SESSION_ID_BYTES = 8
 KEY_BYTES = 32
 SENT_BYTES = 4
@@ -165,8 +166,10 @@ class PairwiseCipher:
         session = self._session(session_id, now)
         if session is None:
             return unproven
-        if not self.signers.name_of(peer := session.peer):
+        peer = session.peer
+        if not self.signers.name_of(peer):
             return DatagramDecryptResult(refusal=DropReason.REMOVED) if self.signers.is_removed(peer) else unproven
+
         header = packet[: HEADER.size]
         ciphertext = packet[HEADER.size :]
         try:
@@ -175,13 +178,17 @@ class PairwiseCipher:
             )
         except InvalidTag:
             return DatagramDecryptResult(refusal=DropReason.FOREIGN)
+
+        # An authentic packet may still be a replay, or have been held back.
         if not session.window.accept_if_new(counter):
             return DatagramDecryptResult(refusal=DropReason.REPLAYED)
         sent_at = session.began_at + int.from_bytes(plaintext[:SENT_BYTES]) / 1000
         if abs(now - sent_at) > datagram_security.DATAGRAM_AGE_MAX_S:
             return unproven
+
         # A source address can be forged, so it never displaces another peer's session.
-        current = self._sessions.get((route := self._route(source)).session_id)
+        route = self._route(source)
+        current = self._sessions.get(route.session_id)
         if current is None or (current.peer == peer and current.began_at < session.began_at):
             route.session_id = session_id
         return DatagramDecryptResult(payload=plaintext[SENT_BYTES:], sender=peer)

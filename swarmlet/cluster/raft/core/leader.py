@@ -292,8 +292,9 @@ class Leader:
     def _report_unresponsive_follower(self, receivers: Mapping[NodeId, FollowerProgress]) -> None:
         """Report a follower that missed its last heartbeat. If several did, the fault may be local."""
         silent = {node for node, progress in receivers.items() if progress.active_at < progress.heartbeat_sent_at}
-        if len(newly := silent - self._silent) == 1:
-            self._server.outbox.queue_notification(FollowerUnresponsive(*newly))
+        newly_silent = silent - self._silent
+        if len(newly_silent) == 1:
+            self._server.outbox.queue_notification(FollowerUnresponsive(*newly_silent))
         self._silent = self._silent - receivers.keys() | silent
         for progress in receivers.values():
             progress.heartbeat_sent_at = self._server.now

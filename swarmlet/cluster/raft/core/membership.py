@@ -127,8 +127,8 @@ def vote_result(membership: Membership, votes: Mapping[NodeId, bool]) -> VoteRes
 
 def _has_quorum(membership: Membership, votes: Mapping[NodeId, bool], missing: bool) -> bool:
     """Return whether a quorum votes yes, counting each absent vote as `missing`."""
-    return all(
-        sum(votes.get(voter, missing) for voter in voters) >= majority(len(voters))
-        for voters in (membership.voters, membership.outgoing)
-        if voters
-    )
+    for voters in (membership.voters, membership.outgoing):
+        yes_votes = sum(votes.get(voter, missing) for voter in voters)
+        if voters and yes_votes < majority(len(voters)):
+            return False
+    return True

@@ -153,6 +153,7 @@ class Outbox:
         self._staged = EMPTY_PERSIST
         self._entries = []
         installed = write.snapshot if write.truncate_from == 0 else None
-        index = write.entries[-1].index if write.entries else installed.last_index if installed else 0
+        installed_index = installed.last_index if installed else 0
+        index = write.entries[-1].index if write.entries else installed_index
         self._unsynced.append(PendingWrite(self._sequence, index, installed, now))
         return write

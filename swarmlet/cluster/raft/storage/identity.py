@@ -63,9 +63,11 @@ def read_identity(path: Path) -> Identity | None:
     content = read_json_object(file)
     if content is None:
         return None
+
     format_version = content.get("format")
     if isinstance(format_version, int) and format_version != DATA_DIRECTORY_FORMAT:
         raise UnsupportedDirectoryFormat(path, format_version, DATA_DIRECTORY_FORMAT)
+
     fields = [content.get(name) for name in ("node_id", "name", "cluster")]
     if format_version != DATA_DIRECTORY_FORMAT or not all(isinstance(field, str) and field for field in fields):
         raise DirectoryDamaged(file, f"it is not an identity file of format {DATA_DIRECTORY_FORMAT}")

@@ -48,7 +48,7 @@ def finish_log_archiving(log_path: Path) -> None:
         return
     try:
         archive = log_path.parent / ARCHIVE_DIRECTORY / str(note.pop("kept"))
-        new = LogProgress(**{**note, "lineage": LogLineage(*note["lineage"])})
+        new_progress = LogProgress(**{**note, "lineage": LogLineage(*note["lineage"])})
     except (KeyError, TypeError) as error:
         raise DirectoryDamaged(note_path, f"its format is not valid for this version ({error})") from error
     try:
@@ -57,14 +57,18 @@ def finish_log_archiving(log_path: Path) -> None:
         with closing(LogDatabase.open(log_path)) as database:
             database.load()
             if database.is_empty():
-                database.initialize(RestoredState(new.hard_state, None, (), new.lost_tail), new.lineage)
+                database.initialize(
+                    RestoredState(new_progress.hard_state, None, (), new_progress.lost_tail), new_progress.lineage
+                )
         note_path.unlink()
         sync_directory(log_path.parent)
     except OSError as error:
         raise DirectoryUnusable(log_path.parent, error.strerror or str(error)) from error
     log.warning("log_archived", path=str(archive))
-    for old in sorted(path for path in archive.parent.iterdir() if strict_paths.is_dir(path))[:-ARCHIVES_MAX]:
-        shutil.rmtree(old, ignore_errors=True)
+
+    archives = sorted(path for path in archive.parent.iterdir() if strict_paths.is_dir(path))
+    for old_archive in archives[:-ARCHIVES_MAX]:
+        shutil.rmtree(old_archive, ignore_errors=True)
 
 
 def _move_all(log_path: Path, kept: Path) -> None:

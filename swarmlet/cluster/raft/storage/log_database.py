@@ -117,13 +117,17 @@ class LogDatabase:
             (check_result,) = self._connection.execute("PRAGMA quick_check(1)").fetchone()
             if check_result != "ok":
                 raise DamagedLog(self._path, "the database", f"is damaged ({' '.join(str(check_result).split())})")
+
+            # The database and the marker file beside it each record how far the log had come.
             stored = self._read_single_row("progress", "the progress record", decode_progress)
             marked = self.mark.read()
             if stored is None and marked is not None:
                 raise DamagedLog(self._path, "the database", f"has lost all {marked.writes} writes it had acknowledged")
+
             hard_state = self._read_single_row("hard_state", "the term and vote record", records.decode_hard_state)
             snapshot = self._snapshot()
             entries = self._entries(snapshot)
+
             loaded = _advance_progress(LogProgress(), Persist(0, hard_state, None, entries, snapshot, None))
             stored = stored or LogProgress()
             self._check_complete(loaded, stored)
@@ -159,6 +163,7 @@ class LogDatabase:
                 "log_tail_lost", file=str(self._path), acknowledged=lost.last_index, found=found.last_index,
                 writes_lost=reported.writes - stored.writes,
             )  # fmt: skip
+
         self.lost_tail = lost
         self.lineage = reported.lineage
         # Within one term, the state with a vote is the later one.
@@ -216,18 +221,19 @@ class LogDatabase:
         They only save lagging peers a snapshot transfer, so corrupt ones are simply dropped.
         """
         run: list[Entry] = []
-        damaged = 0
+        last_damaged_index = 0
         for position, entry in self._rows(1, last_index):
             if entry is None or (run and run[-1].index + 1 != position):
                 run.clear()
-                damaged = position
+                last_damaged_index = position
             if entry is not None:
                 run.append(entry)
         if run and run[-1].index != last_index:
             run.clear()
-            damaged = last_index
-        if damaged:
-            log.warning("log_head_truncated", file=str(self._path), last_removed=damaged)
+            last_damaged_index = last_index
+
+        if last_damaged_index:
+            log.warning("log_head_truncated", file=str(self._path), last_removed=last_damaged_index)
             first_kept = run[0].index if run else last_index + 1
             self._connection.execute("DELETE FROM log WHERE position < ?", (first_kept,))
         return run
@@ -456,6 +462,8 @@ def to_storage_error(path: Path, error: Exception, reading: bool = False) -> Sto
     if isinstance(error, MemoryError) and reading:
         # SQLite reports a corrupt length field as MemoryError.
         return DamagedLog(path, "the database", "is damaged (a record of impossible size)")
+
+    # The low byte of an extended result code is the primary code.
     match getattr(error, "sqlite_errorcode", 0) & 0xFF:
         case sqlite3.SQLITE_FULL:
             return StorageFailed(path, DISK_FULL_MESSAGE)

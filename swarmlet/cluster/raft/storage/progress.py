@@ -125,11 +125,14 @@ class ProgressFile:
         """Return the newer valid one of the file's two progress records, or None if it is new or both are corrupt."""
         content = os.pread(self._descriptor, 2 * SLOT_BYTES, 0)
         slots = [_decoded(content[start : start + SLOT_BYTES]) for start in (0, SLOT_BYTES)]
-        if len(content) > SLOT_BYTES and None in slots and max(p.writes for p in (*slots, LogProgress()) if p) > 1:
-            log.warning(
-                "progress_marker_damaged", file=str(self.path), slots_readable=sum(slot is not None for slot in slots)
-            )
-        return max((slot for slot in slots if slot is not None), key=lambda slot: slot.writes, default=None)
+        readable = [slot for slot in slots if slot is not None]
+        newest = max(readable, key=lambda slot: slot.writes, default=None)
+
+        # Only from the second write on do both slots hold a record.
+        expects_both = len(content) > SLOT_BYTES and newest is not None and newest.writes > 1
+        if expects_both and None in slots:
+            log.warning("progress_marker_damaged", file=str(self.path), slots_readable=len(readable))
+        return newest
 
     def write(self, progress: LogProgress) -> None:
         """Overwrite the older of the file's two progress records, and sync if the last sync was long enough ago."""

@@ -192,6 +192,7 @@ class Connection:
         cost_bytes = len(payload) + frames.FRAME_COST_BYTES if is_first_part else len(payload)
         if not self._read_window.record_received(cost_bytes):
             raise ProtocolViolation("data exceeds the connection's flow control window")
+
         stream = self._on_opened(number, flags) if flags & frames.OPENS else self._find_stream(number)
         if stream is None:
             self._release_window(cost_bytes)
@@ -200,6 +201,8 @@ class Connection:
             raise ProtocolViolation(f"data after the end of stream {number}")
         if not stream.read_window.record_received(cost_bytes):
             raise ProtocolViolation(f"data exceeds the flow control window of stream {number}")
+
+        # A failure's payload and an empty frame reach no reader, so they count as consumed at once.
         stream.has_ended_remotely = bool(flags & (frames.ENDS | frames.FAILS))
         if flags & frames.FAILS or not (payload or flags & frames.ENDS_MESSAGE):
             self.mark_consumed(stream, cost_bytes)

@@ -143,6 +143,7 @@ class FrameReader:
         if self._buffered:
             data = self._buffered + data
             self._buffered = b""
+
         frames: list[Frame] = []
         position = 0
         size = len(data)
@@ -150,6 +151,7 @@ class FrameReader:
             position = self._continue(data, frames)
             if self._remaining_bytes:
                 return frames
+
         while size - position >= HEADER.size:
             kind, flags, length, number = HEADER.unpack_from(data, position)
             if length > PAYLOAD_BYTES_MAX:
@@ -157,16 +159,18 @@ class FrameReader:
             start = position + HEADER.size
             end = start + length
             if end > size:
+                # Pass on the part that has arrived. The flags that end something wait for the last part.
                 if kind == DATA and size - start >= PART_BYTES_MIN:
-                    ends = flags & (ENDS_MESSAGE | ENDS | FAILS)
-                    frames.append((kind, flags - ends, number, memoryview(data)[start:], True))
+                    ending_flags = flags & (ENDS_MESSAGE | ENDS | FAILS)
+                    frames.append((kind, flags - ending_flags, number, memoryview(data)[start:], True))
                     self._remaining_bytes = end - size
-                    self._flags = ends
+                    self._flags = ending_flags
                     self._number = number
                     return frames
                 break
             frames.append((kind, flags, number, _cut(data, start, end), True))
             position = end
+
         self._buffered = data[position:]
         return frames
 

@@ -68,9 +68,9 @@ class SendScheduler:
                 stream.is_scheduled = False
                 size_bytes -= self._send_quantum(stream, self._window_bytes - reserved_bytes, leaving)
                 if stream.queue:
-                    if stream.send_window_bytes >= min(
-                        len(stream.queue[0][0]) + frames.FRAME_COST_BYTES, SEND_WINDOW_BYTES_MIN
-                    ):
+                    next_data, _ = stream.queue[0]
+                    needed_bytes = min(len(next_data) + frames.FRAME_COST_BYTES, SEND_WINDOW_BYTES_MIN)
+                    if stream.send_window_bytes >= needed_bytes:
                         self._schedule(stream)
                 elif stream.has_ended_locally:
                     ended.append(stream)
@@ -84,31 +84,35 @@ class SendScheduler:
         """Emit one quantum of a stream's data and return the window bytes used."""
         queue = stream.queue
         used_bytes = 0
-        done_bytes = 0
+        dequeued_bytes = 0
         window_bytes = min(window_bytes, stream.send_window_bytes)
+
         while queue and used_bytes < QUANTUM_BYTES:
             data, flags = queue[0]
             size_bytes = len(data)
             fitting_bytes = min(window_bytes - used_bytes - frames.FRAME_COST_BYTES, frames.PAYLOAD_BYTES_MAX)
             if size_bytes <= fitting_bytes:
                 queue.popleft()
-                done_bytes += frames.FRAME_COST_BYTES
+                dequeued_bytes += frames.FRAME_COST_BYTES
             elif fitting_bytes < frames.PART_BYTES_MIN:
                 break
             else:
+                # Send the part that fits. The flags stay with the rest.
                 view = memoryview(data)
                 queue[0] = view[fitting_bytes:], flags
                 data = view[:fitting_bytes]
                 flags = 0
                 size_bytes = fitting_bytes
+
             if not stream.number:
                 flags |= self._number(stream)
             output.append(frames.HEADER.pack(frames.DATA, flags, size_bytes, stream.number))
             output.append(data)
             used_bytes += size_bytes + frames.FRAME_COST_BYTES
-            done_bytes += size_bytes
-        stream.queued_bytes -= done_bytes
-        self.queued_bytes -= done_bytes
+            dequeued_bytes += size_bytes
+
+        stream.queued_bytes -= dequeued_bytes
+        self.queued_bytes -= dequeued_bytes
         stream.send_window_bytes -= used_bytes
         self._window_bytes -= used_bytes
         return used_bytes

@@ -270,7 +270,10 @@ class RelayPool:
 
     def close_offers(self) -> None:
         """Close the offered connections that are idle, so that their peers offer them to this process's successor."""
-        for client in [client for clients in self._idle.values() for client in clients if client.address == NO_ADDRESS]:
+        offered: list[RelayClient] = []
+        for clients in self._idle.values():
+            offered += [client for client in clients if client.address == NO_ADDRESS]
+        for client in offered:
             client.close()
 
     def expire(self, now: float) -> None:
@@ -284,6 +287,7 @@ class RelayPool:
                 clients.pop(0).close()
             if not clients:
                 del self._idle[target]
+
         self._queues = {place: queue for place, queue in self._queues.items() if queue.waiting or queue.dials}
         self._freed_at = {peer: at for peer, at in self._freed_at.items() if time.monotonic() - at < sizing.TURNOVER_S}
 

@@ -6,9 +6,9 @@ at once, and connections are kept longer and dialled before they are needed.
 
 NEAR_S = 0.002
 """Round-trip time below which a handshake is CPU-bound."""
+# Bounds of the limit on concurrent dials. A handshake costs as much as ten short relays; 32 saturate a near peer.
 DIALS_PER_PEER_MIN = 8
 DIALS_PER_PEER_MAX = 64
-"""Bounds of the limit on concurrent dials. A handshake costs as much as ten short relays; 32 saturate a near peer."""
 ROUND_TRIP_PER_DIAL_S = 0.003
 """This makes 170 handshakes a second at any distance. More would saturate a core, and they would all time out."""
 TURNOVER_S = 0.5
@@ -22,10 +22,12 @@ SURPLUS_IDLE_S = 3.0
 
 Closing them at once would make each burst pay for handshakes, fall behind and so cause the next burst.
 """
+
+# The connections that are dialled in advance. They are few, because each sends a keepalive probe every second.
 WARM_PER_PEER = 4
 WARM_PEERS_MAX = 16
 WARM_IDLE_S = 300.0
-"""The connections that are dialled in advance. They are few, because each sends a keepalive probe every second."""
+
 OFFERS_PER_PROCESS = 8
 """The unused connections that a node which accepts none keeps open to each process of a peer's data plane."""
 

@@ -161,8 +161,10 @@ class RpcClient(RpcSession):
             case StreamEnded(stream, failure):
                 self._fail(stream, StopAsyncIteration() if failure is None else decode_remote_error(failure))
             case StreamReset(stream, reason):
-                given_up = PeerUnavailable(self._target, "it cancelled the request")
-                self._fail(stream, RemoteError(BUSY, BUSY_MESSAGE) if reason is ResetReason.REFUSED else given_up)
+                if reason is ResetReason.REFUSED:
+                    self._fail(stream, RemoteError(BUSY, BUSY_MESSAGE))
+                else:
+                    self._fail(stream, PeerUnavailable(self._target, "it cancelled the request"))
 
     def _on_received(self, stream: Stream, received: DataReceived) -> None:
         if stream in self._calls:

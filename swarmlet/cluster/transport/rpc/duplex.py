@@ -27,8 +27,8 @@ class DuplexStream:
         self._arrived = asyncio.Event()
         self._error: Exception | None = None
         self._consumed_bytes = 0
+        """How much has been read since the window was last tuned."""
         self._tuned_at = time.monotonic()
-        """How much has been read since the window was last tuned, and when that was."""
 
     async def accept(self) -> None:
         """Tell the client that the handler accepts the stream."""

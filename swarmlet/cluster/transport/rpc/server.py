@@ -93,6 +93,7 @@ class RpcServer(RpcSession):
         if stream.has_ended_locally and stream not in self._notified:
             self.mux.mark_consumed(stream, received.cost_bytes)  # in flight when the handler returned
             return
+
         try:
             message = self.assemble_message(received)
         except MessageTooLarge:
@@ -100,6 +101,7 @@ class RpcServer(RpcSession):
             return
         if message is None:
             return
+
         method = self._notified.get(stream)
         if method is not None:
             self._handlers.run_notify(self.peer, method, message)
@@ -126,6 +128,7 @@ class RpcServer(RpcSession):
         kinds = (Rpc,) if form is RequestKind.CALL else (StreamRpc, DuplexRpc)
         rpc, handler = self._handlers.find(self.peer, method, *kinds)
         request = decode_message(rpc.request, body, method)  # only now, so that a denied caller reaches no decoder
+
         if isinstance(rpc, Rpc):
             pending = handler(self.peer, request)
             work = pending if isinstance(pending, asyncio.Future) else self._scope.spawn(pending, is_heard=True)
@@ -168,10 +171,12 @@ class RpcServer(RpcSession):
         del self._running[stream], self._duplex[stream]
         if task.cancelled():
             self.mux.reset(stream)
-        elif isinstance(error := task.exception(), Exception):
-            self._fail(stream, method, error)
         else:
-            self.mux.end(stream)
+            error = task.exception()
+            if isinstance(error, Exception):
+                self._fail(stream, method, error)
+            else:
+                self.mux.end(stream)
         self.flush_output()
 
     def _fail(self, stream: Stream, method: str, error: Exception) -> None:

@@ -15,9 +15,9 @@ from swarmlet.cluster.transport.sockets import limit_unsent_bytes, smoothed_roun
 BACKLOG_BYTES_MAX = 32 << 20
 """Four maximum-size messages, so that a snapshot chunk never displaces heartbeats."""
 TRANSPORT_BUFFER_BYTES = 256 << 10
+# A distant or congested link drains slowly, so its buffers are smaller. On a fast link that would only cost CPU.
 SLOW_ROUND_TRIP_S = 0.005
 SLOW_BUFFER_BYTES = 64 << 10
-"""A distant or congested link drains slowly, so its buffers are smaller. On a fast link that would only cost CPU."""
 STREAM_BACKLOG_BYTES = 64 << 10
 """Backlog above which a stream's sender waits."""
 ARRIVING_BYTES_MAX = 64 << 20
@@ -68,8 +68,11 @@ class RpcSession(MuxProtocol):
             if received.ends_message:
                 self.mux.mark_consumed(stream, received.cost_bytes)
                 return bytes(received.data)
+
+            # The message comes in parts. Take the occasion to forget those of closed streams.
             self._arriving = {other: parts for other, parts in self._arriving.items() if not other.is_closed}
             messages = self._arriving[stream] = MessageAssembler(REQUEST_BYTES_MAX)
+
         cost_bytes = messages.add(received)
         message = None
         if messages:
