@@ -23,15 +23,17 @@ def run_iproute_batch(program: str, commands: Iterable[str]) -> None:
 
 
 def _run(argv: list[str], batch: str = "") -> str:
-    path = {"PATH": f"{os.environ.get('PATH', os.defpath)}:{SYSTEM_PROGRAMS}"}
+    environment = {"PATH": f"{os.environ.get('PATH', os.defpath)}:{SYSTEM_PROGRAMS}"}
     try:
         result = subprocess.run(
-            argv, input=batch, env=path, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+            argv, input=batch, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
         )
     except subprocess.TimeoutExpired as error:
         raise OSError(str(error)) from None
     except FileNotFoundError:
         raise OSError(f"{argv[0]} is missing: install iproute2") from None
     if result.returncode:
-        raise OSError(result.stderr.partition("\n")[0].removeprefix("Error: ").rstrip(".") or f"{argv[0]} has failed")
+        first_line = result.stderr.partition("\n")[0]
+        cause = first_line.removeprefix("Error: ").rstrip(".")
+        raise OSError(cause or f"{argv[0]} has failed")
     return result.stdout

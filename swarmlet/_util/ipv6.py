@@ -16,11 +16,10 @@ IFA_F_TEMPORARY = 0x01
 def list_ipv6_addresses() -> list[str]:
     """Return this host's IPv6 addresses, public ones first, except link-local and temporary ones. Blocks."""
     rows = map(str.split, ADDRESSES.read_text().splitlines()) if ADDRESSES.exists() else ()
-    lasting = {
-        IPv6Address(bytes.fromhex(address))
-        for address, _, _, scope, flags, _ in rows
-        if scope == GLOBAL_SCOPE and not int(flags, 16) & IFA_F_TEMPORARY
-    }
+    lasting = set()
+    for hex_address, _, _, scope, flags, _ in rows:
+        if scope == GLOBAL_SCOPE and not int(flags, 16) & IFA_F_TEMPORARY:
+            lasting.add(IPv6Address(bytes.fromhex(hex_address)))
     return [str(address) for address in sorted(lasting)]
 
 

@@ -9,9 +9,11 @@ from itertools import islice
 from typing import Any
 
 PATTERN_BYTES_MAX = 1_000
+
 # Limits for the compiled pattern. The cost per input byte grows with both.
 INSTRUCTIONS_MAX = 500
 GROUPS_MAX = 20
+
 MEMORY_BYTES_MAX = 256 << 10
 MATCHES_MAX = 32
 """Matches per text. The search for each may read all the remaining text."""
@@ -36,7 +38,8 @@ class Substitution:
         end = -1
         for number, match in enumerate(islice(self._regex.finditer(text), MATCHES_MAX + 1)):
             if match.end() > end:  # Go skips an empty match that directly follows another match
-                result += text[max(end, 0) : match.start()] + self._expand((match[0], *match.groups(b"")))
+                text_before = text[max(end, 0) : match.start()]
+                result += text_before + self._expand((match[0], *match.groups(b"")))
             end = match.end()
             if number == MATCHES_MAX or len(result) > RESULT_BYTES_MAX:
                 raise ValueError("the pattern matches too often, or the result is too long")
@@ -63,9 +66,11 @@ class LineFinder:
         while start <= len(text) and (match := self._regex.search(text, start)):
             number += text.count(b"\n", start, match.start())
             end = text.find(b"\n", match.start())
-            end = len(text) if end < 0 else end
-            yield number, text[text.rfind(b"\n", 0, match.start()) + 1 : end]
-            number = number + 1
+            if end < 0:
+                end = len(text)
+            line_start = text.rfind(b"\n", 0, match.start()) + 1
+            yield number, text[line_start:end]
+            number += 1
             start = end + 1
 
 

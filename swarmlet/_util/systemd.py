@@ -27,7 +27,8 @@ async def has_logged_oom_kill(unit: str, since: float) -> bool:
     """Return whether systemd has logged an OOM kill in a unit since a Unix time."""
     if not await asyncio.to_thread(JOURNAL_SOCKET.exists):
         return False
-    match = f"{'USER_UNIT' if os.geteuid() else 'UNIT'}={unit}"
+    unit_field = "USER_UNIT" if os.geteuid() else "UNIT"
+    match = f"{unit_field}={unit}"
     query = ("journalctl", "--quiet", "--output=cat", f"--since=@{since:.6f}", UNIT_OUT_OF_MEMORY, match)
     if await _output_of(*query):
         return True

@@ -314,8 +314,9 @@ class DutyRunner:
         is_expected = isinstance(error, SwarmletError)
         # Every user can read problems, and the text of an unexpected error may quote a tenant's data.
         cause = str(error) if is_expected else f"internal error: {type(error).__name__}"
-        previous, self.failure = self.failure, f"the leader fails to {self.duty.purpose} ({cause}): see its log"
-        needs_traceback = not is_expected and self.failure != previous
+        previous_failure = self.failure
+        self.failure = f"the leader fails to {self.duty.purpose} ({cause}): see its log"
+        needs_traceback = not is_expected and self.failure != previous_failure
         log.error("duty_failed", duty=self.duty.name, error=str(error), exc_info=error if needs_traceback else None)
         self.counters.failed_rounds += 1
         self._failures_in_a_row += 1

@@ -69,10 +69,12 @@ class AuditLog:
         texts = f"{who}{action}{target}{source}{reason}"
         if len(texts) > TEXT_LENGTH_MAX or not texts.isprintable():
             who, action, target, source, reason = map(_sanitize, (who, action, target, source, reason))
+
         self._sequence += 1
         entry = AuditRecord(
             self._sequence, time.time(), self.node, who, action, target, outcome, source, revision, reason
         )
+
         waiting = self._buffered[entry.trail]
         if len(waiting) < BUFFERED_RECORDS_MAX:
             waiting.append(entry)

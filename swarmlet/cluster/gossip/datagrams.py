@@ -124,9 +124,10 @@ class DatagramEndpoint:
         if self._socket is None:
             return False
         is_mapped = self._socket.family is socket.AF_INET6 and ":" not in address.host
+        destination = (IPV4_MAPPED + address.host, address.port) if is_mapped else address
         for _ in range(2):
             try:
-                self._socket.sendto(packet, (IPV4_MAPPED + address.host, address.port) if is_mapped else address)
+                self._socket.sendto(packet, destination)
             except OSError:
                 continue
             self.counters.sent += 1

@@ -74,7 +74,8 @@ class KeyExchange:
         else:
             signers.add_peer_certificate(peer, issued.certificate)
             self._datagrams.counters.key_exchanges += 1
-            for packet in self._cipher.accept_keys(peer, address, issued.keys, asyncio.get_running_loop().time()):
+            now = asyncio.get_running_loop().time()
+            for packet in self._cipher.accept_keys(peer, address, issued.keys, now):
                 self._datagrams.send_packet(address, packet)
         await asyncio.sleep(PAUSE_S)
 

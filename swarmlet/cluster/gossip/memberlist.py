@@ -184,12 +184,9 @@ class Memberlist:
         sent.
         """
         key = records.TASK_KEY_PREFIX + task
-        if (
-            status
-            and status.phase in STARTUP_PHASES
-            and key not in self._own
-            and len(self.members()) > SMALL_CLUSTER_NODES_MAX
-        ):
+        is_first_status = key not in self._own
+        is_delayable = is_first_status and status is not None and status.phase in STARTUP_PHASES
+        if status and is_delayable and len(self.members()) > SMALL_CLUSTER_NODES_MAX:
             if key not in self._delayed_statuses:
                 asyncio.get_running_loop().call_later(STARTUP_STATUS_DELAY_S, self._publish_held, key)
             self._delayed_statuses[key] = status
@@ -285,7 +282,8 @@ class Memberlist:
             self._network.notify(node.id, DATAGRAM, datagram.payload, StreamPriority.URGENT)
         elif address != NO_ADDRESS:
             # An ack goes back to the ping's source, which may be neither address.
-            self._datagrams.send(node.route if node and address == node.address else address, datagram.payload)
+            destination = node.route if node and address == node.address else address
+            self._datagrams.send(destination, datagram.payload)
 
     def _on_streamed_datagram(self, sender: NodeId, payload: bytes) -> None:
         if len(payload) <= PAYLOAD_SIZE_BYTES_MAX:

@@ -128,8 +128,10 @@ def bootstrap_cluster(
         token_texts = [bootstrapper.create_token(terms, now) for terms in tokens]
         if token_file is not None:
             _save_tokens(token_file, token_texts)
-        alone = Membership(voters=frozenset({directory.node_id}))
-        snapshot = Snapshot(bootstrapper.index, FIRST_TERM, alone, combine_chunks(store.view().snapshot_chunks()))
+
+        # The log begins with a snapshot of this state, in which this node is the only voter.
+        membership = Membership(voters=frozenset({directory.node_id}))
+        snapshot = Snapshot(bootstrapper.index, FIRST_TERM, membership, combine_chunks(store.view().snapshot_chunks()))
         log.initialize(RestoredState(HardState(FIRST_TERM, None), snapshot, ()), new_lineage())
     return token_texts
 

@@ -132,7 +132,8 @@ class CaController:
     async def rotate_root(self, overlap_s: float, *, dry_run: bool = False) -> None:
         """Create a new root CA, keeping older roots trusted for `overlap_s`."""
         await self._catch_up()
-        if len(list_root_cas(self._state)) >= (CROSS_SIGNED_MAX if overlap_s else CROSS_SIGNED_MAX + 1):
+        roots_max = CROSS_SIGNED_MAX if overlap_s else CROSS_SIGNED_MAX + 1
+        if len(list_root_cas(self._state)) >= roots_max:
             raise CaOperationRefused(
                 "too many root certificates are active: wait until one is retired (`swarmlet cluster ca status`)"
             )
@@ -152,10 +153,15 @@ class CaController:
     def _is_rotating(self, observed: ObservedState) -> bool:
         state = self._state
         root = signing_root(self._state)
+        if is_root_compromised(state, root):
+            return True
+
         # A joining host refuses a voter whose certificate is not from the root in its token.
-        lagging = (node for node, used in state.tables[NODE_CERTIFICATES].objects.items() if used.value.root != root.id)
-        voters = (node for node in lagging if state.role_of(node) is NodeRole.VOTER)
-        return is_root_compromised(state, root) or any(observed.liveness(node) is Liveness.ALIVE for node in voters)
+        for node, in_use in state.tables[NODE_CERTIFICATES].objects.items():
+            is_lagging_voter = in_use.value.root != root.id and state.role_of(node) is NodeRole.VOTER
+            if is_lagging_voter and observed.liveness(node) is Liveness.ALIVE:
+                return True
+        return False
 
     # Node requests
 

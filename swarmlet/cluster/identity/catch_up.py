@@ -71,7 +71,8 @@ class TrustBundleSync:
         ]
 
     async def _fetch_from(self, voter: NodeId) -> None:
-        request = _TrustRequest(self._lineage(), max(self._trust.bundle.revision, self._consensus.store.revision))
+        known_revision = max(self._trust.bundle.revision, self._consensus.store.revision)
+        request = _TrustRequest(self._lineage(), known_revision)
         try:
             response = await self._network.call(voter, FETCH_TRUST, request)
             if response.newer and self._trust.current.role_of(voter) is NodeRole.VOTER:

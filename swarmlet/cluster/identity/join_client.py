@@ -94,10 +94,13 @@ class JoinClient:
                 raise JoinRefused(f'its cluster has another name: set cluster = "{greeting.cluster}"')
             stream.send(encode(request.sign_with(key, greeting.nonce)))
             response = decode(JoinResponse, await stream.receive(RESPONSE_BYTES_MAX))
+
         if response.is_removed:
             raise NodeRemoved(response.problem)
         if response.bundle is None:
-            raise (JoinRefused if response.is_final else JoinUnanswered)(response.problem)
+            if response.is_final:
+                raise JoinRefused(response.problem)
+            raise JoinUnanswered(response.problem)
         return response.bundle
 
     @asynccontextmanager

@@ -131,7 +131,9 @@ class JoinServer:
         """Issue a member's certificate after `cluster ca recover`, however long ago its old one expired."""
         recovery = self._trust.bundle.recovery
         member = find_rejoining_member(request, self._trust.current)
-        if member is None or recovery is None or time.time() > recovery.until or recovery.root not in self._trust.roots:
+        if member is None or recovery is None:
+            return ""
+        if time.time() > recovery.until or recovery.root not in self._trust.roots:
             return ""
         private_key = self._key.unwrap(RECOVERY_PURPOSE, b64decode(recovery.wrapped_key))
         return ClusterCa(recovery.root, private_key, recovery.cross_signed).sign_node(member, time.time())

@@ -95,8 +95,9 @@ class ClusterCa:
             .add_extension(_usage(is_ca=True), True)
             .add_extension(key_id, False)
         )
-        crossed = (predecessor._sign(root), *predecessor.cross_signed) if predecessor else ()
-        return cls(_pem(root.issuer_name(name).sign(key, SHA256())), key_pem(key), crossed[:CROSS_SIGNED_MAX])
+        cross_signed = (predecessor._sign(root), *predecessor.cross_signed) if predecessor else ()
+        self_signed = root.issuer_name(name).sign(key, SHA256())
+        return cls(_pem(self_signed), key_pem(key), cross_signed[:CROSS_SIGNED_MAX])
 
     def sign_node(self, identity: NodeIdentity, now: float) -> str:
         """Issue a node's certificate chain, followed by its data plane certificate if it has a relay key."""
@@ -131,9 +132,10 @@ class ClusterCa:
         now: float,
         life_s: float,
     ) -> str:
-        begins, ends = (datetime.datetime.fromtimestamp(now + by, datetime.UTC) for by in (-CLOCK_SKEW_S, life_s))
+        valid_from = datetime.datetime.fromtimestamp(now - CLOCK_SKEW_S, datetime.UTC)
+        valid_until = datetime.datetime.fromtimestamp(now + life_s, datetime.UTC)
         leaf = (
-            _builder(subject, key, begins, ends)
+            _builder(subject, key, valid_from, valid_until)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), True)
             .add_extension(_usage(is_ca=False), True)
             .add_extension(x509.ExtendedKeyUsage(purposes), False)

@@ -97,11 +97,11 @@ def _host_names(certificate: x509.Certificate) -> tuple[str, ...]:
 
 def _sort_chain(leaf: x509.Certificate, certificates: list[x509.Certificate]) -> list[x509.Certificate]:
     """Sort certificates from leaf to issuer, omitting the root, which clients already have."""
-    others = {
+    unplaced_by_subject = {
         certificate.subject: certificate for certificate in certificates if certificate.subject != certificate.issuer
     }
     chain = [leaf]
-    while (issuer := others.pop(chain[-1].issuer, None)) is not None:
+    while (issuer := unplaced_by_subject.pop(chain[-1].issuer, None)) is not None:
         chain.append(issuer)
     return chain
 

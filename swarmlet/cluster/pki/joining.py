@@ -218,7 +218,9 @@ def build_node_registration(state: ClusterState, vault: Vault, new: NodeIdentity
             )
         if not set(other.keys).isdisjoint(new.keys):
             raise JoinRefused(f"the keys of {new.name} are those of another node: {REJOIN_HINT}")
+
     lock = build_write(RegistrationLock(), state.tables[REGISTRATION_LOCK].objects.get("cluster"))
     steps = [build_write(new, None, f"node {new.name} gets its identity"), lock]
-    shared = vault.plan_data_key_sharing(state, new.keys) if new.role is NodeRole.VOTER else None
-    return reduce(Transaction.merge, [*steps, shared] if shared else steps)
+    if new.role is NodeRole.VOTER and (key_sharing := vault.plan_data_key_sharing(state, new.keys)):
+        steps.append(key_sharing)
+    return reduce(Transaction.merge, steps)

@@ -69,11 +69,9 @@ def plan_ca_maintenance(
         return None
     if is_root_key_exposed(roots[0].value):
         return build_new_root_ca(state, vault, now)
-    expired = (
-        token
-        for token in state.tables[JOIN_TOKENS].objects.values()
-        if now > token.value.expires_at + TOKEN_RETENTION_S
-    )
-    return build_root_retirement(state, awaited, now) or next(
-        (token.build_delete("delete an old join token") for token in expired), None
-    )
+    if retirement := build_root_retirement(state, awaited, now):
+        return retirement
+    for token in state.tables[JOIN_TOKENS].objects.values():
+        if now > token.value.expires_at + TOKEN_RETENTION_S:
+            return token.build_delete("delete an old join token")
+    return None

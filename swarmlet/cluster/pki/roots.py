@@ -80,10 +80,10 @@ def is_root_compromised(state: ClusterState, root: RootCa) -> bool:
 
 def build_root_retirement(state: ClusterState, live: Collection[NodeId], now: float) -> Transaction | None:
     """Build the transaction that deletes an old root that is due and unused, or return None."""
-    roots_in_use = {
-        record.value.root for node, record in state.tables[NODE_CERTIFICATES].objects.items() if node in live
-    }
-    for root in list_root_cas(state)[1:]:
-        if (root.value.retires_at or now) <= now and root.value.id not in roots_in_use:
+    certificates = state.tables[NODE_CERTIFICATES].objects
+    roots_in_use = {record.value.root for node, record in certificates.items() if node in live}
+    for root in list_root_cas(state)[1:]:  # the first is the signing root
+        is_due = (root.value.retires_at or now) <= now
+        if is_due and root.value.id not in roots_in_use:
             return root.build_delete(f"retire root CA {root.value.id}")
     return None

@@ -192,12 +192,16 @@ class Vault:
         keys = _keys(state)
         usable = self._usable_keys(state)
         holders = _holders(state)
-        if not keys or not self.is_data_key_holder(state) or (not usable and self.is_awaiting_data_key(state)):
+        if not keys or not self.is_data_key_holder(state):
             return None
+        if not usable and self.is_awaiting_data_key(state):
+            return None
+
+        # Rotate if this vault has no key, or only keys that a former holder knows.
         if not usable or not usable[0].holders <= holders.names:
             return self._new_key(state)
-        if given := self._wrap_for_holders(state, holders):
-            return given
+        if wrapping := self._wrap_for_holders(state, holders):
+            return wrapping
         return self._retire_old_keys(state, usable[0].id) if len(keys) > 1 else None
 
     def _retire_old_keys(self, state: ClusterState, current: DataKeyId) -> Transaction | None:
@@ -236,15 +240,11 @@ class Vault:
         return holders.wrap_key(stored, key)
 
     def _wrap_for_holders(self, state: ClusterState, holders: _Holders) -> Transaction | None:
-        steps = [
-            build_write(
-                holders.wrap_key(data_key, self._plaintext_keys[data_key.id]),
-                _keys(state)[data_key.id],
-                "wrap the data key for all holders",
-            )
-            for data_key in self._usable_keys(state)
-            if not holders.names <= data_key.holders
-        ]
+        steps = []
+        for data_key in self._usable_keys(state):
+            if not holders.names <= data_key.holders:
+                wrapped = holders.wrap_key(data_key, self._plaintext_keys[data_key.id])
+                steps.append(build_write(wrapped, _keys(state)[data_key.id], "wrap the data key for all holders"))
         return reduce(Transaction.merge, steps) if steps else None
 
     def _get_key(self, state: ClusterState, id_: DataKeyId) -> bytes | None:

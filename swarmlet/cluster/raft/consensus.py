@@ -49,6 +49,7 @@ STARTUP_CATCH_UP_S = 3.0
 # Bounds of the exponential backoff between attempts to reopen a failed disk.
 FIRST_PAUSE_S = 0.25
 PAUSE_MAX_S = 5.0
+
 ROUND_TRIP_REFRESH_S = 0.25
 
 RAFT = Notification("raft", bytes, TrustLevel.CERTIFIED)  # only responses, unless the sender `may_lead`
@@ -280,10 +281,12 @@ class Consensus:
         """
         if not self.may_lead(self.node_id):
             raise WorkerCannotWrite
+
         began = time.monotonic()
         transaction = prepare_transaction(transaction, self.replica.state, self.store)
         if self.encrypt_texts is not None:
             transaction = await self.encrypt_texts(transaction)
+
         if transaction.request is not None:
             result = await self._submit(transaction, timeout_s, fence)
         else:
@@ -293,6 +296,7 @@ class Consensus:
                 result = await self._submit(with_request_id, timeout_s, fence)
             finally:
                 self._sessions.release(request)
+
         await self._wait_applied(self.machine.revision_reached, result.revision, began, timeout_s)
         return result
 
@@ -414,14 +418,16 @@ class Consensus:
     def _step(self) -> None:
         posted, self._inbox = self._inbox, []
         if posted and self._failure is None:
-            if (now := time.monotonic()) >= self._round_trip_due_at:
+            now = time.monotonic()
+            if now >= self._round_trip_due_at:
                 self._round_trip_due_at = now + ROUND_TRIP_REFRESH_S
                 slowest_s = max(map(self.round_trip_to, self.raft.membership.voters), default=0.0)
                 posted.insert(0, events.RoundTripMeasured(slowest_s))
-            had_lost = self.raft.lost_tail is not None
+
+            had_lost_tail = self.raft.lost_tail is not None
             for effect in self.raft.step_batch(posted, now):
                 self._execute(effect)
-            if had_lost and self.raft.lost_tail is None:
+            if had_lost_tail and self.raft.lost_tail is None:
                 log.info("log_tail_recovered", index=self.raft.applied_index)
                 self._storage.forget_lost_tail()
             self._alarm.set(time.monotonic() + self.raft.next_tick_in_s)

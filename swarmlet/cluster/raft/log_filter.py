@@ -161,13 +161,13 @@ def describe_unreadable_format(message: Message) -> str | None:
     match message:
         case AppendEntries(entries=entries):
             for entry in entries:
-                format_version = (
-                    detect_foreign_format(entry.data, TRANSACTION_FORMAT) if entry.kind is EntryKind.NORMAL else None
-                )
+                if entry.kind is not EntryKind.NORMAL:
+                    continue
+                format_version = detect_foreign_format(entry.data, TRANSACTION_FORMAT)
                 if format_version is not None:
                     return f"entry {entry.index} of the log has format {format_version}"
-        case InstallSnapshot(offset=0, data=data) if (
-            format_version := detect_foreign_format(data, SNAPSHOT_FORMAT)
-        ) is not None:
-            return f"the snapshot at entry {message.last_index} has format {format_version}"
+        case InstallSnapshot(offset=0, data=data):
+            format_version = detect_foreign_format(data, SNAPSHOT_FORMAT)
+            if format_version is not None:
+                return f"the snapshot at entry {message.last_index} has format {format_version}"
     return None

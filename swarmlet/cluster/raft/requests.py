@@ -66,10 +66,13 @@ class PendingRaftRequests:
         gathered = self._gathered
         self._gathered = []
         self._gathered_bytes = 0
+
         abandoned = [proposal.request for proposal in gathered if self._proposed[proposal.request].result.done()]
         for request in abandoned:
             del self._proposed[request]
-        return [proposal for proposal in gathered if proposal.request in self._proposed] if abandoned else gathered
+        if not abandoned:
+            return gathered
+        return [proposal for proposal in gathered if proposal.request in self._proposed]
 
     def on_accepted(self, effect: ProposalAccepted) -> Transaction | None:
         """Record a proposal's log index and term, and return its transaction, if any."""

@@ -110,6 +110,7 @@ class StateDivergenceGuard:
             if node in voters and hashes.format == STATE_HASH_FORMAT
         }
         checkpoints[consensus.node_id] = consensus.machine.trail.recent_hashes()
+
         members = self._membership.members()
         awaited = frozenset(node for node in voters if node in members and members[node].liveness in LIVE)
         return compare_state_hashes(checkpoints, voters, awaited)
@@ -126,17 +127,17 @@ class StateDivergenceGuard:
             await self._heal(self._own)
 
     def _report(self, before: StateHashComparison) -> None:
-        now = self._comparison
-        for node in now.wrong.keys() - before.wrong.keys():
-            divergence = now.wrong[node]
+        current = self._comparison
+        for node in current.wrong.keys() - before.wrong.keys():
+            divergence = current.wrong[node]
             self.counters["divergences"] += 1
             log.error(
                 "state_diverged", node=node, index=divergence.point.index, term=divergence.point.term,
                 state_hash=divergence.point.hash, majority=sorted(divergence.right),
             )  # fmt: skip
-        for index in now.undecided.keys() - before.undecided.keys():
+        for index in current.undecided.keys() - before.undecided.keys():
             self.counters["divergences"] += 1
-            log.error("state_diverged_without_majority", index=index, nodes=sorted(now.undecided[index]))
+            log.error("state_diverged_without_majority", index=index, nodes=sorted(current.undecided[index]))
 
     # Repair
 

@@ -62,11 +62,12 @@ class StateTransfer:
         request = _StateRequest(from_index)
         async with asyncio.timeout(TRANSFER_TIMEOUT_S), aclosing(self._network.stream(peer, STATE, request)) as items:
             header = decode_message(_StateHeader, await anext(items, b""), STATE.name)
-            restoring = SnapshotLoader()
+            loader = SnapshotLoader()
             async for piece in items:
-                restoring.feed(piece)
+                loader.feed(piece)
                 await asyncio.sleep(0)
-        store = restoring.finish()
+
+        store = loader.finish()
         if store.state_hash() != header.state_hash:
             raise StateTransferFailed(f"the state sent by {peer} does not match its hash")
         return store, header.index
@@ -103,6 +104,7 @@ class StateTransfer:
         machine = self._consensus.machine
         if machine.is_diverged:
             raise StateTransferFailed("this peer's own state may have diverged")
+
         view = machine.store.view()
         yield encode_message(_StateHeader, _StateHeader(machine.applied_index, machine.store.state_hash()))
         for piece in view.snapshot_chunks():

@@ -123,8 +123,11 @@ class VoterClocks:
         correction_s = self._time.correction_s
         if not correction_s:
             return None
-        where = f"{abs(correction_s):.0f} s {'behind' if correction_s > 0 else 'ahead of'} most voters' clocks"
-        return f"this node's clock is {where}: using their time instead; correct the clock (timedatectl, or chrony)"
+        direction = "behind" if correction_s > 0 else "ahead of"
+        return (
+            f"this node's clock is {abs(correction_s):.0f} s {direction} most voters' clocks: using their time "
+            "instead; correct the clock (timedatectl, or chrony)"
+        )
 
     async def fetch_clock_offsets_s(self) -> list[float]:
         """Return the clock offsets of the responding voters, or none if this process stalled meanwhile."""

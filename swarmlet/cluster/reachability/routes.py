@@ -41,10 +41,10 @@ class RouteFinder:
     def list_voters(self) -> list[NodeId]:
         """Return the other live voters, the nearest first."""
         observed = self._membership.observed()
-        own = self._network.node_id
-        alive = (node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE and node.id != own)
+        local_node = self._network.node_id
+        alive = (node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE and node.id != local_node)
         voters = [node.id for node in alive if self._is_voter(node.id)]
-        return sorted(voters, key=lambda voter: observed.distance_ms(own, voter))
+        return sorted(voters, key=lambda voter: observed.distance_ms(local_node, voter))
 
     async def run(self) -> None:
         """Keep the routes current until cancelled."""
@@ -86,7 +86,7 @@ class RouteFinder:
                 offers[peer_id] = 1
 
         self._network.offered_links.maintain(offers)
-        return sorted(due_peers, key=lambda id_: self._routes[peer_id].checked_at)
+        return sorted(due_peers, key=lambda peer_id: self._routes[peer_id].checked_at)
 
     def _may_be_indirect(self, node: ObservedNode) -> bool:
         # The voters are the gateways, so a route to one through another would only delay the recovery from an outage.

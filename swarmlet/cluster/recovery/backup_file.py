@@ -149,11 +149,13 @@ def _read_verified(file: BinaryIO, take: Take, take_images: Take) -> BackupHeade
 
 def _next_frame(file: BinaryIO, digest: "hashlib._Hash") -> tuple[int, bytes]:
     header = _read_exactly(file, FRAME.size)
-    kind, length, stored = FRAME.unpack(header)
-    if kind not in (HEAD, PIECE, END, IMAGES) or length > (JSON_BYTES_MAX if kind in (HEAD, END) else PIECE_BYTES_MAX):
+    kind, length, stored_checksum = FRAME.unpack(header)
+    length_max = JSON_BYTES_MAX if kind in (HEAD, END) else PIECE_BYTES_MAX
+    if kind not in (HEAD, PIECE, END, IMAGES) or length > length_max:
         raise BadBackup("it is damaged: a frame is invalid")
+
     content = _read_exactly(file, length)
-    if _checksum(kind, content) != stored:
+    if _checksum(kind, content) != stored_checksum:
         raise BadBackup("it is damaged: a frame's checksum does not match")
     digest.update(header)
     digest.update(content)
@@ -172,8 +174,9 @@ def _parse_header(content: bytes) -> BackupHeader:
         fields = json.loads(content)
         file_format = fields.pop("format")
         if file_format != BACKUP_FORMAT:
+            relation = "a newer" if file_format > BACKUP_FORMAT else "an older"
             raise BadBackup(
-                f"it was written by {'a newer' if file_format > BACKUP_FORMAT else 'an older'} version of swarmlet "
+                f"it was written by {relation} version of swarmlet "
                 f"(format {file_format}; this version reads format {BACKUP_FORMAT}): use the version that wrote it"
             )
         return BackupHeader(**fields)

@@ -145,9 +145,11 @@ def _replay_log(restored: RestoredState) -> tuple[Store, Membership]:
     store = Store.restore(snapshot.data) if restored.snapshot else Store()
     membership = snapshot.membership
     for entry in restored.entries:
-        if entry.kind is EntryKind.NORMAL and entry.index > snapshot.last_index:
+        if entry.index <= snapshot.last_index:
+            continue
+        if entry.kind is EntryKind.NORMAL:
             store.apply(entry.index, decode_transaction(entry.data))
-        elif entry.kind is EntryKind.MEMBERSHIP and entry.index > snapshot.last_index:
+        elif entry.kind is EntryKind.MEMBERSHIP:
             membership = decode_membership(entry.data)
     return store, membership
 

@@ -126,6 +126,7 @@ def encode_snapshot_chunks(
     `objects` must be sorted by key, and `clients` from least to most recently active.
     """
     yield encode((SNAPSHOT_FORMAT, head.applied_index, head.revision, head.objects, head.clients))
+
     batch: list[StoredObject] = []
     size_bytes = 0
     for stored in objects:
@@ -137,6 +138,7 @@ def encode_snapshot_chunks(
             size_bytes = 0
     if batch:
         yield encode(batch)
+
     remaining = iter(clients)
     while client_batch := list(islice(remaining, CLIENTS_PER_CHUNK)):
         yield encode(client_batch)

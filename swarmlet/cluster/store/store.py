@@ -86,9 +86,12 @@ class Store:
         assert index > self.applied_index, f"entry {index} comes after {self.applied_index} was applied"
         self.applied_index = index
         self.last_changes = []
+
+        # A retried request gets its earlier result, and is not executed again.
         request = transaction.request
         if request is not None and (earlier := self._requests.earlier_result(request, self.revision)) is not None:
             return earlier
+
         result = self._execute(transaction)
         if request is not None:
             # Failures are recorded too, or a delayed copy could succeed after the client has seen the failure.

@@ -293,7 +293,8 @@ class PeerNetwork:
         Raises the same errors as `call`. `PeerTimeout` means that the stream has stalled.
         """
         source: AsyncGenerator[Any, None]
-        if is_local := target == self.node_id:
+        is_local = target == self.node_id
+        if is_local:
             source = self._handlers.run_stream(self.node_id, rpc, request)
         else:
             source = self._link(target).client().stream(rpc.name, encode_message(rpc.request, request))

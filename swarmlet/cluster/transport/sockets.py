@@ -52,7 +52,8 @@ def open_listener(listen: Address, backlog: int = ACCEPT_BACKLOG, *, leaves_ipv4
     """
     listener: socket.socket | None = None
     try:
-        listener = socket.socket(socket.AF_INET6 if ":" in listen.host else socket.AF_INET, socket.SOCK_STREAM)
+        family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
+        listener = socket.socket(family, socket.SOCK_STREAM)
         listener.setblocking(False)
         if listener.family is socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, leaves_ipv4_free)
@@ -240,7 +241,8 @@ async def accepts_connections(address: Address, within_s: float) -> bool:
 
 async def _connect_after(address: Address, after_s: float) -> bool:
     await asyncio.sleep(after_s)
-    with socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET, socket.SOCK_STREAM) as connecting:
+    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+    with socket.socket(family, socket.SOCK_STREAM) as connecting:
         connecting.setblocking(False)
         try:
             await asyncio.get_running_loop().sock_connect(connecting, address)

@@ -118,11 +118,14 @@ class UnauthorizedGossipFilter(GossipComponent):
     def _verdict(self, verdict: LivenessVerdict) -> LivenessVerdict | None:
         if self._is_trusted_about(verdict.node_id):
             return verdict
+
+        # Drop a verdict that is no news. A repeated suspicion is news: it confirms the first.
         current = self._members.view.get(verdict.node_id)
         if current is None or verdict.precedence < current.precedence:
             return None
         if verdict.precedence == current.precedence and verdict.liveness is not Liveness.SUSPECT:
             return None
+
         if verdict.liveness is Liveness.LEFT:
             # Only the node itself can announce that it has left, so this needs its own signature.
             return verdict if self._verify_signature(current.with_verdict(verdict)) else None

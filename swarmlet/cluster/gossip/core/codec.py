@@ -165,11 +165,14 @@ def decode_packet(
         raise MalformedPacket("exceeds the maximum size")
     parts = _decode_untyped(payload)
     sender = check_header(parts, cluster, versions)
-    decoded = [
-        _decode_broadcast(part) if type(part) is bytes and part[1:2] in BROADCAST_KINDS else _decode_message(part)
-        for part in parts[3:]
-    ]
-    return messages.Packet(sender, tuple([message for message in decoded if message is not None]))
+
+    known_messages = []
+    for part in parts[3:]:  # after the header's version, cluster and sender
+        is_broadcast = type(part) is bytes and part[1:2] in BROADCAST_KINDS
+        message = _decode_broadcast(part) if is_broadcast else _decode_message(part)
+        if message is not None:
+            known_messages.append(message)
+    return messages.Packet(sender, tuple(known_messages))
 
 
 def check_header(parts: Sequence[object], cluster: str, versions: messages.VersionRange) -> NodeId:
@@ -233,11 +236,15 @@ def _decode_message(packed: object) -> messages.Message | None:
     if decoder is None:
         _decode_untyped(packed)
         return None
+
     try:
         kind, *fields = decoder.decode(packed)
     except (MsgspecError, UnicodeDecodeError) as error:
         raise MalformedPacket("a message whose fields do not match its kind") from error
-    kind, signature = (kind - SIGNED, fields.pop()) if kind > SIGNED else (kind, b"")
+    signature = b""
+    if kind > SIGNED:
+        kind -= SIGNED
+        signature = fields.pop()
     return _from_fields(kind, fields, signature)
 
 

@@ -264,11 +264,13 @@ class FailureDetector(GossipComponent):
     def _start(self, entry: MemberEntry, now: float) -> Probe | None:
         if self._probe_of(entry.node_id) is not None or len(self._probes) >= PROBES_MAX:
             return None
+
         settings = self._settings
         stretch = self._awareness.multiplier
         timeout_s = entry.round_trip.timeout_s(settings.probe_timeout_min_s, settings.probe_timeout_max_s, stretch)
         length_s = min(stretch * settings.probe_interval_s, PROBE_TIMEOUTS * timeout_s)
         length_s = max(length_s, PROBE_TIMEOUTS * entry.round_trip.response_time_s)
+
         sequence = self._next_sequence()
         probe = Probe(entry.node_id, sequence, now, timeout_s, now + timeout_s, now + length_s)
         self._probes[sequence] = probe

@@ -173,12 +173,14 @@ class Broadcaster(GossipComponent):
 
     def on_time(self, now: float) -> None:
         """Send queued broadcasts to a few random peers if a gossip round is due."""
-        if not self.has_pending_broadcasts or not (now >= self._gossip_at or (self._urgent and now >= self._urgent_at)):
+        is_due = now >= self._gossip_at or (self._urgent and now >= self._urgent_at)
+        if not self.has_pending_broadcasts or not is_due:
             return
         for target in self._targets(now):
             if not self.has_pending_broadcasts:
                 break
             self.send(target.address, target.node_id, ())
+
         self._urgent = False
         self._urgent_at = now + self._settings.gossip_urgent_gap_s
         self._sent_at = now

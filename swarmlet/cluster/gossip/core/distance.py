@@ -31,8 +31,10 @@ class DistanceEstimator:
         """Update the distance with a round-trip time sample."""
         self._samples_ms.append(round_trip_s * 1000)
         least_ms = min(self._samples_ms)
-        agreeing = sum(sample_ms <= least_ms * TOLERANCE for sample_ms in self._samples_ms)
-        is_confirmed = agreeing >= max(AGREEING_SAMPLES_MIN, AGREEING_SHARE_MIN * len(self._samples_ms))
+        agreeing_count = sum(sample_ms <= least_ms * TOLERANCE for sample_ms in self._samples_ms)
+        is_confirmed = agreeing_count >= max(AGREEING_SAMPLES_MIN, AGREEING_SHARE_MIN * len(self._samples_ms))
+
+        # Delays only lengthen a sample, so one short sample proves nearness, but a greater distance needs many.
         is_nearer = least_ms * TOLERANCE < self.distance_ms
         is_farther = is_confirmed and least_ms > self.distance_ms * TOLERANCE
         if is_nearer or is_farther:

@@ -157,11 +157,12 @@ class StateExchanger(GossipComponent):
             if self._peer_ahead:
                 self.schedule_exchange(*self._choose_partner(*self._peer_ahead))
                 self._peer_ahead = None
-            self._next_triggered_at = (
-                now + self._members.interval_scale_factor * self._pace.multiplier * self._settings.exchange_gap_s
-            )
+            gap_s = self._members.interval_scale_factor * self._pace.multiplier * self._settings.exchange_gap_s
+            self._next_triggered_at = now + gap_s
             for node_id in list(self._scheduled)[:TRIGGERED_BATCH_MAX]:
                 self.start_exchange(self._scheduled.pop(node_id), now, node_id)
+
+        # The periodic exchange goes to a random peer.
         if now >= self._next_at and self._members.live:
             self._next_at = now + self._interval_s()
             for peer in self._members.random_live_peers(1):
@@ -203,10 +204,13 @@ class StateExchanger(GossipComponent):
         if state is not None:
             self._merge(state, now)
             if state.wants_response:
-                lacking = self._digests_to_request(state.digests)
-                (deltas, cut) = self._deltas(state.digests, whole_state=True)
-                answer = ExchangeState(self._local.node_id, False, self._claims(now), lacking, deltas, truncated=cut)
-                reply = self._encoded(answer)
+                wanted_digests = self._digests_to_request(state.digests)
+                deltas, is_truncated = self._deltas(state.digests, whole_state=True)
+                claims = self._claims(now)
+                response = ExchangeState(
+                    self._local.node_id, False, claims, wanted_digests, deltas, truncated=is_truncated
+                )
+                reply = self._encoded(response)
         self._effects.append(ExchangeReply(reply))
 
     def on_response(self, payload: bytes, sender: NodeId | None, now: float) -> None:
@@ -215,13 +219,14 @@ class StateExchanger(GossipComponent):
         if state is None:
             return
         self._merge(state, now)
+
         peer = self._members.get(state.sender)
         if peer is None:
             return
-        deltas, cut = self._deltas(state.digests, whole_state=False)
+        deltas, is_truncated = self._deltas(state.digests, whole_state=False)
         if deltas:
             self._emit(peer.address, ExchangeState(self._local.node_id, False, deltas=deltas), peer.node_id)
-        if state.truncated or cut:
+        if state.truncated or is_truncated:
             self.schedule_exchange(peer.node_id, peer.address)
 
     def supersede_stale_own_records(self, generation: int, version: int, now: float) -> None:
@@ -287,14 +292,20 @@ class StateExchanger(GossipComponent):
 
     def _deltas(self, digests: tuple[DigestEntry, ...], whole_state: bool) -> tuple[tuple[NodeDelta, ...], bool]:
         """Return the deltas that the sender of the digests lacks. With `whole_state`, it lacks all unlisted nodes."""
-        theirs = {entry.node_id: entry for entry in digests}
-        nodes = sorted(theirs.keys() | set(self._records.nodes())) if whole_state else sorted(theirs)
+        peer_digests = {entry.node_id: entry for entry in digests}
+        node_ids = set(peer_digests)
+        if whole_state:
+            node_ids.update(self._records.nodes())
+        nodes = sorted(node_ids)
         # Shuffle so that the same nodes are not always delayed when the budget is exceeded.
         self._rng.shuffle(nodes)
-        deltas = [self._records.get_copy(node_id).delta_for(theirs.get(node_id)) for node_id in nodes]
-        return trim_deltas_to_budget(
-            [delta for delta in deltas if delta is not None], self._settings.deltas_size_bytes_max
-        )
+
+        deltas = []
+        for node_id in nodes:
+            delta = self._records.get_copy(node_id).delta_for(peer_digests.get(node_id))
+            if delta is not None:
+                deltas.append(delta)
+        return trim_deltas_to_budget(deltas, self._settings.deltas_size_bytes_max)
 
     def _digests_to_request(self, digests: tuple[DigestEntry, ...]) -> tuple[DigestEntry, ...]:
         """Return our digests of the nodes for which the sender has writes that we lack."""

@@ -210,7 +210,9 @@ class LivenessTracker(GossipComponent):
         if isolated_until > now:
             self._due_at = max(self.deadline(), isolated_until)
             return
-        for node_id in [node_id for node_id, s in self._suspicions.items() if s.deadline <= now]:
+
+        expired = [node_id for node_id, suspicion in self._suspicions.items() if suspicion.deadline <= now]
+        for node_id in expired:
             entry = self._members.get(node_id)
             assert entry is not None and entry.liveness is Liveness.SUSPECT
             self._counters.failures += 1

@@ -180,10 +180,10 @@ class MemberTable:
     ) -> list[MemberEntry]:
         """Return up to `count` random live peers."""
         candidates = self.live
-        if excluded is not None or alive_only:
-            candidates = [
-                e for e in candidates if e.node_id != excluded and (not alive_only or e.liveness is Liveness.ALIVE)
-            ]
+        if excluded is not None:
+            candidates = [entry for entry in candidates if entry.node_id != excluded]
+        if alive_only:
+            candidates = [entry for entry in candidates if entry.liveness is Liveness.ALIVE]
         return self.sample(candidates, count)
 
     def is_randomly_selected(self, peers: float) -> bool:

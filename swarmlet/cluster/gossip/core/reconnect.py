@@ -52,6 +52,7 @@ class SeedJoiner(GossipComponent):
             return
         if not self._addresses or now < self._next_at:
             return
+
         for address in self._rng.sample(self._addresses, min(SEEDS_PER_ATTEMPT, len(self._addresses))):
             self._exchanger.start_exchange(address, now)
         self._next_at = now + self._delay_s * self._rng.uniform(1 - JITTER, 1 + JITTER)
@@ -106,6 +107,8 @@ class DeadMemberReaper(GossipComponent):
             if now - entry.changed_at >= self._settings.retention_s(entry.liveness):
                 self.forget(entry.node_id)
         self._records.purge_tombstones(now - self._settings.tombstone_retention_s)
+
+        # Forget the records of a node once two sweeps in a row have found it to be no member.
         non_members = {node_id for node_id in self._records.nodes() if self._members.get(node_id) is None}
         for node_id in sorted(non_members & self._non_members):
             self._record_news.forget(node_id)

@@ -81,8 +81,9 @@ class RecordStore:
             key_size_bytes = 0
         if not 1 <= key_size_bytes <= settings.RECORD_KEY_BYTES_MAX:
             raise RecordRefused(key, f"its key must have 1 to {settings.RECORD_KEY_BYTES_MAX} bytes")
-        if len(value) > (allowed := settings.RECORD_VALUE_BYTES_MAX):
-            raise RecordRefused(key, f"it has {len(value)} bytes, at most {allowed} are allowed")
+        allowed_bytes = settings.RECORD_VALUE_BYTES_MAX
+        if len(value) > allowed_bytes:
+            raise RecordRefused(key, f"it has {len(value)} bytes, at most {allowed_bytes} are allowed")
         if not self.own.has_capacity(key, value):
             limit = f"{settings.RECORDS_MAX} records or {settings.RECORDS_BYTES_MAX} bytes"
             raise RecordRefused(key, f"this node's records would exceed {limit}")
@@ -143,8 +144,10 @@ class RecordStore:
 
     def _is_new(self, copy: NodeRecordsReplica, entry: RecordEntry, from_owner: bool) -> bool:
         known_version = copy.version_of(entry.key)
+        if entry.version <= known_version:
+            return False
         # An unknown key below the floor may be a delayed write whose tombstone is purged. It must stay deleted.
-        if entry.version <= known_version or (known_version == 0 and entry.version <= copy.floor and not from_owner):
+        if known_version == 0 and entry.version <= copy.floor and not from_owner:
             return False
         if entry.value is not None and not copy.has_capacity(entry.key, entry.value):
             self._counters.records_refused += 1

@@ -126,7 +126,8 @@ class PairwiseCipher:
     def encrypt(self, payload: bytes, address: Address, now: float) -> bytes | None:
         """Return the packet for a payload, or None if the payload must wait for keys."""
         route = self._route(address)
-        route.recent = [*_recent_payloads(route, now)[1 - datagram_security.RESEND_PAYLOADS_MAX :], (now, payload)]
+        earlier_payloads = _recent_payloads(route, now)[1 - datagram_security.RESEND_PAYLOADS_MAX :]
+        route.recent = [*earlier_payloads, (now, payload)]
         session = self._session(route.session_id, now)
         if (
             session is None
@@ -135,6 +136,8 @@ class PairwiseCipher:
         ):
             self.on_keys_needed(address)
             return None
+
+        # An old session still serves while its successor is fetched.
         if now - session.began_at >= datagram_security.SESSION_S:
             self.on_keys_needed(address)
         session.address = address
@@ -156,9 +159,8 @@ class PairwiseCipher:
             return self._on_data(packet, source, now)
         if packet.startswith(RESET):
             return self._on_reset(packet.removeprefix(RESET), now)
-        return DatagramDecryptResult(
-            refusal=DropReason.MALFORMED if DATA.startswith(packet[:1]) else DropReason.FOREIGN_VERSION
-        )
+        has_own_version = DATA.startswith(packet[:1])
+        return DatagramDecryptResult(refusal=DropReason.MALFORMED if has_own_version else DropReason.FOREIGN_VERSION)
 
     def _on_data(self, packet: bytes, source: Address, now: float) -> DatagramDecryptResult:
         _, session_id, counter = HEADER.unpack_from(packet)

@@ -205,9 +205,12 @@ class LogDatabase:
     def _pieces(self, last_index: int) -> Iterator[bytes]:
         query = "SELECT position, record, checksum FROM snapshot_piece WHERE position BETWEEN ? AND ? ORDER BY position"
         first, last = _piece_positions(last_index)
-        for key, record, stored in self._connection.execute(query, (first, last)):
+        for key, record, stored_checksum in self._connection.execute(query, (first, last)):
             position = key - first
-            if not isinstance(record, bytes) or records.snapshot_chunk_checksum(record, last_index, position) != stored:
+            if (
+                not isinstance(record, bytes)
+                or records.snapshot_chunk_checksum(record, last_index, position) != stored_checksum
+            ):
                 raise DamagedLog(self._path, f"chunk {position} of the snapshot", "is damaged")
             yield record
 
@@ -241,18 +244,21 @@ class LogDatabase:
     def _entries_after(self, last_index: int) -> list[Entry]:
         """Return the entries after the snapshot. Truncate a corrupt tail; raise on any other corruption."""
         entries: list[Entry] = []
-        damaged: int | None = None
+        first_damaged: int | None = None
         for position, entry in self._rows(last_index + 1, INDEX_MAX):
             expected = last_index + len(entries) + 1
-            if damaged is None and (entry is None or position != expected):
-                damaged = expected
-            if damaged is None and entry is not None:
+            if first_damaged is None and (entry is None or position != expected):
+                first_damaged = expected
+            if first_damaged is None and entry is not None:
                 entries.append(entry)
             elif entry is not None:
-                raise DamagedLog(self._path, f"log entry {damaged}", f"is damaged or missing, before entry {position}")
-        if damaged is not None:
-            log.warning("log_tail_truncated", file=str(self._path), first_removed=damaged)
-            self._connection.execute("DELETE FROM log WHERE position >= ?", (damaged,))
+                raise DamagedLog(
+                    self._path, f"log entry {first_damaged}", f"is damaged or missing, before entry {position}"
+                )
+
+        if first_damaged is not None:
+            log.warning("log_tail_truncated", file=str(self._path), first_removed=first_damaged)
+            self._connection.execute("DELETE FROM log WHERE position >= ?", (first_damaged,))
         return entries
 
     def _rows(self, first: int, last: int) -> Iterator[tuple[int, Entry | None]]:
@@ -278,6 +284,7 @@ class LogDatabase:
             for persist in batch:
                 self._execute_write(persist)
                 progress = _advance_progress(progress, persist)
+
             lost = self.lost_tail or LostLogTail(0, 0)
             progress = progress._replace(
                 writes=progress.writes + 1, lost_index=lost.last_index, lost_term=lost.term, lineage=self.lineage

@@ -166,6 +166,7 @@ class Connection:
         if heard or not is_waiting or self._silent_since is None:
             self._silent_since = now
             self._pings_sent = 0
+
         if now - self._silent_since < PING_AFTER_S:
             return True
         if self._pings_sent >= PINGS_MAX:
@@ -219,7 +220,10 @@ class Connection:
         if self._remote_stream_count >= self._streams_max:
             self._queue_control(encode(FrameKind.RESET, number, bytes((ResetReason.REFUSED,))))
             return None
-        stream = self._streams[number] = self._new_stream(URGENCIES[flags >> frames.URGENCY_SHIFT & 3], is_ours=False)
+
+        urgency = URGENCIES[flags >> frames.URGENCY_SHIFT & 3]
+        stream = self._new_stream(urgency, is_ours=False)
+        self._streams[number] = stream
         stream.number = number
         self._remote_stream_count += 1
         return stream
@@ -261,10 +265,13 @@ class Connection:
         """Return an open stream, or None if it is closed. Raises `ProtocolViolation` if it never existed."""
         stream = self._streams.get(number)
         if stream is None:
+            # One side numbers its streams with odd numbers, and the other with even ones.
             is_theirs = not (number - self._last_remote_number) % 2
-            if not number or (
-                number > self._last_remote_number if is_theirs else not self._sender.is_stream_known_to_peer(number)
-            ):
+            if is_theirs:
+                was_opened = number <= self._last_remote_number
+            else:
+                was_opened = self._sender.is_stream_known_to_peer(number)
+            if not number or not was_opened:
                 raise ProtocolViolation(f"stream {number} was never opened")
         return stream
 

@@ -122,7 +122,9 @@ def decode_hello(payload: Buffer) -> tuple[int, frozenset[str]]:
     version = min(highest, VERSIONS[1])
     if version < max(lowest, VERSIONS[0]):
         raise ProtocolViolation(f"the peer speaks versions {lowest} to {highest}, not {VERSIONS[0]} to {VERSIONS[1]}")
-    names = bytes(payload[len(VERSIONS) :]).decode("ascii", "replace").split(" ", FEATURES_MAX)[:FEATURES_MAX]
+
+    features = bytes(payload[len(VERSIONS) :]).decode("ascii", "replace")
+    names = features.split(" ", FEATURES_MAX)[:FEATURES_MAX]
     return version, frozenset(filter(None, names))
 
 
@@ -182,7 +184,8 @@ class FrameReader:
             return size
         end = min(self._remaining_bytes, size)
         self._remaining_bytes -= end
-        frames.append((DATA, 0 if self._remaining_bytes else self._flags, self._number, _cut(data, 0, end), False))
+        flags = 0 if self._remaining_bytes else self._flags
+        frames.append((DATA, flags, self._number, _cut(data, 0, end), False))
         return end
 
 

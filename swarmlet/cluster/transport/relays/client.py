@@ -188,6 +188,7 @@ class RelayPool:
         """Wait for a freed or new connection, but not for the peer's response, so a slow task delays no other."""
         if self._closed:
             raise PeerUnavailable(target, STOPPING)
+
         queue = self._queues.setdefault((target, address), _Queue(target, address))
         waiter: asyncio.Future[RelayClient] = asyncio.get_running_loop().create_future()
         queue.waiting[waiter] = time.monotonic()
@@ -319,6 +320,8 @@ class RelayPool:
         queue = self._queues.get((client.peer, client.address))
         if client.is_open and queue is not None and queue.serve_newest(client):
             return
+
+        # Nobody waits for it, so it goes to the pool if there is room.
         clients = self._idle.setdefault(client.peer, [])
         is_full = len(clients) >= sizing.IDLE_PER_PEER_MAX or sum(map(len, self._idle.values())) >= self._idle_max
         if is_full or not client.is_open:

@@ -9,6 +9,7 @@ NEAR_S = 0.002
 # Bounds of the limit on concurrent dials. A handshake costs as much as ten short relays; 32 saturate a near peer.
 DIALS_PER_PEER_MIN = 8
 DIALS_PER_PEER_MAX = 64
+
 ROUND_TRIP_PER_DIAL_S = 0.003
 """This makes 170 handshakes a second at any distance. More would saturate a core, and they would all time out."""
 TURNOVER_S = 0.5

@@ -127,6 +127,7 @@ class RpcClient(RpcSession):
             raise PeerBusy(self._target, f"{OPEN_REQUESTS_MAX} requests are open already")
         if not self.has_capacity:
             raise PeerBusy(self._target, "its backlog is full")
+
         request = encode_request(form, method, body)
         stream = self.mux.open(StreamPriority.BULK if form is RequestKind.ITEMS else StreamPriority.NORMAL)
         self.mux.send(stream, request, ends_message=True, ends=ends)

@@ -15,9 +15,11 @@ from swarmlet.cluster.transport.sockets import limit_unsent_bytes, smoothed_roun
 BACKLOG_BYTES_MAX = 32 << 20
 """Four maximum-size messages, so that a snapshot chunk never displaces heartbeats."""
 TRANSPORT_BUFFER_BYTES = 256 << 10
+
 # A distant or congested link drains slowly, so its buffers are smaller. On a fast link that would only cost CPU.
 SLOW_ROUND_TRIP_S = 0.005
 SLOW_BUFFER_BYTES = 64 << 10
+
 STREAM_BACKLOG_BYTES = 64 << 10
 """Backlog above which a stream's sender waits."""
 ARRIVING_BYTES_MAX = 64 << 20
