@@ -18,12 +18,19 @@ DESCRIPTORS_USED_MAX = 65_536
 """The process could not serve more connections, even if the system allows more descriptors."""
 CONTROL_PART = 0.25
 CONTROL_MAX = 2_048
-API_PART, API_MAX = 0.10, 1_024
-PEERS_PART, PEERS_MAX = 0.15, 4_096
-RELAYS_PART, RELAYS_MAX = 0.25, 8_192
-DATAGRAMS_PART, DATAGRAMS_MAX = 0.05, 4_096
-UNAUTHENTICATED_PART, UNAUTHENTICATED_MAX = 0.05, 256
-"""Fractions of what remains after the control plane's share. Published ports get the remainder."""
+
+# Fractions of what remains after the control plane's share. Published ports get the remainder.
+API_PART = 0.10
+API_MAX = 1_024
+PEERS_PART = 0.15
+PEERS_MAX = 4_096
+RELAYS_PART = 0.25
+RELAYS_MAX = 8_192
+DATAGRAMS_PART = 0.05
+DATAGRAMS_MAX = 4_096
+UNAUTHENTICATED_PART = 0.05
+UNAUTHENTICATED_MAX = 256
+
 PORT_FACTOR = 3
 """A port may take three quarters of what the other ports have left."""
 WARNING_DURATION_S = 30.0
@@ -36,7 +43,8 @@ class DescriptorReservation:
     __slots__ = ("_account", "_descriptors", "_holders", "_stack")
 
     def __init__(self, account: "DescriptorQuota", descriptors: int, stack: str) -> None:
-        self._account, self._stack = account, stack
+        self._account = account
+        self._stack = stack
         self._descriptors = descriptors
         self._holders = 1
 
@@ -123,15 +131,15 @@ class ConnectionBudget(Struct, frozen=True):
     def from_descriptor_limit(cls, descriptors: int, memory_bytes_max: int = BASE_BYTES) -> "ConnectionBudget":
         """Divide the process's descriptor limit (RLIMIT_NOFILE) into quotas."""
         total = min(descriptors, DESCRIPTORS_USED_MAX)
-        outside = total - min(int(total * CONTROL_PART), CONTROL_MAX)
-        api = min(int(outside * API_PART), API_MAX)
-        peers = min(int(outside * PEERS_PART), PEERS_MAX)
-        relays = min(int(outside * RELAYS_PART), RELAYS_MAX)
-        datagrams = min(int(outside * DATAGRAMS_PART), DATAGRAMS_MAX)
-        strangers = min(int(outside * UNAUTHENTICATED_PART), UNAUTHENTICATED_MAX)
+        remaining = total - min(int(total * CONTROL_PART), CONTROL_MAX)
+        api = min(int(remaining * API_PART), API_MAX)
+        peers = min(int(remaining * PEERS_PART), PEERS_MAX)
+        relays = min(int(remaining * RELAYS_PART), RELAYS_MAX)
+        datagrams = min(int(remaining * DATAGRAMS_PART), DATAGRAMS_MAX)
+        strangers = min(int(remaining * UNAUTHENTICATED_PART), UNAUTHENTICATED_MAX)
         return cls(
             api=DescriptorQuota("API", api),
-            published=DescriptorQuota("published ports", outside - api - peers - relays - datagrams - strangers),
+            published=DescriptorQuota("published ports", remaining - api - peers - relays - datagrams - strangers),
             peers=DescriptorQuota("peers", peers),
             relays=DescriptorQuota("clients that other nodes relay here", relays),
             datagrams=DescriptorQuota("clients of UDP ports that other nodes relay here", datagrams),

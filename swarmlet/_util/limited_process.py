@@ -31,7 +31,8 @@ from swarmlet._util.interpreter import GC_THRESHOLD, forbid_core_dumps
 from swarmlet.errors import SwarmletError
 
 T = TypeVar("T")
-OUT_OF_MEMORY_STATUS, RESULT_TOO_LARGE_STATUS = 3, 4
+OUT_OF_MEMORY_STATUS = 3
+RESULT_TOO_LARGE_STATUS = 4
 ALLOCATION_FAILURES = (OUT_OF_MEMORY_STATUS, -signal.SIGABRT, -signal.SIGSEGV)
 """Exit statuses after a failed allocation. Rust code aborts, and C code may crash."""
 
@@ -103,7 +104,9 @@ class LimitedProcess:
     def _run(self, function: Callable[[], T]) -> T:
         if self._child is not None and self._child[0].poll() is not None:
             self._stop_child()
-        child, connection = self._child = self._child or _start_child()
+        self._child = self._child or _start_child()
+        child, connection = self._child
+
         limits = self._limits
         with suppress(EOFError, OSError, subprocess.TimeoutExpired):
             try:
@@ -113,6 +116,8 @@ class LimitedProcess:
                     return result
             except (EOFError, ConnectionError):
                 child.wait(limits.timeout_s)
+
+        # No result has arrived. The child's exit status tells which limit it has exceeded.
         status = self._stop_child()
         if status == -signal.SIGPROF:
             raise LimitExceeded(f"{limits.cpu_s:g} s of CPU time")

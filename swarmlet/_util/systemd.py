@@ -10,7 +10,8 @@ from pathlib import Path
 from swarmlet._util.child_process import run_child
 
 QUERY_TIMEOUT_S = 5.0
-BOOTED_WITH_SYSTEMD, JOURNAL_SOCKET = Path("/run/systemd/system"), Path("/run/systemd/journal/socket")
+BOOTED_WITH_SYSTEMD = Path("/run/systemd/system")
+JOURNAL_SOCKET = Path("/run/systemd/journal/socket")
 UNIT_OUT_OF_MEMORY = "MESSAGE_ID=fe6faa94e7774663a0da52717891d8ef"
 """SD_MESSAGE_UNIT_OUT_OF_MEMORY in sd-messages.h."""
 
@@ -26,7 +27,8 @@ async def has_logged_oom_kill(unit: str, since: float) -> bool:
     """Return whether systemd has logged an OOM kill in a unit since a Unix time."""
     if not await asyncio.to_thread(JOURNAL_SOCKET.exists):
         return False
-    match = f"{'USER_UNIT' if os.geteuid() else 'UNIT'}={unit}"
+    unit_field = "USER_UNIT" if os.geteuid() else "UNIT"
+    match = f"{unit_field}={unit}"
     query = ("journalctl", "--quiet", "--output=cat", f"--since=@{since:.6f}", UNIT_OUT_OF_MEMORY, match)
     if await _output_of(*query):
         return True

@@ -46,7 +46,8 @@ INTERRUPTED_S_MAX = 60.0
 """A duty that is interrupted for longer is failing: a leader that has lost its quorum would have stepped down."""
 REFUSAL_SHOWN_S = 10.0
 """How long a refusal outlasts the rounds that do not repeat it, since a duty may not try every write in each round."""
-REFUSALS_SHOWN_MAX, REASON_CHARACTERS_MAX = 20, 200
+REFUSALS_SHOWN_MAX = 20
+REASON_CHARACTERS_MAX = 200
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -127,8 +128,10 @@ class Term:
     """A duty's access to the cluster during one term of leadership."""
 
     def __init__(self, number: int, consensus: Consensus, clocks: VoterClocks, counters: DutyCounters) -> None:
-        self.number, self.clocks = number, clocks
-        self._consensus, self._counters = consensus, counters
+        self.number = number
+        self.clocks = clocks
+        self._consensus = consensus
+        self._counters = counters
         self.resources = AsyncExitStack()
         """Released when the duty's state is discarded."""
         self.woken = ChangeSignal()
@@ -191,7 +194,8 @@ class Term:
         self._background.spawn(work, is_heard=True).add_done_callback(self._on_background_done)
 
     def _on_background_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, Exception):
             self.background_failure = error
         self.woken.notify()
 
@@ -200,7 +204,9 @@ class DutyRunner:
     """Runs one duty whenever this node leads."""
 
     def __init__(self, duty: LeaderDuty, consensus: Consensus, clocks: VoterClocks) -> None:
-        self.duty, self._consensus, self._clocks = duty, consensus, clocks
+        self.duty = duty
+        self._consensus = consensus
+        self._clocks = clocks
         self.counters = DutyCounters()
         self.failure = ""
         """The problem of the last round, if it failed."""
@@ -239,22 +245,27 @@ class DutyRunner:
 
     async def _work(self, term: Term) -> None:
         """Wait for work, and run rounds until there is none."""
-        duty, changed = self.duty, self._consensus.replica.changed
+        duty = self.duty
+        changed = self._consensus.replica.changed
         if not duty.has_work(term.state):
             self._clear_problems()
             await wait_until(lambda: duty.has_work(term.state), changed)
+
         await asyncio.sleep(duty.delay_s)
         for module in duty.modules:
             await import_in_thread(module)
         await self._retry_interruptions(self._consensus.read_barrier)
-        self._refusals, step = term.refusals, duty.begin(term)
+
+        self._refusals = term.refusals
+        step = duty.begin(term)
         with subscribe_to_signals(changed, term.woken, *duty.signals) as woken:
             while True:
                 woken.clear()
                 wake_at = await self._retry_interruptions(lambda: self._run_round(term, step))
                 if wake_at is None:
                     return
-                wait_s = min(max(wake_at - term.now(), SHORTEST_WAIT_S), seconds_until_next_interval(duty.interval_s))
+                until_wake_s = max(wake_at - term.now(), SHORTEST_WAIT_S)
+                wait_s = min(until_wake_s, seconds_until_next_interval(duty.interval_s))
                 await asyncio.sleep(min(wait_s, duty.pause_s))
                 await wait_for_event(woken, wait_s - duty.pause_s)
 
@@ -267,13 +278,19 @@ class DutyRunner:
             return None
         if term.background_failure is not None:
             raise term.background_failure
+
         self.counters.rounds += 1
         started_at = time.monotonic()
         result = await step()
         for transaction in result.transactions:
             await term.commit(transaction)
+
         problems = [*result.problems, *self._report_faults(result.faults)]
-        self.failure, self._failures_in_a_row, self._step_problems = "", 0, problems
+        self.failure = ""
+        self._failures_in_a_row = 0
+        self._step_problems = problems
+
+        # Forget old refusals, and pause if this round has met a new one.
         for key, refusal in list(term.refusals.items()):
             if refusal.at < started_at - REFUSAL_SHOWN_S:
                 del term.refusals[key]
@@ -297,8 +314,9 @@ class DutyRunner:
         is_expected = isinstance(error, SwarmletError)
         # Every user can read problems, and the text of an unexpected error may quote a tenant's data.
         cause = str(error) if is_expected else f"internal error: {type(error).__name__}"
-        previous, self.failure = self.failure, f"the leader fails to {self.duty.purpose} ({cause}): see its log"
-        needs_traceback = not is_expected and self.failure != previous
+        previous_failure = self.failure
+        self.failure = f"the leader fails to {self.duty.purpose} ({cause}): see its log"
+        needs_traceback = not is_expected and self.failure != previous_failure
         log.error("duty_failed", duty=self.duty.name, error=str(error), exc_info=error if needs_traceback else None)
         self.counters.failed_rounds += 1
         self._failures_in_a_row += 1
@@ -311,4 +329,7 @@ class DutyRunner:
             yield problem
 
     def _clear_problems(self) -> None:
-        self.failure, self._failures_in_a_row, self._step_problems, self._refusals = "", 0, (), {}
+        self.failure = ""
+        self._failures_in_a_row = 0
+        self._step_problems = ()
+        self._refusals = {}

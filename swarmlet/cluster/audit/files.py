@@ -19,7 +19,8 @@ from swarmlet.cluster.audit.records import AuditRecord, AuditTrail
 SEGMENT_BYTES_MAX = 512 * 1024
 """A reader holds one segment per trail in memory."""
 SEGMENTS_MIN = 8
-ENCODER, DECODER = msgspec.json.Encoder(), msgspec.json.Decoder(AuditRecord)
+ENCODER = msgspec.json.Encoder()
+DECODER = msgspec.json.Decoder(AuditRecord)
 log = structlog.get_logger()
 
 
@@ -28,7 +29,9 @@ class AuditTrailFiles:
 
     def __init__(self, directory: Path, trail: AuditTrail, size_bytes_max: int) -> None:
         """Scan the existing segments. Nothing is written, so that the agent can start on a full disk."""
-        self._directory, self._trail, self._size_bytes_max = directory, trail, size_bytes_max
+        self._directory = directory
+        self._trail = trail
+        self._size_bytes_max = size_bytes_max
         self._segment_bytes = min(SEGMENT_BYTES_MAX, size_bytes_max // SEGMENTS_MIN)
         paths = sorted(directory.glob(f"{trail}-{'[0-9]' * 20}.jsonl"))
         self._sizes = {int(path.stem.rpartition("-")[2]): path.stat().st_size for path in paths}
@@ -48,25 +51,32 @@ class AuditTrailFiles:
     def append(self, records: Sequence[AuditRecord]) -> None:
         """Write records durably. After an `OSError`, the same records may be passed again."""
         lines = ENCODER.encode_lines(records)
+
+        # Choose the newest segment, or begin another if it is full.
         segment = max(self._sizes, default=0)
         if self._sizes.get(segment, 0) >= self._segment_bytes:
             segment = self.last
         size_bytes = self._sizes.setdefault(segment, 0)
+
+        # Make room by deleting the oldest segments.
         while len(self._sizes) > 1 and sum(self._sizes.values()) + len(lines) > self._size_bytes_max:
             oldest = min(self._sizes)
             self._path(oldest).unlink(missing_ok=True)
             del self._sizes[oldest]
+
         self._directory.mkdir(mode=0o700, exist_ok=True)
         with os.fdopen(os.open(self._path(segment), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "ab") as file:
             size_bytes = min(size_bytes, os.fstat(file.fileno()).st_size)  # the file may have been deleted externally
-            file.truncate(size_bytes)
+            file.truncate(size_bytes)  # drops what a failed attempt has left
             file.write(lines)
             file.flush()
             os.fdatasync(file.fileno())
         if not size_bytes:
             sync_directory(self._directory)
             sync_directory(self._directory.parent)
-        self._sizes[segment], self.last = size_bytes + len(lines), records[-1].sequence
+
+        self._sizes[segment] = size_bytes + len(lines)
+        self.last = records[-1].sequence
 
     def read_forward(self, after: int) -> Iterator[AuditRecord]:
         """Yield records in order, starting with the segment that holds the first record after `after`."""
@@ -84,12 +94,13 @@ class AuditTrailFiles:
         return self._directory / f"{self._trail}-{segment:020}.jsonl"
 
     def _read(self, segment: int) -> list[AuditRecord]:
-        path, size_bytes = self._path(segment), self._sizes.get(segment, 0)
+        path = self._path(segment)
+        size_bytes = self._sizes.get(segment, 0)
         try:
             lines = path.read_bytes()[:size_bytes].splitlines()
         except FileNotFoundError:
             return []  # deleted by rotation in the meantime
-        records = [record for line in lines if (record := _decode_line(line)) is not None]
+        records = [record for record in map(_decode_line, lines) if record is not None]
         if len(records) < len(lines):
             log.warning("audit_lines_damaged", file=str(path), lines=len(lines) - len(records))
         return records

@@ -41,7 +41,8 @@ class AuditAggregator:
         self, names: Mapping[NodeId, str], query: AuditQuery, cursors: Mapping[NodeId, int] | None = None
     ) -> MergedAuditRecords:
         """Return the latest records across the given nodes, or with `cursors`, each node's next records."""
-        gathered, semaphore = MergedAuditRecords(), asyncio.Semaphore(CONCURRENT_CALLS_MAX)
+        gathered = MergedAuditRecords()
+        semaphore = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
 
         async def ask(node: NodeId) -> None:
             node_query = query if cursors is None else replace(query, after=cursors.get(node, 0))
@@ -51,6 +52,7 @@ class AuditAggregator:
             except (SwarmletError, UnicodeError, TimeoutError) as error:
                 gathered.missing[node] = str(error)[:TEXT_LENGTH_MAX] or "it did not respond in time"
                 return
+
             gathered.cursors[node] = page.cursor
             if page.has_gap:
                 gathered.missing[node] = "it has deleted old records before they were read"

@@ -76,7 +76,8 @@ class DatagramEndpoint:
     """An encrypted UDP socket with non-blocking `on_datagram` and `on_unreachable` callbacks."""
 
     def __init__(self, listen: Address, cipher: PairwiseCipher) -> None:
-        self._listen, self.cipher = listen, cipher
+        self._listen = listen
+        self.cipher = cipher
         self.on_datagram: Callable[[Address, bytes, NodeId | None], object] = lambda *_: None
         """Called with the source address, the payload and the authenticated sender, if any."""
         self.on_unreachable: Callable[[Address], object] = lambda _address: None
@@ -123,9 +124,10 @@ class DatagramEndpoint:
         if self._socket is None:
             return False
         is_mapped = self._socket.family is socket.AF_INET6 and ":" not in address.host
+        destination = (IPV4_MAPPED + address.host, address.port) if is_mapped else address
         for _ in range(2):
             try:
-                self._socket.sendto(packet, (IPV4_MAPPED + address.host, address.port) if is_mapped else address)
+                self._socket.sendto(packet, destination)
             except OSError:
                 continue
             self.counters.sent += 1

@@ -70,7 +70,9 @@ class Memberlist:
         """The address of that duplicate agent."""
         self.undecodable = 0
         self.unpublishable = 0
-        self._gossip, self._datagrams, self._network = gossip, datagrams, network
+        self._gossip = gossip
+        self._datagrams = datagrams
+        self._network = network
         self._nodes: dict[NodeId, ObservedNode] = {}
         self._usage: dict[NodeId, records.NodeUsage] = {}
         self._uses: dict[NodeId, records.ServiceUseCounts] = {}
@@ -182,12 +184,9 @@ class Memberlist:
         sent.
         """
         key = records.TASK_KEY_PREFIX + task
-        if (
-            status
-            and status.phase in STARTUP_PHASES
-            and key not in self._own
-            and len(self.members()) > SMALL_CLUSTER_NODES_MAX
-        ):
+        is_first_status = key not in self._own
+        is_delayable = is_first_status and status is not None and status.phase in STARTUP_PHASES
+        if status and is_delayable and len(self.members()) > SMALL_CLUSTER_NODES_MAX:
             if key not in self._delayed_statuses:
                 asyncio.get_running_loop().call_later(STARTUP_STATUS_DELAY_S, self._publish_held, key)
             self._delayed_statuses[key] = status
@@ -277,12 +276,14 @@ class Memberlist:
 
     def _send_datagram(self, datagram: events.SendDatagram) -> None:
         """Send by UDP, or over the peer connection if either node is behind a NAT that UDP may not pass."""
-        node, address = self._nodes.get(datagram.receiver) if datagram.receiver else None, datagram.address
+        node = self._nodes.get(datagram.receiver) if datagram.receiver else None
+        address = datagram.address
         if node and (self.is_outbound_only or node.connectivity.is_outbound_only):
             self._network.notify(node.id, DATAGRAM, datagram.payload, StreamPriority.URGENT)
         elif address != NO_ADDRESS:
             # An ack goes back to the ping's source, which may be neither address.
-            self._datagrams.send(node.route if node and address == node.address else address, datagram.payload)
+            destination = node.route if node and address == node.address else address
+            self._datagrams.send(destination, datagram.payload)
 
     def _on_streamed_datagram(self, sender: NodeId, payload: bytes) -> None:
         if len(payload) <= PAYLOAD_SIZE_BYTES_MAX:
@@ -297,7 +298,9 @@ class Memberlist:
             self._exchanges.spawn(self._exchange(request))
 
     async def _exchange(self, request: events.StartPushPull) -> None:
-        address, payload, peer = request.address, request.payload, request.receiver
+        address = request.address
+        payload = request.payload
+        peer = request.receiver
         outcome: events.Event = events.ExchangeFailed(address)
         try:
             if peer is not None:
@@ -373,19 +376,23 @@ class Memberlist:
 
     def _with_prefixed_record(self, node: ObservedNode, key: str, value: bytes | None) -> ObservedNode:
         if key.startswith(records.TASK_KEY_PREFIX):
-            task, tasks = TaskId(key.removeprefix(records.TASK_KEY_PREFIX)), dict(node.tasks)
+            task = TaskId(key.removeprefix(records.TASK_KEY_PREFIX))
+            tasks = dict(node.tasks)
             _set(tasks, task, self._decode_record(records.TaskStatus, value))
             return replace(node, tasks=tasks)
         if key.startswith(records.PROBLEM_KEY_PREFIX):
-            service, problems = ServiceId(key.removeprefix(records.PROBLEM_KEY_PREFIX)), dict(node.problems)
+            service = ServiceId(key.removeprefix(records.PROBLEM_KEY_PREFIX))
+            problems = dict(node.problems)
             _set(problems, service, self._decode_record(records.ServiceProblem, value))
             return replace(node, problems=problems)
         if key.startswith(records.CANARY_KEY_PREFIX):
-            service, canaries = ServiceId(key.removeprefix(records.CANARY_KEY_PREFIX)), dict(node.canaries)
+            service = ServiceId(key.removeprefix(records.CANARY_KEY_PREFIX))
+            canaries = dict(node.canaries)
             _set(canaries, service, self._decode_record(records.CanaryCounts, value))
             return replace(node, canaries=canaries)
         if key.startswith(records.VOLUME_KEY_PREFIX):
-            volume, volumes = VolumeId(key.removeprefix(records.VOLUME_KEY_PREFIX)), dict(node.volumes)
+            volume = VolumeId(key.removeprefix(records.VOLUME_KEY_PREFIX))
+            volumes = dict(node.volumes)
             _set(volumes, volume, self._decode_record(CopyReport, value))
             return replace(node, volumes=volumes)
         return node

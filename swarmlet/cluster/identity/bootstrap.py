@@ -53,29 +53,34 @@ class ClusterBootstrapper:
     """Writes a new cluster's CA and tokens to an offline store, either empty or restored from a backup."""
 
     def __init__(self, store: Store, index: int) -> None:
-        self._store, self._replica = store, ClusterStateReplica(store)
+        self._store = store
+        self._replica = ClusterStateReplica(store)
         self.index = index
         """Log index of the last change."""
 
     def create_ca(self, directory: DataDirectory, name: str, now: float) -> None:
         """Create the first voter's identity, the data key, the root CA and the node's trust file."""
-        key, state = NodeKey.load_or_create(directory.path), self._replica.state
+        key = NodeKey.load_or_create(directory.path)
+        state = self._replica.state
         vault = Vault(key)
         # Rotating a restored data key rewrites objects, which would otherwise get placeholders for their texts.
         state.use_text_keys(partial(StateKeyring.load, vault))
+
         identity = NodeIdentity(
             node=directory.node_id, name=name, role=NodeRole.VOTER, keys=key.public, relay_key=key.public_relay
         )
-        first = FeatureLevel(level=SUPPORTED_LEVEL), identity
-        self._apply(Transaction((), tuple(put(stored.key, stored) for stored in first)))
+        first_objects = FeatureLevel(level=SUPPORTED_LEVEL), identity
+        self._apply(Transaction((), tuple(put(stored.key, stored) for stored in first_objects)))
+
+        # The root's private key is stored encrypted, so the data key comes first.
         while change := vault.plan_missing_data_key(state) or vault.plan_key_maintenance(state):
             self._apply(change)
         self._apply(build_new_root_ca(state, vault, now))
+
         certificate = load_signing_ca(state, vault).sign_node(identity, now)
         parsed = parse_node_certificate(certificate)
-        self._apply(
-            build_write(CertificateInUse(node=parsed.node, root=parsed.root, expires_at=parsed.expires_at), None)
-        )
+        in_use = CertificateInUse(node=parsed.node, root=parsed.root, expires_at=parsed.expires_at)
+        self._apply(build_write(in_use, None))
         save_trust_bundle(directory.path, TrustBundle(certificate=certificate).updated_from_state(state))
 
     def create_token(self, terms: JoinTokenOptions, now: float) -> str:
@@ -115,15 +120,18 @@ def bootstrap_cluster(
         AlreadyMember: If the data directory is not blank.
     """
     with DataDirectory.open(data_dir, cluster, name) as directory, _blank_log(directory) as log:
-        store, now = Store(), time.time()
+        store = Store()
+        now = time.time()
         bootstrapper = ClusterBootstrapper(store, 0)
         bootstrapper.create_ca(directory, name, now)
         bootstrapper.create_settings(settings or {})
         token_texts = [bootstrapper.create_token(terms, now) for terms in tokens]
         if token_file is not None:
             _save_tokens(token_file, token_texts)
-        alone = Membership(voters=frozenset({directory.node_id}))
-        snapshot = Snapshot(bootstrapper.index, FIRST_TERM, alone, combine_chunks(store.view().snapshot_chunks()))
+
+        # The log begins with a snapshot of this state, in which this node is the only voter.
+        membership = Membership(voters=frozenset({directory.node_id}))
+        snapshot = Snapshot(bootstrapper.index, FIRST_TERM, membership, combine_chunks(store.view().snapshot_chunks()))
         log.initialize(RestoredState(HardState(FIRST_TERM, None), snapshot, ()), new_lineage())
     return token_texts
 

@@ -69,7 +69,10 @@ class CaController:
     """The controller for the cluster CA, node admission and join tokens."""
 
     def __init__(self, consensus: Consensus, vault: Vault, trust: TrustStore, clocks: VoterClocks) -> None:
-        self._consensus, self._vault, self._trust, self._clocks = consensus, vault, trust, clocks
+        self._consensus = consensus
+        self._vault = vault
+        self._trust = trust
+        self._clocks = clocks
         self._write_lock = asyncio.Lock()
 
     @property
@@ -129,7 +132,8 @@ class CaController:
     async def rotate_root(self, overlap_s: float, *, dry_run: bool = False) -> None:
         """Create a new root CA, keeping older roots trusted for `overlap_s`."""
         await self._catch_up()
-        if len(list_root_cas(self._state)) >= (CROSS_SIGNED_MAX if overlap_s else CROSS_SIGNED_MAX + 1):
+        roots_max = CROSS_SIGNED_MAX if overlap_s else CROSS_SIGNED_MAX + 1
+        if len(list_root_cas(self._state)) >= roots_max:
             raise CaOperationRefused(
                 "too many root certificates are active: wait until one is retired (`swarmlet cluster ca status`)"
             )
@@ -147,11 +151,17 @@ class CaController:
         return not self._is_rotating(observed())
 
     def _is_rotating(self, observed: ObservedState) -> bool:
-        state, root = self._state, signing_root(self._state)
+        state = self._state
+        root = signing_root(self._state)
+        if is_root_compromised(state, root):
+            return True
+
         # A joining host refuses a voter whose certificate is not from the root in its token.
-        lagging = (node for node, used in state.tables[NODE_CERTIFICATES].objects.items() if used.value.root != root.id)
-        voters = (node for node in lagging if state.role_of(node) is NodeRole.VOTER)
-        return is_root_compromised(state, root) or any(observed.liveness(node) is Liveness.ALIVE for node in voters)
+        for node, in_use in state.tables[NODE_CERTIFICATES].objects.items():
+            is_lagging_voter = in_use.value.root != root.id and state.role_of(node) is NodeRole.VOTER
+            if is_lagging_voter and observed.liveness(node) is Liveness.ALIVE:
+                return True
+        return False
 
     # Node requests
 
@@ -176,24 +186,28 @@ class CaController:
 
     async def on_renewal(self, sender: NodeId, request: RenewalRequest) -> str:
         """Handle a `RenewalRequest` by issuing a new certificate or recording the current one."""
-        now, identity = self._clocks.now(), self._trust.current.identities.get(sender)
+        now = self._clocks.now()
+        identity = self._trust.current.identities.get(sender)
         if identity is None or identity.is_removed or identity.keys != request.keys:
             raise CaOperationRefused(f"the cluster knows no node {sender} with these keys")
+
         root = signing_root(self._state)
         if not request.certificate or is_renewal_due(
             parse_node_certificate(request.certificate), self._trust.current, root.id, now
         ):
             return load_signing_ca(self._state, self._vault).sign_node(identity, now)
+
+        # No renewal is due: the node reports the certificate that it uses.
         certificate = verify_node_certificate(request.certificate, [root.certificate])
         if certificate.node != sender:
             raise CaOperationRefused("that is the certificate of another node")
         in_use = CertificateInUse(node=sender, root=certificate.root, expires_at=certificate.expires_at)
-        before = self._state.tables[NODE_CERTIFICATES].objects.get(sender)
-        if before is not None and certificate.expires_at < before.value.expires_at <= now + CERTIFICATE_LIFETIME_S:
+        recorded = self._state.tables[NODE_CERTIFICATES].objects.get(sender)
+        if recorded is not None and certificate.expires_at < recorded.value.expires_at <= now + CERTIFICATE_LIFETIME_S:
             # The recorded expiry never decreases, or a node could flood the log by alternating two certificates.
             return load_signing_ca(self._state, self._vault).sign_node(identity, now)
-        if before is None or before.value != in_use:
-            await self._consensus.submit(build_write(in_use, before, f"node {identity.name} uses a new certificate"))
+        if recorded is None or recorded.value != in_use:
+            await self._consensus.submit(build_write(in_use, recorded, f"node {identity.name} uses a new certificate"))
         return ""
 
     def _is_member(self, request: joining.JoinRequest, now: float) -> bool:

@@ -43,7 +43,10 @@ class TrustBundleSync:
     def __init__(
         self, trust: TrustStore, consensus: Consensus, network: PeerNetwork, lineage: Callable[[], LogLineage]
     ) -> None:
-        self._trust, self._consensus, self._network, self._lineage = trust, consensus, network, lineage
+        self._trust = trust
+        self._consensus = consensus
+        self._network = network
+        self._lineage = lineage
         network.serve(FETCH_TRUST, self._on_trust_request)
 
     async def run(self) -> None:
@@ -68,7 +71,8 @@ class TrustBundleSync:
         ]
 
     async def _fetch_from(self, voter: NodeId) -> None:
-        request = _TrustRequest(self._lineage(), max(self._trust.bundle.revision, self._consensus.store.revision))
+        known_revision = max(self._trust.bundle.revision, self._consensus.store.revision)
+        request = _TrustRequest(self._lineage(), known_revision)
         try:
             response = await self._network.call(voter, FETCH_TRUST, request)
             if response.newer and self._trust.current.role_of(voter) is NodeRole.VOTER:

@@ -31,8 +31,10 @@ from swarmlet.model.frozen import decode, encode
 from swarmlet.model.identity import NodeRole
 from swarmlet.model.ids import API_PORT, PEER_PORT, Address, NodeId
 
-GREETING_TIMEOUT_S, RESPONSE_TIMEOUT_S = 3.0, 10.0
-GREETING_BYTES_MAX, RESPONSE_BYTES_MAX = 64 * 1024, 8 * 1024 * 1024
+GREETING_TIMEOUT_S = 3.0
+RESPONSE_TIMEOUT_S = 10.0
+GREETING_BYTES_MAX = 64 * 1024
+RESPONSE_BYTES_MAX = 8 * 1024 * 1024
 REFERRALS_MAX = 7
 T = TypeVar("T")
 
@@ -46,7 +48,8 @@ class JoinClient:
 
     def __init__(self, addresses: Sequence[Address], anchor: ParsedJoinToken | TrustBundle) -> None:
         """Create a client that authenticates the cluster with `anchor`, a join token or a trust bundle."""
-        self._addresses, self._anchor = list(dict.fromkeys(addresses)), anchor
+        self._addresses = list(dict.fromkeys(addresses))
+        self._anchor = anchor
         self._addresses_max = len(self._addresses) + REFERRALS_MAX
         self.voters: dict[NodeId, Address] = {}
         """The voters that sent a valid greeting."""
@@ -60,7 +63,8 @@ class JoinClient:
         return await self._try_addresses(partial(self._join_at, cluster, request, key))
 
     async def _try_addresses(self, ask: Callable[[Address], Awaitable[T]]) -> T:
-        refusals, failures = [], []
+        refusals = []
+        failures = []
         for address in self._addresses:  # referrals extend the list during iteration
             try:
                 return await ask(address)
@@ -90,10 +94,13 @@ class JoinClient:
                 raise JoinRefused(f'its cluster has another name: set cluster = "{greeting.cluster}"')
             stream.send(encode(request.sign_with(key, greeting.nonce)))
             response = decode(JoinResponse, await stream.receive(RESPONSE_BYTES_MAX))
+
         if response.is_removed:
             raise NodeRemoved(response.problem)
         if response.bundle is None:
-            raise (JoinRefused if response.is_final else JoinUnanswered)(response.problem)
+            if response.is_final:
+                raise JoinRefused(response.problem)
+            raise JoinUnanswered(response.problem)
         return response.bundle
 
     @asynccontextmanager
@@ -107,10 +114,13 @@ class JoinClient:
             tls_key = stream.server_key
             greeting = decode(JoinGreeting, await stream.receive(GREETING_BYTES_MAX))
             certificate = self._verify_greeting(greeting, tls_key)
+
+            # Only a voter can admit a node. A worker names voters to try instead.
             if certificate.role is not NodeRole.VOTER:
                 referred = [voter for voter in greeting.voters if voter not in self._addresses]
                 self._addresses += referred[: self._addresses_max - len(self._addresses)]
                 raise JoinUnanswered(f"{certificate.name} is not a voter")
+
             self.voters[certificate.node] = address
             deadline.reschedule(asyncio.get_running_loop().time() + RESPONSE_TIMEOUT_S)
             yield stream, greeting
@@ -120,13 +130,14 @@ class JoinClient:
         if isinstance(anchor, ParsedJoinToken):
             roots = [root for root in greeting.roots if fingerprint(root) == anchor.root_hash]
             return verify_join_greeting(greeting, tls_key, roots, time.time())
+
         certificate = verify_join_greeting(greeting, tls_key, anchor.roots, time.time())
         identity = anchor.trusted_nodes.identities.get(certificate.node)
         if identity is not None and (identity.is_removed or identity.keys.signing != tls_key):
             raise JoinRefused(f"{certificate.name} was removed from the cluster, or has a different key")
-        if anchor.trusted_nodes.role_of(
-            certificate.node
-        ) is not NodeRole.VOTER and anchor.trusted_nodes.has_exposed_root(anchor.roots):
+
+        is_known_voter = anchor.trusted_nodes.role_of(certificate.node) is NodeRole.VOTER
+        if not is_known_voter and anchor.trusted_nodes.has_exposed_root(anchor.roots):
             # Treat it as a worker, because its response would replace this node's whole trust bundle.
             return replace(certificate, role=NodeRole.NODE)
         return certificate

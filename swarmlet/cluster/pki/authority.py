@@ -33,7 +33,8 @@ VALID_FROM = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 VALID_UNTIL = datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
 DAY_S = 86_400.0
 CERTIFICATE_LIFETIME_S = 30 * DAY_S
-RENEW_AFTER_S, ALARM_AFTER_S = CERTIFICATE_LIFETIME_S / 3, 2 * CERTIFICATE_LIFETIME_S / 3
+RENEW_AFTER_S = CERTIFICATE_LIFETIME_S / 3
+ALARM_AFTER_S = 2 * CERTIFICATE_LIFETIME_S / 3
 CLOCK_SKEW_S = 2 * DAY_S
 """Certificates are backdated by this much to tolerate clock skew."""
 CLIENT_URI_PREFIX = "swarmlet:client:"
@@ -42,7 +43,8 @@ NO_HOST = "invalid"
 ROOT_ID_DIGITS = 12
 CROSS_SIGNED_MAX = 4
 """Number of CA rotations that a node can miss and still catch up."""
-SERVER, CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
+SERVER = ExtendedKeyUsageOID.SERVER_AUTH
+CLIENT = ExtendedKeyUsageOID.CLIENT_AUTH
 
 
 class UntrustedCertificate(SwarmletError):
@@ -74,8 +76,11 @@ class ClusterCa:
     """A root CA with its private key. It issues PEM chains: the new certificate, then the cross-signed roots."""
 
     def __init__(self, certificate: str, private_key: bytes, cross_signed: Sequence[str] = ()) -> None:
-        self.certificate, self.private_key, self.cross_signed = certificate, private_key, tuple(cross_signed)
-        self._root, self._key = x509.load_pem_x509_certificate(certificate.encode()), parse_private_key(private_key)
+        self.certificate = certificate
+        self.private_key = private_key
+        self.cross_signed = tuple(cross_signed)
+        self._root = x509.load_pem_x509_certificate(certificate.encode())
+        self._key = parse_private_key(private_key)
         self.id = _root_id(self._root.subject)
 
     @classmethod
@@ -90,8 +95,9 @@ class ClusterCa:
             .add_extension(_usage(is_ca=True), True)
             .add_extension(key_id, False)
         )
-        crossed = (predecessor._sign(root), *predecessor.cross_signed) if predecessor else ()
-        return cls(_pem(root.issuer_name(name).sign(key, SHA256())), key_pem(key), crossed[:CROSS_SIGNED_MAX])
+        cross_signed = (predecessor._sign(root), *predecessor.cross_signed) if predecessor else ()
+        self_signed = root.issuer_name(name).sign(key, SHA256())
+        return cls(_pem(self_signed), key_pem(key), cross_signed[:CROSS_SIGNED_MAX])
 
     def sign_node(self, identity: NodeIdentity, now: float) -> str:
         """Issue a node's certificate chain, followed by its data plane certificate if it has a relay key."""
@@ -126,9 +132,10 @@ class ClusterCa:
         now: float,
         life_s: float,
     ) -> str:
-        begins, ends = (datetime.datetime.fromtimestamp(now + by, datetime.UTC) for by in (-CLOCK_SKEW_S, life_s))
+        valid_from = datetime.datetime.fromtimestamp(now - CLOCK_SKEW_S, datetime.UTC)
+        valid_until = datetime.datetime.fromtimestamp(now + life_s, datetime.UTC)
         leaf = (
-            _builder(subject, key, begins, ends)
+            _builder(subject, key, valid_from, valid_until)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), True)
             .add_extension(_usage(is_ca=False), True)
             .add_extension(x509.ExtendedKeyUsage(purposes), False)
@@ -153,7 +160,10 @@ def verify_node_certificate(chain: str, roots: Sequence[str]) -> NodeCertificate
     """
     try:
         certificates = x509.load_pem_x509_certificates(chain.encode())[: 1 + CROSS_SIGNED_MAX]
-        trusted = {root.subject: root for root in (x509.load_pem_x509_certificate(pem.encode()) for pem in roots)}
+        root_certificates = (x509.load_pem_x509_certificate(pem.encode()) for pem in roots)
+        trusted = {root.subject: root for root in root_certificates}
+
+        # Walk up the chain until a trusted root has issued a certificate. Every issuer must be a CA.
         for certificate, following in zip(certificates, [*certificates[1:], None], strict=True):
             issuer = trusted.get(certificate.issuer, following)
             if issuer is None or not issuer.extensions.get_extension_for_class(x509.BasicConstraints).value.ca:

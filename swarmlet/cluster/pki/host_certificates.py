@@ -67,18 +67,23 @@ def parse_certificate_chain(certificates_pem: bytes, key: ServerKey) -> Certific
         certificates = x509.load_pem_x509_certificates(certificates_pem)
     except ValueError as error:
         raise CertificateRefused("there is no certificate: it begins with -----BEGIN CERTIFICATE-----") from error
+
     leaf = next((certificate for certificate in certificates if certificate.public_key() == key.public_key()), None)
     if leaf is None:
         raise CertificateRefused("the private key does not match the certificate")
     names = _host_names(leaf)
     if not names:
         raise CertificateRefused("the certificate names no host (subjectAltName)")
+
+    # Load the chain as a server would, so that it is refused now and not when it is served.
     pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in _sort_chain(leaf, certificates))
     try:
         load_chain_from_memory(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pem + key_pem(key))
     except ssl.SSLError as error:
         raise CertificateRefused(f"the certificate can't be served: {error.reason or error}") from error
-    valid_from, expires_at = leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp()
+
+    valid_from = leaf.not_valid_before_utc.timestamp()
+    expires_at = leaf.not_valid_after_utc.timestamp()
     return CertificateChain(pem.decode(), names, _issuer(leaf), valid_from, expires_at)
 
 
@@ -92,11 +97,11 @@ def _host_names(certificate: x509.Certificate) -> tuple[str, ...]:
 
 def _sort_chain(leaf: x509.Certificate, certificates: list[x509.Certificate]) -> list[x509.Certificate]:
     """Sort certificates from leaf to issuer, omitting the root, which clients already have."""
-    others = {
+    unplaced_by_subject = {
         certificate.subject: certificate for certificate in certificates if certificate.subject != certificate.issuer
     }
     chain = [leaf]
-    while (issuer := others.pop(chain[-1].issuer, None)) is not None:
+    while (issuer := unplaced_by_subject.pop(chain[-1].issuer, None)) is not None:
         chain.append(issuer)
     return chain
 

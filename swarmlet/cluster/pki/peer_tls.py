@@ -15,8 +15,9 @@ from swarmlet.cluster.pki.peer_gate import PeerAuthorizer, PeerRejection
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import NodeId
 
-ALPN_RPC, ALPN_RELAY = "swarmlet-calls", "swarmlet-relays"
-"""ALPN protocol names (RFC 7301). The `mux` handshake then negotiates a version."""
+# ALPN protocol names (RFC 7301). The `mux` handshake then negotiates a version.
+ALPN_RPC = "swarmlet-calls"
+ALPN_RELAY = "swarmlet-relays"
 OFFERED = "-offered"
 """Appended to either name if the dialling side serves (`transport.offers`)."""
 ALPN_JOIN = "swarmlet-join"
@@ -134,7 +135,8 @@ def extract_signing_key(certificate_der: bytes) -> str:
 
 def _der_value(der: bytes) -> tuple[bytes, bytes]:
     """Split DER data into the content of its first value and the remaining bytes."""
-    length, start = int.from_bytes(der[1:2]), 2
+    length = int.from_bytes(der[1:2])
+    start = 2
     if length & 0x80:
         start += length & 0x7F
         length = int.from_bytes(der[2:start])
@@ -142,8 +144,12 @@ def _der_value(der: bytes) -> tuple[bytes, bytes]:
 
 
 def _subject_attribute(connection: ssl.SSLObject | ssl.SSLSocket, attribute: str) -> str:
-    parts = (connection.getpeercert() or {}).get("subject", ())
-    return next((str(name[1]) for part in parts for name in part if name[0] == attribute), "")
+    certificate = connection.getpeercert() or {}
+    for relative_name in certificate.get("subject", ()):
+        for name_and_value in relative_name:
+            if name_and_value[0] == attribute:
+                return str(name_and_value[1])
+    return ""
 
 
 def _context(protocol: int, chain_pem: bytes, trusted_pem: bytes) -> ssl.SSLContext:

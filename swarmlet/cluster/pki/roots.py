@@ -6,7 +6,6 @@
 """
 
 from collections.abc import Collection
-from functools import reduce
 
 from swarmlet.cluster.pki.authority import ClusterCa
 from swarmlet.cluster.pki.vault import Vault, has_former_holder
@@ -59,9 +58,14 @@ def build_new_root_ca(state: ClusterState, vault: Vault, now: float, overlap_s: 
         first_encrypted_by=encrypted_key.by,
         created_at=now,
     )
-    end = now + overlap_s
-    retiring = (old_root.build_update(retires_at=min(old_root.value.retires_at or end, end)) for old_root in older)
-    return reduce(Transaction.merge, retiring, build_write(root, None, f"create root CA {root.id}"))
+
+    # An older root that is due to retire sooner keeps its date.
+    overlap_ends_at = now + overlap_s
+    transaction = build_write(root, None, f"create root CA {root.id}")
+    for old_root in older:
+        retires_at = min(old_root.value.retires_at or overlap_ends_at, overlap_ends_at)
+        transaction = transaction.merge(old_root.build_update(retires_at=retires_at))
+    return transaction
 
 
 def is_root_key_exposed(root: RootCa) -> bool:
@@ -76,10 +80,10 @@ def is_root_compromised(state: ClusterState, root: RootCa) -> bool:
 
 def build_root_retirement(state: ClusterState, live: Collection[NodeId], now: float) -> Transaction | None:
     """Build the transaction that deletes an old root that is due and unused, or return None."""
-    roots_in_use = {
-        record.value.root for node, record in state.tables[NODE_CERTIFICATES].objects.items() if node in live
-    }
-    for root in list_root_cas(state)[1:]:
-        if (root.value.retires_at or now) <= now and root.value.id not in roots_in_use:
+    certificates = state.tables[NODE_CERTIFICATES].objects
+    roots_in_use = {record.value.root for node, record in certificates.items() if node in live}
+    for root in list_root_cas(state)[1:]:  # the first is the signing root
+        is_due = (root.value.retires_at or now) <= now
+        if is_due and root.value.id not in roots_in_use:
             return root.build_delete(f"retire root CA {root.value.id}")
     return None

@@ -117,9 +117,11 @@ class Vault:
         """
         if not self.is_ready(state):
             raise NoDataKey
-        usable, holders = self._usable_keys(state), _holders(state)
+        usable = self._usable_keys(state)
+        holders = _holders(state)
         if usable and usable[0].holders <= holders.names:
-            stored, key = usable[0], self._plaintext_keys[usable[0].id]
+            stored = usable[0]
+            key = self._plaintext_keys[usable[0].id]
         else:
             stored, key = _generate_data_key()
         step = build_write(holders.wrap_key(stored, key), _keys(state).get(stored.id))
@@ -145,7 +147,12 @@ class Vault:
 
     def export_data_keys(self, state: ClusterState) -> dict[str, str]:
         """Return the data keys that this vault can unwrap, in plaintext hex by ID."""
-        return {id_: key.hex() for id_ in _keys(state) if (key := self._get_key(state, id_)) is not None}
+        hex_keys: dict[str, str] = {}
+        for key_id in _keys(state):
+            key = self._get_key(state, key_id)
+            if key is not None:
+                hex_keys[key_id] = key.hex()
+        return hex_keys
 
     def wrap_data_keys_for(
         self, state: ClusterState, nodes: tuple[PublicKeys, ...] = (), people: tuple[str, ...] = ()
@@ -182,27 +189,37 @@ class Vault:
 
     def plan_key_maintenance(self, state: ClusterState) -> Transaction | None:
         """Return the leader's next data key maintenance step (rotate, wrap, re-encrypt or delete), or None."""
-        keys, usable, holders = _keys(state), self._usable_keys(state), _holders(state)
-        if not keys or not self.is_data_key_holder(state) or (not usable and self.is_awaiting_data_key(state)):
+        keys = _keys(state)
+        usable = self._usable_keys(state)
+        holders = _holders(state)
+        if not keys or not self.is_data_key_holder(state):
             return None
+        if not usable and self.is_awaiting_data_key(state):
+            return None
+
+        # Rotate if this vault has no key, or only keys that a former holder knows.
         if not usable or not usable[0].holders <= holders.names:
             return self._new_key(state)
-        if given := self._wrap_for_holders(state, holders):
-            return given
+        if wrapping := self._wrap_for_holders(state, holders):
+            return wrapping
         return self._retire_old_keys(state, usable[0].id) if len(keys) > 1 else None
 
     def _retire_old_keys(self, state: ClusterState, current: DataKeyId) -> Transaction | None:
         """Re-encrypt a batch of secrets with the current key, or delete old keys that are no longer used."""
-        others = [entry for entry in iter_encrypted_fields(state) if entry.ciphertext.by != current]
-        readable = (entry for entry in others if not self.is_data_key_missing(state, entry.ciphertext))
-        steps = [
-            entry.stored.build_update(**{entry.field: self.encrypt(state, self.decrypt(state, entry.ciphertext))})
-            for entry in islice(readable, REENCRYPT_BATCH_SIZE)
-        ]
+        outdated = [entry for entry in iter_encrypted_fields(state) if entry.ciphertext.by != current]
+        readable = (entry for entry in outdated if not self.is_data_key_missing(state, entry.ciphertext))
+        steps = []
+        for entry in islice(readable, REENCRYPT_BATCH_SIZE):
+            ciphertext = self.encrypt(state, self.decrypt(state, entry.ciphertext))
+            steps.append(entry.stored.build_update(**{entry.field: ciphertext}))
+
         if not steps:
-            used = {current, *(entry.ciphertext.by for entry in others)}
-            steps = [entry.build_delete() for id_, entry in _keys(state).items() if id_ not in used]
-        return replace(reduce(Transaction.merge, steps), reason="re-encrypt secrets") if steps else None
+            # A key that this vault lacks stays while something is encrypted with it.
+            used_key_ids = {current, *(entry.ciphertext.by for entry in outdated)}
+            steps = [stored.build_delete() for key_id, stored in _keys(state).items() if key_id not in used_key_ids]
+        if not steps:
+            return None
+        return replace(reduce(Transaction.merge, steps), reason="re-encrypt secrets")
 
     # Data keys
 
@@ -223,15 +240,11 @@ class Vault:
         return holders.wrap_key(stored, key)
 
     def _wrap_for_holders(self, state: ClusterState, holders: _Holders) -> Transaction | None:
-        steps = [
-            build_write(
-                holders.wrap_key(data_key, self._plaintext_keys[data_key.id]),
-                _keys(state)[data_key.id],
-                "wrap the data key for all holders",
-            )
-            for data_key in self._usable_keys(state)
-            if not holders.names <= data_key.holders
-        ]
+        steps = []
+        for data_key in self._usable_keys(state):
+            if not holders.names <= data_key.holders:
+                wrapped = holders.wrap_key(data_key, self._plaintext_keys[data_key.id])
+                steps.append(build_write(wrapped, _keys(state)[data_key.id], "wrap the data key for all holders"))
         return reduce(Transaction.merge, steps) if steps else None
 
     def _get_key(self, state: ClusterState, id_: DataKeyId) -> bytes | None:
@@ -252,7 +265,10 @@ class Vault:
 
 def get_backup_recipients(state: ClusterState) -> tuple[str, ...]:
     """Return the age recipients that can decrypt backups."""
-    return tuple(name for stored in state.tables[RECIPIENTS].objects.values() for name in stored.value.recipients)
+    recipients: list[str] = []
+    for stored in state.tables[RECIPIENTS].objects.values():
+        recipients += stored.value.recipients
+    return tuple(recipients)
 
 
 def _holders(state: ClusterState) -> _Holders:

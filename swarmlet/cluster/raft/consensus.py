@@ -46,8 +46,10 @@ from swarmlet.model.voting import MembershipChange
 
 STARTUP_CATCH_UP_S = 3.0
 """How long after a start reads wait for a leader; longer than an election. Without a quorum no more can be learned."""
-FIRST_PAUSE_S, PAUSE_MAX_S = 0.25, 5.0
-"""Bounds of the exponential backoff between attempts to reopen a failed disk."""
+# Bounds of the exponential backoff between attempts to reopen a failed disk.
+FIRST_PAUSE_S = 0.25
+PAUSE_MAX_S = 5.0
+
 ROUND_TRIP_REFRESH_S = 0.25
 
 RAFT = Notification("raft", bytes, TrustLevel.CERTIFIED)  # only responses, unless the sender `may_lead`
@@ -80,7 +82,10 @@ class Consensus:
         self.encrypt_texts: Callable[[Transaction], Awaitable[Transaction]] | None = None
         """Returns the stored form of each submitted transaction. An agent sets it (`workloads.encryption.commits`)."""
         self.quota = StoreQuota()
-        self._settings, self._storage, self._network, self._rng = settings, storage, network, rng
+        self._settings = settings
+        self._storage = storage
+        self._network = network
+        self._rng = rng
         self._failure: BaseException | None = None
         """The error that has stopped, or is about to stop, the core."""
         self._alarm = DeadlineTimer()
@@ -100,7 +105,8 @@ class Consensus:
         self._logs = RaftMessageFilter(storage)
         self.machine = StateMachine(restored.snapshot, self._requests.on_applied)
         self.machine.apply(entry for entry in restored.entries if entry.index <= restored.commit_index)
-        self.replica, self.applied = self.machine.replica, self.machine.applied
+        self.replica = self.machine.replica
+        self.applied = self.machine.applied
         self.snapshots = SnapshotManager(self.machine, snapshot_every, self._stage, self._compact)
         self.leader_calls = LeaderClient(node_id, network, lambda: self.leader_id)
         self.raft = Raft(node_id, settings, restored, rng, time.monotonic())
@@ -225,7 +231,8 @@ class Consensus:
 
     async def _apply_own_log(self) -> None:
         """Apply the persisted log directly, since a sole voter can't elect itself without writing."""
-        log, step = self.raft.log, self._settings.apply_entries_max
+        log = self.raft.log
+        step = self._settings.apply_entries_max
         for first in range(max(self.applied_index, log.base_index) + 1, log.persisted_index + 1, step):
             self.machine.apply(log.slice(first, min(first + step - 1, log.persisted_index)))
             await asyncio.sleep(0)
@@ -244,12 +251,14 @@ class Consensus:
                 log.info("disk_still_failing", error=str(error), retry_s=pause_s)
 
     def _restart_core(self, restored: RestoredState) -> None:
-        snapshot, machine = restored.snapshot, self.machine
+        snapshot = restored.snapshot
+        machine = self.machine
         if snapshot is not None and machine.received is None:
             machine.receive_snapshot(snapshot)
         self._logs.reload_lineage()
         self.raft = Raft(self.node_id, self._settings, restored, self._rng, time.monotonic())
-        self._failure, self._is_suspended = None, False
+        self._failure = None
+        self._is_suspended = False
         log.info("disk_recovered", last_index=self.raft.last_index, term=self.raft.term)
         self._notify_role_change()
 
@@ -272,10 +281,12 @@ class Consensus:
         """
         if not self.may_lead(self.node_id):
             raise WorkerCannotWrite
+
         began = time.monotonic()
         transaction = prepare_transaction(transaction, self.replica.state, self.store)
         if self.encrypt_texts is not None:
             transaction = await self.encrypt_texts(transaction)
+
         if transaction.request is not None:
             result = await self._submit(transaction, timeout_s, fence)
         else:
@@ -285,6 +296,7 @@ class Consensus:
                 result = await self._submit(with_request_id, timeout_s, fence)
             finally:
                 self._sessions.release(request)
+
         await self._wait_applied(self.machine.revision_reached, result.revision, began, timeout_s)
         return result
 
@@ -406,14 +418,16 @@ class Consensus:
     def _step(self) -> None:
         posted, self._inbox = self._inbox, []
         if posted and self._failure is None:
-            if (now := time.monotonic()) >= self._round_trip_due_at:
+            now = time.monotonic()
+            if now >= self._round_trip_due_at:
                 self._round_trip_due_at = now + ROUND_TRIP_REFRESH_S
                 slowest_s = max(map(self.round_trip_to, self.raft.membership.voters), default=0.0)
                 posted.insert(0, events.RoundTripMeasured(slowest_s))
-            had_lost = self.raft.lost_tail is not None
+
+            had_lost_tail = self.raft.lost_tail is not None
             for effect in self.raft.step_batch(posted, now):
                 self._execute(effect)
-            if had_lost and self.raft.lost_tail is None:
+            if had_lost_tail and self.raft.lost_tail is None:
                 log.info("log_tail_recovered", index=self.raft.applied_index)
                 self._storage.forget_lost_tail()
             self._alarm.set(time.monotonic() + self.raft.next_tick_in_s)
@@ -429,11 +443,8 @@ class Consensus:
                     self.machine.cache_transaction(index, term, transaction)
             case events.SendMessage(to, message):
                 # Heartbeats need no ordering, so they may overtake entries and snapshots.
-                urgency = (
-                    StreamPriority.URGENT
-                    if isinstance(message, Heartbeat | HeartbeatResponse)
-                    else StreamPriority.NORMAL
-                )
+                is_heartbeat = isinstance(message, Heartbeat | HeartbeatResponse)
+                urgency = StreamPriority.URGENT if is_heartbeat else StreamPriority.NORMAL
                 self._network.notify(to, RAFT, self._logs.wire.encode(to, message), urgency)
             case events.Persist():
                 self._persist(effect, self._persisted)

@@ -39,7 +39,9 @@ class StateDivergenceGuard:
     """The background task that detects diverged replicas and repairs this node's state."""
 
     def __init__(self, consensus: Consensus, membership: Memberlist, transfer: StateTransfer) -> None:
-        self._consensus, self._membership, self._transfer = consensus, membership, transfer
+        self._consensus = consensus
+        self._membership = membership
+        self._transfer = transfer
         self._comparison = StateHashComparison()
         self._own: StateDivergence | None = None
         """The last divergence found in this node's own state."""
@@ -49,17 +51,18 @@ class StateDivergenceGuard:
 
     def problems(self) -> list[str]:
         """Return one line for each divergence and how it is being handled."""
-        own = self._consensus.node_id
+        local_node = self._consensus.node_id
         problems = []
-        wrong = dict(self._comparison.wrong)
+        divergences = dict(self._comparison.wrong)
         if self._consensus.machine.is_diverged and self._own is not None:
-            wrong[own] = self._own
-        for node, divergence in sorted(wrong.items()):
-            subject = "this node's state" if node == own else f"the state of {self._name(node)}"
+            divergences[local_node] = self._own
+        for node, divergence in sorted(divergences.items()):
+            subject = "this node's state" if node == local_node else f"the state of {self._name(node)}"
             problems.append(
                 f"{subject} differs from the majority's at log index {divergence.point.index}: "
                 "it is repaired automatically from a node in the majority"
             )
+
         for index, nodes in self._comparison.undecided.items():
             names = ", ".join(self._name(node) for node in sorted(nodes))
             problems.append(
@@ -70,7 +73,8 @@ class StateDivergenceGuard:
 
     async def run(self) -> None:
         """Publish and compare state hashes until cancelled, repairing this node's state if needed."""
-        consensus, membership = self._consensus, self._membership
+        consensus = self._consensus
+        membership = self._membership
         signals = (
             consensus.applied,
             consensus.role_changed,
@@ -106,6 +110,7 @@ class StateDivergenceGuard:
             if node in voters and hashes.format == STATE_HASH_FORMAT
         }
         checkpoints[consensus.node_id] = consensus.machine.trail.recent_hashes()
+
         members = self._membership.members()
         awaited = frozenset(node for node in voters if node in members and members[node].liveness in LIVE)
         return compare_state_hashes(checkpoints, voters, awaited)
@@ -115,23 +120,24 @@ class StateDivergenceGuard:
         self._report(before)
         machine = self._consensus.machine
         if (divergence := self._comparison.wrong.get(self._consensus.node_id)) is not None:
-            self._own, machine.is_diverged = divergence, True
+            self._own = divergence
+            machine.is_diverged = True
         # A detected divergence stands until the state is replaced, even after its checkpoints expire.
         if machine.is_diverged and self._own is not None and time.monotonic() >= self._next_attempt_at:
             await self._heal(self._own)
 
     def _report(self, before: StateHashComparison) -> None:
-        now = self._comparison
-        for node in now.wrong.keys() - before.wrong.keys():
-            divergence = now.wrong[node]
+        current = self._comparison
+        for node in current.wrong.keys() - before.wrong.keys():
+            divergence = current.wrong[node]
             self.counters["divergences"] += 1
             log.error(
                 "state_diverged", node=node, index=divergence.point.index, term=divergence.point.term,
                 state_hash=divergence.point.hash, majority=sorted(divergence.right),
             )  # fmt: skip
-        for index in now.undecided.keys() - before.undecided.keys():
+        for index in current.undecided.keys() - before.undecided.keys():
             self.counters["divergences"] += 1
-            log.error("state_diverged_without_majority", index=index, nodes=sorted(now.undecided[index]))
+            log.error("state_diverged_without_majority", index=index, nodes=sorted(current.undecided[index]))
 
     # Repair
 

@@ -54,6 +54,7 @@ class StateMachine:
         if self.received is not None:
             self._waiting.extend(entries)
             return
+
         changes: list[Change] = []
         for entry in entries:
             if entry.index <= self.applied_index:
@@ -67,6 +68,7 @@ class StateMachine:
             if entry.index % HASH_INTERVAL_ENTRIES == 0:
                 self.trail.record(StateHash(index=entry.index, term=entry.term, hash=self.store.state_hash()))
             self._on_applied(entry, result)
+
         if changes:
             self.replica.apply_changes(changes)
         self._notify_progress()
@@ -107,7 +109,9 @@ class StateMachine:
 
     def install_snapshot(self, snapshot: Snapshot, store: Store) -> None:
         """Replace the state with a decoded snapshot and apply the buffered entries."""
-        waiting, self._waiting, self.received = self._waiting, [], None
+        waiting = self._waiting
+        self._waiting = []
+        self.received = None
         self._replace(store, snapshot.last_index)
         self.replica.reset(store)
         self.snapshot_taken(snapshot.last_index)
@@ -133,7 +137,8 @@ class StateMachine:
             self._notify_progress()
 
     def _replace(self, store: Store, index: int) -> None:
-        self.store, self.applied_index = store, index
+        self.store = store
+        self.applied_index = index
         self.epoch += 1
         self.trail.clear()
         self.is_diverged = False
@@ -170,15 +175,23 @@ class ClusterStateReplica:
 
     def advance_to(self, store: Store) -> None:
         """Update the view from a later store of the same history. Unchanged objects keep their identity."""
-        state, before = self.state, self.state.revision
-        keys = [prefix + name for prefix, table in state.tables.items() for name in table.objects]
+        state = self.state
+        previous_revision = self.state.revision
+
+        # Drop the objects that the store no longer has.
+        keys: list[str] = []
+        for prefix, table in state.tables.items():
+            keys += [prefix + name for name in table.objects]
         for key in (*keys, *state.unreadable):
             if store.get(key) is None:
                 state.delete(key, store.revision)
+
+        # Decode only the objects that were written since.
         for prefix in KINDS:
             for entry in store.scan(prefix):
-                if entry.modified_revision > before:
+                if entry.modified_revision > previous_revision:
                     self._put(entry.key, entry.value, entry.modified_revision, entry.created_revision)
+
         state.revision = store.revision
         self.changed.notify()
 
@@ -204,13 +217,13 @@ class ClusterStateReplica:
         by_name: dict[str, str] = {}
         for key, unreadable in self.state.unreadable.items():
             by_name.setdefault(unreadable.service or key, unreadable.problem)
-        problems = [
-            (
+
+        problems = []
+        for name, problem in sorted(by_name.items())[:UNREADABLE_SHOWN_MAX]:
+            problems.append(
                 f"{name} was written by a newer version and can't be fully read here ({problem}): its running tasks "
                 "are left unchanged; upgrade this node"
             )
-            for name, problem in sorted(by_name.items())[:UNREADABLE_SHOWN_MAX]
-        ]
         if len(by_name) > UNREADABLE_SHOWN_MAX:
             problems.append(f"{len(by_name) - UNREADABLE_SHOWN_MAX} more objects can't be read here")
         return problems

@@ -36,9 +36,14 @@ def find_public_address(
     """
     if not reports:
         return previous
-    reached = {address for report in reports for address in report.reached}
+
+    reached: set[Address] = set()
+    for report in reports:
+        reached.update(report.reached)
     if any(not report.reached and not _should_reach(report.source, reached) for report in reports):
         return NO_ADDRESS
+
+    # Find the voters that missed the configured address, but reached the one that this node connects from.
     missed = (report for report in reports if configured not in report.reached)
     needed = [report.source for report in missed if report.source in report.reached]
     # A neighbor finds a private address among the others, and nobody else could use it.
@@ -86,7 +91,8 @@ class PeerRoute(Struct):
             self.checked_at = -inf
         if self.verified not in candidates:
             self.verified = None
-        self.candidates, self.liveness = candidates, liveness
+        self.candidates = candidates
+        self.liveness = liveness
 
     def is_check_due(self, now: float, *, may_be_indirect: bool) -> bool:
         """Return whether to check the peer's addresses now. There is no need without an alternative."""
@@ -99,7 +105,8 @@ class PeerRoute(Struct):
 
     def record_check(self, working: Address | None, now: float) -> None:
         """Record the best address that works, if any."""
-        self.checked_at, self.is_doubted = now, False
+        self.checked_at = now
+        self.is_doubted = False
         self.verified, self.failures = (working, 0) if working else (self.verified, self.failures + 1)
 
     def select(self, node: ObservedNode, *, may_be_indirect: bool) -> Address:

@@ -25,7 +25,9 @@ class RouteFinder:
     """The service that chooses routes, and offers connections to the peers while this node accepts none."""
 
     def __init__(self, network: PeerNetwork, membership: Memberlist, is_voter: Callable[[NodeId], bool]) -> None:
-        self._network, self._membership, self._is_voter = network, membership, is_voter
+        self._network = network
+        self._membership = membership
+        self._is_voter = is_voter
         self._routes: dict[NodeId, PeerRoute] = {}
         self._checking: set[NodeId] = set()
         membership.on_unanswered = self._doubt
@@ -38,10 +40,11 @@ class RouteFinder:
 
     def list_voters(self) -> list[NodeId]:
         """Return the other live voters, the nearest first."""
-        observed, own = self._membership.observed(), self._network.node_id
-        alive = (node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE and node.id != own)
+        observed = self._membership.observed()
+        local_node = self._network.node_id
+        alive = (node for node in observed.nodes.values() if node.liveness is Liveness.ALIVE and node.id != local_node)
         voters = [node.id for node in alive if self._is_voter(node.id)]
-        return sorted(voters, key=lambda voter: observed.distance_ms(own, voter))
+        return sorted(voters, key=lambda voter: observed.distance_ms(local_node, voter))
 
     async def run(self) -> None:
         """Keep the routes current until cancelled."""
@@ -60,22 +63,30 @@ class RouteFinder:
     def _update(self, now: float) -> list[NodeId]:
         """Apply the current routes and offers, and return the peers that are due for a check."""
         membership = self._membership
-        peers = {id_: node for id_, node in membership.observed().nodes.items() if id_ != self._network.node_id}
-        self._routes = {id_: self._routes.get(id_) or PeerRoute() for id_ in peers}
-        due, offers = [], {}
-        for id_, node in peers.items():
-            route, may_be_indirect = self._routes[id_], self._may_be_indirect(node)
-            route.update(list_candidates(node, membership.seed_addresses.get(id_)), node.liveness)
+        nodes = membership.observed().nodes
+        peers = {peer_id: node for peer_id, node in nodes.items() if peer_id != self._network.node_id}
+        self._routes = {peer_id: self._routes.get(peer_id) or PeerRoute() for peer_id in peers}
+
+        due_peers = []
+        offers = {}
+        for peer_id, node in peers.items():
+            route = self._routes[peer_id]
+            may_be_indirect = self._may_be_indirect(node)
+            route.update(list_candidates(node, membership.seed_addresses.get(peer_id)), node.liveness)
             address = route.select(node, may_be_indirect=may_be_indirect)
             if address != node.route:
                 log.info("route_changed", node=node.name, address=str(address) if address.host else "indirect")
-            membership.set_route(id_, address)
-            if id_ not in self._checking and route.is_check_due(now, may_be_indirect=may_be_indirect):
-                due.append(id_)
+            membership.set_route(peer_id, address)
+
+            if peer_id not in self._checking and route.is_check_due(now, may_be_indirect=may_be_indirect):
+                due_peers.append(peer_id)
+
+            # A peer cannot dial a node that accepts no connections, so that node offers one.
             if membership.is_outbound_only and address.host and not node.connectivity.is_outbound_only:
-                offers[id_] = 1
+                offers[peer_id] = 1
+
         self._network.offered_links.maintain(offers)
-        return sorted(due, key=lambda id_: self._routes[id_].checked_at)
+        return sorted(due_peers, key=lambda peer_id: self._routes[peer_id].checked_at)
 
     def _may_be_indirect(self, node: ObservedNode) -> bool:
         # The voters are the gateways, so a route to one through another would only delay the recovery from an outage.

@@ -24,7 +24,10 @@ from swarmlet.model.releases.versions import BACKUP_FORMAT
 
 MAGIC = b"SWLTBKUP"
 FRAME = struct.Struct(">BII")
-HEAD, PIECE, END, IMAGES = 1, 2, 3, 4
+HEAD = 1
+PIECE = 2
+END = 3
+IMAGES = 4
 PIECE_BYTES_MAX = 16 * 1024 * 1024
 JSON_BYTES_MAX = 64 * 1024
 DIGEST_BYTES = 32
@@ -66,7 +69,8 @@ class BackupEncoder:
     """Produces the bytes of a backup file: call `start`, then `add` for each chunk, then `finish`."""
 
     def __init__(self) -> None:
-        self._digest, self._size_bytes = hashlib.sha256(), 0
+        self._digest = hashlib.sha256()
+        self._size_bytes = 0
 
     def start(self, head: BackupHeader) -> bytes:
         """Return the beginning of the file."""
@@ -122,11 +126,18 @@ def _read_verified(file: BinaryIO, take: Take, take_images: Take) -> BackupHeade
     kind, content = _next_frame(file, digest)
     if kind != HEAD:
         raise BadBackup("it is damaged: its header is missing")
-    head, size_bytes = _parse_header(content), 0
-    while (frame := _next_frame(file, digest))[0] in (PIECE, IMAGES):
-        size_bytes += len(frame[1])
-        (take if frame[0] == PIECE else take_images)(frame[1])
-    kind, content = frame
+    head = _parse_header(content)
+
+    size_bytes = 0
+    kind, content = _next_frame(file, digest)
+    while kind in (PIECE, IMAGES):
+        size_bytes += len(content)
+        if kind == PIECE:
+            take(content)
+        else:
+            take_images(content)
+        kind, content = _next_frame(file, digest)
+
     if kind != END or content != _encode_trailer(size_bytes):
         raise BadBackup("it is damaged: chunks are missing, or there are two headers")
     if _read_exactly(file, DIGEST_BYTES) != digest.digest():
@@ -138,11 +149,13 @@ def _read_verified(file: BinaryIO, take: Take, take_images: Take) -> BackupHeade
 
 def _next_frame(file: BinaryIO, digest: "hashlib._Hash") -> tuple[int, bytes]:
     header = _read_exactly(file, FRAME.size)
-    kind, length, stored = FRAME.unpack(header)
-    if kind not in (HEAD, PIECE, END, IMAGES) or length > (JSON_BYTES_MAX if kind in (HEAD, END) else PIECE_BYTES_MAX):
+    kind, length, stored_checksum = FRAME.unpack(header)
+    length_max = JSON_BYTES_MAX if kind in (HEAD, END) else PIECE_BYTES_MAX
+    if kind not in (HEAD, PIECE, END, IMAGES) or length > length_max:
         raise BadBackup("it is damaged: a frame is invalid")
+
     content = _read_exactly(file, length)
-    if _checksum(kind, content) != stored:
+    if _checksum(kind, content) != stored_checksum:
         raise BadBackup("it is damaged: a frame's checksum does not match")
     digest.update(header)
     digest.update(content)
@@ -161,8 +174,9 @@ def _parse_header(content: bytes) -> BackupHeader:
         fields = json.loads(content)
         file_format = fields.pop("format")
         if file_format != BACKUP_FORMAT:
+            relation = "a newer" if file_format > BACKUP_FORMAT else "an older"
             raise BadBackup(
-                f"it was written by {'a newer' if file_format > BACKUP_FORMAT else 'an older'} version of swarmlet "
+                f"it was written by {relation} version of swarmlet "
                 f"(format {file_format}; this version reads format {BACKUP_FORMAT}): use the version that wrote it"
             )
         return BackupHeader(**fields)

@@ -116,7 +116,8 @@ class InboundConnection(ServedConnection):
 
     def __init__(self, listener: "PeerListener", accepted: socket.socket, handshake: Handshake) -> None:
         super().__init__(listener)
-        self.accepted, self.handshake = accepted, handshake
+        self.accepted = accepted
+        self.handshake = handshake
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Authorize the peer and hand the connection over."""
@@ -126,9 +127,13 @@ class InboundConnection(ServedConnection):
         except UnknownPeer:
             self.abort()
             return
-        self.peer, is_rpc = self.proof.node, self.proof.protocol == ALPN_RPC
-        if (barred := self._listener.rejection_reason(self.proof)) is not None:
-            self._reject(transport, says_why=barred is PeerRejection.REMOVED and is_rpc and not self.proof.is_offered)
+
+        self.peer = self.proof.node
+        is_rpc = self.proof.protocol == ALPN_RPC
+        rejection = self._listener.rejection_reason(self.proof)
+        if rejection is not None:
+            says_why = rejection is PeerRejection.REMOVED and is_rpc and not self.proof.is_offered
+            self._reject(transport, says_why=says_why)
         elif self.proof.is_offered:
             self._listener.forget(self)
             self._listener.on_offer(transport, self.proof)
@@ -161,8 +166,12 @@ class PeerListener:
         """Create an unbound listener. `on_peer` is told of every client, and `on_offer` takes offered connections."""
         self.listener: socket.socket | None = None
         """The listening socket, which the owner binds and sets once."""
-        self._credentials, self._budget = credentials, budget
-        self.handlers, self.scope, self.on_peer, self.on_offer = handlers, scope, on_peer, on_offer
+        self._credentials = credentials
+        self._budget = budget
+        self.handlers = handlers
+        self.scope = scope
+        self.on_peer = on_peer
+        self.on_offer = on_offer
         self._handshakes = HandshakeLimiter(budget.strangers.limit)
         self._handshaking: dict[Handshake, InboundConnection] = {}
         self._acceptor: Acceptor | None = None
@@ -253,28 +262,33 @@ class PeerListener:
             grant.release()
 
     def _on_accepted(self, accepted: socket.socket, source: tuple[str, int]) -> None:
-        now, host = asyncio.get_running_loop().time(), source[0].removeprefix(IPV4_MAPPED)
+        now = asyncio.get_running_loop().time()
+        host = source[0].removeprefix(IPV4_MAPPED)
         is_member = host in self.member_hosts or host in self._authenticated_hosts
-        account = self._budget.peers if is_member else self._budget.strangers
-        verdict = self._handshakes.begin(host, is_member, now, has_descriptor=account.used < account.limit)
-        if verdict.evicted is not None:
-            self._evict(verdict.evicted)
-        if verdict.begun is None:
+        quota = self._budget.peers if is_member else self._budget.strangers
+
+        admission = self._handshakes.begin(host, is_member, now, has_descriptor=quota.used < quota.limit)
+        if admission.evicted is not None:
+            self._evict(admission.evicted)
+        if admission.begun is None:
             self._refuse(accepted)
             if is_member:
-                account.record_refusal(now)
+                quota.record_refusal(now)
             else:
                 self._log("too_many_unauthenticated_connections", source=host, refused=self.counters.over_limit)
             return
-        grant = account.reserve(1, now)
-        if grant is None:
-            self._handshakes.end(verdict.begun)
+
+        reservation = quota.reserve(1, now)
+        if reservation is None:
+            self._handshakes.end(admission.begun)
             self._refuse(accepted)
             return
-        connection = InboundConnection(self, accepted, verdict.begun)
-        self.connections[connection] = grant
-        self._handshaking[verdict.begun] = connection
-        self.scope.spawn(self._authenticate(connection)).add_done_callback(partial(self._ended, connection))
+
+        connection = InboundConnection(self, accepted, admission.begun)
+        self.connections[connection] = reservation
+        self._handshaking[admission.begun] = connection
+        authentication = self.scope.spawn(self._authenticate(connection))
+        authentication.add_done_callback(partial(self._ended, connection))
 
     def _evict(self, handshake: Handshake) -> None:
         """Evict a handshake by shutting down its socket. Its task then closes the connection."""
@@ -320,6 +334,8 @@ class PeerListener:
             )
         else:
             self.counters.accepted += 1
+
+            # From now on the host counts as a member's. The oldest such host is forgotten first.
             if not handshake.is_member:
                 self._authenticated_hosts[handshake.host] = None
             if len(self._authenticated_hosts) > AUTHENTICATED_HOSTS_MAX:
@@ -327,7 +343,8 @@ class PeerListener:
 
     async def _take_over(self, connection: InboundConnection, *, is_relay: bool) -> None:
         """Run the server side of the mTLS handshake. Raises `OSError` or `UnknownPeer` for non-members."""
-        loop, accepted = asyncio.get_running_loop(), connection.accepted
+        loop = asyncio.get_running_loop()
+        accepted = connection.accepted
         if is_relay:  # it carries users' traffic, which must not decide the size of its buffers
             context = self._credentials.server_context
             tls = TlsTransport(connection, context, is_server=True, shutdown_timeout_s=SHUTDOWN_TIMEOUT_S)

@@ -57,14 +57,20 @@ class ConnectionOffers:
         *,
         is_rpc: bool,
     ) -> None:
-        self._credentials, self._listener, self._scope, self._resolve = credentials, listener, scope, resolve
+        self._credentials = credentials
+        self._listener = listener
+        self._scope = scope
+        self._resolve = resolve
         self._is_rpc = is_rpc
         self._slots: dict[tuple[NodeId, int], asyncio.Task[None]] = {}
         self._dials = 0
 
     def maintain(self, counts: Mapping[NodeId, int]) -> None:
         """Keep this many connections on offer to each peer from now on. Others stay open, but are not replaced."""
-        slots = {(peer, number) for peer, count in counts.items() for number in range(count)}
+        slots: set[tuple[NodeId, int]] = set()
+        for peer, count in counts.items():
+            slots.update((peer, number) for number in range(count))
+
         for slot in self._slots.keys() - slots:
             self._slots.pop(slot).cancel()
         for slot in slots - self._slots.keys():
@@ -72,7 +78,8 @@ class ConnectionOffers:
 
     async def _keep_offering(self, peer: NodeId, number: int) -> None:
         # The first slot finds out quickly that a peer is back. The others need not also dial it every second.
-        backoff, failures = Backoff(BACKOFF.initial_s, BACKOFF.max_s * (1 + number)), 0
+        backoff = Backoff(BACKOFF.initial_s, BACKOFF.max_s * (1 + number))
+        failures = 0
         while True:
             failures = 0 if await self._offer(peer) else failures + 1
             if failures:
@@ -80,9 +87,11 @@ class ConnectionOffers:
 
     async def _offer(self, peer: NodeId) -> bool:
         """Offer one connection and wait until it is spent. Return False if the peer did not keep it."""
-        address, credentials = self._resolve(peer), self._credentials
+        address = self._resolve(peer)
+        credentials = self._credentials
         if address is None or not address.host:
             return False
+
         connection = _OfferedConnection(self._listener, is_rpc=self._is_rpc)
         context = credentials.context_for((ALPN_RPC if self._is_rpc else ALPN_RELAY) + OFFERED)
         check = credentials.check_rpc_peer if self._is_rpc else credentials.check_peer
@@ -93,6 +102,7 @@ class ConnectionOffers:
             return False
         finally:
             self._dials -= 1
+
         loop = asyncio.get_running_loop()
         connected_at = loop.time()
         await connection.is_spent.wait()

@@ -50,8 +50,10 @@ LIVENESS_BY_KIND = {
 KIND_BY_LIVENESS = {liveness: kind for kind, liveness in LIVENESS_BY_KIND.items()}
 SIGNED = 0x20
 """Flag added to the kind of a message whose last field is a signature."""
+_UNSIGNED_BROADCAST_KINDS = (MessageKind.ALIVE, *LIVENESS_BY_KIND, MessageKind.RECORD)
 BROADCAST_KINDS = frozenset(
-    bytes([kind + flag]) for kind in (MessageKind.ALIVE, *LIVENESS_BY_KIND, MessageKind.RECORD) for flag in (0, SIGNED)
+    [bytes([kind]) for kind in _UNSIGNED_BROADCAST_KINDS]
+    + [bytes([kind + SIGNED]) for kind in _UNSIGNED_BROADCAST_KINDS]
 )
 """Second byte of the encoded messages that are rebroadcast from node to node."""
 DECODE_CACHE_SIZE = 512
@@ -69,7 +71,8 @@ class UnsupportedGossipVersion(GossipError):
 
     def __init__(self, sender: NodeId, version: int) -> None:
         super().__init__(f"node {sender} speaks protocol version {version}")
-        self.sender, self.version = sender, version
+        self.sender = sender
+        self.version = version
 
 
 # Field types and their limits
@@ -162,11 +165,14 @@ def decode_packet(
         raise MalformedPacket("exceeds the maximum size")
     parts = _decode_untyped(payload)
     sender = check_header(parts, cluster, versions)
-    decoded = [
-        _decode_broadcast(part) if type(part) is bytes and part[1:2] in BROADCAST_KINDS else _decode_message(part)
-        for part in parts[3:]
-    ]
-    return messages.Packet(sender, tuple([message for message in decoded if message is not None]))
+
+    known_messages = []
+    for part in parts[3:]:  # after the header's version, cluster and sender
+        is_broadcast = type(part) is bytes and part[1:2] in BROADCAST_KINDS
+        message = _decode_broadcast(part) if is_broadcast else _decode_message(part)
+        if message is not None:
+            known_messages.append(message)
+    return messages.Packet(sender, tuple(known_messages))
 
 
 def check_header(parts: Sequence[object], cluster: str, versions: messages.VersionRange) -> NodeId:
@@ -230,11 +236,15 @@ def _decode_message(packed: object) -> messages.Message | None:
     if decoder is None:
         _decode_untyped(packed)
         return None
+
     try:
         kind, *fields = decoder.decode(packed)
     except (MsgspecError, UnicodeDecodeError) as error:
         raise MalformedPacket("a message whose fields do not match its kind") from error
-    kind, signature = (kind - SIGNED, fields.pop()) if kind > SIGNED else (kind, b"")
+    signature = b""
+    if kind > SIGNED:
+        kind -= SIGNED
+        signature = fields.pop()
     return _from_fields(kind, fields, signature)
 
 
@@ -253,7 +263,8 @@ def _from_fields(kind: MessageKind, fields: list[Any], signature: bytes) -> mess
             return messages.PingRequest(sequence, target, _parse_address(host, port))
         case MessageKind.ALIVE:
             node_id, name, host, port, generation, incarnation, *versions = fields
-            address, version_range = _parse_address(host, port), messages.VersionRange(*versions)
+            address = _parse_address(host, port)
+            version_range = messages.VersionRange(*versions)
             return messages.Member(node_id, name, address, generation, incarnation, version_range, signature=signature)
         case MessageKind.RECORD:
             node_id, generation, version, key, value = fields
@@ -272,8 +283,10 @@ COMPRESSED = b"\xc1"
 """Prefix of a compressed exchange: the only byte that msgpack never uses."""
 COMPRESSION_LEVEL = 1
 """The fastest level. The next ones save 5 % more and take twice as long."""
-COMPRESSED_SIZE_BYTES_MIN, COMPRESSED_SIZE_BYTES_MAX = 1 << 10, 1 << 20
-"""Smaller bodies are not worth compressing; larger ones would block the agent for over 50 ms."""
+COMPRESSED_SIZE_BYTES_MIN = 1 << 10
+"""Smaller bodies are not worth compressing."""
+COMPRESSED_SIZE_BYTES_MAX = 1 << 20
+"""Compressing larger bodies would block the agent for over 50 ms."""
 
 LIVENESS_CODES = (Liveness.ALIVE, Liveness.SUSPECT, Liveness.DEAD, Liveness.LEFT)
 SPANS_MAX = 4
@@ -363,12 +376,15 @@ def decode_exchange(
     """
     if len(payload) > settings.EXCHANGE_SIZE_BYTES_MAX:
         raise MalformedPacket("exceeds the maximum size")
+
     body = _decompress(payload) if payload[:1] == COMPRESSED else payload
     try:
         parts = _EXCHANGE.decode(body)
     except (MsgspecError, UnicodeDecodeError) as error:
+        # Another cluster or version is the more useful error, if that is the cause.
         check_header(_decode_untyped(body), cluster, versions)
         raise MalformedPacket(f"not an exchange: {error}") from error
+
     sender = check_header(parts, cluster, versions)
     _, _, _, wants_answer, members, digests, deltas, truncated = parts
     return messages.ExchangeState(
@@ -393,7 +409,8 @@ def _decompress(payload: bytes) -> bytes:
 
 
 def _member_row(claim: messages.MemberClaim) -> list[Any]:
-    member, age_s = claim.member, round(claim.age_s, 1)
+    member = claim.member
+    age_s = round(claim.age_s, 1)
     located = [member.node_id, member.name, *member.address, LIVENESS_CODES.index(member.liveness)]
     row = [*located, member.generation, member.incarnation, age_s, *member.versions]
     return [*row, member.signature] if member.signature else row
@@ -401,7 +418,8 @@ def _member_row(claim: messages.MemberClaim) -> list[Any]:
 
 def _claim(row: MemberRow) -> messages.MemberClaim:
     located = NodeId(row.node_id), row.name, _parse_address(row.host, row.port)
-    versions, liveness = messages.VersionRange(row.lowest, row.highest), LIVENESS_CODES[row.liveness]
+    versions = messages.VersionRange(row.lowest, row.highest)
+    liveness = LIVENESS_CODES[row.liveness]
     member = messages.Member(*located, row.generation, row.incarnation, versions, liveness, row.signature)
     return messages.MemberClaim(member, row.age_s)
 

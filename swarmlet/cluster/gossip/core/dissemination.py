@@ -120,7 +120,8 @@ class Broadcaster(GossipComponent):
 
     def __init__(self, shared: SharedGossipState) -> None:
         super().__init__(shared)
-        self._version, self._prefix = self._local.versions.lowest, b""
+        self._version = self._local.versions.lowest
+        self._prefix = b""
         self._set_protocol_version(self._version)
         self._sent_at = self._gossip_at = -inf
         self._urgent = False
@@ -145,7 +146,8 @@ class Broadcaster(GossipComponent):
 
     def queue_broadcast(self, subject: Subject, message: Message) -> bool:
         """Queue a message for broadcast to all nodes. Return False if it is too large for a datagram."""
-        item, queue = encode_message(message), self._record_queue if isinstance(message, Record) else self._member_queue
+        item = encode_message(message)
+        queue = self._record_queue if isinstance(message, Record) else self._member_queue
         if len(item) > self._capacity_bytes - VERDICT_BYTES_MAX:
             queue.drop(subject)
             return False
@@ -171,15 +173,18 @@ class Broadcaster(GossipComponent):
 
     def on_time(self, now: float) -> None:
         """Send queued broadcasts to a few random peers if a gossip round is due."""
-        if not self.has_pending_broadcasts or not (now >= self._gossip_at or (self._urgent and now >= self._urgent_at)):
+        is_due = now >= self._gossip_at or (self._urgent and now >= self._urgent_at)
+        if not self.has_pending_broadcasts or not is_due:
             return
         for target in self._targets(now):
             if not self.has_pending_broadcasts:
                 break
             self.send(target.address, target.node_id, ())
+
         self._urgent = False
         self._urgent_at = now + self._settings.gossip_urgent_gap_s
-        self._sent_at, self._gossip_at = now, now + self._interval_s()
+        self._sent_at = now
+        self._gossip_at = now + self._interval_s()
         self._dropped_before = self.dropped
 
     def _interval_s(self) -> float:
@@ -201,14 +206,19 @@ class Broadcaster(GossipComponent):
         version = self._members.common_protocol_version(self._local.versions)
         if version != self._version:
             self._set_protocol_version(version)
+
         parts = [encode_message(message) for message in messages]
         entry = self._members.get(receiver) if receiver is not None else None
         if self._settings.buddy_system and entry is not None and entry.liveness is not Liveness.ALIVE:
             parts.append(encode_message(LivenessVerdict.for_member(entry.member, self._local.node_id)))
+
+        # Fill the remaining space with broadcasts, those about members first.
         budget = self._capacity_bytes - sum(map(len, parts))
         limit = transmit_limit(self._settings.retransmit_mult, self._members.node_count)
-        of_members = self._member_queue.take_for_datagram(budget, limit)
-        parts += of_members + self._record_queue.take_for_datagram(budget - sum(map(len, of_members)), limit)
+        member_broadcasts = self._member_queue.take_for_datagram(budget, limit)
+        budget -= sum(map(len, member_broadcasts))
+        record_broadcasts = self._record_queue.take_for_datagram(budget, limit)
+        parts += member_broadcasts + record_broadcasts
         self._effects.append(SendDatagram(address, encode_packet(self._prefix, parts), receiver))
 
     def _set_protocol_version(self, version: int) -> None:

@@ -62,8 +62,9 @@ def trim_deltas_to_budget(deltas: Iterable[NodeDelta], budget_bytes: int) -> tup
             if share.count < len(share.delta.entries):
                 unfinished.append(share)
         growing = unfinished
-    taken = tuple(share.result() for share in shares if share.count or not share.cut)
-    return taken, any(share.cut for share in shares)
+
+    trimmed_deltas = tuple(share.result() for share in shares if share.count or not share.cut)
+    return trimmed_deltas, any(share.cut for share in shares)
 
 
 class _DeltaAllocation(Struct):
@@ -115,7 +116,10 @@ class StateExchanger(GossipComponent):
         now: float,
     ) -> None:
         super().__init__(shared)
-        self._verdicts, self._records, self._record_news, self._decoder = verdicts, records, record_news, decoder
+        self._verdicts = verdicts
+        self._records = records
+        self._record_news = record_news
+        self._decoder = decoder
         self._shared = shared
         self._scheduled: dict[NodeId, Address] = {}
         self._peer_ahead: tuple[NodeId, Address] | None = None
@@ -153,11 +157,12 @@ class StateExchanger(GossipComponent):
             if self._peer_ahead:
                 self.schedule_exchange(*self._choose_partner(*self._peer_ahead))
                 self._peer_ahead = None
-            self._next_triggered_at = (
-                now + self._members.interval_scale_factor * self._pace.multiplier * self._settings.exchange_gap_s
-            )
+            gap_s = self._members.interval_scale_factor * self._pace.multiplier * self._settings.exchange_gap_s
+            self._next_triggered_at = now + gap_s
             for node_id in list(self._scheduled)[:TRIGGERED_BATCH_MAX]:
                 self.start_exchange(self._scheduled.pop(node_id), now, node_id)
+
+        # The periodic exchange goes to a random peer.
         if now >= self._next_at and self._members.live:
             self._next_at = now + self._interval_s()
             for peer in self._members.random_live_peers(1):
@@ -174,7 +179,8 @@ class StateExchanger(GossipComponent):
             return node_id, address
         partner = self._members.get(self._partners.popleft()) if len(self._partners) == PARTNERS else None
         if partner is not None and partner.liveness in LIVE:
-            node_id, address = partner.node_id, partner.address
+            node_id = partner.node_id
+            address = partner.address
         self._partners.append(node_id)
         return node_id, address
 
@@ -193,16 +199,18 @@ class StateExchanger(GossipComponent):
 
     def on_request(self, payload: bytes, sender: NodeId | None, now: float) -> None:
         """Merge the state in a peer's request and emit the response."""
-        state, reply = self._decoded(payload, sender), b""
+        state = self._decoded(payload, sender)
+        reply = b""
         if state is not None:
             self._merge(state, now)
             if state.wants_response:
-                lacking, (deltas, cut) = (
-                    self._digests_to_request(state.digests),
-                    self._deltas(state.digests, whole_state=True),
+                wanted_digests = self._digests_to_request(state.digests)
+                deltas, is_truncated = self._deltas(state.digests, whole_state=True)
+                claims = self._claims(now)
+                response = ExchangeState(
+                    self._local.node_id, False, claims, wanted_digests, deltas, truncated=is_truncated
                 )
-                answer = ExchangeState(self._local.node_id, False, self._claims(now), lacking, deltas, truncated=cut)
-                reply = self._encoded(answer)
+                reply = self._encoded(response)
         self._effects.append(ExchangeReply(reply))
 
     def on_response(self, payload: bytes, sender: NodeId | None, now: float) -> None:
@@ -211,18 +219,20 @@ class StateExchanger(GossipComponent):
         if state is None:
             return
         self._merge(state, now)
+
         peer = self._members.get(state.sender)
         if peer is None:
             return
-        deltas, cut = self._deltas(state.digests, whole_state=False)
+        deltas, is_truncated = self._deltas(state.digests, whole_state=False)
         if deltas:
             self._emit(peer.address, ExchangeState(self._local.node_id, False, deltas=deltas), peer.node_id)
-        if state.truncated or cut:
+        if state.truncated or is_truncated:
             self.schedule_exchange(peer.node_id, peer.address)
 
     def supersede_stale_own_records(self, generation: int, version: int, now: float) -> None:
         """Raise this node's generation if a peer holds newer records of it, left by an earlier run."""
-        own, local_generation = self._records.own, self._local.member.generation
+        own = self._records.own
+        local_generation = self._local.member.generation
         same_start = generation == local_generation == own.generation
         if generation > local_generation or (same_start and version > own.version):
             self._local.raise_incarnation_above(max(generation, local_generation + 1), 0)
@@ -244,14 +254,18 @@ class StateExchanger(GossipComponent):
         if state is not None and state.sender == self._local.node_id:
             self._counters.own_echoes += 1
             return None
+
         signers = self._local.signers
         if state is None or signers is None:
             return state
         screening = UnauthorizedGossipFilter(self._shared, signers, self._records, state.sender)
         state = screening.filter_exchange(state)
+
+        # Ask for what the sender could not prove: a voter, or else one of the records' owners.
         if owners := screening.unverified.incomplete:
             voters = [entry for entry in self._members.live if signers.is_voter(entry.node_id)]
-            for peer in self._members.sample(voters or [e for e in self._members.live if e.node_id in owners], 1):
+            sources = voters or [entry for entry in self._members.live if entry.node_id in owners]
+            for peer in self._members.sample(sources, 1):
                 self.schedule_exchange(peer.node_id, peer.address)
         return state
 
@@ -262,27 +276,36 @@ class StateExchanger(GossipComponent):
         # A joining node learns the whole cluster here, which is not worth rebroadcasting.
         unknown_count = sum(claim.member.node_id not in self._members.view for claim in state.members)
         rebroadcast = unknown_count <= len(self._members.view)
-        accused = [claim for claim in state.members if self._verdicts.merge(claim, state.sender, rebroadcast, now)]
+        accused = []
+        for claim in state.members:
+            if self._verdicts.merge(claim, state.sender, rebroadcast, now):
+                accused.append(claim)
         for claim in self._rng.sample(accused, min(FORWARDED_MAX, len(accused))):
             self._verdicts.notify_accused(claim, state.sender)
+
         for delta in state.deltas:
             if delta.node_id == self._local.node_id:
-                self.supersede_stale_own_records(
-                    delta.generation, max((last for _, last in delta.spans), default=0), now
-                )
+                last_version = max((last for _, last in delta.spans), default=0)
+                self.supersede_stale_own_records(delta.generation, last_version, now)
             else:
                 self._record_news.merge(delta, state.sender, now)
 
     def _deltas(self, digests: tuple[DigestEntry, ...], whole_state: bool) -> tuple[tuple[NodeDelta, ...], bool]:
         """Return the deltas that the sender of the digests lacks. With `whole_state`, it lacks all unlisted nodes."""
-        theirs = {entry.node_id: entry for entry in digests}
-        nodes = sorted(theirs.keys() | set(self._records.nodes())) if whole_state else sorted(theirs)
+        peer_digests = {entry.node_id: entry for entry in digests}
+        node_ids = set(peer_digests)
+        if whole_state:
+            node_ids.update(self._records.nodes())
+        nodes = sorted(node_ids)
         # Shuffle so that the same nodes are not always delayed when the budget is exceeded.
         self._rng.shuffle(nodes)
-        deltas = [self._records.get_copy(node_id).delta_for(theirs.get(node_id)) for node_id in nodes]
-        return trim_deltas_to_budget(
-            [delta for delta in deltas if delta is not None], self._settings.deltas_size_bytes_max
-        )
+
+        deltas = []
+        for node_id in nodes:
+            delta = self._records.get_copy(node_id).delta_for(peer_digests.get(node_id))
+            if delta is not None:
+                deltas.append(delta)
+        return trim_deltas_to_budget(deltas, self._settings.deltas_size_bytes_max)
 
     def _digests_to_request(self, digests: tuple[DigestEntry, ...]) -> tuple[DigestEntry, ...]:
         """Return our digests of the nodes for which the sender has writes that we lack."""
@@ -315,7 +338,8 @@ class DigestComparer(GossipComponent):
 
     def __init__(self, shared: SharedGossipState, records: RecordStore, exchanger: StateExchanger) -> None:
         super().__init__(shared)
-        self._records, self._exchanger = records, exchanger
+        self._records = records
+        self._exchanger = exchanger
         self._differences: dict[NodeId, DigestMismatch] = {}
 
     def sample(self) -> Digest:
@@ -330,6 +354,7 @@ class DigestComparer(GossipComponent):
             if entry.node_id == self._records.own.node_id:
                 self._exchanger.supersede_stale_own_records(entry.generation, entry.top, now)
                 continue
+
             copy = self._records.get_copy(entry.node_id)
             if self._local.signers:
                 copy.overfull = False  # not an excuse here: a worker may have filled it with old writes
@@ -340,11 +365,9 @@ class DigestComparer(GossipComponent):
                 copy.has_diverged = True
                 if self._local.signers and (owner := self._members.get(sender)):
                     self._exchanger.schedule_exchange(sender, owner.address)
-            if (
-                copy.is_behind(entry)
-                and entry.node_id not in self._differences
-                and len(self._differences) < WATCHED_MAX
-            ):
+
+            is_new_mismatch = copy.is_behind(entry) and entry.node_id not in self._differences
+            if is_new_mismatch and len(self._differences) < WATCHED_MAX:
                 due_at = now + self._members.interval_scale_factor * self._settings.digest_patience_s
                 self._differences[entry.node_id] = DigestMismatch(entry, sender, due_at)
 

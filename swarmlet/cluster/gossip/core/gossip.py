@@ -178,7 +178,8 @@ class Gossip(GossipComponent):
             self._verdicts.announce(now)
 
     def _evict_removed_nodes(self, now: float) -> None:
-        signers, local = self._local.signers, self._local.member
+        signers = self._local.signers
+        local = self._local.member
         if signers is None:
             return
         for entry in self._members.entries():
@@ -196,6 +197,7 @@ class Gossip(GossipComponent):
         if packet.sender == self._local.node_id:
             self.counters.own_echoes += 1
             return
+
         self._note_sender(packet.sender, source, now)
         if signers := self._local.signers:
             screening = UnauthorizedGossipFilter(self._shared, signers, self.records, packet.sender)

@@ -47,7 +47,9 @@ class LivenessTracker(GossipComponent):
         now: float,
     ) -> None:
         super().__init__(shared)
-        self._broadcaster, self._record_news, self._decoder = broadcaster, record_news, decoder
+        self._broadcaster = broadcaster
+        self._record_news = record_news
+        self._decoder = decoder
         self._conflicts = ConflictDetector(shared)
         self._isolation = IsolationDetector(self._settings, now)
         self._suspicions: dict[NodeId, Suspicion] = {}
@@ -88,6 +90,7 @@ class LivenessTracker(GossipComponent):
             if alive.precedence > local.precedence and self._conflicts.check_duplicate_node(local, alive, now):
                 self._refute(alive, now)
             return None
+
         if not self._decoder.is_compatible(alive):
             return None
         entry = self._members.get(alive.node_id)
@@ -95,6 +98,7 @@ class LivenessTracker(GossipComponent):
             if self._add(alive, now) is not None and passed_on:
                 self._broadcast(alive)
             return None
+
         before = entry.member
         if alive.precedence <= before.precedence:
             return None
@@ -111,6 +115,7 @@ class LivenessTracker(GossipComponent):
         if verdict.node_id == self._local.node_id:
             self._refute(verdict, now)
             return None
+
         entry = self._members.get(verdict.node_id)
         if entry is None:
             return None
@@ -119,11 +124,13 @@ class LivenessTracker(GossipComponent):
             return None
         if verdict.precedence <= entry.member.precedence:
             return None
+
         is_evidently_alive = entry.liveness is Liveness.ALIVE and now - entry.heard_at < self._settings.evidence_s
         if verdict.liveness is Liveness.DEAD and is_evidently_alive:
             # Tell the node directly, so that it can refute. The weakened verdict is not the one that was signed.
             self._broadcaster.send(entry.address, entry.node_id, [verdict])
             verdict = replace(verdict, liveness=Liveness.SUSPECT, signature=b"")
+
         if verdict.liveness is Liveness.SUSPECT:
             self._suspect(entry, verdict, now)
             return LivenessTransition.SUSPECTED
@@ -177,7 +184,8 @@ class LivenessTracker(GossipComponent):
         self._change(entry, replace(entry.member, liveness=Liveness.DEAD), now)
 
     def _own_verdict(self, entry: MemberEntry, liveness: Liveness) -> LivenessVerdict:
-        verdict, signers = LivenessVerdict.for_member(entry.member, self._local.node_id, liveness), self._local.signers
+        verdict = LivenessVerdict.for_member(entry.member, self._local.node_id, liveness)
+        signers = self._local.signers
         return sign_message(verdict, signers) if signers and signers.is_voter(self._local.node_id) else verdict
 
     def _notify_voters(self, verdict: LivenessVerdict) -> None:
@@ -202,7 +210,9 @@ class LivenessTracker(GossipComponent):
         if isolated_until > now:
             self._due_at = max(self.deadline(), isolated_until)
             return
-        for node_id in [node_id for node_id, s in self._suspicions.items() if s.deadline <= now]:
+
+        expired = [node_id for node_id, suspicion in self._suspicions.items() if suspicion.deadline <= now]
+        for node_id in expired:
             entry = self._members.get(node_id)
             assert entry is not None and entry.liveness is Liveness.SUSPECT
             self._counters.failures += 1

@@ -38,7 +38,8 @@ class SeedJoiner(GossipComponent):
         """Replace the seed addresses and reset the backoff."""
         own = self._local.member.address
         self._addresses = tuple(address for address in addresses[:ADDRESSES_MAX] if address != own)
-        self._delay_s, self._next_at = self._settings.join_retry_min_s, -inf
+        self._delay_s = self._settings.join_retry_min_s
+        self._next_at = -inf
 
     def deadline(self) -> float:
         """Return the time of the next join attempt, or infinity if none is needed."""
@@ -51,6 +52,7 @@ class SeedJoiner(GossipComponent):
             return
         if not self._addresses or now < self._next_at:
             return
+
         for address in self._rng.sample(self._addresses, min(SEEDS_PER_ATTEMPT, len(self._addresses))):
             self._exchanger.start_exchange(address, now)
         self._next_at = now + self._delay_s * self._rng.uniform(1 - JITTER, 1 + JITTER)
@@ -73,7 +75,9 @@ class DeadMemberReaper(GossipComponent):
         now: float,
     ) -> None:
         super().__init__(shared)
-        self._records, self._record_news, self._broadcaster = records, record_news, broadcaster
+        self._records = records
+        self._record_news = record_news
+        self._broadcaster = broadcaster
         self._reclaim_at = now
         self._sweep_at = now + self._settings.sweep_interval_s
         self._non_members: set[NodeId] = set()
@@ -103,6 +107,8 @@ class DeadMemberReaper(GossipComponent):
             if now - entry.changed_at >= self._settings.retention_s(entry.liveness):
                 self.forget(entry.node_id)
         self._records.purge_tombstones(now - self._settings.tombstone_retention_s)
+
+        # Forget the records of a node once two sweeps in a row have found it to be no member.
         non_members = {node_id for node_id in self._records.nodes() if self._members.get(node_id) is None}
         for node_id in sorted(non_members & self._non_members):
             self._record_news.forget(node_id)

@@ -26,7 +26,8 @@ class RecordStore:
     ) -> None:
         self.own = NodeRecordsReplica(local, generation)
         self._copies: dict[NodeId, NodeRecordsReplica] = {local: self.own}
-        self._counters, self._signers = counters, signers
+        self._counters = counters
+        self._signers = signers
 
     def nodes(self) -> list[NodeId]:
         """Return the IDs of the nodes whose records are stored."""
@@ -80,8 +81,9 @@ class RecordStore:
             key_size_bytes = 0
         if not 1 <= key_size_bytes <= settings.RECORD_KEY_BYTES_MAX:
             raise RecordRefused(key, f"its key must have 1 to {settings.RECORD_KEY_BYTES_MAX} bytes")
-        if len(value) > (allowed := settings.RECORD_VALUE_BYTES_MAX):
-            raise RecordRefused(key, f"it has {len(value)} bytes, at most {allowed} are allowed")
+        allowed_bytes = settings.RECORD_VALUE_BYTES_MAX
+        if len(value) > allowed_bytes:
+            raise RecordRefused(key, f"it has {len(value)} bytes, at most {allowed_bytes} are allowed")
         if not self.own.has_capacity(key, value):
             limit = f"{settings.RECORDS_MAX} records or {settings.RECORDS_BYTES_MAX} bytes"
             raise RecordRefused(key, f"this node's records would exceed {limit}")
@@ -90,7 +92,8 @@ class RecordStore:
 
     def apply_write(self, record: Record, from_owner: bool, now: float) -> list[Change] | None:
         """Apply a broadcast write and return the changes, or None if it is a duplicate, outdated or over a limit."""
-        entry, span = record.entry, (record.version, record.version)
+        entry = record.entry
+        span = (record.version, record.version)
         changes, news = self.merge(NodeDelta(record.node_id, record.generation, (span,), (entry,)), from_owner, now)
         return changes if news or changes else None
 
@@ -99,12 +102,14 @@ class RecordStore:
         copy = self._copy_to_write(delta.node_id)
         if copy is None or delta.generation < copy.generation:
             return [], []
+
         changes = [] if delta.generation == copy.generation else copy.begin_generation(delta.generation)
         new_writes: list[Record] = []
         for entry in delta.entries:
             if self._is_new(copy, entry, from_owner):
                 changes += copy.write(entry, now)
                 new_writes.append(entry.to_record(delta.node_id, delta.generation))
+
         if delta.reset:
             # A third party's copy may have gaps, so above its floor an absent key does not prove a deletion.
             known_to = max((last for _, last in delta.spans), default=0) if from_owner else delta.floor
@@ -139,8 +144,10 @@ class RecordStore:
 
     def _is_new(self, copy: NodeRecordsReplica, entry: RecordEntry, from_owner: bool) -> bool:
         known_version = copy.version_of(entry.key)
+        if entry.version <= known_version:
+            return False
         # An unknown key below the floor may be a delayed write whose tombstone is purged. It must stay deleted.
-        if entry.version <= known_version or (known_version == 0 and entry.version <= copy.floor and not from_owner):
+        if known_version == 0 and entry.version <= copy.floor and not from_owner:
             return False
         if entry.value is not None and not copy.has_capacity(entry.key, entry.value):
             self._counters.records_refused += 1
@@ -154,7 +161,8 @@ class RecordPublisher(GossipComponent):
 
     def __init__(self, shared: SharedGossipState, records: RecordStore, broadcaster: Broadcaster) -> None:
         super().__init__(shared)
-        self._records, self._broadcaster = records, broadcaster
+        self._records = records
+        self._broadcaster = broadcaster
 
     def set_local_record(self, key: str, value: bytes, now: float) -> bool:
         """Write and broadcast a record of this node. Return False if it is too large to broadcast."""

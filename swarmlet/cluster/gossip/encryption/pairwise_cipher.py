@@ -28,9 +28,13 @@ from swarmlet.cluster.pki.datagram_security import DatagramDecryptResult, DropRe
 from swarmlet.model.ids import Address, NodeId
 from swarmlet.model.releases.versions import GOSSIP_ENCRYPTION_VERSION
 
-DATA, RESET = bytes([GOSSIP_ENCRYPTION_VERSION, 0]), bytes([GOSSIP_ENCRYPTION_VERSION, 1])
-"""The prefixes of the two kinds of packet. A RESET's body is the ID of a session that its sender does not know."""
-SESSION_ID_BYTES, KEY_BYTES, SENT_BYTES = 8, 32, 4
+DATA = bytes([GOSSIP_ENCRYPTION_VERSION, 0])
+"""The prefix of a packet with an encrypted payload."""
+RESET = bytes([GOSSIP_ENCRYPTION_VERSION, 1])
+"""The prefix of a packet whose body is the ID of a session that its sender does not know."""
+SESSION_ID_BYTES = 8
+KEY_BYTES = 32
+SENT_BYTES = 4
 HEADER = struct.Struct(f"!{len(DATA)}s{SESSION_ID_BYTES}sI")
 OVERHEAD_BYTES = HEADER.size + SENT_BYTES + datagram_security.TAG_SIZE_BYTES
 RENEWAL_GRACE_S = 3600.0
@@ -97,7 +101,8 @@ class PairwiseCipher:
         # Session IDs are visible on the wire, and a peer must not replace another peer's session.
         if keys.session_id in self._sessions or not self.signers.name_of(peer):
             return []
-        route, session = self._route(address), EncryptionSession(peer, keys, now, address)
+        route = self._route(address)
+        session = EncryptionSession(peer, keys, now, address)
         self._begin(session)
         route.session_id = keys.session_id
         return [_encrypt(session, payload, now) for _, payload in _recent_payloads(route, now)]
@@ -121,7 +126,8 @@ class PairwiseCipher:
     def encrypt(self, payload: bytes, address: Address, now: float) -> bytes | None:
         """Return the packet for a payload, or None if the payload must wait for keys."""
         route = self._route(address)
-        route.recent = [*_recent_payloads(route, now)[1 - datagram_security.RESEND_PAYLOADS_MAX :], (now, payload)]
+        earlier_payloads = _recent_payloads(route, now)[1 - datagram_security.RESEND_PAYLOADS_MAX :]
+        route.recent = [*earlier_payloads, (now, payload)]
         session = self._session(route.session_id, now)
         if (
             session is None
@@ -130,6 +136,8 @@ class PairwiseCipher:
         ):
             self.on_keys_needed(address)
             return None
+
+        # An old session still serves while its successor is fetched.
         if now - session.began_at >= datagram_security.SESSION_S:
             self.on_keys_needed(address)
         session.address = address
@@ -151,9 +159,8 @@ class PairwiseCipher:
             return self._on_data(packet, source, now)
         if packet.startswith(RESET):
             return self._on_reset(packet.removeprefix(RESET), now)
-        return DatagramDecryptResult(
-            refusal=DropReason.MALFORMED if DATA.startswith(packet[:1]) else DropReason.FOREIGN_VERSION
-        )
+        has_own_version = DATA.startswith(packet[:1])
+        return DatagramDecryptResult(refusal=DropReason.MALFORMED if has_own_version else DropReason.FOREIGN_VERSION)
 
     def _on_data(self, packet: bytes, source: Address, now: float) -> DatagramDecryptResult:
         _, session_id, counter = HEADER.unpack_from(packet)
@@ -161,22 +168,29 @@ class PairwiseCipher:
         session = self._session(session_id, now)
         if session is None:
             return unproven
-        if not self.signers.name_of(peer := session.peer):
+        peer = session.peer
+        if not self.signers.name_of(peer):
             return DatagramDecryptResult(refusal=DropReason.REMOVED) if self.signers.is_removed(peer) else unproven
-        header, ciphertext = packet[: HEADER.size], packet[HEADER.size :]
+
+        header = packet[: HEADER.size]
+        ciphertext = packet[HEADER.size :]
         try:
             plaintext = AESGCM(session.keys.receiving).decrypt(
                 counter.to_bytes(datagram_security.NONCE_SIZE_BYTES), ciphertext, header
             )
         except InvalidTag:
             return DatagramDecryptResult(refusal=DropReason.FOREIGN)
+
+        # An authentic packet may still be a replay, or have been held back.
         if not session.window.accept_if_new(counter):
             return DatagramDecryptResult(refusal=DropReason.REPLAYED)
         sent_at = session.began_at + int.from_bytes(plaintext[:SENT_BYTES]) / 1000
         if abs(now - sent_at) > datagram_security.DATAGRAM_AGE_MAX_S:
             return unproven
+
         # A source address can be forged, so it never displaces another peer's session.
-        current = self._sessions.get((route := self._route(source)).session_id)
+        route = self._route(source)
+        current = self._sessions.get(route.session_id)
         if current is None or (current.peer == peer and current.began_at < session.began_at):
             route.session_id = session_id
         return DatagramDecryptResult(payload=plaintext[SENT_BYTES:], sender=peer)

@@ -35,8 +35,10 @@ from swarmlet.model.ids import NodeId, new_node_id
 from swarmlet.model.observed import Address
 from swarmlet.model.releases.versions import DATA_DIRECTORY_FORMAT
 
-IDENTITY_FILE, PEERS_FILE = "identity.json", "peers.json"
-ADDRESS_FILE, PUBLIC_ADDRESS_FILE = "address.json", "public-address.json"
+IDENTITY_FILE = "identity.json"
+PEERS_FILE = "peers.json"
+ADDRESS_FILE = "address.json"
+PUBLIC_ADDRESS_FILE = "public-address.json"
 GENERATION_FILE = "generation.json"
 PEERS_MAX = 10_000
 """Maximum number of saved peers. Only a few of them need to respond at the next start."""
@@ -61,9 +63,11 @@ def read_identity(path: Path) -> Identity | None:
     content = read_json_object(file)
     if content is None:
         return None
+
     format_version = content.get("format")
     if isinstance(format_version, int) and format_version != DATA_DIRECTORY_FORMAT:
         raise UnsupportedDirectoryFormat(path, format_version, DATA_DIRECTORY_FORMAT)
+
     fields = [content.get(name) for name in ("node_id", "name", "cluster")]
     if format_version != DATA_DIRECTORY_FORMAT or not all(isinstance(field, str) and field for field in fields):
         raise DirectoryDamaged(file, f"it is not an identity file of format {DATA_DIRECTORY_FORMAT}")

@@ -117,13 +117,17 @@ class LogDatabase:
             (check_result,) = self._connection.execute("PRAGMA quick_check(1)").fetchone()
             if check_result != "ok":
                 raise DamagedLog(self._path, "the database", f"is damaged ({' '.join(str(check_result).split())})")
+
+            # The database and the marker file beside it each record how far the log had come.
             stored = self._read_single_row("progress", "the progress record", decode_progress)
             marked = self.mark.read()
             if stored is None and marked is not None:
                 raise DamagedLog(self._path, "the database", f"has lost all {marked.writes} writes it had acknowledged")
+
             hard_state = self._read_single_row("hard_state", "the term and vote record", records.decode_hard_state)
             snapshot = self._snapshot()
             entries = self._entries(snapshot)
+
             loaded = _advance_progress(LogProgress(), Persist(0, hard_state, None, entries, snapshot, None))
             stored = stored or LogProgress()
             self._check_complete(loaded, stored)
@@ -159,6 +163,7 @@ class LogDatabase:
                 "log_tail_lost", file=str(self._path), acknowledged=lost.last_index, found=found.last_index,
                 writes_lost=reported.writes - stored.writes,
             )  # fmt: skip
+
         self.lost_tail = lost
         self.lineage = reported.lineage
         # Within one term, the state with a vote is the later one.
@@ -191,7 +196,8 @@ class LogDatabase:
             return None
         last_index, last_term, membership, size_bytes = header
         data = combine_chunks(self._pieces(last_index))
-        self._snapshot_index, self._has_unused_pieces = last_index, True
+        self._snapshot_index = last_index
+        self._has_unused_pieces = True
         if len(data) != size_bytes:
             raise DamagedLog(self._path, "the snapshot", f"has {len(data)} bytes of {size_bytes}")
         return Snapshot(last_index, last_term, membership, data)
@@ -199,9 +205,12 @@ class LogDatabase:
     def _pieces(self, last_index: int) -> Iterator[bytes]:
         query = "SELECT position, record, checksum FROM snapshot_piece WHERE position BETWEEN ? AND ? ORDER BY position"
         first, last = _piece_positions(last_index)
-        for key, record, stored in self._connection.execute(query, (first, last)):
+        for key, record, stored_checksum in self._connection.execute(query, (first, last)):
             position = key - first
-            if not isinstance(record, bytes) or records.snapshot_chunk_checksum(record, last_index, position) != stored:
+            if (
+                not isinstance(record, bytes)
+                or records.snapshot_chunk_checksum(record, last_index, position) != stored_checksum
+            ):
                 raise DamagedLog(self._path, f"chunk {position} of the snapshot", "is damaged")
             yield record
 
@@ -215,18 +224,19 @@ class LogDatabase:
         They only save lagging peers a snapshot transfer, so corrupt ones are simply dropped.
         """
         run: list[Entry] = []
-        damaged = 0
+        last_damaged_index = 0
         for position, entry in self._rows(1, last_index):
             if entry is None or (run and run[-1].index + 1 != position):
                 run.clear()
-                damaged = position
+                last_damaged_index = position
             if entry is not None:
                 run.append(entry)
         if run and run[-1].index != last_index:
             run.clear()
-            damaged = last_index
-        if damaged:
-            log.warning("log_head_truncated", file=str(self._path), last_removed=damaged)
+            last_damaged_index = last_index
+
+        if last_damaged_index:
+            log.warning("log_head_truncated", file=str(self._path), last_removed=last_damaged_index)
             first_kept = run[0].index if run else last_index + 1
             self._connection.execute("DELETE FROM log WHERE position < ?", (first_kept,))
         return run
@@ -234,18 +244,21 @@ class LogDatabase:
     def _entries_after(self, last_index: int) -> list[Entry]:
         """Return the entries after the snapshot. Truncate a corrupt tail; raise on any other corruption."""
         entries: list[Entry] = []
-        damaged: int | None = None
+        first_damaged: int | None = None
         for position, entry in self._rows(last_index + 1, INDEX_MAX):
             expected = last_index + len(entries) + 1
-            if damaged is None and (entry is None or position != expected):
-                damaged = expected
-            if damaged is None and entry is not None:
+            if first_damaged is None and (entry is None or position != expected):
+                first_damaged = expected
+            if first_damaged is None and entry is not None:
                 entries.append(entry)
             elif entry is not None:
-                raise DamagedLog(self._path, f"log entry {damaged}", f"is damaged or missing, before entry {position}")
-        if damaged is not None:
-            log.warning("log_tail_truncated", file=str(self._path), first_removed=damaged)
-            self._connection.execute("DELETE FROM log WHERE position >= ?", (damaged,))
+                raise DamagedLog(
+                    self._path, f"log entry {first_damaged}", f"is damaged or missing, before entry {position}"
+                )
+
+        if first_damaged is not None:
+            log.warning("log_tail_truncated", file=str(self._path), first_removed=first_damaged)
+            self._connection.execute("DELETE FROM log WHERE position >= ?", (first_damaged,))
         return entries
 
     def _rows(self, first: int, last: int) -> Iterator[tuple[int, Entry | None]]:
@@ -271,6 +284,7 @@ class LogDatabase:
             for persist in batch:
                 self._execute_write(persist)
                 progress = _advance_progress(progress, persist)
+
             lost = self.lost_tail or LostLogTail(0, 0)
             progress = progress._replace(
                 writes=progress.writes + 1, lost_index=lost.last_index, lost_term=lost.term, lineage=self.lineage
@@ -300,7 +314,8 @@ class LogDatabase:
 
     def write_with_lineage(self, persist: Persist, lineage: LogLineage, lost_tail: LostLogTail | None = None) -> None:
         """Apply one write with a new lineage and sync the progress file too. Raises `StorageFailed`."""
-        self.lineage, self.lost_tail = lineage, lost_tail
+        self.lineage = lineage
+        self.lost_tail = lost_tail
         with translate_storage_errors(self._path):
             self.write([persist])
             self.mark.sync()
@@ -316,7 +331,8 @@ class LogDatabase:
         if persist.snapshot is not None:
             self._write_snapshot(persist.snapshot)
         if persist.compact_to is not None:
-            self._compacted_to, self._has_unused_entries = persist.compact_to, True
+            self._compacted_to = persist.compact_to
+            self._has_unused_entries = True
 
     def _write_snapshot(self, snapshot: Snapshot) -> None:
         header = (snapshot.last_index, snapshot.last_term, snapshot.membership, len(snapshot.data))
@@ -325,7 +341,8 @@ class LogDatabase:
             between = "DELETE FROM snapshot_piece WHERE position BETWEEN ? AND ?"
             self._connection.execute(between, _piece_positions(snapshot.last_index))
             self._insert_pieces(snapshot.last_index, 0, iter_chunks(snapshot.data))
-        self._snapshot_index, self._has_unused_pieces = snapshot.last_index, True
+        self._snapshot_index = snapshot.last_index
+        self._has_unused_pieces = True
 
     def _is_staged(self, snapshot: Snapshot) -> bool:
         query = "SELECT count(*), max(position), sum(length(record)) FROM snapshot_piece WHERE position BETWEEN ? AND ?"
@@ -417,7 +434,8 @@ def _stored_progress(path: Path) -> LogProgress | None:
 def _advance_progress(progress: LogProgress, persist: Persist) -> LogProgress:
     _, term, voted_for, snapshot_index, last_index, *_ = progress
     if persist.hard_state is not None:
-        term, voted_for = persist.hard_state.term, persist.hard_state.voted_for
+        term = persist.hard_state.term
+        voted_for = persist.hard_state.voted_for
     if persist.truncate_from is not None:
         last_index = min(last_index, persist.truncate_from - 1)
     if persist.entries:
@@ -451,6 +469,8 @@ def to_storage_error(path: Path, error: Exception, reading: bool = False) -> Sto
     if isinstance(error, MemoryError) and reading:
         # SQLite reports a corrupt length field as MemoryError.
         return DamagedLog(path, "the database", "is damaged (a record of impossible size)")
+
+    # The low byte of an extended result code is the primary code.
     match getattr(error, "sqlite_errorcode", 0) & 0xFF:
         case sqlite3.SQLITE_FULL:
             return StorageFailed(path, DISK_FULL_MESSAGE)

@@ -164,7 +164,9 @@ class Connection:
         heard, self._heard = self._heard, False
         is_waiting = self.has_output or any(not stream.has_ended_remotely for stream in self._streams.values())
         if heard or not is_waiting or self._silent_since is None:
-            self._silent_since, self._pings_sent = now, 0
+            self._silent_since = now
+            self._pings_sent = 0
+
         if now - self._silent_since < PING_AFTER_S:
             return True
         if self._pings_sent >= PINGS_MAX:
@@ -191,6 +193,7 @@ class Connection:
         cost_bytes = len(payload) + frames.FRAME_COST_BYTES if is_first_part else len(payload)
         if not self._read_window.record_received(cost_bytes):
             raise ProtocolViolation("data exceeds the connection's flow control window")
+
         stream = self._on_opened(number, flags) if flags & frames.OPENS else self._find_stream(number)
         if stream is None:
             self._release_window(cost_bytes)
@@ -199,6 +202,8 @@ class Connection:
             raise ProtocolViolation(f"data after the end of stream {number}")
         if not stream.read_window.record_received(cost_bytes):
             raise ProtocolViolation(f"data exceeds the flow control window of stream {number}")
+
+        # A failure's payload and an empty frame reach no reader, so they count as consumed at once.
         stream.has_ended_remotely = bool(flags & (frames.ENDS | frames.FAILS))
         if flags & frames.FAILS or not (payload or flags & frames.ENDS_MESSAGE):
             self.mark_consumed(stream, cost_bytes)
@@ -215,7 +220,10 @@ class Connection:
         if self._remote_stream_count >= self._streams_max:
             self._queue_control(encode(FrameKind.RESET, number, bytes((ResetReason.REFUSED,))))
             return None
-        stream = self._streams[number] = self._new_stream(URGENCIES[flags >> frames.URGENCY_SHIFT & 3], is_ours=False)
+
+        urgency = URGENCIES[flags >> frames.URGENCY_SHIFT & 3]
+        stream = self._new_stream(urgency, is_ours=False)
+        self._streams[number] = stream
         stream.number = number
         self._remote_stream_count += 1
         return stream
@@ -257,10 +265,13 @@ class Connection:
         """Return an open stream, or None if it is closed. Raises `ProtocolViolation` if it never existed."""
         stream = self._streams.get(number)
         if stream is None:
+            # One side numbers its streams with odd numbers, and the other with even ones.
             is_theirs = not (number - self._last_remote_number) % 2
-            if not number or (
-                number > self._last_remote_number if is_theirs else not self._sender.is_stream_known_to_peer(number)
-            ):
+            if is_theirs:
+                was_opened = number <= self._last_remote_number
+            else:
+                was_opened = self._sender.is_stream_known_to_peer(number)
+            if not number or not was_opened:
                 raise ProtocolViolation(f"stream {number} was never opened")
         return stream
 

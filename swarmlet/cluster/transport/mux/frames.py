@@ -117,11 +117,14 @@ def decode_hello(payload: Buffer) -> tuple[int, frozenset[str]]:
     """Return the highest common version and the peer's features. Raises `ProtocolViolation` if there is none."""
     if len(payload) < len(VERSIONS):
         raise ProtocolViolation("a hello without versions")
-    lowest, highest = payload[0], payload[1]
+    lowest = payload[0]
+    highest = payload[1]
     version = min(highest, VERSIONS[1])
     if version < max(lowest, VERSIONS[0]):
         raise ProtocolViolation(f"the peer speaks versions {lowest} to {highest}, not {VERSIONS[0]} to {VERSIONS[1]}")
-    names = bytes(payload[len(VERSIONS) :]).decode("ascii", "replace").split(" ", FEATURES_MAX)[:FEATURES_MAX]
+
+    features = bytes(payload[len(VERSIONS) :]).decode("ascii", "replace")
+    names = features.split(" ", FEATURES_MAX)[:FEATURES_MAX]
     return version, frozenset(filter(None, names))
 
 
@@ -140,13 +143,17 @@ class FrameReader:
     def feed(self, data: bytes) -> list[Frame]:
         """Parse received bytes into frames. Raises `ProtocolViolation`."""
         if self._buffered:
-            data, self._buffered = self._buffered + data, b""
+            data = self._buffered + data
+            self._buffered = b""
+
         frames: list[Frame] = []
-        position, size = 0, len(data)
+        position = 0
+        size = len(data)
         if self._remaining_bytes:
             position = self._continue(data, frames)
             if self._remaining_bytes:
                 return frames
+
         while size - position >= HEADER.size:
             kind, flags, length, number = HEADER.unpack_from(data, position)
             if length > PAYLOAD_BYTES_MAX:
@@ -154,14 +161,18 @@ class FrameReader:
             start = position + HEADER.size
             end = start + length
             if end > size:
+                # Pass on the part that has arrived. The flags that end something wait for the last part.
                 if kind == DATA and size - start >= PART_BYTES_MIN:
-                    ends = flags & (ENDS_MESSAGE | ENDS | FAILS)
-                    frames.append((kind, flags - ends, number, memoryview(data)[start:], True))
-                    self._remaining_bytes, self._flags, self._number = end - size, ends, number
+                    ending_flags = flags & (ENDS_MESSAGE | ENDS | FAILS)
+                    frames.append((kind, flags - ending_flags, number, memoryview(data)[start:], True))
+                    self._remaining_bytes = end - size
+                    self._flags = ending_flags
+                    self._number = number
                     return frames
                 break
             frames.append((kind, flags, number, _cut(data, start, end), True))
             position = end
+
         self._buffered = data[position:]
         return frames
 
@@ -173,7 +184,8 @@ class FrameReader:
             return size
         end = min(self._remaining_bytes, size)
         self._remaining_bytes -= end
-        frames.append((DATA, 0 if self._remaining_bytes else self._flags, self._number, _cut(data, 0, end), False))
+        flags = 0 if self._remaining_bytes else self._flags
+        frames.append((DATA, flags, self._number, _cut(data, 0, end), False))
         return end
 
 

@@ -43,8 +43,10 @@ class RelayClient(RelayConnection):
         on_lost: Callable[["RelayClient"], None],
     ) -> None:
         super().__init__(has_dialled=True)
-        self.peer, self.address = target, address
-        self._on_idle, self._on_lost = on_idle, on_lost
+        self.peer = target
+        self.address = address
+        self._on_idle = on_idle
+        self._on_lost = on_lost
         self.is_fresh = True
         """Whether the connection is newly dialled and has never been pooled."""
         self.is_unused = True
@@ -69,7 +71,8 @@ class RelayClient(RelayConnection):
         """Request a relay and return its transport. Raises `RemoteError` if refused, or `PeerUnavailable`."""
         if self.wire is None:
             raise PeerUnavailable(self.peer, "connection closed")
-        self._factory, self.is_unused = factory, False
+        self._factory = factory
+        self.is_unused = False
         self._answer = asyncio.get_running_loop().create_future()
         self.mux.send(self.mux.open(), encode_request(RequestKind.RELAY, "", header), ends_message=True)
         self.flush_output()
@@ -145,7 +148,8 @@ class RelayPool:
 
     def __init__(self, credentials: PeerTlsContexts, scope: TaskScope, idle_max: int) -> None:
         """Create an empty pool whose dials run in `scope`."""
-        self._credentials, self._scope = credentials, scope
+        self._credentials = credentials
+        self._scope = scope
         self._idle_max = idle_max
         self.connections: set[RelayClient] = set()
         self._idle: dict[NodeId, list[RelayClient]] = {}
@@ -184,6 +188,7 @@ class RelayPool:
         """Wait for a freed or new connection, but not for the peer's response, so a slow task delays no other."""
         if self._closed:
             raise PeerUnavailable(target, STOPPING)
+
         queue = self._queues.setdefault((target, address), _Queue(target, address))
         waiter: asyncio.Future[RelayClient] = asyncio.get_running_loop().create_future()
         queue.waiting[waiter] = time.monotonic()
@@ -266,7 +271,10 @@ class RelayPool:
 
     def close_offers(self) -> None:
         """Close the offered connections that are idle, so that their peers offer them to this process's successor."""
-        for client in [client for clients in self._idle.values() for client in clients if client.address == NO_ADDRESS]:
+        offered: list[RelayClient] = []
+        for clients in self._idle.values():
+            offered += [client for client in clients if client.address == NO_ADDRESS]
+        for client in offered:
             client.close()
 
     def expire(self, now: float) -> None:
@@ -280,6 +288,7 @@ class RelayPool:
                 clients.pop(0).close()
             if not clients:
                 del self._idle[target]
+
         self._queues = {place: queue for place, queue in self._queues.items() if queue.waiting or queue.dials}
         self._freed_at = {peer: at for peer, at in self._freed_at.items() if time.monotonic() - at < sizing.TURNOVER_S}
 
@@ -311,6 +320,8 @@ class RelayPool:
         queue = self._queues.get((client.peer, client.address))
         if client.is_open and queue is not None and queue.serve_newest(client):
             return
+
+        # Nobody waits for it, so it goes to the pool if there is room.
         clients = self._idle.setdefault(client.peer, [])
         is_full = len(clients) >= sizing.IDLE_PER_PEER_MAX or sum(map(len, self._idle.values())) >= self._idle_max
         if is_full or not client.is_open:

@@ -35,7 +35,8 @@ class RpcClient(RpcSession):
 
     def __init__(self, target: Target, on_lost: Callable[["RpcClient"], None]) -> None:
         super().__init__(has_dialled=True)
-        self._target, self._on_lost = target, on_lost
+        self._target = target
+        self._on_lost = on_lost
         self._calls: dict[Stream, asyncio.Future[bytes]] = {}
         self._items: dict[Stream, DuplexStream] = {}
         self._notifications: dict[tuple[str, StreamPriority], Stream] = {}
@@ -126,6 +127,7 @@ class RpcClient(RpcSession):
             raise PeerBusy(self._target, f"{OPEN_REQUESTS_MAX} requests are open already")
         if not self.has_capacity:
             raise PeerBusy(self._target, "its backlog is full")
+
         request = encode_request(form, method, body)
         stream = self.mux.open(StreamPriority.BULK if form is RequestKind.ITEMS else StreamPriority.NORMAL)
         self.mux.send(stream, request, ends_message=True, ends=ends)
@@ -160,8 +162,10 @@ class RpcClient(RpcSession):
             case StreamEnded(stream, failure):
                 self._fail(stream, StopAsyncIteration() if failure is None else decode_remote_error(failure))
             case StreamReset(stream, reason):
-                given_up = PeerUnavailable(self._target, "it cancelled the request")
-                self._fail(stream, RemoteError(BUSY, BUSY_MESSAGE) if reason is ResetReason.REFUSED else given_up)
+                if reason is ResetReason.REFUSED:
+                    self._fail(stream, RemoteError(BUSY, BUSY_MESSAGE))
+                else:
+                    self._fail(stream, PeerUnavailable(self._target, "it cancelled the request"))
 
     def _on_received(self, stream: Stream, received: DataReceived) -> None:
         if stream in self._calls:
@@ -175,7 +179,8 @@ class RpcClient(RpcSession):
 
     def _fail(self, stream: Stream, error: Exception) -> None:
         """End the call or stream with an error, unless it has already completed."""
-        response, items = self._calls.pop(stream, None), self._items.get(stream)
+        response = self._calls.pop(stream, None)
+        items = self._items.get(stream)
         if response is not None and not response.done():
             is_end = isinstance(error, StopAsyncIteration)
             response.set_exception(PeerUnavailable(self._target, "it sent no response") if is_end else error)
