@@ -14,7 +14,9 @@ from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.texts import EncryptedText, PublicName
 
-RECEIVERS, SILENCES, INCIDENTS = "receivers/", "silences/", "incidents/"
+RECEIVERS = "receivers/"
+SILENCES = "silences/"
+INCIDENTS = "incidents/"
 APPRISE_SCHEMES = (
     "discord", "gchat", "gotifys", "mailtos", "matrixs", "mmosts", "ntfys", "opsgenie", "pagerduty", "pbul", "pover",
     "rockets", "signals", "slack", "tgram", "twilio", "workflow", "workflows", "zulip",
@@ -119,7 +121,8 @@ class ReceiverAddress(FrozenModel):
 
     def _check_apprise(self) -> Self:
         if self.url.partition("://")[0] not in ("https", *self.apprise_schemes):
-            secure, plaintext = ", ".join(APPRISE_SCHEMES), ", ".join(APPRISE_PLAINTEXT_SCHEMES)
+            secure = ", ".join(APPRISE_SCHEMES)
+            plaintext = ", ".join(APPRISE_PLAINTEXT_SCHEMES)
             raise ValueError(f"the URL's scheme must be https, {secure}; or with --plaintext {plaintext}")
         # Apprise would take the host for a topic, and publish the alerts on ntfy.sh.
         if self.url.startswith(("ntfy://", "ntfys://")) and not NTFY_URL_WITH_TOPIC.match(self.url):

@@ -12,7 +12,9 @@ from swarmlet.model.secrets import Ciphertext, DataKeyId
 from swarmlet.model.service.placement import Taint
 from swarmlet.model.texts import PublicKeyMaterial, PublicName
 
-ROOTS, NODE_CERTIFICATES, JOIN_TOKENS = "roots/", "node_certificates/", "join_tokens/"
+ROOTS = "roots/"
+NODE_CERTIFICATES = "node_certificates/"
+JOIN_TOKENS = "join_tokens/"
 
 
 class RootCa(StoredModel, key=ROOTS + "{id}"):

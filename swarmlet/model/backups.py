@@ -25,7 +25,9 @@ from swarmlet.model.texts import (
     PublicSetting,
 )
 
-BACKUP_REPOSITORIES, VOLUME_BACKUPS, RESTORE_TESTS = "backup-repositories/", "volume-backups/", "restore-tests/"
+BACKUP_REPOSITORIES = "backup-repositories/"
+VOLUME_BACKUPS = "volume-backups/"
+RESTORE_TESTS = "restore-tests/"
 DEFAULT_REPOSITORY = "default"
 NODES_URL = "nodes"
 """The URL of a repository that is stored on the cluster's own nodes."""
@@ -38,13 +40,15 @@ REPOSITORY_URL_PATTERN = (
     rf"^({NODES_URL}|(/\w[\w.~-]*)+"
     r"|s3:(https?://)?[\w.:\[\]-]+(/[\w.~-]+)+|sftp://\w[\w.-]*@[\w\[][\w.:\[\]-]*/(/?[\w.~-]+)+)$"
 )
-KEPT_MAX, BACKUPS_MAX = 100, 500
+KEPT_MAX = 100
+BACKUPS_MAX = 500
 """Backups per retention rule, and in one volume's record."""
 ERROR_CHARACTERS_MAX = 600
 HOOK_CHARACTERS_MAX = 4096
 ENCRYPTED_HOOK_CHARACTERS_MAX = 6 * HOOK_CHARACTERS_MAX
 """A character has up to four bytes, and base64 adds a third."""
-EXCLUSIONS_MAX, EXCLUSION_PATTERN = 32, r"^(?!.*\*\*|(.*/)?\.\.?(/|$))/?[^/?\[\\$\n]{1,128}(/[^/?\[\\$\n]{1,128}){0,7}$"
+EXCLUSIONS_MAX = 32
+EXCLUSION_PATTERN = r"^(?!.*\*\*|(.*/)?\.\.?(/|$))/?[^/?\[\\$\n]{1,128}(/[^/?\[\\$\n]{1,128}){0,7}$"
 
 
 class BackupMethod(StrEnum):

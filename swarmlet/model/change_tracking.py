@@ -59,12 +59,15 @@ class ChangeTracker(Struct):
 
     def pop_changes(self, state: ClusterState, observed: ObservedState) -> StateChanges:
         """Return the changes since the last call. The first call reports everything."""
-        services, nodes, cluster = set[ServiceId](), set[NodeId](), False
+        services = set[ServiceId]()
+        nodes = set[NodeId]()
+        cluster = False
         if state is not self._state or state.revision != self._revision:
             cluster = self._compare_committed(state, services, nodes)
         updated_nodes = frozenset(diff_keys(self._observed, observed.nodes))
         for id_ in updated_nodes:
-            previous, current = self._observed.get(id_), observed.nodes.get(id_)
+            previous = self._observed.get(id_)
+            current = observed.nodes.get(id_)
             if previous is None or current is None or _reconcile_inputs(previous) != _reconcile_inputs(current):
                 nodes.add(id_)
             statuses = _changed_values(previous.tasks if previous else {}, current.tasks if current else {})
@@ -75,8 +78,10 @@ class ChangeTracker(Struct):
 
     def _compare_committed(self, state: ClusterState, services: set[ServiceId], nodes: set[NodeId]) -> bool:
         """Add changed services and nodes to the sets, and return whether any other object changed."""
-        before, unreadable = self._committed, self._unreadable
-        self._state, self._revision = state, state.revision
+        before = self._committed
+        unreadable = self._unreadable
+        self._state = state
+        self._revision = state.revision
         self._committed = {prefix: dict(table.objects) for prefix, table in state.tables.items()}
         self._unreadable = dict(state.unreadable)
         has_other_changes = unreadable != self._unreadable

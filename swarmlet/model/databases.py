@@ -63,7 +63,8 @@ def identify_program(name: str) -> DatabaseKind | None:
 
 def identify_server(template: TaskTemplate) -> DatabaseKind | None:
     """Return the database that a decrypted template runs. Its image is also used for clients and cron jobs."""
-    kind, arguments = identify_image(template.image), list_command_arguments(template)
+    kind = identify_image(template.image)
+    arguments = list_command_arguments(template)
     has_only_arguments = not arguments or arguments[0].startswith("-") or arguments[0].endswith(".conf")
     words = (word for previous, word in pairwise(["", *arguments]) if previous not in CLIENT_OPTIONS)
     is_named = any(identify_program(word.rpartition("/")[2]) for word in words)

@@ -10,7 +10,9 @@ from swarmlet.model.ids import NAME_PATTERN, StackName
 from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.texts import EncryptedText, PublicKeyMaterial, PublicLocation, PublicName
 
-GIT_SOURCES, GIT_KEYS, GIT_RUNS = "git-sources/", "git-keys/", "git-runs/"
+GIT_SOURCES = "git-sources/"
+GIT_KEYS = "git-keys/"
+GIT_RUNS = "git-runs/"
 GIT_PRINCIPAL_PREFIX = "git:"
 COMMIT_PATTERN = r"^([0-9a-f]{40}|[0-9a-f]{64})$"
 Text = Annotated[EncryptedText, Field(max_length=1000, pattern=r"^[^\x00-\x1f]*$")]

@@ -10,7 +10,8 @@ from swarmlet.model.ids import NodeId
 from swarmlet.model.service.placement import Taint
 from swarmlet.model.texts import PublicKeyMaterial, PublicName
 
-IDENTITIES, REGISTRATION_LOCK = "identities/", "registration_lock/"
+IDENTITIES = "identities/"
+REGISTRATION_LOCK = "registration_lock/"
 
 
 class NodeRole(StrEnum):

@@ -19,7 +19,8 @@ VolumeId = NewType("VolumeId", str)
 RevisionHash = NewType("RevisionHash", str)
 """Names one immutable version of a service's task template (a prefix of its content's SHA-256)."""
 
-API_PORT, PEER_PORT = 8420, 8421
+API_PORT = 8420
+PEER_PORT = 8421
 """Default ports."""
 PRIVATE_NETWORKS = (
     "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "127.0.0.0/8", "169.254.0.0/16",
@@ -107,7 +108,8 @@ def is_peer_address(address: Address) -> bool:
     return is_ip_address(address.host) and 0 < address.port < 65_535
 
 
-TEST_COPY_PREFIX, TEST_COPY_STEM_MAX = "restore-test--", 40
+TEST_COPY_PREFIX = "restore-test--"
+TEST_COPY_STEM_MAX = 40
 
 
 def is_test_copy(stack: str) -> bool:

@@ -39,9 +39,11 @@ class ImageReference(Struct, frozen=True):
         match = re.fullmatch(_REFERENCE, name, re.ASCII) if len(name) <= REFERENCE_CHARS_MAX else None
         if match is None or name.startswith(_TRANSPORTS):
             return None
-        registry, path = (match["registry"] or "").lower(), match["path"]
+        registry = (match["registry"] or "").lower()
+        path = match["path"]
         if registry in (DOCKER_HUB, f"index.{DOCKER_HUB}"):
-            registry, path = DOCKER_HUB, path if "/" in path else f"library/{path}"
+            registry = DOCKER_HUB
+            path = path if "/" in path else f"library/{path}"
         return cls(registry, path, match["tag"] or "", match["digest"] or "")
 
     @property

@@ -25,8 +25,11 @@ from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.texts import EncryptedText, PublicKeyMaterial, PublicLocation, PublicName, PublicSetting
 from swarmlet.model.transaction import Transaction, put
 
-IMAGE_BLOBS, IMAGE_MANIFESTS, IMAGE_TAGS = "image-blobs/", "image-manifests/", "image-tags/"
-IMAGE_ROOTS, REGISTRY_LOGINS = "image-roots/", "registry-logins/"
+IMAGE_BLOBS = "image-blobs/"
+IMAGE_MANIFESTS = "image-manifests/"
+IMAGE_TAGS = "image-tags/"
+IMAGE_ROOTS = "image-roots/"
+REGISTRY_LOGINS = "registry-logins/"
 
 CLUSTER_REGISTRY = "swarmlet.internal"
 """The registry name of pushed images in Compose files. It is never resolved in DNS."""

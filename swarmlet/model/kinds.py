@@ -94,7 +94,8 @@ class FieldIndex(Struct, frozen=True):
 
     def list_places(self, name: str, value: Any) -> list[tuple[Any, Any]]:
         """Return an object's pairs of (indexed value, secondary key) in this index."""
-        indexed, key = getattr(value, self.field), getattr(value, self.by) if self.by else name
+        indexed = getattr(value, self.field)
+        key = getattr(value, self.by) if self.by else name
         return [(member, key) for member in indexed] if self.is_multivalued else [(indexed, key)]
 
 
@@ -163,7 +164,8 @@ OWNED_BY_JOB = OwnerReference(objects.SERVICES, "service", needs=lambda service:
 OWNED_BY_AUTOSCALED_SERVICE = OwnerReference(
     objects.SERVICES, "service", needs=lambda service: get_autoscale_settings(service.spec) is not None
 )
-OF_STACK, OF_SERVICE = StackField("stack"), StackField("service")
+OF_STACK = StackField("stack")
+OF_SERVICE = StackField("service")
 OF_REPOSITORY = StackField("repository", images.owning_stack)
 OF_SECRET = StackField("secret", lambda id_: secret_owner_stack(id_.partition("/")[2]))
 TEMPLATE_PARTS = (DeduplicatedField(("template",), objects.TEMPLATES),)

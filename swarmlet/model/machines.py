@@ -21,7 +21,9 @@ from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.service.placement import Taint
 from swarmlet.model.texts import EncryptedJson, EncryptedText, PublicName
 
-NODE_POOLS, NODE_POOL_HISTORIES, MACHINES = "node-pools/", "node-pool-histories/", "machines/"
+NODE_POOLS = "node-pools/"
+NODE_POOL_HISTORIES = "node-pool-histories/"
+MACHINES = "machines/"
 SERVER_TAGS = "server-tags/"
 POOL_MACHINES_MAX = 100
 

@@ -12,7 +12,8 @@ from swarmlet.model.access import AccessGrant
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.texts import PublicKeyMaterial, PublicLocation, PublicName, PublicSetting
 
-OIDC, PROVIDER = "oidc/", "provider"
+OIDC = "oidc/"
+PROVIDER = "provider"
 MAPPINGS_MAX = 200
 PrintableToken = Annotated[PublicName, Field(pattern=r"^[!-~]{1,200}$")]
 

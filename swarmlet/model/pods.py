@@ -44,7 +44,8 @@ _Problems = Iterator[tuple[ServiceSpec, str]]
 
 def _check_member_options(services: Sequence[ServiceSpec]) -> _Problems:
     for service in services:
-        name, options = service.name, service.template.options
+        name = service.name
+        options = service.template.options
         if options.network is not NetworkMode.BRIDGE:
             yield service, f"'{name}' has the network mode {options.network}: remove its 'network_mode'"
         own = {"dns": options.dns, "dns_search": options.dns_search, "dns_opt": options.dns_options}
@@ -75,7 +76,8 @@ def _check_replicas(services: Sequence[ServiceSpec]) -> _Problems:
 
 def _check_platforms(services: Sequence[ServiceSpec]) -> _Problems:
     for first, other in combinations(services, 2):
-        ours, theirs = first.placement.platform, other.placement.platform
+        ours = first.placement.platform
+        theirs = other.placement.platform
         if not are_platforms_compatible(ours, theirs):
             conflict = f"'{first.name}' requires {ours} and '{other.name}' requires {theirs}"
             yield other, f"{conflict}: no node matches both, specify one platform"

@@ -34,7 +34,9 @@ SOUNDS_SECRET = re.compile(
 """Matches part of the name of a variable or label whose value is probably a credential."""
 SECRET_CHARS_MIN = 4
 """Shorter texts occur by chance, so a line or a spelling of a value is searched for only from this length."""
-BASE64_CHARS_MIN, SHARED_CHARS_MIN, NAME_CHARS_MAX = 8, 12, 64
+BASE64_CHARS_MIN = 8
+SHARED_CHARS_MIN = 12
+NAME_CHARS_MAX = 64
 WHOLE_FILE_CHARS_MAX = 16_384
 """Encoding a longer file is slow and adds little, because the spellings of its lines cover it."""
 CONTEXT_CHARS_MAX = 256
@@ -57,7 +59,8 @@ _AUTHORITY = re.compile(r"[^/?#]*")
 _HOST_AND_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?P<port>:(\d{1,5}|\$\{?\w+\}?))?\\?")
 _AT_SIGN = re.compile(r"@(?!sha\d+:)")
 """Matches an `@` that may end a login. That of an image's digest does not."""
-_SSH_SCHEMES, _WEB_SCHEMES = ("ssh", "sftp", "scp"), ("http", "https", "ws", "wss")
+_SSH_SCHEMES = ("ssh", "sftp", "scp")
+_WEB_SCHEMES = ("http", "https", "ws", "wss")
 _GO_DSN_ADDRESS = re.compile(r"@(?:tcp|unix)\(")
 
 # A value ends at a separator only if another name follows, because passwords contain separators too.

@@ -33,7 +33,8 @@ def link_service_revisions(spec: StackSpec) -> StackSpec:
 
 
 def _with_links(service: ServiceSpec, bonds: Mapping[str, RevisionHash], is_init: bool) -> ServiceSpec:
-    rollout, template = service.rollout, service.template
+    rollout = service.rollout
+    template = service.template
     if is_init:
         policy = UpdatePolicy(order=UpdateOrder.STOP_FIRST, failure_action=FailureAction.CONTINUE, parallelism=0)
         rollout = RolloutPolicy(update=policy)

@@ -13,7 +13,8 @@ from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.ids import NodeId
 from swarmlet.model.texts import EncryptedText, PublicLocation, PublicName
 
-IMAGE_SCANS, SCANNER = "image-scans/", "scanner/"
+IMAGE_SCANS = "image-scans/"
+SCANNER = "scanner/"
 DATABASE_AGE_MAX_S = 5 * 86_400
 """grype's own limit."""
 DATABASE_CHECK_INTERVAL_S = 6 * 3600

@@ -14,8 +14,10 @@ from pydantic import Field
 from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.texts import CiphertextBase64, PublicKeyMaterial, PublicLocation, PublicName
 
-DATA_KEYS, RECIPIENTS = "data_keys/", "recipients/"
-SECRETS, SECRET_VALUES = "secrets/", "secret_values/"
+DATA_KEYS = "data_keys/"
+RECIPIENTS = "recipients/"
+SECRETS = "secrets/"
+SECRET_VALUES = "secret_values/"
 STATE_KEYS = "state_keys/"
 OWNER_SEPARATOR = ":"
 """Secrets from a Compose file are named `STACK:NAME`. External secret names have no colon."""

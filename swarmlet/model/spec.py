@@ -77,7 +77,8 @@ class PublishedPort(FrozenModel):
         """Return whether two published ports would conflict on the same node."""
         if self.published is None or (self.published, self.protocol) != (other.published, other.protocol):
             return False
-        address, other_address = self.host_address, other.host_address
+        address = self.host_address
+        other_address = other.host_address
         if address == other_address or not address or not other_address:
             return True
         return (":" in address) == (":" in other_address) and not WILDCARD_ADDRESSES.isdisjoint(
@@ -349,7 +350,8 @@ class Resources(FrozenModel):
 
 def sum_resources(reservations: Sequence[Resources]) -> Resources:
     """Sum resource reservations. `ALL_DEVICES` absorbs any other count of the same device kind."""
-    devices, ids = dict[str, int](), defaultdict[str, tuple[str, ...]](tuple)
+    devices = dict[str, int]()
+    ids = defaultdict[str, tuple[str, ...]](tuple)
     for reservation in reservations:
         for kind, count in reservation.devices.items():
             before = devices.get(kind, 0)

@@ -18,7 +18,8 @@ MOUNT_BYTES = 4 << 10
 """What a mount counts in addition, since its volume is an object that is placed, replicated and backed up."""
 SERVICE_BYTES_MIN = 4 << 10
 """What the smallest service counts, which limits the number of services in a stack."""
-SERVICE_BYTES_MAX, STACK_BYTES_MAX = 512 << 10, 2 << 20
+SERVICE_BYTES_MAX = 512 << 10
+STACK_BYTES_MAX = 2 << 20
 BYTES_PER_TASK = 8 << 10
 """The average size that a stack's tasks may have at its limit. Each task repeats some of the work on its spec."""
 

@@ -64,7 +64,9 @@ class ClusterState:
         self._load_text_keys: Callable[[ClusterState], TextKeys] = lambda _: NoTextKeys()
         self._undecrypted: dict[str, bytes] = {}
         """The stored form of each object that has placeholders for texts, since their key may arrive later."""
-        self.revision, self.unreadable, self.references = 0, {}, ReferenceIndex()
+        self.revision = 0
+        self.unreadable = {}
+        self.references = ReferenceIndex()
         self.tables = {prefix: ObjectTable(kind) for prefix, kind in KINDS.items()}
         self.stacks: Mapping[StackName, Versioned[objects.Stack]] = self.tables[objects.STACKS].objects
         revisions = self.tables[STACK_REVISIONS].by["stack"]
@@ -77,7 +79,8 @@ class ClusterState:
         self.volumes: Mapping[str, Versioned[Volume]] = self.tables[VOLUMES].objects
         self.volume_operations: Mapping[str, Versioned[VolumeOperation]] = self.tables[VOLUME_OPERATIONS].objects
         self.image_blobs: Mapping[str, Versioned[ImageBlob]] = self.tables[IMAGE_BLOBS].objects
-        manifests, tags = self.tables[IMAGE_MANIFESTS], self.tables[IMAGE_TAGS]
+        manifests = self.tables[IMAGE_MANIFESTS]
+        tags = self.tables[IMAGE_TAGS]
         self.image_manifests: Mapping[str, Mapping[str, Versioned[ImageManifest]]] = manifests.by["repository"]
         """Keyed by repository, then by digest."""
         self.image_tags: Mapping[str, Mapping[str, Versioned[ImageTag]]] = tags.by["repository"]
@@ -335,7 +338,8 @@ class ClusterState:
 
     def is_scaled_to_zero(self, service: ServiceId) -> bool:
         """Return whether a service is scaled to zero for being idle. Deploying or scaling it wakes it."""
-        asleep, stored = self.asleep.get(service), self.services.get(service)
+        asleep = self.asleep.get(service)
+        stored = self.services.get(service)
         if asleep is None or stored is None:
             return False
         when_idled = asleep.value.revision, asleep.value.replicas

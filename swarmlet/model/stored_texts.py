@@ -78,7 +78,8 @@ class ObjectTexts:
 
     def __init__(self, model: type[BaseModel], key: str, value: bytes) -> None:
         """Find the plaintexts. Raises `PlaintextRefused`."""
-        self._key, self._value = key, value
+        self._key = key
+        self._value = value
         self._slots: list[tuple[Any, Any]] = []
         """The container and the index of each plaintext."""
         paths = _list_protected_paths(model)
@@ -121,7 +122,8 @@ def _list_protected_paths(model: type[BaseModel]) -> tuple[TextPath, ...]:
 
 
 def _walk_type(annotation: Any, path: TextPath) -> Iterator[TextPath]:
-    origin, arguments = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
     if origin is Annotated:
         yield from _walk_annotated(arguments[0], arguments[1:], path)
     elif origin in (Union, UnionType):
@@ -158,7 +160,8 @@ def _is_textless(annotation: object) -> bool:
 
 def _follow(value: Any, steps: tuple[str | None, ...]) -> Iterator[tuple[Any, Any]]:
     """Yield the container and the index of each value that the steps lead to. References are not followed."""
-    step, rest = steps[0], steps[1:]
+    step = steps[0]
+    rest = steps[1:]
     indexes: Iterable[Any] = ()
     if step is None:
         indexes = _list_indexes(value)

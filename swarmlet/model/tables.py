@@ -27,7 +27,8 @@ class ObjectTable:
     """
 
     def __init__(self, kind: ObjectKind) -> None:
-        self.kind, self.objects = kind, {}
+        self.kind = kind
+        self.objects = {}
         self.by = {indexed: {} for indexed in kind.all_indexes}
         self._indexes = tuple(kind.all_indexes.values())
 

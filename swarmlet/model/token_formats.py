@@ -2,7 +2,8 @@
 
 import re
 
-API_TOKEN_PREFIX, JOIN_TOKEN_PREFIX = "swapi_", "swjoin"
+API_TOKEN_PREFIX = "swapi_"
+JOIN_TOKEN_PREFIX = "swjoin"
 API_TOKEN_PATTERN = API_TOKEN_PREFIX + "[0-9a-f]{64}(_[0-9a-f]{64})?"
 ISSUED_TOKEN = re.compile(API_TOKEN_PREFIX + r"(?:[^_]+_(?P<pin>[0-9a-f]+)|.*)|[\w-]+\.[\w-]+\.[\w-]+")
 """Matches tokens from the cluster (`features.access.schema.credentials`) or an identity provider.

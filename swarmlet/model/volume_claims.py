@@ -175,7 +175,8 @@ class VolumeUsage:
         self._pods: dict[tuple[StackName, str], list[ServiceId]] = defaultdict(list)
         with_anonymous_volumes = state.tables[VOLUMES].by["service"]
         for id_, stored in sorted(state.services.items()):
-            service, template = stored.value, stored.value.spec.template
+            service = stored.value
+            template = stored.value.spec.template
             if template.pod and service.spec.job is None:
                 self._pods[service.stack, template.pod].append(id_)
             for replica in list_replicas(state, service) if template.mounts or id_ in with_anonymous_volumes else ():
@@ -299,7 +300,8 @@ def _has_volume(state: ClusterState, service: Service, mount: Mount) -> bool:
 
 def _writers_in_stack(state: ClusterState, service: Service, mount: Mount) -> Iterator[Service]:
     """Yield the services of the stack that keep data in the volume or host path of a mount."""
-    stack, source = state.stacks.get(service.stack), normpath(mount.source)
+    stack = state.stacks.get(service.stack)
+    source = normpath(mount.source)
     for name in stack.value.services if stack else ():
         stored = state.services.get(service_id(service.stack, name))
         if stored and stored.value.spec.pin_to_data:
@@ -323,7 +325,8 @@ def _claim_on_node(state: ClusterState, service: Service, mount: Mount, node: No
     name = _base_name(service, mount, 0)
     if mount.is_external or mount.is_shared:
         return VolumeClaim(name, mount)
-    first, own = state.volumes.get(name), f"{name}~node-{node}"
+    first = state.volumes.get(name)
+    own = f"{name}~node-{node}"
     if first is not None and first.value.node == node and (mount.read_only or own not in state.volumes):
         return VolumeClaim(name, mount)
     is_first = first is None and own not in state.volumes and not mount.read_only

@@ -30,7 +30,9 @@ REPLACED_SNAPSHOT_PREFIX = "before-epoch-"
 """The data that a restore has replaced. Its name ends with the new epoch."""
 POINT_SNAPSHOT_PREFIX = "point-"
 """A point in time: one of the periodic snapshots of a btrfs volume. Its name ends with its Unix time, rounded up."""
-RESERVE_SHARE, RESERVE_BYTES_MIN, RESERVE_BYTES_MAX = 0.1, 32 << 20, 1 << 30
+RESERVE_SHARE = 0.1
+RESERVE_BYTES_MIN = 32 << 20
+RESERVE_BYTES_MAX = 1 << 30
 CLUSTER_VOLUME_NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9_.~-]*$"
 """Declared names, and the names derived from them in `volume_claims`."""
 

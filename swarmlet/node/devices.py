@@ -60,7 +60,9 @@ class DeviceAllocator:
         """`tasks` returns the tasks assigned to this node."""
         self._offered = offered
         self._tasks = tasks
-        self._runtime, self._inventory, self._statuses = runtime, inventory, statuses
+        self._runtime = runtime
+        self._inventory = inventory
+        self._statuses = statuses
         self._allocation_lock = asyncio.Lock()
 
     async def create(self, spec: ContainerSpec, own: Mapping[str, tuple[str, ...]]) -> ContainerId:
@@ -88,7 +90,8 @@ class DeviceAllocator:
 
     def _assigned_to_other_tasks(self, but: TaskId) -> set[str]:
         """Return the devices that the leader assigned to other tasks, which may not have containers yet."""
-        statuses, assigned = self._statuses(), set[str]()
+        statuses = self._statuses()
+        assigned = set[str]()
         for task in self._tasks():
             status = statuses.get(task.id)
             if task.id != but and not (status and status.phase in FINISHED_PHASES):

@@ -41,7 +41,10 @@ class EngineMonitor:
         wall: Callable[[], float] = time.time,
     ) -> None:
         """`is_back` is called when the engine recovers."""
-        self._runtime, self._has_tasks, self._on_recovered, self._wall = runtime, has_tasks, is_back, wall
+        self._runtime = runtime
+        self._has_tasks = has_tasks
+        self._on_recovered = is_back
+        self._wall = wall
         self._down_since: float | None = None
         self.engine_problem = ""
         """Description of the current outage, stable while it lasts. Empty while the engine responds."""
@@ -97,7 +100,8 @@ class EngineMonitor:
             log.debug("engine_ping_failed", reason=str(error))
         else:
             if self.engine_problem:
-                self._down_since, self.engine_problem = None, ""
+                self._down_since = None
+                self.engine_problem = ""
                 log.info("engine_recovered", engine=self._runtime.name)
                 self._on_recovered()
 

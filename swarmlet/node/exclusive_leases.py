@@ -40,7 +40,10 @@ class ExclusiveLeases:
     def __init__(
         self, consensus: Consensus, network: PeerNetwork, node_loop: NodeReconciler, runtime: Runtime, files: LeaseFiles
     ) -> None:
-        self._consensus, self._node_loop, self._runtime, self._files = consensus, node_loop, runtime, files
+        self._consensus = consensus
+        self._node_loop = node_loop
+        self._runtime = runtime
+        self._files = files
         self._book = LeaseTable()
         self.counters = {"renewals": 0, "renewals_failed": 0, "grants": 0}
         network.serve(RENEW_RPC, self._grant)

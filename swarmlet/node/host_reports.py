@@ -28,7 +28,8 @@ CacheKeys = tuple[str, ...]
 
 EPHEMERAL_PORT_MIN = 32_768
 PORTS_INTERVAL_S = 5.0
-PORTS_MAX, ADDRESSES_MAX = 256, 8
+PORTS_MAX = 256
+ADDRESSES_MAX = 8
 """Limits on reported ports and addresses per host, because every peer stores them."""
 
 
@@ -43,7 +44,10 @@ class ImageCacheLoop:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Create the loop. `changes` returns the number of task status changes on this node so far."""
-        self._runtime, self._changes, self._publish, self._clock = runtime, changes, publish, clock
+        self._runtime = runtime
+        self._changes = changes
+        self._publish = publish
+        self._clock = clock
         self._published: CacheKeys = ()
         self._last_change_count: int | None = None
         self._refreshed_at = 0.0
@@ -56,12 +60,14 @@ class ImageCacheLoop:
 
     async def refresh(self) -> None:
         """Publish changed images. Skip the query if it ran recently and no task has changed."""
-        changes, now = self._changes(), self._clock()
+        changes = self._changes()
+        now = self._clock()
         if changes == self._last_change_count and now < self._refreshed_at + CACHE_IDLE_INTERVAL_S:
             return
         with log_and_suppress_errors("inventory_failed"):
             cache = await self._runtime.image_cache()
-            self._last_change_count, self._refreshed_at = changes, now
+            self._last_change_count = changes
+            self._refreshed_at = now
             keys = sort_and_limit_keys(map(image_name_hash, cache.images))
             if keys != self._published:
                 self._published = keys
@@ -88,13 +94,17 @@ class HostPortsLoop:
             address: The local address on which this node publishes ports.
             proxy_uid: The user that the data plane runs as.
         """
-        self._address, self._proxy_uid = address, proxy_uid
-        self._agent, self._allocated_ports, self._publish = tuple(sorted(set(agent))), known, publish
+        self._address = address
+        self._proxy_uid = proxy_uid
+        self._agent = tuple(sorted(set(agent)))
+        self._allocated_ports = known
+        self._publish = publish
 
     async def run(self) -> None:
         """Poll listening ports and publish changes until cancelled."""
         published: HostPorts | None = None
-        before, bound_before = set[int](), set[int]()
+        before = set[int]()
+        bound_before = set[int]()
         while True:
             with log_and_suppress_errors("host_port_scan_failed"):
                 allocated = self._allocated_ports()
@@ -111,7 +121,8 @@ class HostPortsLoop:
                 if ports != published:
                     self._publish(ports)
                     published = ports
-                before, bound_before = foreign, bound
+                before = foreign
+                bound_before = bound
             await asyncio.sleep(PORTS_INTERVAL_S)
 
 

@@ -30,7 +30,9 @@ class ImagePrepuller:
         self, images: SharedImagePuller, settings: NodeSettings, publish: Callable[[dict[str, str]], None]
     ) -> None:
         """`publish` receives the value of `NodeFacts.prepulls` whenever it changes."""
-        self._images, self._settings, self._publish = images, settings, publish
+        self._images = images
+        self._settings = settings
+        self._publish = publish
         self._results: dict[str, str] = {}
 
     async def run(self, node: NodeId, state: Callable[[], ClusterState], state_changed: ChangeSignal) -> None:

@@ -121,8 +121,12 @@ class NodeReconciler:
         before_removal: Callable[[ContainerId], Awaitable[None]] = lambda _container: asyncio.sleep(0),
     ) -> None:
         """See `RunnerContext` for the callbacks from `network` onwards."""
-        self._node_id, self._runtime, self._settings = node_id, runtime, settings
-        self._publish_out, self._clock, self._wall = publish, clock, wall
+        self._node_id = node_id
+        self._runtime = runtime
+        self._settings = settings
+        self._publish_out = publish
+        self._clock = clock
+        self._wall = wall
         self._desired: dict[TaskId, Task] | None = None
         self._unreadable: Mapping[TaskId, str] = NOTHING_UNREADABLE
         self._restartable: Collection[TaskId] | None = None
@@ -185,7 +189,8 @@ class NodeReconciler:
         foreign = [task.id for task in tasks if task.node != self._node_id]
         assert not foreign, f"tasks of other nodes: {foreign}"
         self._desired = {task.id: task for task in tasks}
-        self._unreadable, self._restartable = unreadable, restartable
+        self._unreadable = unreadable
+        self._restartable = restartable
         self._desired_changed.set()
 
     def extend_lease(self, task: TaskId, for_s: float) -> None:
@@ -196,7 +201,8 @@ class NodeReconciler:
 
     def retry(self, task: TaskId) -> None:
         """Retry a pending, backed-off or parked task now. Raises `UnknownTask`, `NothingToRetry`."""
-        runner, status = self._runners.get(task), self._statuses.get(task)
+        runner = self._runners.get(task)
+        status = self._statuses.get(task)
         if runner is None or status is None:
             raise UnknownTask(task)
         if status.phase not in RETRYABLE_PHASES:
@@ -215,7 +221,8 @@ class NodeReconciler:
         """Drain and stop all tasks, each by its own rules, and wait until none runs or the time is up."""
         self._is_host_stopping = True
         templates = [task.template for task in self.local_tasks()]
-        drain_s, settings = self._settings.drain_s, self._settings
+        drain_s = self._settings.drain_s
+        settings = self._settings
         needed_s = max(
             (max(template.drain_s, drain_s) + template.stop_grace_period_s for template in templates), default=0.0
         )
@@ -245,7 +252,8 @@ class NodeReconciler:
     def may_have_mounted(self, volume: VolumeId) -> bool:
         """Return whether a container may be using a volume. One whose task is unknown may be using any."""
         for task_id, runner in self._runners.items():
-            status, task = self._statuses.get(task_id), runner.task
+            status = self._statuses.get(task_id)
+            task = runner.task
             has_ended = status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)
             if not has_ended and (task is None or any(ref.id == volume for ref in task.volumes.values())):
                 return True
@@ -447,7 +455,8 @@ class NodeReconciler:
         blockers = sorted(task for task, container in listing.containers.items() if container.blocks_engine)
         if not blockers:
             return ""
-        status, more = self._statuses.get(blockers[0]), f" and {len(blockers) - 1} more" if blockers[1:] else ""
+        status = self._statuses.get(blockers[0])
+        more = f" and {len(blockers) - 1} more" if blockers[1:] else ""
         return (
             f"{self._runtime.name} hangs on task {blockers[0]}{f' of {status.service}' if status else ''}{more}, while "
             f"other tasks are managed as usual: remove that service, then {RESTART_ADVICE}"

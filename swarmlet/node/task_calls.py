@@ -29,7 +29,8 @@ class TaskRpc:
     """The RPC client and server for task logs and retries."""
 
     def __init__(self, node_loop: NodeReconciler, network: PeerNetwork) -> None:
-        self._node_loop, self._network = node_loop, network
+        self._node_loop = node_loop
+        self._network = network
         network.serve(LOGS, lambda _sender, request: node_loop.task_logs(request.task, request.tail, request.follow))
         network.serve(RETRY, self._on_retry)
 

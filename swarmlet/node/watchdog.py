@@ -76,7 +76,8 @@ class EventLoopWatchdog:
         """`is_urgent`, called from the watchdog thread, returns whether a short stall would affect other nodes."""
         assert 0 < beat_s <= THRESHOLD_S
         self.stalls = 0
-        self._beat_s, self._is_urgent = beat_s, is_urgent
+        self._beat_s = beat_s
+        self._is_urgent = is_urgent
         self._loop = asyncio.get_running_loop()
         self._loop_thread = threading.get_ident()
         self._native_id = threading.get_native_id()
@@ -118,7 +119,8 @@ class EventLoopWatchdog:
 
     def _await_answer(self, beat: LoopPing) -> str:
         """Wait for the callback, and return the loop's stack if it took too long."""
-        stack, logged = "", False
+        stack = ""
+        logged = False
         while beat.answered_at is None and not self._stopping.is_set() and not self._loop.is_closed():
             if not stack and time.monotonic() - beat.sent_at >= THRESHOLD_S:
                 stack = format_stack_of(self._loop_thread)

@@ -74,7 +74,8 @@ def _fields(value: FrozenModel, newer: Mapping[str, VersionedFeature]) -> list[t
     """Return (name, current value, downgraded value) for each field."""
     fields = []
     for name, declared in type(value).model_fields.items():
-        before, row = getattr(value, name), newer.get(f"{type(value).__name__}.{name}")
+        before = getattr(value, name)
+        row = newer.get(f"{type(value).__name__}.{name}")
         default = declared.get_default(call_default_factory=True)
         if row is not None and (row.is_new(before) if row.is_new else before != default):
             after = _fallback_value(row, default)

@@ -108,7 +108,8 @@ def preserve_unknown_fields(
 def _restore_unchanged(before: dict[str, Any], understood: dict[str, Any], after: dict[str, Any]) -> None:
     """Restore the original value of each field that the writer did not change."""
     for name, value in before.items():
-        read_as, written = understood.get(name), after.get(name)
+        read_as = understood.get(name)
+        written = after.get(name)
         if written == read_as:
             after[name] = value
         elif isinstance(value, dict) and isinstance(read_as, dict) and isinstance(written, dict):

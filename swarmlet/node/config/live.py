@@ -40,7 +40,9 @@ class LiveConfig:
     """The configuration that follows the cluster's settings."""
 
     def __init__(self, file: Config, replica: ClusterStateReplica, lineage: Callable[[], Lineage]) -> None:
-        self._file, self._replica, self._lineage = file, replica, lineage
+        self._file = file
+        self._replica = replica
+        self._lineage = lineage
         self._applied = _read_applied(file)
         self._config, self._problems = _combine(file, self._applied)
 
@@ -67,7 +69,9 @@ class LiveConfig:
                 await changed.wait()
 
     def _refresh(self) -> None:
-        state, lineage, applied = self._replica.state, self._lineage(), self._applied
+        state = self._replica.state
+        lineage = self._lineage()
+        applied = self._applied
         if not state.revision:
             return
         values = read_stored_values(state)
@@ -105,7 +109,8 @@ def _combine(file: Config, applied: AppliedSettings | None) -> tuple[Config, lis
     """Return the effective configuration and its problems. One bad value does not keep the others from applying."""
     if applied is None:
         return file, []
-    parsed, problems = {}, []
+    parsed = {}
+    problems = []
     for key, text in applied.values.items():
         try:
             parsed[key] = cluster_keys.parse_value(key, text)

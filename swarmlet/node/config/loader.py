@@ -115,7 +115,8 @@ class ConfigFile(Struct, frozen=True):
 
     def line_of(self, key: str) -> int | None:
         """Return the number of the line that sets a dotted key, if a simple scan finds it."""
-        target, table = key_parts(key), list[str]()
+        target = key_parts(key)
+        table = list[str]()
         for number, line in enumerate(self.text.splitlines(), start=1):
             if header := re.match(r"\s*\[\s*([^\[\]]+?)\s*\]", line):
                 table = key_parts(header[1])

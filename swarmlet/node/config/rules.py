@@ -57,7 +57,8 @@ def _check_bootstrap(config: ConfigValues) -> Iterator[RuleViolation]:
 
 
 def _check_addresses(config: ConfigValues) -> Iterator[RuleViolation]:
-    peer, api = config.address, config.api.listen
+    peer = config.address
+    api = config.api.listen
     if config.advertise is not None and is_wildcard(config.advertise.host):
         yield "advertise", "is not an address that peers can reach: give one of this host's addresses"
     if (config.api.cert_file is None) != (config.api.key_file is None):
@@ -80,7 +81,8 @@ def _check_addresses(config: ConfigValues) -> Iterator[RuleViolation]:
 
 
 def _check_ingress_ports(config: ConfigValues) -> Iterator[RuleViolation]:
-    http, https = config.ingress.http_port, config.ingress.https_port
+    http = config.ingress.http_port
+    https = config.ingress.https_port
     if http and http == https:
         yield "ingress.https_port", "is the same as http_port: use another port"
     own = {*range(config.address.port, config.address.port + PEER_PORTS), config.api.listen.port}

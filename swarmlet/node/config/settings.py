@@ -30,7 +30,8 @@ LABELS_MAX = 100
 DEVICE_KINDS_MAX = 32
 NETWORKS_MAX = 100
 INGRESS_NODES_MAX = 100
-TRUSTED_MAX, FILES_MAX = 100, 100
+TRUSTED_MAX = 100
+FILES_MAX = 100
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 DeviceKind = Annotated[str, Field(pattern=r"^[a-z0-9]([a-z0-9_.-]{0,61}[a-z0-9])?$")]
 IngressPort = Annotated[int, Field(ge=0, le=65535)]

@@ -19,7 +19,8 @@ from swarmlet.node.exec.frames import SessionFailed
 BLOCK_BYTES = tarfile.BLOCKSIZE
 END_MARKER = bytes(2 * BLOCK_BYTES)
 ENTRIES_MAX = 1_000_000
-PATH_CHARS_MAX, DEPTH_MAX = 4096, 128
+PATH_CHARS_MAX = 4096
+DEPTH_MAX = 128
 EXTENSION_BYTES_MAX = 256 << 10
 TIME_MAX = 2**33 - 1
 _LONG_FIELDS = {tarfile.GNUTYPE_LONGNAME: "path", tarfile.GNUTYPE_LONGLINK: "linkpath"}
@@ -49,7 +50,10 @@ class TarEntry(NamedTuple):
     def header(self, root: str) -> bytes:
         """Encode the entry as a GNU tar header, with its path under `root`."""
         info = tarfile.TarInfo("/".join((root, *self.path)))
-        info.type, info.mode, info.mtime, info.size = self.type, self.mode, self.modified_at, self.size_bytes
+        info.type = self.type
+        info.mode = self.mode
+        info.mtime = self.modified_at
+        info.size = self.size_bytes
         info.linkname = f"{root}/{self.link}" if self.type == tarfile.LNKTYPE else self.link
         return info.tobuf(tarfile.GNU_FORMAT, "utf-8")
 
@@ -110,13 +114,16 @@ class TarStreamReader:
             raise BadArchive("the archive is incomplete: the task has ended, or a file changed or can't be read")
 
     def _read_collected(self) -> TarEntry | None:
-        block, self._collected = bytes(self._collected), bytearray()
+        block = bytes(self._collected)
+        self._collected = bytearray()
         if self._extension is not None:
             self._overrides |= _parse_extended_header(self._extension.type, block)
-            self._extension, self._padding_bytes = None, -len(block) % BLOCK_BYTES
+            self._extension = None
+            self._padding_bytes = -len(block) % BLOCK_BYTES
             return None
         if not any(block):
-            self._has_ended, self._padding_bytes = True, 2 * tarfile.RECORDSIZE
+            self._has_ended = True
+            self._padding_bytes = 2 * tarfile.RECORDSIZE
             return None
         self._headers += 1
         if self.entries >= ENTRIES_MAX or self._headers > 3 * (self.entries + 1):
@@ -134,20 +141,24 @@ class TarStreamReader:
         return None
 
     def _entry(self, info: tarfile.TarInfo) -> TarEntry:
-        name, link = self._overrides.pop("path", info.name), self._overrides.pop("linkpath", info.linkname)
-        path, kind = self._below_root(name), tarfile.REGTYPE if info.type == tarfile.AREGTYPE else info.type
+        name = self._overrides.pop("path", info.name)
+        link = self._overrides.pop("linkpath", info.linkname)
+        path = self._below_root(name)
+        kind = tarfile.REGTYPE if info.type == tarfile.AREGTYPE else info.type
         if not self.entries:
             self._root_is_directory = info.isdir()
         if bool(path) != bool(self.entries) or (path and not self._root_is_directory):
             raise BadArchive(f"{quote_for_message(name)} was not requested")
         if info.size < 0 or (info.size and kind != tarfile.REGTYPE) or "\0" in link or len(link) > PATH_CHARS_MAX:
             raise BadArchive(f"the header of {quote_for_message(name)} is damaged")
-        self.entries, self.size_bytes = self.entries + 1, self.size_bytes + info.size
+        self.entries = self.entries + 1
+        self.size_bytes = self.size_bytes + info.size
         if self.size_bytes > self._size_bytes_max:
             raise BadArchive(
                 f"{quote_for_message(name)} exceeds the limit of {self._size_bytes_max} bytes; raise --max-size"
             )
-        self._content_bytes, self._padding_bytes = info.size, -info.size % BLOCK_BYTES
+        self._content_bytes = info.size
+        self._padding_bytes = -info.size % BLOCK_BYTES
         link = "/".join(self._below_root(link)) if info.islnk() else link
         return TarEntry(path, kind, info.mode & 0o777, min(max(int(info.mtime), 0), TIME_MAX), info.size, link)
 
@@ -165,7 +176,8 @@ def _parse_extended_header(kind: bytes, content: bytes) -> dict[str, str]:
     """Parse a GNU or POSIX.1-2001 extended header into overrides for the next entry."""
     if kind in _LONG_FIELDS:
         return {_LONG_FIELDS[kind]: content.rstrip(b"\0").decode(errors="surrogateescape")}
-    fields, start = {}, 0
+    fields = {}
+    start = 0
     while start < len(content):
         record = _PAX_RECORD.match(content, start)
         if record is None or not record.end() < (end := start + int(record[1])) <= len(content):

@@ -13,7 +13,8 @@ from swarmlet.errors import SwarmletError
 UPGRADE = "swarmlet-session"
 """The protocol's name in HTTP's `Upgrade` header."""
 PAYLOAD_BYTES_MAX = 256 << 10
-LENGTH, TERMINAL_SIZE = struct.Struct("!I"), struct.Struct("!HH")
+LENGTH = struct.Struct("!I")
+TERMINAL_SIZE = struct.Struct("!HH")
 PING_INTERVAL_S = 2.0
 
 

@@ -23,7 +23,8 @@ class RateLimited(UpstreamUnavailable):
     def __init__(self, registry: str, wait_s: float, *, is_stated: bool = False) -> None:
         remedy = f"try again in {math.ceil(wait_s / 60)} min, or raise it with 'swarmlet image login {registry}'"
         super().__init__(f"the rate limit of {registry} is reached ({remedy})")
-        self.wait_s, self.is_stated = wait_s, is_stated
+        self.wait_s = wait_s
+        self.is_stated = is_stated
 
 
 class ForbiddenAddress(UpstreamError):

@@ -19,7 +19,8 @@ def is_short_name(image: str) -> bool:
 def expand_short_name(image: str, settings: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return a short name's candidate full names, given the host's registries.conf and drop-ins."""
     path = re.split("[:@]", image)[0]
-    alias, searched = "", list[str]()
+    alias = ""
+    searched = list[str]()
     for conf in settings:
         alias = conf.get("aliases", {}).get(path, alias)
         of_version_1 = conf.get("registries", {}).get("search", {}).get("registries", searched)

@@ -127,7 +127,8 @@ def _parse_cgroup_mounts(mountinfo: str) -> dict[str, tuple[Path, str]]:
     mounts: dict[str, tuple[Path, str]] = {}
     for line in mountinfo.splitlines():
         before, separator, after = line.partition(" - ")
-        fields, kinds = before.split(), after.split()
+        fields = before.split()
+        kinds = after.split()
         if not separator or len(fields) < 5 or len(kinds) < 3:
             continue
         mount = Path(fields[4]), fields[3]

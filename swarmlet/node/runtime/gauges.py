@@ -44,13 +44,12 @@ def read_exit_gauges(folders: Mapping[str, Path]) -> TaskGauges:
         values["memory_events"] = events
     if (pids := _folder(folders, "pids")) is not None:
         values["forks_refused"] = _read_key_values(pids / "pids.events").get("max")
-        values["pids_peak"], values["pids_limit"] = (
-            read_cgroup_int(pids / "pids.peak"),
-            read_cgroup_int(pids / "pids.max"),
-        )
+        values["pids_peak"] = read_cgroup_int(pids / "pids.peak")
+        values["pids_limit"] = read_cgroup_int(pids / "pids.max")
     if (cpu := _folder(folders, "cpu")) is not None:
         periods = _read_key_values(cpu / "cpu.stat")
-        values["cpu_periods"], values["cpu_periods_throttled"] = periods.get("nr_periods"), periods.get("nr_throttled")
+        values["cpu_periods"] = periods.get("nr_periods")
+        values["cpu_periods_throttled"] = periods.get("nr_throttled")
     return TaskGauges.model_validate(values)
 
 

@@ -17,7 +17,9 @@ _DISK_V2 = re.compile(r"(\d+:\d+) rbytes=(\d+) wbytes=(\d+)")
 
 def read_container_io(folders: Mapping[str, Path], pid: int, proc: Path) -> ContainerIo:
     """Read the counters of the container whose main process is `pid`. `folders` has its cgroups by controller."""
-    disk, network, namespace = None, None, 0
+    disk = None
+    network = None
+    namespace = 0
     with suppress(OSError, KeyError):
         disk = _read_disk_totals(folders)
     with suppress(OSError, ValueError, IndexError):

@@ -22,7 +22,8 @@ from swarmlet.node.runtime.processes import iter_processes
 
 TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 UDP_TABLES = (Path("/proc/net/udp"), Path("/proc/net/udp6"))
-TCP_LISTEN, UDP_UNCONNECTED = 10, 7
+TCP_LISTEN = 10
+UDP_UNCONNECTED = 7
 
 
 class ListeningSocket(NamedTuple):

@@ -33,7 +33,8 @@ ROTATED = "earlier lines are missing: the log reached its size limit and was rot
 _RECORD = re.compile(rb"\0*+(?:(\d+\.\d+) ([oe])|(\S+) std([oe])(?:ut|rr) ([FP])) (.*)", re.DOTALL)
 """A power loss can leave zeros at the end of a file, which then precede the next record."""
 _PARTIAL = re.compile(rb"\S+ std(out|err) P ")
-_AT_EMPTY_PATH, _STATX_BTIME = 0x1000, 0x800
+_AT_EMPTY_PATH = 0x1000
+_STATX_BTIME = 0x800
 _STATX = struct.Struct("=I76xqI164x")
 """The mask and birth time in a statx(2) result."""
 _LIBC = ctypes.CDLL(None)
@@ -141,7 +142,8 @@ def _seek_tail(files: list[BinaryIO], lines: int) -> bool:
 def _records_in_reverse(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
     """Yield each complete record with its end offset, last record first."""
     at = size = os.fstat(file.fileno()).st_size
-    end, rest = size + 1, b""
+    end = size + 1
+    rest = b""
     while at:
         before, at = at, max(0, at - READ_BYTES)
         records = (os.pread(file.fileno(), before - at, at) + rest).split(b"\n")
@@ -194,7 +196,8 @@ def _follows_gap(file: BinaryIO, first: LogLine, left: os.stat_result | None, fi
 
 def _creation_time_ns(file: BinaryIO) -> int | None:
     """Return a file's creation time, or None if the file system or C library does not provide it."""
-    buffer, statx = ctypes.create_string_buffer(_STATX.size), getattr(_LIBC, "statx", None)
+    buffer = ctypes.create_string_buffer(_STATX.size)
+    statx = getattr(_LIBC, "statx", None)
     if statx is None or statx(file.fileno(), b"", _AT_EMPTY_PATH, _STATX_BTIME, buffer):
         return None
     mask, seconds, nanoseconds = _STATX.unpack(buffer.raw)

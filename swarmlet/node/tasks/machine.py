@@ -104,7 +104,8 @@ class TaskStateMachine:
             self.finished = True
 
     def _advance_start(self, now: float) -> None:
-        state, task = self.known, self.known.task
+        state = self.known
+        task = self.known.task
         assert task is not None
         if state.is_host_stopping or state.has_ended or self._waits_until(state.restarts.due_at, now):
             return
@@ -161,7 +162,8 @@ class TaskStateMachine:
 
     def _advance_probes(self, now: float) -> None:
         state = self.known
-        health, readiness = state.run.health, state.run.readiness
+        health = state.run.health
+        readiness = state.run.readiness
         if health is None or not state.wants_to_run:
             return
         if health.steady_at is not None and not self._waits_until(health.steady_at, now):
@@ -174,7 +176,8 @@ class TaskStateMachine:
             self._advance_probe(readiness, now)
 
     def _advance_observation(self, now: float) -> None:
-        state, window = self.known, self.known.observation
+        state = self.known
+        window = self.known.observation
         window.record_readiness(state.wants_to_run and state.run.is_ready and not self._must_pause(), now)
         if window.ends_at is None or self._waits_until(window.ends_at, now):
             return
@@ -186,7 +189,9 @@ class TaskStateMachine:
         state = self.known
         if tracker.check is None or tracker.probe_at is None:
             return
-        check, endpoint, sends_proxy_header = tracker.check, None, False
+        check = tracker.check
+        endpoint = None
+        sends_proxy_header = False
         if not isinstance(check.probe, CommandProbe):
             port = check.probe.port
             sends_proxy_header = state.task is not None and port in state.task.template.proxy_protocol

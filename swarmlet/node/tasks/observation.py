@@ -21,15 +21,19 @@ class ObservationWindow:
     def record_readiness(self, is_ready: bool, now: float) -> None:
         """Start the clock when the task becomes ready, and reset it when the task stops being ready."""
         if not is_ready:
-            self.ends_at, self._is_confirming = None, False
+            self.ends_at = None
+            self._is_confirming = False
         elif self.is_open and self.ends_at is None:
-            self.ends_at, self._was_ready = now + self._duration_s, True
+            self.ends_at = now + self._duration_s
+            self._was_ready = True
 
     def record_run_end(self, is_crash: bool) -> None:
         """Record the end of a run."""
         if is_crash and self.is_open and self._was_ready:
             self.crashes += 1
-        self.ends_at, self._was_ready, self._is_confirming = None, False, False
+        self.ends_at = None
+        self._was_ready = False
+        self._is_confirming = False
 
     def begin_confirmation(self) -> None:
         """Record that the time is up, and that an inspection of the container begins now."""
@@ -38,4 +42,6 @@ class ObservationWindow:
     def record_inspection(self) -> None:
         """Close the window if the run has outlasted an inspection that began after the time was up."""
         if self._is_confirming:
-            self.is_open, self.ends_at, self._is_confirming = False, None, False
+            self.is_open = False
+            self.ends_at = None
+            self._is_confirming = False

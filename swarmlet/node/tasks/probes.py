@@ -43,7 +43,8 @@ EXIT_CODE_DESCRIPTIONS = {126: "a program that it needs can't be run", 127: "a p
 
 async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> ProbeFinished:
     """Run a probe and return its result. `margin_s` is extra time for the engine beyond a command's timeout."""
-    due_at, late_s = time.monotonic() + request.timeout_s, list[float]()
+    due_at = time.monotonic() + request.timeout_s
+    late_s = list[float]()
     # Measure event loop lag with a timer that is due together with the probe's timeout.
     timer = asyncio.get_running_loop().call_later(request.timeout_s, lambda: late_s.append(time.monotonic() - due_at))
     output: list[str] = []
@@ -55,14 +56,13 @@ async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> Pro
             case HttpProbe() | TcpProbe():
                 verdict, message = await _probe_endpoint(request, request.probe, output)
                 if verdict is ProbeVerdict.PASSED and not await _container_owns_port(request, runtime):
-                    verdict, message = (
-                        ProbeVerdict.FAILED,
-                        f"port {request.probe.port} is in use by another process on this host",
-                    )
+                    verdict = ProbeVerdict.FAILED
+                    message = f"port {request.probe.port} is in use by another process on this host"
     finally:
         timer.cancel()
     if verdict is ProbeVerdict.FAILED and late_s and late_s[0] > LOOP_LAG_MAX_S:
-        verdict, message = ProbeVerdict.INCONCLUSIVE, f"this node's agent stalled for {late_s[0]:.1f} s"
+        verdict = ProbeVerdict.INCONCLUSIVE
+        message = f"this node's agent stalled for {late_s[0]:.1f} s"
     return ProbeFinished(request.run, verdict, message, request.readiness, "\n".join(output).strip(), exit_code)
 
 

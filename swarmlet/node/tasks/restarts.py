@@ -111,7 +111,8 @@ class RestartTracker:
 
     def leave_crash_loop(self) -> None:
         """Clear the crash loop state."""
-        self._crashes, self.crash_loop_until = 0, None
+        self._crashes = 0
+        self.crash_loop_until = None
 
     def _schedule_restart(self, why: str, now: float, *, pages: bool) -> None:
         settings = self._settings

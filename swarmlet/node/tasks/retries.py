@@ -48,7 +48,8 @@ class OperationRetries:
 
     def record_volume_failure(self, now: float) -> None:
         """Record that a volume could not be mounted. Retry at once if that may have changed during the attempt."""
-        self.volume_failures, self._call_failures = self.volume_failures + 1, 0
+        self.volume_failures = self.volume_failures + 1
+        self._call_failures = 0
         self.due_at = None if self._have_volumes_changed else now + self._settings.volume.delay_s(self.volume_failures)
         self._have_volumes_changed = False
 
@@ -66,12 +67,15 @@ class OperationRetries:
 
     def record_engine_call_success(self) -> None:
         """Reset the count of failed engine calls and clear the failure reason."""
-        self.reason, self._call_failures, self.volume_failures = "", 0, 0
+        self.reason = ""
+        self._call_failures = 0
+        self.volume_failures = 0
 
     def engine_responded(self) -> None:
         """End a backoff that was caused only by the engine being unreachable."""
         if self._call_failures and not self._image_failures:
-            self.due_at, self.reason = None, ""
+            self.due_at = None
+            self.reason = ""
 
     def retry_now(self) -> None:
         """Cancel the backoff and reset the image and call failure counts."""

@@ -36,7 +36,8 @@ class CurrentRun:
         self.number += 1
         self.started_at = now
         if template is not None:
-            settings, readiness = self._settings, template.readiness
+            settings = self._settings
+            readiness = template.readiness
             check = effective_health_check(template, settings, image_check)
             self.health = HealthTracker(check, settings, now, self.is_proven, adopted=adopted)
             self.readiness = HealthTracker(readiness, settings, now, called="readiness check") if readiness else None

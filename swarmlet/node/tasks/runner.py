@@ -138,20 +138,24 @@ class TaskRunner:
 
     def set_context(self, context: RunnerContext) -> None:
         """Continue with other settings."""
-        self._context, self._machine.settings = context, context.settings
+        self._context = context
+        self._machine.settings = context.settings
 
     def assign(self, task: Task | None, restriction: events.Restriction | None) -> None:
         """Set the task's desired state, or None if the task was deleted."""
         if (task is not self.task and task != self.task) or restriction is not self._restriction:
-            self.task, self._restriction = task, restriction
+            self.task = task
+            self._restriction = restriction
             self._feed_assigned()
 
     def _feed_assigned(self) -> None:
-        task, context = self.task, self._context
+        task = self.task
+        context = self._context
         if task is None:
             self.handle_event(events.TaskAssigned(None, restriction=self._restriction))
         else:
-            is_proven, observation_s = context.is_proven(task), context.observation_s(task)
+            is_proven = context.is_proven(task)
+            observation_s = context.observation_s(task)
             self.handle_event(events.TaskAssigned(task, is_proven, observation_s, self._restriction))
 
     def set_blocked_by(self, by: TaskId | None) -> None:
@@ -243,7 +247,8 @@ class TaskRunner:
             self.handle_event(self._lease)
 
     def _execute_effect(self, effect: events.Effect) -> None:
-        task_id, group = self._machine.task_id, self._context.group
+        task_id = self._machine.task_id
+        group = self._context.group
         match effect:
             case events.PublishStatus():
                 self._published = effect.status
@@ -260,13 +265,15 @@ class TaskRunner:
                 self._operation = group.create_task(self._perform(effect))
 
     async def _run_probe(self, request: events.RunProbe) -> None:
-        began, frozen_before_s = self._context.clock(), self.frozen_time.total_s
+        began = self._context.clock()
+        frozen_before_s = self.frozen_time.total_s
         try:
             if self.task is not None:
                 request = replace(request, probe=await self._context.provide_probe(self.task, request.probe))
             result = await run_probe(request, self._context.runtime, self._context.settings.query_timeout_s)
             # Not every overlap excuses a failure, or a service that is frozen every few seconds could hang unnoticed.
-            frozen_s, took_s = self.frozen_time.total_s - frozen_before_s, self._context.clock() - began
+            frozen_s = self.frozen_time.total_s - frozen_before_s
+            took_s = self._context.clock() - began
             if result.verdict is ProbeVerdict.FAILED and frozen_s > FROZEN_SHARE_MAX * took_s:
                 message = "it was frozen for a snapshot"
                 result = events.ProbeFinished(request.run, ProbeVerdict.INCONCLUSIVE, message, request.readiness)
@@ -344,7 +351,8 @@ class TaskRunner:
         return events.OperationSucceeded()
 
     async def _create(self, task: Task) -> events.ContainerCreated:
-        context, image = self._context, self._image or task.template.image
+        context = self._context
+        image = self._image or task.template.image
         template = await context.provide_template(task)
         described = await context.images.describe(image, task.revision, context.settings.call_timeout_s)
         uses_image_check = template.health_check is None and template.image_health_check.enabled

@@ -212,7 +212,8 @@ class LocalTaskState:
                 self.restarts.retry(now)
 
     def _on_assigned(self, event: events.TaskAssigned) -> None:
-        before, self.restriction = self.desired, event.restriction
+        before = self.desired
+        self.restriction = event.restriction
         if event.task is None:
             self.desired = DesiredLocalTask.GONE
         else:
@@ -272,7 +273,8 @@ class LocalTaskState:
         operation, self.busy = self.busy, None
         assert operation is not None, f"{event} matches no pending operation"
         self._settled_at = now
-        self.retries.reason, self.retries.error_type = event.message, event.kind
+        self.retries.reason = event.message
+        self.retries.error_type = event.kind
         hinted, self._exit_during_operation = self._exit_during_operation, False
         if issubclass(event.kind, VolumeUnavailable):  # nothing was started, so this is not a crash
             self.start_uncertain = False
@@ -339,7 +341,8 @@ class LocalTaskState:
         self.image.id = container.image_id
         match container.state:
             case ContainerState.CREATED:
-                self.state, self._has_never_run = ContainerState.CREATED, True
+                self.state = ContainerState.CREATED
+                self._has_never_run = True
                 self.start_uncertain = False
             case ContainerState.RUNNING:
                 self._on_listed_running(container, now)
@@ -357,7 +360,8 @@ class LocalTaskState:
             self.retries.reason = "the engine reported it as stopped, but it is still running"
             self.retries.error_type = Exception
             self.retries.record_engine_call_failure(now)
-        self.endpoints, self.address = container.endpoints, container.address
+        self.endpoints = container.endpoints
+        self.address = container.address
 
     def _start_seen(self, event: ContainerEvent, now: float) -> None:
         if event.container_id == self.container and self.busy is None and self.state is not ContainerState.RUNNING:
@@ -392,7 +396,8 @@ class LocalTaskState:
         self._has_never_run = False
         self.restarts.cancel_pending_restart()
         self.lease.begin_run()
-        self.endpoints, self.address = (), ""
+        self.endpoints = ()
+        self.address = ""
         self.needs_inspection, self._exit_during_operation = self._exit_during_operation, False
         template = self.task.template if self.task is not None else None
         self.run.begin(template, self.image.check, now, adopted)
@@ -400,7 +405,8 @@ class LocalTaskState:
             self.needs_inspection = True  # addresses change with each start
 
     def _on_exited(self, exit_code: int | None, reason: str, now: float) -> None:
-        self.state, self._has_never_run = ContainerState.EXITED, False
+        self.state = ContainerState.EXITED
+        self._has_never_run = False
         self.exit_code = exit_code
         self.start_uncertain = False
         # The program may use the guard's exit code itself, so the code alone does not excuse the exit.
@@ -448,7 +454,8 @@ class LocalTaskState:
         healthy_for_s = self.run.end(now)
         lapsed, self.lease.is_stopping_task = self.lease.is_stopping_task, False
         self.stop_returned = False
-        self.endpoints, self.address = (), ""
+        self.endpoints = ()
+        self.address = ""
         # Losing a lease is not a failure. The task resumes when it has one again, whatever its restart policy.
         is_unplanned = self.wants_to_run and not lapsed and not is_with_host
         if is_unplanned and self.task is not None:

@@ -36,10 +36,16 @@ class UsageLoop:
         clock: Callable[[], float] = time.monotonic,
         texts: TextSource | None = None,
     ) -> None:
-        self._runtime, self._statuses, self._watched, self._nodes = runtime, statuses, watched, nodes
-        self._publish, self._clock = publish, clock
+        self._runtime = runtime
+        self._statuses = statuses
+        self._watched = watched
+        self._nodes = nodes
+        self._publish = publish
+        self._clock = clock
         self._texts = texts
-        self._meter, self._metrics, self._throttle = UsageMeter(), MetricMeter(), UsagePublishThrottle()
+        self._meter = UsageMeter()
+        self._metrics = MetricMeter()
+        self._throttle = UsagePublishThrottle()
 
     async def run(self) -> None:
         """Sample periodically until cancelled."""

@@ -54,7 +54,8 @@ class CounterRate:
         """Return the rate per second, or None until there are two samples with different timestamps."""
         if not self._samples:
             return None
-        (first, before), (last, after) = self._samples[0], self._samples[-1]
+        (first, before) = self._samples[0]
+        (last, after) = self._samples[-1]
         return (after - before) / (last - first) if last > first else None
 
 
@@ -77,7 +78,9 @@ class UsageMeter:
             )
             rates[task] = self._rates[task] if continues else CounterRate(self._window_s)
             rates[task].add(now, usage.cpu_s)
-        self._rates, self._used, self._ready = rates, used, frozenset(ready)
+        self._rates = rates
+        self._used = used
+        self._ready = frozenset(ready)
 
     def current_usage(self) -> dict[TaskId, tuple[int, int]]:
         """Return (millicores, KiB) for each task that has enough samples."""
@@ -109,7 +112,8 @@ class MetricMeter:
                 rate.add(now, (rate.total or 0.0) + _growth(before, reading.series))
                 if (per_s := rate.per_s()) is not None:
                     values[name] = per_s
-        self._grown, self._read = grown, readings
+        self._grown = grown
+        self._read = readings
         return values
 
 

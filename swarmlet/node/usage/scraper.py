@@ -105,7 +105,8 @@ async def _scrape_target(
             # Parse in a thread, since a large page is slow.
             readings, problem = await asyncio.to_thread(_read, page, metrics)
         except MetricUnreadable as error:
-            readings, problem = {}, str(error)
+            readings = {}
+            problem = str(error)
         result.readings |= {(target.task, key): reading for key, reading in readings.items()}
         if problem:
             result.problems.setdefault(target.task, problem[:PROBLEM_CHARS_MAX])

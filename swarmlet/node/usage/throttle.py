@@ -25,7 +25,8 @@ OVERHEAD_BYTES = 60
 """Size of a gossip record without its value."""
 SENDS_PER_DIGIT = 4
 """Gossip retransmissions of an update per decimal digit of the node count (`GossipSettings`)."""
-FINE, COARSE = 0.05, 0.25
+FINE = 0.05
+COARSE = 0.25
 FLOORS = (10, 1_024)
 """Changes below 10 millicores or 1 MiB are ignored."""
 
@@ -62,7 +63,8 @@ class UsagePublishThrottle:
         if not self._budget.has_capacity(now) or not self._is_significant(usage, scaled, now):
             return False
         self._budget.spend(usage, nodes)
-        self._published, self._published_at = usage, now
+        self._published = usage
+        self._published_at = now
         return True
 
     def _is_significant(self, usage: NodeUsage, scaled: Set[TaskId], now: float) -> bool:
@@ -82,14 +84,16 @@ class UsagePublishThrottle:
 
 
 def _differs(published: NodeUsage, usage: NodeUsage, task: TaskId, share: float) -> bool:
-    before, after = published.tasks.get(task), usage.tasks.get(task)
+    before = published.tasks.get(task)
+    after = usage.tasks.get(task)
     if before is None or after is None:
         return before is not after
     if any(_moved(*pair, share) for pair in zip(before, after, FLOORS, strict=True)):
         return True
     if published.problems.get(task) != usage.problems.get(task):
         return True
-    old, new = published.metrics.get(task, {}), usage.metrics.get(task, {})
+    old = published.metrics.get(task, {})
+    new = usage.metrics.get(task, {})
     return old.keys() != new.keys() or any(_moved(old[key], new[key], 0.0, share) for key in old)
 
 

@@ -16,7 +16,8 @@ class BuildInputs:
     """Prepares one Podman service for builds. Its methods raise `SwarmletError`."""
 
     def __init__(self, engine: PodmanEngine, puller: ImagePuller) -> None:
-        self._engine, self._puller = engine, puller
+        self._engine = engine
+        self._puller = puller
 
     async def ensure_network(self) -> str:
         """Return the network that the egress rules know by its bridge, or "" for rootless Podman, which has none."""

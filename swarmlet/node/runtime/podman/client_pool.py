@@ -53,7 +53,8 @@ class _Worker:
 
     def __init__(self, socket_path: str, timeout_s: float) -> None:
         self.thread = ThreadPoolExecutor(1, "podman")
-        self._socket_path, self._client = socket_path, LocalPodmanClient(socket_path, timeout_s)
+        self._socket_path = socket_path
+        self._client = LocalPodmanClient(socket_path, timeout_s)
         self._used_at = time.monotonic()
 
     def send(self, request: Callable[[PodmanClient], T], timeout_s: float, container: str) -> T:
@@ -167,7 +168,8 @@ class PodmanClientPool:
     async def _send(
         self, request: Callable[[PodmanClient], T], timeout_s: float, container: str, slot: AsyncExitStack
     ) -> T:
-        worker, sent_at = self._idle.pop() if self._idle else _Worker(self._socket_path, timeout_s), time.monotonic()
+        worker = self._idle.pop() if self._idle else _Worker(self._socket_path, timeout_s)
+        sent_at = time.monotonic()
         sending = asyncio.get_running_loop().run_in_executor(worker.thread, worker.send, request, timeout_s, container)
         try:
             # The socket's timeout frees the thread. It restarts with each read, so it is no deadline.

@@ -90,7 +90,8 @@ def container_payload(
 
 def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any]:
     """Translate container options. `devices` are extra paths or CDI names."""
-    security, sysctls = options.security, dict(options.sysctls)
+    security = options.security
+    sysctls = dict(options.sysctls)
     if options.domainname:
         sysctls["kernel.domainname"] = options.domainname
     log_file = {"driver": "k8s-file", "size": options.logging.size_bytes_max or LOG_BYTES_MAX}
@@ -140,10 +141,12 @@ def dns_settings(spec: ContainerSpec) -> dict[str, Any]:
     As in Docker, a name without dots is tried before the host's search domains, and the host's /etc/hosts is not copied
     (older engines ignore that setting).
     """
-    network, options = spec.network, spec.template.options
+    network = spec.network
+    options = spec.template.options
     if not network.name_server:
         return {}
-    of_container, of_pod = {"base_hosts_file": "none"}, {"hostsFile": "none"}  # since Podman 5.0, and 5.4
+    of_container = {"base_hosts_file": "none"}
+    of_pod = {"hostsFile": "none"}  # since Podman 5.0, and 5.4
     ndots = [] if any(option.startswith("ndots:") for option in options.dns_options) else ["ndots:0"]
     # The name server forwards to the template's own `dns` servers, so the container is not given them.
     return {"dns_server": [network.name_server], "dns_option": [*options.dns_options, *ndots], **of_container, **of_pod}

@@ -23,9 +23,11 @@ OMITTED_BY_PODMAN = ("AUDIT_WRITE", "MKNOD", "SYS_CHROOT")
 """The default capabilities that some releases of Podman lack."""
 DEFAULT_PIDS_LIMIT = 8_192
 """A quarter of the smallest usual `kernel.pid_max`."""
-OPEN_FILES_SOFT, OPEN_FILES_HARD = 65_536, 524_288
+OPEN_FILES_SOFT = 65_536
+OPEN_FILES_HARD = 524_288
 """What Elasticsearch and MongoDB demand, and what systemd lets a service raise it to."""
-HOST_RESERVE_BYTES_MIN, HOST_RESERVE_BYTES_MAX = 256 << 20, 2 << 30
+HOST_RESERVE_BYTES_MIN = 256 << 20
+HOST_RESERVE_BYTES_MAX = 2 << 30
 """Bounds of the tenth of its memory that the host keeps from any one container."""
 SHM_BYTES = 64 << 20
 """As in Docker. Podman's default is a little smaller."""
@@ -66,7 +68,8 @@ class DefaultLimits(Struct, frozen=True):
 
 def apply_container_defaults(template: TaskTemplate, defaults: DefaultLimits) -> TaskTemplate:
     """Return the template with default limits and capabilities filled in."""
-    options, limits = template.options, template.limits
+    options = template.options
+    limits = template.limits
     memory = defaults.memory_bytes and max(defaults.memory_bytes, template.reservations.memory_bytes)
     limits = limits.model_copy(
         update={"memory_bytes": limits.memory_bytes or memory, "pids": limits.pids or defaults.pids}
@@ -76,7 +79,9 @@ def apply_container_defaults(template: TaskTemplate, defaults: DefaultLimits) ->
     options = options.model_copy(update={"ulimits": tuple(ulimits.values()), "security": security})
     if Namespace.IPC not in options.host_namespaces:
         options = options.model_copy(update={"shm_size_bytes": options.shm_size_bytes or SHM_BYTES})
-    named, added, dropped = {*template.cap_add, *template.cap_drop}, template.cap_add, template.cap_drop
+    named = {*template.cap_add, *template.cap_drop}
+    added = template.cap_add
+    dropped = template.cap_drop
     if not options.privileged and "ALL" not in named:
         dropped += () if NET_RAW in named else (NET_RAW,)
         # Podman would let any user use an added capability, which Docker reserves for root.
@@ -103,10 +108,12 @@ class EngineHost(Struct, frozen=True):
 
         As root this skips `podman info`, which can take a second.
         """
-        is_rootless, controllers = False, kernel_controllers()
+        is_rootless = False
+        controllers = kernel_controllers()
         if os.geteuid() != 0 and (info := await engine.info()).is_rootless:
             is_delegated = (info.cgroups, info.manager) == ("v2", "systemd")
-            is_rootless, controllers = True, list(info.controllers if is_delegated else ())
+            is_rootless = True
+            controllers = list(info.controllers if is_delegated else ())
         if missing := sorted({"memory", "pids"} - set(controllers)):
             log.warning("podman.default_limits_missing", controllers=missing, hint="see docs/guides/hardening.md")
         memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

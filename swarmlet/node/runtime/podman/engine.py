@@ -294,7 +294,8 @@ class PodmanEngine:
 
     async def import_image(self, name: str, root_archive: bytes) -> None:
         """Create an image from a tar archive of its files."""
-        path, params = "/images/import", {"reference": name}
+        path = "/images/import"
+        params = {"reference": name}
         await self._write(
             "import an image", lambda client: client.api.post(path, params=params, data=root_archive).raise_for_status()
         )
@@ -315,7 +316,8 @@ class PodmanEngine:
     async def _rename_image(self, verb: str, image_id: str, name: str) -> None:
         # podman-py has no untag.
         repository, _, tag = name.rpartition(":")
-        path, params = f"/images/{image_id}/{verb}", {"repo": repository, "tag": tag}
+        path = f"/images/{image_id}/{verb}"
+        params = {"repo": repository, "tag": tag}
         await self._write(f"{verb} an image", lambda client: client.api.post(path, params=params).raise_for_status())
 
     # Networks

@@ -39,8 +39,10 @@ EXEC_FAILURE_WINDOW_S = 3.0
 EXEC_FAILURE_CHARS_MAX = 4096
 """The search takes quadratic time, and the task controls its log."""
 LOG_READ_TIMEOUT_S = 5.0
-RUNC_FAILED, KILLED = 1, 137
-CANT_BE_EXECUTED, NOT_FOUND = 126, 127
+RUNC_FAILED = 1
+KILLED = 137
+CANT_BE_EXECUTED = 126
+NOT_FOUND = 127
 
 _EXEC_FAILED = re.compile(r"exec:? [\"'`]?(?P<program>[^\"'`:]+)[\"'`]?: (?P<why>.+)", re.IGNORECASE)
 _REASONS = (
@@ -76,7 +78,8 @@ class ExitReasonTracker:
     """Tracker that collects exit reasons and final resource metrics of containers."""
 
     def __init__(self, engine: PodmanEngine, cgroups: CgroupReader) -> None:
-        self._engine, self._cgroups = engine, cgroups
+        self._engine = engine
+        self._cgroups = cgroups
         self._live: dict[ContainerId, _LiveRun] = {}
         self._final: dict[ContainerId, tuple[float | None, asyncio.Future[TaskGauges]]] = {}
         """Per exited container: its start time and final cgroup metrics."""
@@ -95,7 +98,8 @@ class ExitReasonTracker:
         """Start reading a container's final cgroup metrics. Call this as soon as its main process exits."""
         if container_id not in self._live:
             return
-        loop, run = asyncio.get_running_loop(), self._live.pop(container_id)
+        loop = asyncio.get_running_loop()
+        run = self._live.pop(container_id)
         self._final[container_id] = run.started_at, loop.run_in_executor(None, read_exit_gauges, run.groups)
 
     async def read_diagnostics(self, observation: ContainerObservation | None) -> RunDiagnostics:

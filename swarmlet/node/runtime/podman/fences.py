@@ -45,7 +45,8 @@ class NetworkFences:
 
     def __init__(self, leases: LeaseFiles, record: Path) -> None:
         """`record` lists the fenced containers, so that the next agent can move their fences while Podman is down."""
-        self._leases, self._record = leases, record
+        self._leases = leases
+        self._record = record
         self._thread = ThreadPoolExecutor(1, "network-fences")
         """A dedicated thread, because it enters containers' network namespaces."""
         self._update: Future[None] | None = None
@@ -65,12 +66,15 @@ class NetworkFences:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def _reconcile(self, running: list[ContainerObservation]) -> None:
-        leases, namespaces = self._leases.all(), defaultdict[str, list[ContainerObservation]](list)
+        leases = self._leases.all()
+        namespaces = defaultdict[str, list[ContainerObservation]](list)
         for seen in {(seen.id, seen.pid): seen for seen in (*self._read_record(), *running)}.values():
             if (seen.pod or seen.task in leases) and is_container_process(seen.id, seen.pid):
                 namespaces[seen.pod or seen.id].append(seen)
         self._write_record(seen for members in namespaces.values() for seen in members if seen.task in leases)
-        was_unfenced, self._unfenced_pods, problem = self._unfenced_pods, set(), ""
+        was_unfenced = self._unfenced_pods
+        self._unfenced_pods = set()
+        problem = ""
         for name, members in namespaces.items():
             expiries = [leases[seen.task] for seen in members if seen.task in leases]
             try:

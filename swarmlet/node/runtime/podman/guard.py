@@ -73,7 +73,8 @@ class LeaseGuard:
 
     def __init__(self, folder: Path, leases: Path) -> None:
         """`folder` receives the guard's files; `leases` is this node's lease directory."""
-        self._folder, self._leases = folder, leases
+        self._folder = folder
+        self._leases = leases
         self._installed = False
 
     def install(self) -> None:

@@ -20,7 +20,8 @@ from msgspec import Struct
 from swarmlet._util import strict_paths
 from swarmlet.node.runtime.lease_files import replace_file
 
-APPARMOR_ENABLED, CRUN_PROFILE = Path("/sys/module/apparmor/parameters/enabled"), Path("/etc/apparmor.d/crun")
+APPARMOR_ENABLED = Path("/sys/module/apparmor/parameters/enabled")
+CRUN_PROFILE = Path("/etc/apparmor.d/crun")
 TASK_PROFILE = Path("/etc/apparmor.d/swarmlet-task")
 TASK_PROFILE_SOURCE = Path(__file__).parents[2] / "config/swarmlet-task.apparmor"
 SIGNALS_DENIED = "under crun, Podman's AppArmor profile stops a container's processes from signalling each other"
@@ -28,7 +29,8 @@ INSTALL_TASK_PROFILE = f"cp {TASK_PROFILE_SOURCE} {TASK_PROFILE} && apparmor_par
 SECCOMP_PROFILES = (Path("/etc/containers/seccomp.json"), Path("/usr/share/containers/seccomp.json"))
 CLONE_NEWUSER = 0x10000000
 NAMESPACE_CALLS = ("clone", "clone3", "unshare")
-EPERM, ENOSYS = 1, 38
+EPERM = 1
+ENOSYS = 38
 
 
 class SpecOverrides(Struct, frozen=True):
@@ -78,7 +80,8 @@ def write_seccomp_profile(state_dir: Path) -> str:
 
 def deny_user_namespaces(profile: Mapping[str, Any]) -> dict[str, Any]:
     """Return a seccomp profile in which the calls that it always allowed need CAP_SYS_ADMIN for a user namespace."""
-    rules, calls = [], set[str]()
+    rules = []
+    calls = set[str]()
     for rule in profile.get("syscalls") or ():
         is_always_allowed = rule["action"] == "SCMP_ACT_ALLOW" and not any(
             rule.get(condition) for condition in ("args", "includes", "excludes")
@@ -88,7 +91,8 @@ def deny_user_namespaces(profile: Mapping[str, Any]) -> dict[str, Any]:
         if names := [name for name in rule["names"] if name not in taken]:
             rules.append({**rule, "names": names})
     admin = {"caps": ["CAP_SYS_ADMIN"]}
-    allow, deny = {"action": "SCMP_ACT_ALLOW"}, {"action": "SCMP_ACT_ERRNO", "errnoRet": EPERM}
+    allow = {"action": "SCMP_ACT_ALLOW"}
+    deny = {"action": "SCMP_ACT_ERRNO", "errnoRet": EPERM}
     for call in sorted(calls):
         rules.append({"names": [call], **allow, "includes": admin})
         if call == "clone3":  # seccomp cannot read its flags; on ENOSYS the C library uses clone

@@ -30,7 +30,8 @@ class ContainerLister:
     """Container lister that works around individual unreadable containers."""
 
     def __init__(self, engine: PodmanEngine, labels: list[str]) -> None:
-        self._engine, self._labels = engine, labels
+        self._engine = engine
+        self._labels = labels
         self._refusal = ""
         """The last error logged, to avoid repeating it."""
         self.known: dict[str, ContainerSummary] = {}
@@ -46,12 +47,14 @@ class ContainerLister:
         """
         if self._hanging is not None and not self._hanging.done():
             return None
-        before, listing = set(self.known), self._scope.spawn(self._list_all(), is_heard=True)
+        before = set(self.known)
+        listing = self._scope.spawn(self._list_all(), is_heard=True)
         listing.add_done_callback(lambda done: done.cancelled() or done.exception())  # it may end unobserved
         if not (await asyncio.wait([listing], timeout=PATIENCE_S if self._has_listed else None))[0]:
             self._hanging = listing
             return None
-        rows, self._has_listed = listing.result(), True
+        rows = listing.result()
+        self._has_listed = True
         self.known = {id_: row for id_, row in self.known.items() if id_ not in before} | {row.id: row for row in rows}
         return rows
 

@@ -36,7 +36,9 @@ class FirewallRuleRepairer:
 
     def __init__(self, engine: PodmanEngine, pods: PodManager, addresses: Callable[[], Collection[str]]) -> None:
         """`addresses` returns the IPs of running containers; a network has rules only while it has one."""
-        self._engine, self._pods, self._addresses = engine, pods, addresses
+        self._engine = engine
+        self._pods = pods
+        self._addresses = addresses
         self._subnets_by_network: dict[str, Subnets] = {}
         """Subnets by Podman network name."""
         self._failed_repairs = 0
@@ -45,7 +47,8 @@ class FirewallRuleRepairer:
         """Restore missing rules and return whether any were restored. Raises `FirewallRulesLost` and engine errors."""
         if self._failed_repairs >= FAILED_REPAIRS_MAX:
             return False
-        cut, unseen = await _networks_without_rules(await self._in_use()), list[str]()
+        cut = await _networks_without_rules(await self._in_use())
+        unseen = list[str]()
         try:
             for network in cut:
                 async with self._pods.temporary_pod(network):

@@ -39,7 +39,9 @@ UNPRIVILEGED_PORTS_SYSCTL = {"net.ipv4.ip_unprivileged_port_start": "0"}
 UNPRIVILEGED_PING_SYSCTL = {"net.ipv4.ping_group_range": "0 2147483647"}
 """Let any user ping without raw sockets, as Docker does. A user namespace lacks that many groups and refuses it."""
 
-SIOCGIFHWADDR, SIOCSIFHWADDR, IFREQ = 0x8927, 0x8924, struct.Struct("16s24x")
+SIOCGIFHWADDR = 0x8927
+SIOCSIFHWADDR = 0x8924
+IFREQ = struct.Struct("16s24x")
 """See netdevice(7)."""
 
 log = structlog.get_logger()

@@ -74,9 +74,11 @@ class ContainerObserver:
         self.ledger = ContainerStateCache()
         self.fanout = EventFanout(connected=False)
         self._engine = engine
-        self._endings, self._witnessed = endings, witnessed
+        self._endings = endings
+        self._witnessed = witnessed
         self._is_ours = is_ours
-        self._cluster, self._on_started = cluster, began
+        self._cluster = cluster
+        self._on_started = began
         self._exits = ProcessExitWatcher(self._process_ended)
         self._locks: dict[ContainerId, asyncio.Lock] = {}
         self._ended: dict[ContainerId, asyncio.Event] = {}
@@ -168,7 +170,8 @@ class ContainerObserver:
 
     def _is_abandoned(self, inspected: ContainerInspection) -> bool:
         """Return whether both the process and its conmon are gone, so the engine will never see the exit."""
-        run, container_id = inspected.state, ContainerId(inspected.id)
+        run = inspected.state
+        container_id = ContainerId(inspected.id)
         if run.pid <= 0 or is_container_process(container_id, run.pid):
             return False
         if run.conmon_pid <= 0 or is_container_process(container_id, run.conmon_pid, named_in="cmdline"):
@@ -254,7 +257,8 @@ class ContainerObserver:
             self.fanout.broadcast(RESYNC)  # a pod's infra container died; a listing finds the affected members
         if event.action not in _RELEVANT_ACTIONS or not self._is_ours(event.attributes):
             return
-        container_id, at = ContainerId(event.container), event.at_ns / 1e9
+        container_id = ContainerId(event.container)
+        at = event.at_ns / 1e9
         if self.ledger.is_new_event(container_id, event.action, at):
             self._scope.spawn(self._refresh_if_new(container_id, event.action, at))
 

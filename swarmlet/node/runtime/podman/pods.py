@@ -167,7 +167,8 @@ def _is_disconnected(member: ContainerObservation, infra: str, holder: Container
     """
     if parse_container_state(holder.status) is not ContainerState.RUNNING:
         return True
-    ours, theirs = _network_namespace_id(member.id, member.pid), _network_namespace_id(ContainerId(infra), holder.pid)
+    ours = _network_namespace_id(member.id, member.pid)
+    theirs = _network_namespace_id(ContainerId(infra), holder.pid)
     if ours and theirs:
         return ours != theirs
     return (member.started_at or 0.0) < (holder.started_at or 0.0)

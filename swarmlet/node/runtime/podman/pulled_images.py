@@ -42,7 +42,8 @@ class PulledImages:
     """The record of pulled images by id, and their garbage collector."""
 
     def __init__(self, engine: PodmanEngine, file: Path) -> None:
-        self._engine, self._file = engine, file
+        self._engine = engine
+        self._file = file
         self._save_lock = asyncio.Lock()
         self._images: dict[str, _PulledImage] = {}
         with suppress(OSError, msgspec.DecodeError):
@@ -72,7 +73,8 @@ class PulledImages:
         listed = {image.id: image for image in await self._engine.list_images()}
         storage = (await self._engine.info()).storage_dir
         for image_id in sorted(known, key=lambda image_id: self._images[image_id].used_at):
-            pulled, image = self._images[image_id], listed.get(image_id)
+            pulled = self._images[image_id]
+            image = listed.get(image_id)
             limit_s = UNUSED_S_MIN if await asyncio.to_thread(_is_nearly_full, storage) else UNUSED_S_MAX
             if image is None:
                 del self._images[image_id]

@@ -36,7 +36,8 @@ class ImagePuller:
     """Puller of images for one Podman service."""
 
     def __init__(self, engine: PodmanEngine, state_dir: Path) -> None:
-        self._engine, self._markers_dir = engine, state_dir / "signed"
+        self._engine = engine
+        self._markers_dir = state_dir / "signed"
         self._naming_lock = asyncio.Lock()
         self.read_engine_environment = engine.read_environment
         self.pulled = PulledImages(engine, state_dir / "pulled-images.json")
@@ -126,7 +127,8 @@ class ImagePuller:
             async with self._engine.streams.pull(endpoint.name, endpoint.password) as reader:
                 async for line in read_json_lines(reader):
                     progress = parse_response(PullProgressLine, line)
-                    error, image_id = progress.error or error, progress.id or image_id
+                    error = progress.error or error
+                    image_id = progress.id or image_id
         except EngineRefused as refused:
             error = str(refused)
         if image_id and not error:

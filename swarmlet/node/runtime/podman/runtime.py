@@ -95,10 +95,8 @@ log = structlog.get_logger()
 
 IMAGE_ID_DIGITS = 12
 POD_LOST = "its pod's shared network was lost"
-NO_SUBORDINATE_IDS_MESSAGES, SUBORDINATE_IDS = (
-    ("enough available IDs", "enough unused IDs"),
-    "containers:2000000000:100000000",
-)
+NO_SUBORDINATE_IDS_MESSAGES = ("enough available IDs", "enough unused IDs")
+SUBORDINATE_IDS = "containers:2000000000:100000000"
 KILL_TIMEOUT_S = 30.0
 """A container that survives SIGKILL this long is stuck in the kernel, and the call fails."""
 BLOCKED_S = 20.0
@@ -210,7 +208,8 @@ class PodmanRuntime:
         mounts = file_mounts(spec)
         guard: dict[str, Any] = {}
         if spec.template.needs_lease:
-            mounts, guard = mounts + self._guard.mounts(spec.task), self._guard.init_settings()
+            mounts = mounts + self._guard.mounts(spec.task)
+            guard = self._guard.init_settings()
         try:
             host = self._host = self._host or await EngineHost.detect(self._engine)
             image = await self._full_names.resolve(spec.template.image)
@@ -520,7 +519,8 @@ class PodmanRuntime:
 
     async def _container_from_summary(self, row: ContainerSummary) -> Container | None:
         """Convert a list entry to a `Container`, taking its address from the last observation."""
-        container_id, task = ContainerId(row.id), TaskId(row.labels[TASK_LABEL])
+        container_id = ContainerId(row.id)
+        task = TaskId(row.labels[TASK_LABEL])
         seen = self._observer.ledger.last_observation(container_id)
         if seen is None or not self._observer.ledger.matches_listing(
             container_id, parse_container_state(row.state), row.started_at
@@ -538,7 +538,8 @@ class PodmanRuntime:
         return self._describe(row, seen)
 
     def _describe(self, row: ContainerSummary, seen: ContainerObservation) -> Container:
-        container_id, task = ContainerId(row.id), TaskId(row.labels[TASK_LABEL])
+        container_id = ContainerId(row.id)
+        task = TaskId(row.labels[TASK_LABEL])
         forwarded = rootless.forwarded_endpoints(row.labels) if seen.running else None
         self._forwards |= {endpoint.port: (container_id, endpoint.target_port) for endpoint in forwarded or ()}
         return Container(

@@ -26,7 +26,8 @@ from swarmlet.node.runtime.podman.state_cache import ContainerObservation
 from swarmlet.node.runtime.processes import is_container_process
 
 GATEWAY = "fe80::1"
-CLEANUP_TIMEOUT_S, CLEANUP_POLL_S = 10.0, 0.02
+CLEANUP_TIMEOUT_S = 10.0
+CLEANUP_POLL_S = 0.02
 INTERFACE_SETTINGS = {"addr_gen_mode": 1, "accept_ra": 0, "accept_redirects": 0, "disable_ipv6": 0}
 """In this order, so that no link-local address is ever generated."""
 RULES = """\
@@ -67,7 +68,8 @@ class TaskIpv6:
 
     async def reconcile(self, running: Iterable[ContainerObservation]) -> None:
         """Enable or disable IPv6 in all running containers. Raises `Ipv6SetupFailed` after trying all of them."""
-        is_enabled, problem = self.is_available(), ""
+        is_enabled = self.is_available()
+        problem = ""
         containers = {(container.id, container.pid): container for container in running}
         self._is_enabled = {run: state for run, state in self._is_enabled.items() if run in containers}
         for run, container in containers.items():

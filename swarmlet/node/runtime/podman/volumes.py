@@ -54,7 +54,8 @@ class EngineVolumes:
     """The volumes that Podman manages: those with `driver_opts`, and disposable ones. Raises `EngineRefused`."""
 
     def __init__(self, engine: PodmanEngine, owner: str) -> None:
-        self._engine, self._owner = engine, owner
+        self._engine = engine
+        self._owner = owner
 
     async def ensure(self, mounts: Iterable[Mount]) -> None:
         """Create the missing named volumes. Raises `VolumeUnavailable` if one exists with other options."""
@@ -88,7 +89,8 @@ class DirectorySetup:
     """Prepares the directories of managed volumes for an image's user. Raises `EngineRefused`."""
 
     def __init__(self, engine: PodmanEngine, owner: str) -> None:
-        self._engine, self._owner = engine, owner
+        self._engine = engine
+        self._owner = owner
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._containers: set[str] = set()
         """The names of the temporary containers in use."""

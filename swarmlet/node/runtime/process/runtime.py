@@ -304,7 +304,8 @@ class ProcessRuntime:
         held.run = held.folder.read_run()
         if held.run is None:
             raise ContainerFailed(f"its directory {held.folder.path} no longer exists")
-        held.running, held.exit_code = True, None
+        held.running = True
+        held.exit_code = None
         held.ended.clear()
         self._fanout.broadcast(ContainerEvent(held.folder.id, held.spec.task, EventKind.STARTED))
         self._watch(held, held.run)
@@ -319,7 +320,8 @@ class ProcessRuntime:
         held = self._tracked.get(ContainerId(name))
         if held is None or held.run is None:
             return
-        held.running, held.exit_code = False, held.folder.read_exit_code(held.run, self._instance)
+        held.running = False
+        held.exit_code = held.folder.read_exit_code(held.run, self._instance)
         if held.exit_code is None:
             # The supervisor was killed, so nothing would read the process's output or record its exit.
             _signal_group(held, signal.SIGKILL)
@@ -336,7 +338,8 @@ def usage_by_process_session(leaders: Set[int]) -> dict[int, ContainerUsage]:
     used: dict[int, ContainerUsage] = {}
     for process in iter_processes(leaders):
         before = used.get(process.session, ContainerUsage(0.0, 0))
-        cpu_s, memory_bytes = process.cpu_ticks / _TICKS_PER_S, process.memory_pages * _PAGE_BYTES
+        cpu_s = process.cpu_ticks / _TICKS_PER_S
+        memory_bytes = process.memory_pages * _PAGE_BYTES
         used[process.session] = ContainerUsage(before.cpu_s + cpu_s, before.memory_bytes + memory_bytes)
     return used
 

@@ -21,7 +21,8 @@ from swarmlet.node.runtime.podman.engine import PodmanEngine
 from swarmlet.node.runtime.podman.execs import ExecRunner
 from swarmlet.node.runtime.processes import is_container_process, iter_processes, kill_tagged_processes
 
-RETRY_DELAY_S, ATTEMPTS_MAX = 5.0, 720
+RETRY_DELAY_S = 5.0
+ATTEMPTS_MAX = 720
 CLOSE_TIMEOUT_S = 5.0
 T = TypeVar("T")
 
@@ -57,7 +58,9 @@ class SessionCleaner:
     """Cleanup of the processes and debug containers that sessions leave behind."""
 
     def __init__(self, engine: PodmanEngine, execs: ExecRunner, folder: Path) -> None:
-        self._engine, self._execs, self._folder = engine, execs, folder
+        self._engine = engine
+        self._execs = execs
+        self._folder = folder
         self._cleanups: set[asyncio.Task[None]] = set()
 
     async def clean_up_previous_sessions(self) -> None:

@@ -26,7 +26,8 @@ class EngineConnection:
     """A dedicated connection to Podman for one streaming request."""
 
     def __init__(self, engine: PodmanEngine) -> None:
-        self._engine, self._loop = engine, asyncio.get_running_loop()
+        self._engine = engine
+        self._loop = asyncio.get_running_loop()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self._buffer = bytearray()
         self._path = self._container = ""

@@ -55,7 +55,8 @@ async def upload_to_container(
     if not await engine.is_directory(container, directory):
         raise SessionFailed(f"the task has no directory {quote_for_message(directory)}: create it first")
     if request.contents_only and await engine.is_directory(container, path):
-        directory, name = path, "."
+        directory = path
+        name = "."
     with closing(EngineConnection(engine)) as connection:
         run = await _running_since(engine, container)
         await connection.begin_upload(container, directory)

@@ -69,7 +69,8 @@ class InteractiveSessions:
     """Runner of interactive exec, attach and debug sessions."""
 
     def __init__(self, engine: PodmanEngine, leftovers: SessionCleaner) -> None:
-        self._engine, self._leftovers = engine, leftovers
+        self._engine = engine
+        self._leftovers = leftovers
 
     async def execute(self, container: ContainerId, request: ExecRequest, channel: Channel) -> int:
         """Run a command in a container, connected to the client, and return its exit code.
@@ -139,7 +140,8 @@ class InteractiveSessions:
 
     async def debug(self, container: ContainerId, request: AuthorizedDebugRequest, channel: Channel) -> int:
         """Run a debug container in the target's namespaces and return its exit code. Its image must be present."""
-        mark, terminal = secrets.token_hex(8), request.terminal
+        mark = secrets.token_hex(8)
+        terminal = request.terminal
         trace = SessionRecord(mark, f"swarmlet-debug-{mark}")
         template = apply_container_defaults(request.template, (await EngineHost.detect(self._engine)).limits)
         target = await self._engine.inspect_container(container)

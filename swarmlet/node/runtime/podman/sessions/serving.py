@@ -37,7 +37,9 @@ class PodmanSessions:
         directories: DirectorySetup,
         folder: Path,
     ) -> None:
-        self._runtime, self._engine, self._observer = runtime, engine, observer
+        self._runtime = runtime
+        self._engine = engine
+        self._observer = observer
         self._directories = directories
         self.cleaner = SessionCleaner(engine, execs, folder)
         self._programs = InteractiveSessions(engine, self.cleaner)

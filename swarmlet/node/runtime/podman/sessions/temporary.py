@@ -27,7 +27,8 @@ async def run_temporary_container(
     engine: PodmanEngine, cleaner: SessionCleaner, directories: DirectorySetup, spec: ContainerSpec
 ) -> AsyncIterator[ContainerId]:
     """Start a container on new directories. Stop it gracefully if the block succeeds, and remove it in any case."""
-    mark, limits = secrets.token_hex(8), (await EngineHost.detect(engine)).limits
+    mark = secrets.token_hex(8)
+    limits = (await EngineHost.detect(engine)).limits
     trace = SessionRecord(mark, f"swarmlet-restore-{mark}")
     image = await short_names.resolve_image_name(engine, spec.template.image)
     template = apply_container_defaults(spec.template.model_copy(update={"image": image}), limits)
