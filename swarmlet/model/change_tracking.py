@@ -61,9 +61,10 @@ class ChangeTracker(Struct):
         """Return the changes since the last call. The first call reports everything."""
         services = set[ServiceId]()
         nodes = set[NodeId]()
-        cluster = False
+        has_other_changes = False
         if state is not self._state or state.revision != self._revision:
-            cluster = self._compare_committed(state, services, nodes)
+            has_other_changes = self._compare_committed(state, services, nodes)
+
         updated_nodes = frozenset(diff_keys(self._observed, observed.nodes))
         for id_ in updated_nodes:
             previous = self._observed.get(id_)
@@ -74,36 +75,45 @@ class ChangeTracker(Struct):
             services |= {status.service for status in statuses}
             services |= diff_keys(previous.canaries if previous else {}, current.canaries if current else {})
         self._observed = observed.nodes
-        return StateChanges(frozenset(services), frozenset(nodes), updated_nodes, cluster)
+        return StateChanges(frozenset(services), frozenset(nodes), updated_nodes, has_other_changes)
 
     def _compare_committed(self, state: ClusterState, services: set[ServiceId], nodes: set[NodeId]) -> bool:
         """Add changed services and nodes to the sets, and return whether any other object changed."""
-        before = self._committed
-        unreadable = self._unreadable
+        previous_tables = self._committed
+        previous_unreadable = self._unreadable
         self._state = state
         self._revision = state.revision
         self._committed = {prefix: dict(table.objects) for prefix, table in state.tables.items()}
         self._unreadable = dict(state.unreadable)
-        has_other_changes = unreadable != self._unreadable
+
+        has_other_changes = previous_unreadable != self._unreadable
         for prefix, objects in self._committed.items():
             if prefix in IGNORED_PREFIXES:
                 continue
-            changed_names = diff_keys(before.get(prefix, {}), objects)
+            changed_names = diff_keys(previous_tables.get(prefix, {}), objects)
             if prefix == SERVICES:
                 services |= changed_names
             elif prefix == NODES:
                 nodes |= changed_names
             elif changed_names and (owner := _SERVICE_FIELD_BY_PREFIX.get(prefix)) is not None:
-                owned = _changed_values(before.get(prefix, {}), objects)
+                owned = _changed_values(previous_tables.get(prefix, {}), objects)
                 services |= {getattr(entry.value, owner) for entry in owned}
             else:
                 has_other_changes |= bool(changed_names)
         return has_other_changes
 
 
-_SERVICE_FIELD_BY_PREFIX = {
-    kind.prefix: owner.field for kind in KINDS.values() for owner in kind.owners if owner.prefix == SERVICES
-}
+def _map_service_fields() -> dict[str, str]:
+    """Return the field that names the owning service, for the prefix of each kind that a service owns."""
+    fields = {}
+    for kind in KINDS.values():
+        for owner in kind.owners:
+            if owner.prefix == SERVICES:
+                fields[kind.prefix] = owner.field
+    return fields
+
+
+_SERVICE_FIELD_BY_PREFIX = _map_service_fields()
 """For each kind owned by a service, the field that holds the service ID."""
 
 
@@ -118,7 +128,11 @@ def diff_keys(before: Mapping[Key, object], after: Mapping[Key, object]) -> set[
 
 def _changed_values(before: Mapping[Key, Value], after: Mapping[Key, Value]) -> Iterator[Value]:
     """Yield added and removed values, and both versions of replaced values."""
-    return (mapping[key] for key in diff_keys(before, after) for mapping in (before, after) if key in mapping)
+    for key in diff_keys(before, after):
+        if key in before:
+            yield before[key]
+        if key in after:
+            yield after[key]
 
 
 def _reconcile_inputs(node: ObservedNode) -> tuple[object, ...]:

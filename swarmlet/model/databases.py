@@ -67,19 +67,26 @@ def identify_server(template: TaskTemplate) -> DatabaseKind | None:
     arguments = list_command_arguments(template)
     has_only_arguments = not arguments or arguments[0].startswith("-") or arguments[0].endswith(".conf")
     words = (word for previous, word in pairwise(["", *arguments]) if previous not in CLIENT_OPTIONS)
-    is_named = any(identify_program(word.rpartition("/")[2]) for word in words)
-    return kind if has_only_arguments or is_named else None
+    names_server = any(identify_program(word.rpartition("/")[2]) for word in words)
+    return kind if has_only_arguments or names_server else None
 
 
 def list_command_arguments(template: TaskTemplate) -> list[str]:
     """Return the words of a decrypted template's command. The script of `sh -c` is split, but not expanded."""
     arguments = [*(template.entrypoint or ()), *(template.command or ())]
     is_shell = bool(arguments) and arguments[0].endswith("sh")
-    script = next((later for flag, later in pairwise(arguments) if is_shell and re.fullmatch(r"-\w*c", flag)), "")
+    script = ""
+    if is_shell:
+        scripts = (argument for flag, argument in pairwise(arguments) if re.fullmatch(r"-\w*c", flag))
+        script = next(scripts, "")
     with suppress(ValueError):
         arguments = shlex.split(script) or arguments
-    # Redis also takes an option and its value in one word.
-    return [part for token in arguments for part in (token.split(None, 1) if token.startswith("--") else [token])]
+
+    words = []
+    for argument in arguments:
+        # Redis also takes an option and its value in one word.
+        words += argument.split(None, 1) if argument.startswith("--") else [argument]
+    return words
 
 
 def _short_name(image: str) -> str:

@@ -52,13 +52,21 @@ class SensitiveField(StrEnum):
 
 def get_field_ciphertexts(template: TaskTemplate) -> dict[SensitiveField, str]:
     """Return the ciphertext of each encrypted field of a template."""
-    return {field: text for field in SensitiveField if (text := getattr(template, field.ciphertext_field))}
+    ciphertexts = {}
+    for field in SensitiveField:
+        if ciphertext := getattr(template, field.ciphertext_field):
+            ciphertexts[field] = ciphertext
+    return ciphertexts
 
 
 def get_plaintext_fields(template: TaskTemplate) -> dict[SensitiveField, FieldValue]:
     """Return the private fields that still hold a plaintext value."""
-    plaintext_fields = (field for field in SensitiveField if not getattr(template, field.ciphertext_field))
-    return {field: value for field in plaintext_fields if (value := getattr(template, field))}
+    plaintexts = {}
+    for field in SensitiveField:
+        is_encrypted = bool(getattr(template, field.ciphertext_field))
+        if not is_encrypted and (value := getattr(template, field)):
+            plaintexts[field] = value
+    return plaintexts
 
 
 def build_encrypted_update(field: SensitiveField, value: FieldValue, ciphertext: str) -> dict[str, object]:

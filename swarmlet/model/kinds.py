@@ -155,7 +155,8 @@ class ObjectKind(Struct, frozen=True):
     @property
     def all_indexes(self) -> Mapping[str, FieldIndex]:
         """Declared indexes and owner indexes, keyed by field name."""
-        return {index.field: index for index in (*(FieldIndex(owner.field) for owner in self.owners), *self.indexes)}
+        owner_indexes = [FieldIndex(owner.field) for owner in self.owners]
+        return {index.field: index for index in (*owner_indexes, *self.indexes)}
 
 
 OWNED_BY_SERVICE = OwnerReference(objects.SERVICES, "service")
@@ -288,7 +289,16 @@ KINDS: Mapping[str, ObjectKind] = {
     )
 }
 """Keyed by prefix."""
-SHARED_PREFIXES = frozenset(part.prefix for kind in KINDS.values() for part in kind.parts)
+
+
+def _collect_shared_prefixes() -> frozenset[str]:
+    prefixes: set[str] = set()
+    for kind in KINDS.values():
+        prefixes.update(part.prefix for part in kind.parts)
+    return frozenset(prefixes)
+
+
+SHARED_PREFIXES = _collect_shared_prefixes()
 
 
 def kind_of(key: str) -> ObjectKind | None:

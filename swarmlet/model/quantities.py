@@ -71,7 +71,12 @@ def format_size(size_bytes: float) -> str:
     """Format a byte count with up to three significant digits, such as `512 MiB` or `1.25 GiB`."""
     power = min(max(int(size_bytes).bit_length() - 1, 0) // 10, 5)
     number = size_bytes / 1024**power
-    decimals = 0 if number >= 100 or not power else 1 if number >= 10 else 2
+    if number >= 100 or power == 0:
+        decimals = 0
+    elif number >= 10:
+        decimals = 1
+    else:
+        decimals = 2
     return f"{round(number, decimals):g} {_SIZE_UNITS[power]}"
 
 

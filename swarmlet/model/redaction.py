@@ -393,6 +393,7 @@ def _locate_login(scheme: str, tail: str) -> Iterator[tuple[int, int]]:
     at_signs = [match.start() for match in _AT_SIGN.finditer(tail)]
     if not at_signs:
         return
+
     is_web = scheme.endswith(_WEB_SCHEMES)
     authority = _AUTHORITY.match(tail)
     assert authority is not None, "the pattern matches empty text"
@@ -401,6 +402,7 @@ def _locate_login(scheme: str, tail: str) -> Iterator[tuple[int, int]]:
     # In `db://a:12/b@c`, '12/b' is probably a password. On the web or in a query, an `@` is common after a port.
     if address and (is_web or not address["port"] or "=" in tail[: at_signs[0]]):
         return
+
     user, colon, _ = tail[: (login_ends or at_signs)[0]].partition(":")
     if colon:
         login_ends.append(at_signs[-1])

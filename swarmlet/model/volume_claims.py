@@ -101,20 +101,28 @@ def claims_of(
     """
     mounts = (template or service.spec.template).mounts
     claims = [_claim(state, service, mount, slot, node) for mount in mounts if _is_claimed(state, service, mount)]
+
+    # An image's VOLUME is claimed only where the service mounts nothing itself.
     registered = state.tables[VOLUMES].by["service"].get(service.id)
     if registered and keeps_anonymous_volumes(service):
         targets = {volume.value.target for volume in registered.values()} - {normpath(mount.target) for mount in mounts}
-        found = (anonymous_claim(state, service, target, slot, node) for target in sorted(targets))
-        claims += [claim for claim in found if claim.name in state.volumes]
+        anonymous_claims = (anonymous_claim(state, service, target, slot, node) for target in sorted(targets))
+        claims += [claim for claim in anonymous_claims if claim.name in state.volumes]
     return claims
 
 
 def list_written_volumes(state: ClusterState, service: Service) -> set[str]:
     """Return the names of the cluster volumes that a service writes to: those of its first replica, or of each node."""
     replicas = list_replicas(state, service)
-    replicas = replicas if service.spec.mode is ServiceMode.GLOBAL else replicas[:1]
-    claims = (claim for replica in replicas for claim in claims_of(state, service, replica.slot, replica.node))
-    return {claim.name for claim in claims if not claim.mount.read_only}
+    if service.spec.mode is not ServiceMode.GLOBAL:
+        replicas = replicas[:1]
+
+    names = set()
+    for replica in replicas:
+        for claim in claims_of(state, service, replica.slot, replica.node):
+            if not claim.mount.read_only:
+                names.add(claim.name)
+    return names
 
 
 def anonymous_claim(state: ClusterState, service: Service, target: str, slot: int, node: NodeId) -> VolumeClaim:
@@ -151,15 +159,19 @@ def volume_problem(state: ClusterState, task: Task) -> str:
 
 def blocking_operation(state: ClusterState, names: Iterable[str]) -> str:
     """Describe the operation that keeps tasks from running on one of the volumes; empty if there is none."""
-    awaited = state.tables[VOLUMES].by["is_awaiting_restore"].get(True, {})
+    awaiting_restore = state.tables[VOLUMES].by["is_awaiting_restore"].get(True, {})
     for name in names:
         stored = state.volumes.get(name)
-        if stored and stored.value.lock:
+        if not stored:
+            continue
+        volume = stored.value
+        if volume.lock:
             return f"volume {name} is locked by a migration (see 'swarmlet stack unlock --help')"
-        if stored and (others := [other for other in awaited if awaited[other].value.stack == stored.value.stack]):
-            return f"volume {min(others)} is not restored yet (see 'swarmlet volume backup ls')"
-        operation = state.operation_of(stored.value) if stored else None
-        if stored and operation and (operation.blocks_tasks or not stored.value.is_provisioned):
+        unrestored_names = [other for other in awaiting_restore if awaiting_restore[other].value.stack == volume.stack]
+        if unrestored_names:
+            return f"volume {min(unrestored_names)} is not restored yet (see 'swarmlet volume backup ls')"
+        operation = state.operation_of(volume)
+        if operation and (operation.blocks_tasks or not volume.is_provisioned):
             return f"volume {name} has a {operation.kind} in progress"
     return ""
 
@@ -188,24 +200,33 @@ class VolumeUsage:
         """Return the services that mount a volume, or would mount it again if they were scaled up."""
         ids = {replica.service for replica, _ in self._claimants.get(volume.name, ())}
         services = self._state.services
-        for id_ in {replica.service for replica in self.claims} - ids if volume.slot > 1 else ():
-            if any(claim.name == volume.name for claim in claims_of(self._state, services[id_].value, volume.slot)):
-                ids.add(id_)
+        # Every service has a first replica, so only the volume of a later slot can have lost its claimant.
+        if volume.slot > 1:
+            other_ids = {replica.service for replica in self.claims} - ids
+            for id_ in other_ids:
+                claims = claims_of(self._state, services[id_].value, volume.slot)
+                if any(claim.name == volume.name for claim in claims):
+                    ids.add(id_)
         return [services[id_].value for id_ in sorted(ids)]
 
     def group_of(self, volumes: Iterable[str] = (), replicas: Iterable[Replica] = ()) -> PlacementGroup:
         """Return the placement group that contains the given volumes and replicas."""
         names = set(volumes)
-        pending = [*replicas, *(replica for name in names for replica in self._tied_to(name))]
+        pending = list(replicas)
+        for name in names:
+            pending += self._tied_to(name)
+
         members: set[Replica] = set()
         while pending:  # each replica and each volume adds to it at most once
             replica = pending.pop()
-            if replica not in members:
-                members.add(replica)
-                found = {claim.name for claim in self.claims.get(replica, ()) if is_node_local(self._state, claim)}
-                pending += [other for name in found - names for other in self._tied_to(name)]
-                pending += self._pod_of(replica)
-                names |= found
+            if replica in members:
+                continue
+            members.add(replica)
+            local_names = {claim.name for claim in self.claims.get(replica, ()) if is_node_local(self._state, claim)}
+            for name in local_names - names:
+                pending += self._tied_to(name)
+            pending += self._pod_of(replica)
+            names |= local_names
         return PlacementGroup(tuple(sorted(names)), tuple(sorted(members)))
 
     def _tied_to(self, name: str) -> Iterator[Replica]:
@@ -227,10 +248,13 @@ def users_of(state: ClusterState, volume: Volume) -> VolumeUsers:
 
 def tasks_using(state: ClusterState, names: Iterable[str]) -> list[Task]:
     """Return the stored tasks that were created with any of the named volumes, at any epoch."""
-    desired = frozenset(names)
-    tasks = (stored.value for stored in state.tasks.values() if stored.value.volumes)
-    using = (task for task in tasks if any(ref.name in desired for ref in task.volumes.values()))
-    return sorted(using, key=lambda task: task.id)
+    volume_names = frozenset(names)
+    tasks = []
+    for stored in state.tasks.values():
+        task = stored.value
+        if task.volumes and any(ref.name in volume_names for ref in task.volumes.values()):
+            tasks.append(task)
+    return sorted(tasks, key=lambda task: task.id)
 
 
 def writes_to(task: Task, volume: VolumeId) -> bool:
@@ -241,10 +265,22 @@ def writes_to(task: Task, volume: VolumeId) -> bool:
 
 def find_initializing_volumes(state: ClusterState) -> set[VolumeId]:
     """Return the volumes on which a service is starting for the first time."""
-    new = {stored.value.id for stored in state.volumes.values() if not stored.value.is_initialized}
-    tasks = (stored.value for stored in (state.tasks.values() if new else ()) if stored.value.volumes)
-    servers = (task for task in tasks if task.may_start and not task.run and task.final_exit_code is None)
-    return {ref.id for task in servers for ref in task.volumes.values() if ref.id in new and writes_to(task, ref.id)}
+    uninitialized_ids = {stored.value.id for stored in state.volumes.values() if not stored.value.is_initialized}
+    if not uninitialized_ids:
+        return set()
+
+    initializing_ids = set()
+    for stored in state.tasks.values():
+        task = stored.value
+        if not task.volumes:
+            continue
+        is_server = task.may_start and not task.run and task.final_exit_code is None
+        if not is_server:
+            continue
+        for ref in task.volumes.values():
+            if ref.id in uninitialized_ids and writes_to(task, ref.id):
+                initializing_ids.add(ref.id)
+    return initializing_ids
 
 
 def placement_group(state: ClusterState, volume: Volume) -> PlacementGroup:
@@ -260,12 +296,15 @@ def is_node_local(state: ClusterState, claim: VolumeClaim) -> bool:
 
 def unassigned_host_paths(state: ClusterState) -> frozenset[str]:
     """Return the host paths that nodes must report on (`ObservedNode.host_paths`) before the leader picks a node."""
-    claims = (claim for replica, own in VolumeUsage(state).claims.items() if not replica.node for claim in own)
-    return frozenset(
-        claim.host_path
-        for claim in claims
-        if claim.host_path and not (claim.name in state.volumes and state.volumes[claim.name].value.is_provisioned)
-    )
+    paths = set()
+    for replica, claims in VolumeUsage(state).claims.items():
+        if replica.node:
+            continue
+        for claim in claims:
+            is_provisioned = claim.name in state.volumes and state.volumes[claim.name].value.is_provisioned
+            if claim.host_path and not is_provisioned:
+                paths.add(claim.host_path)
+    return frozenset(paths)
 
 
 def list_replicas(state: ClusterState, service: Service) -> list[Replica]:
@@ -273,8 +312,13 @@ def list_replicas(state: ClusterState, service: Service) -> list[Replica]:
     if service.spec.mode is ServiceMode.GLOBAL:
         return [Replica(service.id, 0, node) for node in sorted(state.nodes)]
     spec = service.spec
-    completions = spec.job.completions if spec.job and spec.volume_mode is VolumeMode.PER_REPLICA else 1
-    return [Replica(service.id, slot) for slot in range(1, (completions if spec.job else max(spec.replicas, 1)) + 1)]
+    if not spec.job:
+        slot_count = max(spec.replicas, 1)
+    elif spec.volume_mode is VolumeMode.PER_REPLICA:
+        slot_count = spec.job.completions
+    else:
+        slot_count = 1
+    return [Replica(service.id, slot) for slot in range(1, slot_count + 1)]
 
 
 def _is_claimed(state: ClusterState, service: Service, mount: Mount) -> bool:
@@ -325,12 +369,16 @@ def _claim_on_node(state: ClusterState, service: Service, mount: Mount, node: No
     name = _base_name(service, mount, 0)
     if mount.is_external or mount.is_shared:
         return VolumeClaim(name, mount)
-    first = state.volumes.get(name)
-    own = f"{name}~node-{node}"
-    if first is not None and first.value.node == node and (mount.read_only or own not in state.volumes):
+    first_copy = state.volumes.get(name)
+    per_node_name = f"{name}~node-{node}"
+    if (
+        first_copy is not None
+        and first_copy.value.node == node
+        and (mount.read_only or per_node_name not in state.volumes)
+    ):
         return VolumeClaim(name, mount)
-    is_first = first is None and own not in state.volumes and not mount.read_only
-    return VolumeClaim(own, mount, first_copy=name if is_first else "")
+    is_first = first_copy is None and per_node_name not in state.volumes and not mount.read_only
+    return VolumeClaim(per_node_name, mount, first_copy=name if is_first else "")
 
 
 def _is_per_replica(state: ClusterState, service: Service, mount: Mount) -> bool:

@@ -76,17 +76,20 @@ class DeviceAllocator:
             return await self._runtime.create(spec)
         async with self._allocation_lock:
             listing = await self._inventory.list_containers()
-            taken = devices_in_use(listing, self._statuses(), but=spec.task)
-            given = resolve_device_names(self._offered, own, taken)
-            left = {kind: count for kind, count in requested.items() if kind not in own}
-            given |= choose_free_devices(self._offered, left, taken | self._assigned_to_other_tasks(spec.task))
-            variables = {
-                f"SWARMLET_DEVICES_{_env_suffix(kind)}": ",".join(names) for kind, names in sorted(given.items())
-            }
-            devices = tuple(name for _, names in sorted(given.items()) for name in names)
-            return await self._runtime.create(
-                replace(spec, devices=devices, environment={**spec.environment, **variables})
-            )
+            busy_devices = devices_in_use(listing, self._statuses(), but=spec.task)
+            names_by_kind = resolve_device_names(self._offered, own, busy_devices)
+
+            # This node chooses the devices of the kinds for which the leader assigned no ids.
+            unassigned_counts = {kind: count for kind, count in requested.items() if kind not in own}
+            unavailable_devices = busy_devices | self._assigned_to_other_tasks(spec.task)
+            names_by_kind |= choose_free_devices(self._offered, unassigned_counts, unavailable_devices)
+
+            environment = dict(spec.environment)
+            devices: list[str] = []
+            for kind, names in sorted(names_by_kind.items()):
+                environment[f"SWARMLET_DEVICES_{_env_suffix(kind)}"] = ",".join(names)
+                devices += names
+            return await self._runtime.create(replace(spec, devices=tuple(devices), environment=environment))
 
     def _assigned_to_other_tasks(self, but: TaskId) -> set[str]:
         """Return the devices that the leader assigned to other tasks, which may not have containers yet."""

@@ -58,21 +58,28 @@ class ExclusiveLeases:
 
     async def run(self) -> None:
         """Renew leases and remove stale lease files until cancelled."""
-        known: frozenset[TaskId] = frozenset()
-        swept = False
+        previous_ids: frozenset[TaskId] = frozenset()
+        is_swept = False
         with subscribe_to_signals(self._consensus.replica.changed) as changed:
             while True:
                 changed.clear()
                 tasks = self._local_leased_tasks()
                 shortest_s = min((task.template.lease_s for task in tasks), default=LEASE_S)
                 due_at = time.monotonic() + shortest_s / RENEWALS_PER_LEASE
-                answered = await self._request_renewal(tasks) if tasks else True
+                is_answered = await self._request_renewal(tasks) if tasks else True
                 self._runtime.move_fences()
-                swept = swept and not known - {task.id for task in tasks}
-                if answered and not swept:
-                    swept = await self._remove_stale_leases()
-                known = frozenset(task.id for task in tasks)
-                await self._wait_for_renewal(changed, known, due_at if answered else time.monotonic() + RETRY_PAUSE_S)
+
+                # A task that has left since the last round leaves a stale lease file behind.
+                task_ids = frozenset(task.id for task in tasks)
+                if previous_ids - task_ids:
+                    is_swept = False
+                if is_answered and not is_swept:
+                    is_swept = await self._remove_stale_leases()
+                previous_ids = task_ids
+
+                if not is_answered:
+                    due_at = time.monotonic() + RETRY_PAUSE_S
+                await self._wait_for_renewal(changed, task_ids, due_at)
 
     async def _remove_stale_leases(self) -> bool:
         """Delete the lease files of removed tasks and return whether that succeeded.
@@ -102,8 +109,10 @@ class ExclusiveLeases:
         requested_at = boot_clock_s()
         try:
             response = await self._consensus.leader_calls.call(RENEW_RPC, IdList.of(task.id for task in tasks))
-            granted = set(response.ids)
-            for task in (task for task in tasks if task.id in granted):
+            granted_ids = set(response.ids)
+            for task in tasks:
+                if task.id not in granted_ids:
+                    continue
                 until = requested_at + task.template.lease_s - KILL_S
                 # The file comes first, or the guard would kill a container that the loop starts on this lease.
                 await asyncio.to_thread(self._files.write, task.id, until)
@@ -119,12 +128,13 @@ class ExclusiveLeases:
     def _local_leased_tasks(self) -> list[Task]:
         """Return this node's tasks that need a lease and have not stopped."""
         statuses = self._node_loop.statuses()
-        return [
-            task
-            for task in self._consensus.replica.state.tasks_on(self._consensus.node_id)
-            if task.template.needs_lease
-            and not ((status := statuses.get(task.id)) is not None and status.phase is Phase.STOPPED)
-        ]
+        tasks = []
+        for task in self._consensus.replica.state.tasks_on(self._consensus.node_id):
+            status = statuses.get(task.id)
+            has_stopped = status is not None and status.phase is Phase.STOPPED
+            if task.template.needs_lease and not has_stopped:
+                tasks.append(task)
+        return tasks
 
     def _assigned_task_ids(self) -> set[TaskId]:
         return {task.id for task in self._consensus.replica.state.tasks_on(self._consensus.node_id)}

@@ -132,14 +132,16 @@ def allocated_tcp_ports(state: ClusterState, node: NodeId, http_ports: Iterable[
     Host-network tasks may also use the TCP port that matches each of their UDP ports. `http_ports` are the node's
     ingress ports, which count only while some service has an ingress.
     """
-    ingress_ports = http_ports if any(service.value.spec.served_routes for service in state.services.values()) else ()
-    published = (port for service in state.services.values() for port in service.value.spec.template.published_ports)
-    on_host = (port for task in state.tasks_on(node) for port in task.template.host_ports)
-    return {
-        *(port.published for port in published if port.published and port.protocol == "tcp"),
-        *on_host,
-        *ingress_ports,
-    }
+    ports: set[int] = set()
+    for service in state.services.values():
+        for port in service.value.spec.template.published_ports:
+            if port.published and port.protocol == "tcp":
+                ports.add(port.published)
+    for task in state.tasks_on(node):
+        ports.update(task.template.host_ports)
+    if any(service.value.spec.served_routes for service in state.services.values()):
+        ports.update(http_ports)
+    return ports
 
 
 def foreign_ports(proxy_uid: int) -> set[int]:

@@ -80,22 +80,26 @@ class ImagePrepuller:
 
 def upcoming_images(state: ClusterState, node: NodeId) -> dict[str, tuple[str, TaskTemplate]]:
     """Return the stacks and templates whose images will replace those of a node's tasks, by the image name's hash."""
-    tasks = (task for task in state.tasks_on(node) if task.service in state.services)
-    pairs = ((task, state.services[task.service].value.spec.template) for task in tasks)
-    return {
-        image_name_hash(template.image): (stack_of(task.service), template)
-        for task, template in pairs
-        if task.needs_prepull(template)
-    }
+    images = {}
+    for task in state.tasks_on(node):
+        if task.service not in state.services:
+            continue
+        template = state.services[task.service].value.spec.template
+        if task.needs_prepull(template):
+            images[image_name_hash(template.image)] = (stack_of(task.service), template)
+    return images
 
 
 def needed_images(state: ClusterState, node: NodeId) -> set[str]:
     """Return the image names of the node's tasks, of all services and of all retained revisions."""
     names = {service.value.spec.template.image for service in state.services.values()}
     names.update(pin_image_digest(task.template.image, task.image_digest) for task in state.tasks_on(node))
-    for revision in (entry.value for history in state.history.values() for entry in history.values()):
-        digests = ("", *revision.image_digests.values())
-        names.update(pin_image_digest(revision.spec.template.image, digest) for digest in digests)
+    for history in state.history.values():
+        for entry in history.values():
+            revision = entry.value
+            # The empty digest stands for the name as it was written.
+            for digest in ("", *revision.image_digests.values()):
+                names.add(pin_image_digest(revision.spec.template.image, digest))
     return names
 
 

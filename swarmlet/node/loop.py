@@ -220,14 +220,15 @@ class NodeReconciler:
     async def stop_tasks_for_shutdown(self) -> None:
         """Drain and stop all tasks, each by its own rules, and wait until none runs or the time is up."""
         self._is_host_stopping = True
-        templates = [task.template for task in self.local_tasks()]
-        drain_s = self._settings.drain_s
         settings = self._settings
-        needed_s = max(
-            (max(template.drain_s, drain_s) + template.stop_grace_period_s for template in templates), default=0.0
-        )
+        longest_stop_s = 0.0
+        for task in self.local_tasks():
+            drain_s = max(task.template.drain_s, settings.drain_s)
+            longest_stop_s = max(longest_stop_s, drain_s + task.template.stop_grace_period_s)
+        timeout_s = min(longest_stop_s + settings.query_timeout_s, settings.shutdown_timeout_s)
+
         with suppress(TimeoutError):
-            async with asyncio.timeout(min(needed_s + settings.query_timeout_s, settings.shutdown_timeout_s)):
+            async with asyncio.timeout(timeout_s):
                 while True:
                     # Repeated, because a runner replaces its machine after a fault.
                     for runner in list(self._runners.values()):
@@ -266,8 +267,12 @@ class NodeReconciler:
         """
         if not self._listed:
             return None
-        tasks = ((runner, runner.task_state.task) for _, runner in sorted(self._runners.items()))
-        return [runner for runner, task in tasks if task is None or any(writes_to(task, id_) for id_ in volumes)]
+        writers = []
+        for _, runner in sorted(self._runners.items()):
+            task = runner.task_state.task
+            if task is None or any(writes_to(task, volume) for volume in volumes):
+                writers.append(runner)
+        return writers
 
     def lease_end(self, task: TaskId) -> float:
         """Return the monotonic time until which a task that needs a lease may run."""
@@ -311,7 +316,8 @@ class NodeReconciler:
 
     def local_tasks(self) -> list[Task]:
         """Return the assigned tasks, and the deleted ones whose container has not been removed yet."""
-        return [task for runner in self._runners.values() if (task := runner.task_state.task) is not None]
+        tasks = (runner.task_state.task for runner in self._runners.values())
+        return [task for task in tasks if task is not None]
 
     def tasks_awaiting_quorum(self) -> list[Task]:
         """Return the tasks that cannot start until a leader has confirmed this node's state."""
@@ -369,14 +375,17 @@ class NodeReconciler:
             runner.assign(task, self._restriction_of(task_id))
             if existing is None and (until := self._leases.get(task_id)) is not None:
                 runner.handle_event(LeaseExtended(until))
-        for task_id in [
-            existing for existing in self._runners if existing not in desired and existing not in self._unreadable
-        ]:
+
+        # A task whose record is unreadable may still be assigned here.
+        unassigned_ids = [id_ for id_ in self._runners if id_ not in desired and id_ not in self._unreadable]
+        for task_id in unassigned_ids:
             self._runners[task_id].assign(None, self._restriction_of(task_id))
         self._block_on_host_ports()
+
         for runner in list(self._runners.values()):
             state = runner.task_state
-            if state.retries.volume_failures or (state.busy is not None and runner.task and runner.task.volumes):
+            is_busy_with_volumes = state.busy is not None and runner.task and runner.task.volumes
+            if state.retries.volume_failures or is_busy_with_volumes:
                 runner.handle_event(VolumesChanged())
 
     def _restriction_of(self, task: TaskId) -> Restriction | None:
@@ -386,15 +395,16 @@ class NodeReconciler:
 
     def _block_on_host_ports(self) -> None:
         """Block each task that needs a host port until the stopping container releases it."""
-        leaving = {
-            port: task_id
-            for task_id, runner in self._runners.items()
-            if not runner.task_state.wants_to_run
-            for port in runner.task_state.held_ports
-        }
+        stopping_task_by_port = {}
+        for task_id, runner in self._runners.items():
+            if not runner.task_state.wants_to_run:
+                for port in runner.task_state.held_ports:
+                    stopping_task_by_port[port] = task_id
+
         for runner in self._runners.values():
-            needed = runner.task.template.host_ports if runner.task and runner.task_state.wants_to_run else ()
-            runner.set_blocked_by(next((leaving[port] for port in needed if port in leaving), None))
+            needed_ports = runner.task.template.host_ports if runner.task and runner.task_state.wants_to_run else ()
+            blockers = (stopping_task_by_port[port] for port in needed_ports if port in stopping_task_by_port)
+            runner.set_blocked_by(next(blockers, None))
 
     def _spawn(self, task_id: TaskId, absent: bool) -> TaskRunner:
         runner = TaskRunner(task_id, self._context, absent)

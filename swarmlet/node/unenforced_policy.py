@@ -26,20 +26,23 @@ def reject_isolated_service(service: Service) -> None:
 
 def unenforced_policy_problems(state: ClusterState, node: NodeId) -> list[str]:
     """Return a problem message naming the local services whose network policy is not enforced, if any."""
-    ids = {
-        task.service for task in state.tasks_on(node) if task.desired is DesiredTaskState.RUN
-    } & state.services.keys()
-    local_services = [*filter(_is_bridged, (state.services[id_].value for id_ in sorted(ids)))]
-    memberships = {frozenset(service.networks) for service in local_services}
-    exposed = [
-        service.id
-        for service in local_services
-        if service.spec.isolated
-        or service.spec.allow_from is not None
-        or any(other.isdisjoint(service.networks) for other in memberships)
-    ]
-    names = ", ".join(exposed[:NAMED_MAX]) + (" and others" if len(exposed) > NAMED_MAX else "")
-    return [f"'networks' and 'allow_from' don't isolate {names} from other tasks: {CAUSE}"] if exposed else []
+    running_ids = {task.service for task in state.tasks_on(node) if task.desired is DesiredTaskState.RUN}
+    services = [state.services[id_].value for id_ in sorted(running_ids & state.services.keys())]
+    bridged_services = [service for service in services if _is_bridged(service)]
+    memberships = {frozenset(service.networks) for service in bridged_services}
+
+    exposed_ids = []
+    for service in bridged_services:
+        restricts_callers = service.spec.isolated or service.spec.allow_from is not None
+        if restricts_callers or any(networks.isdisjoint(service.networks) for networks in memberships):
+            exposed_ids.append(service.id)
+    if not exposed_ids:
+        return []
+
+    names = ", ".join(exposed_ids[:NAMED_MAX])
+    if len(exposed_ids) > NAMED_MAX:
+        names += " and others"
+    return [f"'networks' and 'allow_from' don't isolate {names} from other tasks: {CAUSE}"]
 
 
 def _is_bridged(service: Service) -> bool:

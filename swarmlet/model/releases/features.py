@@ -62,10 +62,14 @@ def _downgrade(value: Any, newer: Mapping[str, VersionedFeature]) -> Any:
             return type(value)(_fallback_value(row, None))
         case tuple():
             items = [_downgrade(item, newer) for item in value]
-            return value if all(a is b for a, b in zip(items, value, strict=True)) else tuple(items)
+            return (
+                value
+                if all(new_item is old_item for new_item, old_item in zip(items, value, strict=True))
+                else tuple(items)
+            )
         case dict():
-            below = {key: _downgrade(item, newer) for key, item in value.items()}
-            return value if all(below[key] is item for key, item in value.items()) else below
+            entries = {key: _downgrade(item, newer) for key, item in value.items()}
+            return value if all(entries[key] is item for key, item in value.items()) else entries
         case _:
             return value
 

@@ -29,5 +29,12 @@ def intersect_ranges(callers: Iterable[str], allowed: tuple[str, ...]) -> tuple[
     allowed_ranges = [ip_network(cidr) for cidr in allowed]
     if not allowed_ranges:
         return tuple(map(str, caller_ranges))
-    pairs = ((a, b) for a in caller_ranges for b in allowed_ranges if a.version == b.version and a.overlaps(b))
-    return tuple(dict.fromkeys(str(max(pair, key=lambda network: network.prefixlen)) for pair in pairs))
+
+    # Two CIDR ranges overlap only if one contains the other, so the narrower one is their intersection.
+    intersections = []
+    for caller_range in caller_ranges:
+        for allowed_range in allowed_ranges:
+            if caller_range.version == allowed_range.version and caller_range.overlaps(allowed_range):
+                narrower_range = max(caller_range, allowed_range, key=lambda network: network.prefixlen)
+                intersections.append(str(narrower_range))
+    return tuple(dict.fromkeys(intersections))

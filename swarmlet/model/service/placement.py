@@ -77,8 +77,10 @@ class Toleration(FrozenModel):
 
 def are_platforms_compatible(first_platform: str, second_platform: str) -> bool:
     """Return whether one node can satisfy both platforms. An omitted OS or architecture matches any."""
-    first, second = (split_platform(platform) for platform in (first_platform, second_platform))
-    return all(not a or not b or a == b for a, b in zip(first, second, strict=True))
+    first_parts = split_platform(first_platform)
+    second_parts = split_platform(second_platform)
+    pairs = zip(first_parts, second_parts, strict=True)
+    return all(not first or not second or first == second for first, second in pairs)
 
 
 def split_platform(platform: str) -> tuple[str, str]:

@@ -64,7 +64,8 @@ class LiveConfig:
             while True:
                 changed.clear()
                 if self.current is not configured:
-                    configure(configured := self.current)
+                    configured = self.current
+                    configure(configured)
                     await self._save()
                 await changed.wait()
 

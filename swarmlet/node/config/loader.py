@@ -213,13 +213,17 @@ def _suggest_key(model: type[BaseModel], location: Sequence[str]) -> str:
     *sections, name = location
     current: type[BaseModel] | None = model
     for section in sections:
-        current = section_model(current.model_fields[section]) if current and not section.isdigit() else current
+        # A numeric part is a list index, not a section.
+        if current and not section.isdigit():
+            current = section_model(current.model_fields[section])
     known_keys = list(current.model_fields) if current else []
-    if close := difflib.get_close_matches(name, known_keys, n=1):
-        return f"is an unknown key; did you mean {close[0]}?"
+    if similar_keys := difflib.get_close_matches(name, known_keys, n=1):
+        return f"is an unknown key; did you mean {similar_keys[0]}?"
+
+    # The key may be spelled correctly, but stand in the wrong section.
     for section, field in model.model_fields.items():
-        inner = section_model(field)
-        if inner is not None and name in inner.model_fields:
+        section_type = section_model(field)
+        if section_type is not None and name in section_type.model_fields:
             return f"is an unknown key here; {name} belongs in [{section}]"
     if sections and name in model.model_fields:
         return f"is an unknown key here; {name} belongs at the top, before the first [section]"

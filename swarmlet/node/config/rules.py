@@ -31,9 +31,14 @@ def is_wildcard(host: str) -> bool:
 def find_rule_violations(config: ConfigValues) -> Iterator[RuleViolation]:
     """Yield every cross-key rule violation in a configuration."""
     yield from _check_bootstrap(config)
-    names = Counter(name for devices in config.resources.named_devices.values() for name in devices.values())
-    for name in (name for name, count in names.items() if count > 1):
+
+    name_counts = Counter[str]()
+    for devices in config.resources.named_devices.values():
+        name_counts.update(devices.values())
+    repeated_names = [name for name, count in name_counts.items() if count > 1]
+    for name in repeated_names:
         yield "resources.devices", f"lists {name} under two device kinds, so two tasks could get it: list it only once"
+
     yield from _check_addresses(config)
     yield from _check_vips(config)
 
@@ -64,16 +69,18 @@ def _check_addresses(config: ConfigValues) -> Iterator[RuleViolation]:
     if (config.api.cert_file is None) != (config.api.key_file is None):
         given = "api.key_file" if config.api.cert_file is None else "api.cert_file"
         yield given, "is not enough: give both api.cert_file and api.key_file, or neither"
-    is_taken = api.port - peer.port in range(PEER_PORTS)
-    if is_taken and (peer.host == api.host or is_wildcard(peer.host) or is_wildcard(api.host)):
+
+    is_peer_port = api.port - peer.port in range(PEER_PORTS)
+    is_same_host = peer.host == api.host or is_wildcard(peer.host) or is_wildcard(api.host)
+    if is_peer_port and is_same_host:
         yield (
             "api.listen",
             f"conflicts with this node's peer address {peer} and the three ports above it: use another port",
         )
     yield from _check_ingress_ports(config)
-    ranges = [
-        ipaddress.ip_network(cidr) for cidr in (config.proxy.task_addresses, config.proxy.service_addresses) if cidr
-    ]
+
+    cidrs = (config.proxy.task_addresses, config.proxy.service_addresses)
+    ranges = [ipaddress.ip_network(cidr) for cidr in cidrs if cidr]
     if len(ranges) > 1 and ranges[0].overlaps(ranges[1]):
         yield "proxy.task_addresses", f"overlaps proxy.service_addresses ({ranges[1]}): choose another range"
     if config.api.unix is not None and len(bytes(config.api.unix)) > UNIX_PATH_BYTES_MAX:

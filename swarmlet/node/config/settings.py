@@ -331,8 +331,11 @@ class AllocatableResources(ConfigSection):
     @property
     def named_devices(self) -> dict[str, dict[str, str]]:
         """Device names by kind and id."""
-        named = {kind: devices for kind, devices in self.devices.items() if isinstance(devices, tuple)}
-        return {kind: {device.id: device.name for device in devices} for kind, devices in named.items()}
+        names_by_kind = {}
+        for kind, devices in self.devices.items():
+            if isinstance(devices, tuple):
+                names_by_kind[kind] = {device.id: device.name for device in devices}
+        return names_by_kind
 
 
 class TaskLogSettings(ConfigSection):

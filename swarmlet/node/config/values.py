@@ -91,9 +91,9 @@ def _check_network(value: str) -> str:
 
 def parse_floating_ips(value: object) -> tuple[str, ...]:
     """Parse one floating IP or a list of them into canonical form, which is also the name of the IP's lease."""
-    given = value if isinstance(value, list | tuple) else [value]
+    items = value if isinstance(value, list | tuple) else [value]
     try:
-        addresses = dict.fromkeys(ipaddress.ip_address(str(item)) for item in given)
+        addresses = dict.fromkeys(ipaddress.ip_address(str(item)) for item in items)
     except ValueError:
         raise ValueError('must be an IP address without a prefix, as in "192.0.2.10", or a list of them') from None
     for ip in addresses:

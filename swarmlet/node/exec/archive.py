@@ -145,22 +145,32 @@ class TarStreamReader:
         link = self._overrides.pop("linkpath", info.linkname)
         path = self._below_root(name)
         kind = tarfile.REGTYPE if info.type == tarfile.AREGTYPE else info.type
-        if not self.entries:
+
+        # The first entry must be the root, whose path is empty. Only a directory has further entries.
+        is_first = not self.entries
+        is_root = not path
+        if is_first:
             self._root_is_directory = info.isdir()
-        if bool(path) != bool(self.entries) or (path and not self._root_is_directory):
+        if is_root != is_first or (not is_root and not self._root_is_directory):
             raise BadArchive(f"{quote_for_message(name)} was not requested")
-        if info.size < 0 or (info.size and kind != tarfile.REGTYPE) or "\0" in link or len(link) > PATH_CHARS_MAX:
+        has_bad_size = info.size < 0 or (info.size > 0 and kind != tarfile.REGTYPE)
+        has_bad_link = "\0" in link or len(link) > PATH_CHARS_MAX
+        if has_bad_size or has_bad_link:
             raise BadArchive(f"the header of {quote_for_message(name)} is damaged")
-        self.entries = self.entries + 1
-        self.size_bytes = self.size_bytes + info.size
+
+        self.entries += 1
+        self.size_bytes += info.size
         if self.size_bytes > self._size_bytes_max:
             raise BadArchive(
                 f"{quote_for_message(name)} exceeds the limit of {self._size_bytes_max} bytes; raise --max-size"
             )
         self._content_bytes = info.size
         self._padding_bytes = -info.size % BLOCK_BYTES
-        link = "/".join(self._below_root(link)) if info.islnk() else link
-        return TarEntry(path, kind, info.mode & 0o777, min(max(int(info.mtime), 0), TIME_MAX), info.size, link)
+
+        if info.islnk():
+            link = "/".join(self._below_root(link))
+        modified_at = min(max(int(info.mtime), 0), TIME_MAX)
+        return TarEntry(path, kind, info.mode & 0o777, modified_at, info.size, link)
 
     def _below_root(self, name: str) -> tuple[str, ...]:
         parts = name.removesuffix("/").split("/")

@@ -60,7 +60,9 @@ class HostSettings:
         mirrors = entry.get("mirror", ())
         if not image.digest:
             mirrors = [mirror for mirror in mirrors if mirror.get("pull-from-mirror") != "digest-only"]
-            mirrors = [] if entry.get("mirror-by-digest-only") else mirrors
+            if entry.get("mirror-by-digest-only"):
+                mirrors = []
+
         locations = []
         for settings in (*mirrors, entry):
             name = (settings.get("location") or prefix) + image.repository.removeprefix(prefix)
@@ -74,12 +76,13 @@ class HostSettings:
 
     def list_named_hosts(self) -> frozenset[str]:
         """Return each `HOST[:PORT]` that the host's administrator has named in registries.conf or certs.d."""
-        entries = self._entries
-        locations = (
-            part.get("location", "") for entry in entries.values() for part in (entry, *entry.get("mirror", ()))
-        )
-        with_certificates = (path.name for folder in _list_certificate_folders() for path in folder.iterdir())
-        return frozenset(name.partition("/")[0] for name in (*entries, *locations, *with_certificates))
+        names = list(self._entries)
+        for entry in self._entries.values():
+            for settings in (entry, *entry.get("mirror", ())):
+                names.append(settings.get("location", ""))
+        for folder in _list_certificate_folders():
+            names += [path.name for path in folder.iterdir()]
+        return frozenset(name.partition("/")[0] for name in names)
 
     def _find_entry(self, image: ImageReference) -> tuple[str, dict[str, Any]]:
         """Return the longest prefix of a name that has a `[[registry]]` table, and that table."""
@@ -147,8 +150,10 @@ def _list_certificate_folders() -> list[Path]:
 
 
 def _list_drop_ins(name: str) -> list[Path]:
-    folders = list_readable(*reversed(_list_folders()))
-    return [file for folder in folders for file in sorted(folder.glob(f"{name}.d/*.conf"))]
+    files = []
+    for folder in list_readable(*reversed(_list_folders())):
+        files += sorted(folder.glob(f"{name}.d/*.conf"))
+    return files
 
 
 @lru_cache(32)
@@ -170,7 +175,7 @@ def _load_configured_variables() -> Iterator[dict[str, str]]:
     """Yield the variables that `podman pull` gets from files, the weakest first."""
     for file in list_readable(LOGIN_ENVIRONMENT):
         yield dict(_PROXY_LINE.findall(file.read_text(errors="replace")))
-    main = list_readable(*(directory / "containers.conf" for directory in reversed(_list_folders())))
-    for file in (*main, *_list_drop_ins("containers.conf")):
+    main_files = list_readable(*(directory / "containers.conf" for directory in reversed(_list_folders())))
+    for file in (*main_files, *_list_drop_ins("containers.conf")):
         variables = _parse_toml(file.read_text()).get("engine", {}).get("env", ())
         yield dict(variable.split("=", 1) for variable in variables if isinstance(variable, str) and "=" in variable)

@@ -19,15 +19,24 @@ def is_short_name(image: str) -> bool:
 def expand_short_name(image: str, settings: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return a short name's candidate full names, given the host's registries.conf and drop-ins."""
     path = re.split("[:@]", image)[0]
+
+    # A later file overrides an earlier one, and version 2 of the format overrides version 1.
     alias = ""
-    searched = list[str]()
+    search_registries: list[str] = []
     for conf in settings:
         alias = conf.get("aliases", {}).get(path, alias)
-        of_version_1 = conf.get("registries", {}).get("search", {}).get("registries", searched)
-        searched = conf.get("unqualified-search-registries", of_version_1)
-    on_hub = f"{DOCKER_HUB}/{image}" if "/" in path else f"{DOCKER_HUB}/library/{image}"
-    elsewhere = (on_hub if registry == DOCKER_HUB else f"{registry}/{image}" for registry in searched)
-    return [*dict.fromkeys((*([alias + image.removeprefix(path)] if alias else []), LOCAL + image, *elsewhere, on_hub))]
+        search_registries = conf.get("registries", {}).get("search", {}).get("registries", search_registries)
+        search_registries = conf.get("unqualified-search-registries", search_registries)
+
+    hub_name = f"{DOCKER_HUB}/{image}" if "/" in path else f"{DOCKER_HUB}/library/{image}"
+    candidates = []
+    if alias:
+        candidates.append(alias + image.removeprefix(path))
+    candidates.append(LOCAL + image)
+    for registry in search_registries:
+        candidates.append(hub_name if registry == DOCKER_HUB else f"{registry}/{image}")
+    candidates.append(hub_name)
+    return list(dict.fromkeys(candidates))
 
 
 def parse_remote_name(name: str) -> ImageReference | None:

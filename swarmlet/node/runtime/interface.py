@@ -333,7 +333,9 @@ class Ipv6SetupFailed(ContainerRuntimeError):
 def program_name(argument: str) -> str:
     """Return the program in a command's first word. The rest of a command line may hold passwords."""
     name = argument.strip().partition(" ")[0]
-    return "the command" if "=" in name else name if name == argument else f"{name} …"
+    if "=" in name:
+        return "the command"
+    return name if name == argument else f"{name} …"
 
 
 class ExecTimedOut(ContainerFailed):

@@ -93,4 +93,8 @@ class LeaseFiles(TaskDirectories):
 
     def all(self) -> dict[TaskId, float]:
         """Return the expiry of every lease stored since this boot."""
-        return {task: until for task in self.find_other_tasks(()) if (until := self.read(task))}
+        expiries = {}
+        for task in self.find_other_tasks(()):
+            if until := self.read(task):
+                expiries[task] = until
+        return expiries

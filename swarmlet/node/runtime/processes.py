@@ -77,11 +77,11 @@ def kill_tagged_processes(
         if known and not matching:
             return
         known |= matching
-        parents = (
-            {process.parent for process in candidates if process.pid in matching}
-            if scan < CHILDREN_FIRST_SCANS
-            else set()
-        )
+
+        # The first scans spare the parents, so that children are killed first.
+        parents: set[int] = set()
+        if scan < CHILDREN_FIRST_SCANS:
+            parents = {process.parent for process in candidates if process.pid in matching}
         for pid in matching - parents:
             with suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
@@ -91,12 +91,12 @@ def kill_tagged_processes(
 def _find_tagged_tree(candidates: list[ProcessStat], mark: bytes, known: set[int]) -> set[int]:
     """Return the tagged processes and those whose parent or session leader is, or was, one of them."""
     matching = {process.pid for process in candidates if process.pid in known or _has_tag(process.pid, mark)}
-    while (
-        more := {process.pid for process in candidates if {process.parent, process.session} & (matching | known)}
-        - matching
-    ):
-        matching |= more
-    return matching
+    while True:
+        ancestors = matching | known
+        descendants = {process.pid for process in candidates if {process.parent, process.session} & ancestors}
+        if descendants <= matching:
+            return matching
+        matching |= descendants
 
 
 def _has_tag(pid: int, mark: bytes) -> bool:

@@ -90,7 +90,8 @@ class TaskStateMachine:
     def _choose_operation(self, now: float) -> None:
         state = self.known
         is_running = state.state is ContainerState.RUNNING
-        if state.needs_inspection and not (is_running and not state.wants_to_run and not state.stop_returned):
+        stops_without_inspection = is_running and not state.wants_to_run and not state.stop_returned
+        if state.needs_inspection and not stops_without_inspection:
             self._begin(events.InspectContainer())
         elif state.awaits_quorum or (state.restriction is not None and state.desired is DesiredLocalTask.GONE):
             return
@@ -146,18 +147,24 @@ class TaskStateMachine:
 
     def _stop_after_drain(self, now: float) -> None:
         state = self.known
-        since = now if self._serving else self._withdrawn_at
+
+        # Give the proxies time to drop the task. Only a planned stop waits for the service's own drain time.
+        withdrawn_at = now if self._serving else self._withdrawn_at
         is_planned = state.desired is DesiredLocalTask.STOP or (state.is_host_stopping and not self._lease_expiring)
-        own_s = state.task.template.drain_s if state.task and is_planned else 0.0
-        if since is not None and self._waits_until(since + (own_s or self.settings.drain_s), now):
+        service_drain_s = state.task.template.drain_s if state.task and is_planned else 0.0
+        drain_s = service_drain_s or self.settings.drain_s
+        if withdrawn_at is not None and self._waits_until(withdrawn_at + drain_s, now):
             return
+
         assert state.container is not None
         state.lease.is_stopping_task = self._lease_expiring
         state.run.is_stopping_unhealthy = state.wants_to_run and not self._must_pause()
         state.run.is_stopping_with_host = state.wants_to_run and state.is_host_stopping
+
         grace_s = state.task.template.stop_grace_period_s if state.task else self.settings.orphan_grace_s
         # The stop must finish before the guard kills the task, whatever the service's grace period.
-        grace_s = min(grace_s, EXPIRY_GRACE_S) if self._lease_expiring else grace_s
+        if self._lease_expiring:
+            grace_s = min(grace_s, EXPIRY_GRACE_S)
         self._begin(events.StopContainer(state.container, grace_s))
 
     def _advance_probes(self, now: float) -> None:
@@ -189,6 +196,7 @@ class TaskStateMachine:
         state = self.known
         if tracker.check is None or tracker.probe_at is None:
             return
+
         check = tracker.check
         endpoint = None
         sends_proxy_header = False
@@ -200,6 +208,7 @@ class TaskStateMachine:
                 return  # wait for the pending address lookup
         if state.run.is_stopping_unhealthy or self._waits_until(tracker.probe_at, now):
             return
+
         assert state.container is not None
         tracker.probe_at = None
         is_readiness = tracker is state.run.readiness
@@ -231,11 +240,12 @@ class TaskStateMachine:
 
     def _publish(self, now: float) -> None:
         status = None if self.finished else self._status()
-        is_named = self.settings.has_names and status is not None and status.ready and status.address != ""
-        serving = is_named or (status is not None and bool(status.endpoints))
-        if self._serving and not serving:
+        is_found_by_name = self.settings.has_names and status is not None and status.ready and status.address != ""
+        is_serving = is_found_by_name or (status is not None and bool(status.endpoints))
+        if self._serving and not is_serving:
             self._withdrawn_at = now
-        self._serving = serving
+        self._serving = is_serving
+
         if status is not None and status.phase not in (Phase.STOPPING, Phase.STOPPED):
             self._was_ready = status.ready
         if status != self._published:
@@ -247,13 +257,17 @@ class TaskStateMachine:
         state = self.known
         if state.task is None:
             return None
+
         phase = self._phase()
         reports_health = phase is Phase.RUNNING and not self._must_pause()
         health = state.run.health.health if reports_health and state.run.health else Health.UNKNOWN
         readiness = state.run.readiness.health if state.run.readiness else Health.HEALTHY
         unready = phase is Phase.RUNNING and readiness is not Health.HEALTHY
-        self._never_served = self._never_served and (health is not Health.HEALTHY or unready)
+        is_serving = health is Health.HEALTHY and not unready
+        if is_serving:
+            self._never_served = False
         is_blocked = state.retries.has_failed_with(VolumeInUse) if state.retries.reason else bool(state.blocked_by)
+
         return TaskStatus(
             task=self.task_id,
             service=state.task.service,
@@ -262,7 +276,7 @@ class TaskStateMachine:
             health=health,
             is_provisional=health is Health.HEALTHY and state.run.health is not None and state.run.health.is_early,
             unready=unready,
-            endpoints=state.endpoints if health is Health.HEALTHY and not unready else (),
+            endpoints=state.endpoints if is_serving else (),
             address=state.address if phase in (Phase.RUNNING, Phase.STOPPING) else "",
             message=" ".join(self._message(phase).split())[:MESSAGE_CHARS_MAX],
             is_blocked=is_blocked and phase is Phase.PENDING,
@@ -285,8 +299,10 @@ class TaskStateMachine:
         is_running = state.state is ContainerState.RUNNING
         if not state.wants_to_run:
             # STOPPED allows the leader to start a successor, so any doubt must be reported as STOPPING.
-            moving = is_running or state.needs_inspection or not isinstance(state.busy, events.RemoveContainer | None)
-            return Phase.STOPPING if moving else Phase.STOPPED
+            may_change_container = not isinstance(state.busy, events.RemoveContainer | None)
+            may_be_running = is_running or state.needs_inspection or may_change_container
+            return Phase.STOPPING if may_be_running else Phase.STOPPED
+
         if is_running:
             return Phase.RUNNING
         if isinstance(state.busy, events.EnsureImage):
@@ -297,12 +313,16 @@ class TaskStateMachine:
             return Phase.STARTING
         if state.has_ended:
             return Phase.EXITED
-        return Phase.BACKOFF if state.restarts.due_at is not None and not state.awaits_quorum else Phase.PENDING
+        if state.restarts.due_at is not None and not state.awaits_quorum:
+            return Phase.BACKOFF
+        return Phase.PENDING
 
     def _message(self, phase: Phase) -> str:
         state = self.known
         if state.retries.reason:
             return state.retries.reason
+
+        # The task is held back.
         if state.is_host_stopping and phase in (Phase.PENDING, Phase.RUNNING):
             return "its host is shutting down"
         if state.awaits_quorum and not self._lease_expiring:
@@ -311,6 +331,8 @@ class TaskStateMachine:
             return "waiting for its lease: no leader has confirmed that it may run here"
         if state.blocked_by is not None and phase is Phase.PENDING:
             return f"waiting for task {state.blocked_by} to stop and release its host port"
+
+        # The task is stopping or has exited.
         if phase in (Phase.STOPPING, Phase.STOPPED):
             reason = (state.task.stop_reason if state.task else "") or "no longer assigned to this node"
             # For a task that had failed, the failure matters more than the stop reason.
@@ -320,6 +342,8 @@ class TaskStateMachine:
             return describe_exit(0)  # the engine may have lost the status since
         if phase in (Phase.BACKOFF, Phase.EXITED):
             return state.restarts.message
+
+        # The task has recently crashed, or fails a check.
         if phase is Phase.RUNNING and state.observation.is_open and state.observation.crashes and state.run.is_ready:
             return f"{state.restarts.failure or 'exited'} soon after its previous start"
         messages = [tracker.message for tracker in (state.run.health, state.run.readiness) if tracker is not None]

@@ -59,12 +59,17 @@ def find_private_arguments(template: TaskTemplate) -> list[str]:
     probes = (check.probe for check in (template.health_check, template.readiness) if check is not None)
     commands = [probe.argv for probe in probes if isinstance(probe, CommandProbe)]
     programs = [argv[0] for argv in (template.entrypoint or template.command, *commands) if argv]
-    arguments = [
-        (number, argument) for program in programs for number, argument in enumerate(_ARGUMENT.findall(program))
-    ]
-    options = (mount.driver_options.get("o", "") for mount in template.mounts)
-    passwords = [password for text in options for password in _PASSWORD_OPTION.findall(text)]
-    return [*passwords, *(argument for number, argument in arguments if number or "=" in argument)]
+    arguments = []
+    for program in programs:
+        for position, word in enumerate(_ARGUMENT.findall(program)):
+            # The first word is the program's name, unless it assigns a variable.
+            if position > 0 or "=" in word:
+                arguments.append(word)
+
+    passwords = []
+    for mount in template.mounts:
+        passwords += _PASSWORD_OPTION.findall(mount.driver_options.get("o", ""))
+    return [*passwords, *arguments]
 
 
 def redact_message(text: str, task: Task, template: TaskTemplate, secrets: Iterable[bytes] | None) -> str:

@@ -354,15 +354,17 @@ class TaskRunner:
         context = self._context
         image = self._image or task.template.image
         template = await context.provide_template(task)
-        described = await context.images.describe(image, task.revision, context.settings.call_timeout_s)
+        image_details = await context.images.describe(image, task.revision, context.settings.call_timeout_s)
         uses_image_check = template.health_check is None and template.image_health_check.enabled
-        check = described.health_check if uses_image_check else None
+        check = image_details.health_check if uses_image_check else None
+
         variables = build_task_variables(task.id, task.service, task.slot, context.node_id, context.node_name)
-        variables |= {"SWARMLET_RUN": task.run} if task.run else {}
+        if task.run:
+            variables |= {"SWARMLET_RUN": task.run}
         environment = {name: expand_placeholders(value, variables) for name, value in template.environment.items()}
-        options = template.options.model_copy(
-            update={"hostname": expand_placeholders(template.options.hostname, variables)}
-        )
+        hostname = expand_placeholders(template.options.hostname, variables)
+        options = template.options.model_copy(update={"hostname": hostname})
+
         spec = ContainerSpec(
             task=task.id,
             service=task.service,
@@ -375,11 +377,12 @@ class TaskRunner:
             files_dir=await context.provide_files(task),
         )
         # Tasks without data may overlap with their successors, and so must not share a name with them.
-        if (template.writes_data or described.volumes) and not task.run:
+        if (template.writes_data or image_details.volumes) and not task.run:
             name = replica_host_name(task.service.partition(".")[2], task.slot, context.node_name)
             spec = replace(spec, replica_host_name=name)
+
         if context.volumes is not None:
-            spec = await context.volumes.prepare(task, spec, described.volumes)
+            spec = await context.volumes.prepare(task, spec, image_details.volumes)
         async with self._stage_host_paths(task) as staged_paths:
             spec = replace(spec, staged_paths=staged_paths)
             container = await context.devices.create(spec, task.devices)

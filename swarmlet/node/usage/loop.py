@@ -71,13 +71,14 @@ class UsageLoop:
         ready = {task: status for task, status in statuses.items() if status.ready}
         self._meter.record_sample(await self._runtime.usage() if statuses else {}, ready.keys(), self._clock())
         usage = self._meter.current_usage()
-        scraped = await scrape(
-            [
-                ScrapeTarget(task, ready[task].endpoints, metrics, ready[task].service.partition(".")[0], self._texts)
-                for task, metrics in watched.items()
-                if task in ready
-            ]
-        )
+
+        targets = []
+        for task, watched_metrics in watched.items():
+            if task in ready:
+                stack = ready[task].service.partition(".")[0]
+                targets.append(ScrapeTarget(task, ready[task].endpoints, watched_metrics, stack, self._texts))
+        scraped = await scrape(targets)
+
         metrics: dict[TaskId, dict[str, float]] = {}
         for (task, key), value in self._metrics.record_scrape(scraped.readings, self._clock()).items():
             metrics.setdefault(task, {})[key] = value

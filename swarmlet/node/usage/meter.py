@@ -104,19 +104,23 @@ class MetricMeter:
     def record_scrape(self, readings: Mapping[TaskMetricKey, MetricReading], now: float) -> dict[TaskMetricKey, float]:
         """Record a scrape and return gauge values and counter rates. Metrics missing from it are forgotten."""
         values = {name: math.fsum(reading.series.values()) for name, reading in readings.items() if not reading.counter}
-        grown: dict[TaskMetricKey, CounterRate] = {}
+        rates: dict[TaskMetricKey, CounterRate] = {}
         for name, reading in readings.items():
-            if reading.counter:
-                rate = grown[name] = self._grown.get(name) or CounterRate(self._window_s)
-                before = self._read[name].series if name in self._grown else reading.series
-                rate.add(now, (rate.total or 0.0) + _growth(before, reading.series))
-                if (per_s := rate.per_s()) is not None:
-                    values[name] = per_s
-        self._grown = grown
+            if not reading.counter:
+                continue
+            rate = self._grown.get(name) or CounterRate(self._window_s)
+            rates[name] = rate
+            # A counter's first reading is its baseline, and shows no growth.
+            previous_series = self._read[name].series if name in self._grown else reading.series
+            rate.add(now, (rate.total or 0.0) + _growth(previous_series, reading.series))
+            if (per_s := rate.per_s()) is not None:
+                values[name] = per_s
+        self._grown = rates
         self._read = readings
         return values
 
 
 def _growth(before: Mapping[Labels, float], series: Mapping[Labels, float]) -> float:
     pairs = ((value, before.get(labels, value)) for labels, value in series.items())
+    # A counter that has fallen was reset, so all of its value is growth.
     return sum(value - last if value >= last else value for value, last in pairs)

@@ -173,12 +173,11 @@ def read_metric(page: str, metric: PrometheusMetric) -> MetricReading:
     name = metric.name
     try:
         families = [parsed for parsed in text_string_to_metric_families(_lines_of(name, page)) if parsed.samples]
-        series = {
-            tuple(sorted(sample.labels.items())): float(sample.value)
-            for family in families
-            for sample in family.samples
-            if metric.labels.items() <= sample.labels.items() and not math.isnan(sample.value)
-        }
+        series = {}
+        for family in families:
+            for sample in family.samples:
+                if metric.labels.items() <= sample.labels.items() and not math.isnan(sample.value):
+                    series[tuple(sorted(sample.labels.items()))] = float(sample.value)
     except (ValueError, IndexError, KeyError, OverflowError):
         raise MetricUnreadable(f"{name} can't be read: a line is not in Prometheus' text format") from None
     if not series:

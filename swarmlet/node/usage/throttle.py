@@ -71,16 +71,17 @@ class UsagePublishThrottle:
         published = self._published or NodeUsage()
         if usage == published:
             return False
-        fine = [task for task in usage.tasks.keys() | published.tasks.keys() if task in scaled]
-        if any(_differs(published, usage, task, FINE) for task in fine):
+
+        # Autoscaling depends on its tasks' usage, so smaller changes count for them, and at any time.
+        tasks = usage.tasks.keys() | published.tasks.keys()
+        if any(_differs(published, usage, task, FINE) for task in tasks if task in scaled):
             return True
-        if (
-            self._published is not None
-            and now < self._published_at + COARSE_S
-            and usage.tasks.keys() <= published.tasks.keys()
-        ):
+
+        was_published_recently = self._published is not None and now < self._published_at + COARSE_S
+        has_new_tasks = not usage.tasks.keys() <= published.tasks.keys()
+        if was_published_recently and not has_new_tasks:
             return False
-        return any(_differs(published, usage, task, COARSE) for task in usage.tasks.keys() | published.tasks.keys())
+        return any(_differs(published, usage, task, COARSE) for task in tasks)
 
 
 def _differs(published: NodeUsage, usage: NodeUsage, task: TaskId, share: float) -> bool:
@@ -92,9 +93,11 @@ def _differs(published: NodeUsage, usage: NodeUsage, task: TaskId, share: float)
         return True
     if published.problems.get(task) != usage.problems.get(task):
         return True
-    old = published.metrics.get(task, {})
-    new = usage.metrics.get(task, {})
-    return old.keys() != new.keys() or any(_moved(old[key], new[key], 0.0, share) for key in old)
+    old_metrics = published.metrics.get(task, {})
+    new_metrics = usage.metrics.get(task, {})
+    return old_metrics.keys() != new_metrics.keys() or any(
+        _moved(old_metrics[key], new_metrics[key], 0.0, share) for key in old_metrics
+    )
 
 
 def _moved(before: float, after: float, floor: float, share: float) -> bool:

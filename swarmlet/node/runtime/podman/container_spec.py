@@ -47,11 +47,12 @@ def container_payload(
     `network` is the Podman network to use in bridge mode. `files` are the mounts for configs and secrets.
     """
     template = spec.template
+    is_bridged = template.options.network is NetworkMode.BRIDGE
     own_labels = {
         **declared_annotations_label(template),
         PORTS_LABEL: ",".join(str(port) for port in target_ports(template)),
         FORWARDS_LABEL: "",  # reset, or a service or image could claim any port of the node
-        NAME_SERVER_LABEL: spec.network.name_server if template.options.network is NetworkMode.BRIDGE else "",
+        NAME_SERVER_LABEL: spec.network.name_server if is_bridged else "",
     }
     payload: dict[str, Any] = {
         "name": spec.name,
@@ -73,12 +74,8 @@ def container_payload(
         "healthconfig": {"Test": ["NONE"]},
         "stop_timeout": math.ceil(template.stop_grace_period_s),
         **_options(template.options, spec.devices),
-        **(dns_settings(spec) if template.options.network is NetworkMode.BRIDGE and not spec.pod else {}),
-        **(
-            bridge_settings(network, spec)
-            if template.options.network is NetworkMode.BRIDGE
-            else _non_bridge_settings(template)
-        ),
+        **(dns_settings(spec) if is_bridged and not spec.pod else {}),
+        **(bridge_settings(network, spec) if is_bridged else _non_bridge_settings(template)),
         **_host_name_settings(spec),
     }
     if template.entrypoint is not None:
@@ -236,10 +233,21 @@ def _tmpfs(mount: Mount) -> list[str]:
     Podman cannot set an owner, so if one is requested, everyone gets the owner's permissions.
     """
     flags = [option for option in mount.options if not option.startswith(("uid=", "gid="))]
-    mode = mount.mode | (mount.mode >> 6 & 0o7) if flags != list(mount.options) else mount.mode
-    size = [f"size={mount.size_bytes}"] if mount.size_bytes else []
-    no_exec = [] if {"exec", "noexec"} & set(flags) else ["noexec"]
-    return ["notmpcopyup", *no_exec, *flags, *size, *([f"mode={mode:04o}"] if mode else [])]
+    requests_owner = flags != list(mount.options)
+    mode = mount.mode
+    if requests_owner:
+        owner_permissions = mount.mode >> 6 & 0o7
+        mode |= owner_permissions
+
+    options = ["notmpcopyup"]
+    if "exec" not in flags and "noexec" not in flags:
+        options.append("noexec")
+    options += flags
+    if mount.size_bytes:
+        options.append(f"size={mount.size_bytes}")
+    if mode:
+        options.append(f"mode={mode:04o}")
+    return options
 
 
 def _managed_volume(mount: Mount, spec: ContainerSpec) -> dict[str, Any]:

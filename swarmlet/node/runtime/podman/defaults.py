@@ -68,25 +68,28 @@ class DefaultLimits(Struct, frozen=True):
 
 def apply_container_defaults(template: TaskTemplate, defaults: DefaultLimits) -> TaskTemplate:
     """Return the template with default limits and capabilities filled in."""
+    # A default memory limit is never below the task's reservation.
+    default_memory_bytes = defaults.memory_bytes and max(defaults.memory_bytes, template.reservations.memory_bytes)
+    memory_bytes = template.limits.memory_bytes or default_memory_bytes
+    pids = template.limits.pids or defaults.pids
+    limits = template.limits.model_copy(update={"memory_bytes": memory_bytes, "pids": pids})
+
     options = template.options
-    limits = template.limits
-    memory = defaults.memory_bytes and max(defaults.memory_bytes, template.reservations.memory_bytes)
-    limits = limits.model_copy(
-        update={"memory_bytes": limits.memory_bytes or memory, "pids": limits.pids or defaults.pids}
-    )
     ulimits = {ulimit.name: ulimit for ulimit in (*defaults.ulimits, *options.ulimits)}
     security = options.security.model_copy(update={"no_new_privileges": template.forbids_new_privileges})
     options = options.model_copy(update={"ulimits": tuple(ulimits.values()), "security": security})
     if Namespace.IPC not in options.host_namespaces:
         options = options.model_copy(update={"shm_size_bytes": options.shm_size_bytes or SHM_BYTES})
-    named = {*template.cap_add, *template.cap_drop}
+
+    named_capabilities = {*template.cap_add, *template.cap_drop}
     added = template.cap_add
     dropped = template.cap_drop
-    if not options.privileged and "ALL" not in named:
-        dropped += () if NET_RAW in named else (NET_RAW,)
+    if not options.privileged and "ALL" not in named_capabilities:
+        if NET_RAW not in named_capabilities:
+            dropped += (NET_RAW,)
         # Podman would let any user use an added capability, which Docker reserves for root.
         if template.user.partition(":")[0] in ("root", "0"):
-            added += tuple(capability for capability in OMITTED_BY_PODMAN if capability not in named)
+            added += tuple(capability for capability in OMITTED_BY_PODMAN if capability not in named_capabilities)
     return template.model_copy(update={"options": options, "limits": limits, "cap_add": added, "cap_drop": dropped})
 
 

@@ -153,17 +153,23 @@ class ExitReasonTracker:
             return observation
         if before is not None and before.exit_reason and before.started_at == observation.started_at:
             return replace(observation, exit_code=before.exit_code, exit_reason=before.exit_reason)
-        blamed = self._kill_reasons.pop(observation.id, "")
+
+        kill_reason = self._kill_reasons.pop(observation.id, "")
         gauges = (await self.read_diagnostics(observation)).gauges
-        if reason := describe_oom_kill(gauges) or blamed:
+        if reason := describe_oom_kill(gauges) or kill_reason:
             return replace(observation, exit_reason=reason)
         if not gauges.memory_events and await self._is_oom_kill_logged(observation, before):
             return replace(observation, exit_reason=OUT_OF_MEMORY)
+
+        # A run that ends at once with runc's own exit code may never have reached its program.
         lasted_s = (observation.finished_at or 0.0) - (observation.started_at or 0.0)
         if observation.exit_code != RUNC_FAILED or lasted_s > EXEC_FAILURE_WINDOW_S:
             return observation
         failure = parse_exec_failure(await self._last_log_line(observation.id))
-        return replace(observation, exit_code=failure[0], exit_reason=failure[1]) if failure else observation
+        if not failure:
+            return observation
+        exit_code, exit_reason = failure
+        return replace(observation, exit_code=exit_code, exit_reason=exit_reason)
 
     async def _is_oom_kill_logged(self, observation: ContainerObservation, before: ContainerObservation | None) -> bool:
         """Search the journal, once per run, for the cause of a SIGKILL that nothing else explains."""

@@ -67,18 +67,26 @@ class NetworkFences:
 
     def _reconcile(self, running: list[ContainerObservation]) -> None:
         leases = self._leases.all()
+
+        # The members of a pod share one network namespace, and so one fence.
+        runs = {(container.id, container.pid): container for container in (*self._read_record(), *running)}
         namespaces = defaultdict[str, list[ContainerObservation]](list)
-        for seen in {(seen.id, seen.pid): seen for seen in (*self._read_record(), *running)}.values():
-            if (seen.pod or seen.task in leases) and is_container_process(seen.id, seen.pid):
-                namespaces[seen.pod or seen.id].append(seen)
-        self._write_record(seen for members in namespaces.values() for seen in members if seen.task in leases)
-        was_unfenced = self._unfenced_pods
+        for container in runs.values():
+            if (container.pod or container.task in leases) and is_container_process(container.id, container.pid):
+                namespaces[container.pod or container.id].append(container)
+
+        leased_containers = []
+        for members in namespaces.values():
+            leased_containers += [member for member in members if member.task in leases]
+        self._write_record(leased_containers)
+
+        previously_unfenced = self._unfenced_pods
         self._unfenced_pods = set()
         problem = ""
         for name, members in namespaces.items():
-            expiries = [leases[seen.task] for seen in members if seen.task in leases]
+            expiries = [leases[member.task] for member in members if member.task in leases]
             try:
-                if expiries or name not in was_unfenced:
+                if expiries or name not in previously_unfenced:
                     with container_network_namespace(members[0]):
                         Nftables().run(_render_rules(min(expiries)) if expiries else NO_RULES)
                 if not expiries:
@@ -86,7 +94,9 @@ class NetworkFences:
             except FileNotFoundError:
                 continue  # the container has exited
             except (OSError, NftablesError) as error:
-                problem = str(error) if expiries else problem
+                if expiries:
+                    problem = str(error)
+
         if problem and problem != self._problem:
             log.warning("podman.network_fence_unavailable", problem=problem)
         self._problem = problem

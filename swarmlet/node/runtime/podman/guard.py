@@ -109,8 +109,15 @@ def is_dynamically_linked(program: Path) -> bool:
     content = program.read_bytes()
     if content[:4] != b"\x7fELF" or content[4] != 2:
         return True
+
+    # The offsets are those of EI_DATA, e_phoff, e_phentsize and e_phnum in elf(5).
     order: Literal["little", "big"] = "little" if content[5] == 1 else "big"
-    start = int.from_bytes(content[32:40], order)
-    size, count = (int.from_bytes(content[at : at + 2], order) for at in (54, 56))
-    kinds = (int.from_bytes(content[start + at * size :][:4], order) for at in range(count))
-    return PT_INTERP in kinds
+    table_offset = int.from_bytes(content[32:40], order)
+    header_bytes = int.from_bytes(content[54:56], order)
+    header_count = int.from_bytes(content[56:58], order)
+    for index in range(header_count):
+        offset = table_offset + index * header_bytes
+        segment_type = int.from_bytes(content[offset : offset + 4], order)
+        if segment_type == PT_INTERP:
+            return True
+    return False

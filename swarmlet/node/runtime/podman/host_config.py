@@ -80,20 +80,23 @@ def write_seccomp_profile(state_dir: Path) -> str:
 
 def deny_user_namespaces(profile: Mapping[str, Any]) -> dict[str, Any]:
     """Return a seccomp profile in which the calls that it always allowed need CAP_SYS_ADMIN for a user namespace."""
+    # Take the calls that create namespaces out of the rules that allow them unconditionally.
     rules = []
-    calls = set[str]()
+    restricted_calls = set[str]()
     for rule in profile.get("syscalls") or ():
         is_always_allowed = rule["action"] == "SCMP_ACT_ALLOW" and not any(
             rule.get(condition) for condition in ("args", "includes", "excludes")
         )
-        taken = {*rule["names"]} & {*NAMESPACE_CALLS} if is_always_allowed else set()
-        calls |= taken
-        if names := [name for name in rule["names"] if name not in taken]:
+        removed_calls = {*rule["names"]} & {*NAMESPACE_CALLS} if is_always_allowed else set()
+        restricted_calls |= removed_calls
+        if names := [name for name in rule["names"] if name not in removed_calls]:
             rules.append({**rule, "names": names})
+
+    # Allow them again, but without CAP_SYS_ADMIN only if their flags lack CLONE_NEWUSER.
     admin = {"caps": ["CAP_SYS_ADMIN"]}
     allow = {"action": "SCMP_ACT_ALLOW"}
     deny = {"action": "SCMP_ACT_ERRNO", "errnoRet": EPERM}
-    for call in sorted(calls):
+    for call in sorted(restricted_calls):
         rules.append({"names": [call], **allow, "includes": admin})
         if call == "clone3":  # seccomp cannot read its flags; on ENOSYS the C library uses clone
             rules.append({"names": [call], **deny, "errnoRet": ENOSYS, "excludes": admin})

@@ -47,15 +47,18 @@ class ContainerLister:
         """
         if self._hanging is not None and not self._hanging.done():
             return None
-        before = set(self.known)
+        previous_ids = set(self.known)
         listing = self._scope.spawn(self._list_all(), is_heard=True)
         listing.add_done_callback(lambda done: done.cancelled() or done.exception())  # it may end unobserved
-        if not (await asyncio.wait([listing], timeout=PATIENCE_S if self._has_listed else None))[0]:
+        finished, _ = await asyncio.wait([listing], timeout=PATIENCE_S if self._has_listed else None)
+        if not finished:
             self._hanging = listing
             return None
         rows = listing.result()
         self._has_listed = True
-        self.known = {id_: row for id_, row in self.known.items() if id_ not in before} | {row.id: row for row in rows}
+        # Containers that were created during the call may be missing from its result.
+        new_rows = {id_: row for id_, row in self.known.items() if id_ not in previous_ids}
+        self.known = new_rows | {row.id: row for row in rows}
         return rows
 
     async def close(self) -> None:
@@ -80,7 +83,8 @@ class ContainerLister:
     async def _list_in_parts(self, digits: str, refused: EngineRefused) -> list[ContainerSummary]:
         parts = [digits + digit for digit in DIGITS]
         results = await asyncio.gather(*map(self._list_prefix, parts), return_exceptions=True)
-        if sum(isinstance(result, EngineRefused) for result in results) > FAILED_PARTS_MAX or len(digits) == DIGITS_MAX:
+        refusal_count = sum(isinstance(result, EngineRefused) for result in results)
+        if refusal_count > FAILED_PARTS_MAX or len(digits) == DIGITS_MAX:
             raise RuntimeUnavailable(RUNTIME_NAME, str(refused))
         rows: list[ContainerSummary] = []
         for part, result in zip(parts, results, strict=True):

@@ -62,16 +62,20 @@ class FirewallRuleRepairer:
 
     async def _in_use(self) -> dict[str, Subnets]:
         addresses = self._addresses()
-        if not all(any(map(_contains_address(address), self._subnets_by_network.values())) for address in addresses):
+        if not all(self._is_in_known_network(address) for address in addresses):
             networks = await self._engine.list_networks()
-            self._subnets_by_network = {
-                network.name: tuple(subnet.subnet for subnet in network.subnets) for network in networks
-            }
-        return {
-            name: subnets
-            for name, subnets in self._subnets_by_network.items()
-            if any(_contains_address(address)(subnets) for address in addresses)
-        }
+            self._subnets_by_network = {}
+            for network in networks:
+                self._subnets_by_network[network.name] = tuple(subnet.subnet for subnet in network.subnets)
+
+        used_networks = {}
+        for name, subnets in self._subnets_by_network.items():
+            if any(_contains_address(address)(subnets) for address in addresses):
+                used_networks[name] = subnets
+        return used_networks
+
+    def _is_in_known_network(self, address: str) -> bool:
+        return any(map(_contains_address(address), self._subnets_by_network.values()))
 
 
 def _contains_address(address: str) -> Callable[[Subnets], bool]:
@@ -84,19 +88,22 @@ async def _networks_without_rules(networks: Mapping[str, Subnets]) -> dict[str, 
     rules = await _ruleset() if networks else None
     if rules is None:
         return {}
-    return {
-        name: all_ for name, all_ in networks.items() if not all(has_outbound_rules(rules, subnet) for subnet in all_)
-    }
+    broken_networks = {}
+    for name, subnets in networks.items():
+        if not all(has_outbound_rules(rules, subnet) for subnet in subnets):
+            broken_networks[name] = subnets
+    return broken_networks
 
 
 def has_outbound_rules(ruleset: str, subnet: str) -> bool:
     """Return whether the ruleset jumps to a chain for traffic from `subnet`, as all netavark versions do."""
-    tables = (
-        table
-        for table in re.split(r"^table ", ruleset, flags=re.MULTILINE)
-        if OWN_TABLE_PREFIX not in table.partition("{")[0]
-    )
-    return any(f" saddr {subnet} " in line and "jump" in line for table in tables for line in table.splitlines())
+    for table in re.split(r"^table ", ruleset, flags=re.MULTILINE):
+        heading = table.partition("{")[0]
+        if OWN_TABLE_PREFIX in heading:
+            continue
+        if any(f" saddr {subnet} " in line and "jump" in line for line in table.splitlines()):
+            return True
+    return False
 
 
 async def _ruleset() -> str | None:

@@ -106,11 +106,13 @@ class PodManager:
         disconnected: list[ContainerObservation] = []
         for pod in {member.pod for member in members}:
             pod_members = [member for member in members if member.pod == pod]
-            if (infra_and_state := await self._inspect_infra(pod)) is not None:
-                infra, holder = infra_and_state
-                disconnected += [
-                    member for member in pod_members if await asyncio.to_thread(_is_disconnected, member, infra, holder)
-                ]
+            infra_and_state = await self._inspect_infra(pod)
+            if infra_and_state is None:
+                continue
+            infra, holder = infra_and_state
+            for member in pod_members:
+                if await asyncio.to_thread(_is_disconnected, member, infra, holder):
+                    disconnected.append(member)
         return disconnected
 
     async def _inspect_infra(self, pod_id: str) -> tuple[str, ContainerRunState] | None:

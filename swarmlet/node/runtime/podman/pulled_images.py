@@ -69,19 +69,19 @@ class PulledImages:
         if not self._images:
             return
         needed_keys = set(map(image_name_hash, needed()))
-        known = list(self._images)
-        listed = {image.id: image for image in await self._engine.list_images()}
+        pulled_ids = list(self._images)
+        local_images = {image.id: image for image in await self._engine.list_images()}
         storage = (await self._engine.info()).storage_dir
-        for image_id in sorted(known, key=lambda image_id: self._images[image_id].used_at):
-            pulled = self._images[image_id]
-            image = listed.get(image_id)
+        for image_id in sorted(pulled_ids, key=lambda image_id: self._images[image_id].used_at):
+            record = self._images[image_id]
+            image = local_images.get(image_id)
             limit_s = UNUSED_S_MIN if await asyncio.to_thread(_is_nearly_full, storage) else UNUSED_S_MAX
             if image is None:
                 del self._images[image_id]
-            elif image.containers or not needed_keys.isdisjoint(pulled.keys):
-                pulled.used_at = time.time()
-            elif time.time() - pulled.used_at > limit_s:
-                await self._remove(image_id, [name for name in image.names if name in pulled.names], image.names)
+            elif image.containers or not needed_keys.isdisjoint(record.keys):
+                record.used_at = time.time()
+            elif time.time() - record.used_at > limit_s:
+                await self._remove(image_id, [name for name in image.names if name in record.names], image.names)
         await self._save()
 
     async def _remove(self, image_id: str, own_names: list[str], all_names: Iterable[str]) -> None:

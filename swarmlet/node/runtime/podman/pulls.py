@@ -75,16 +75,19 @@ class ImagePuller:
             await self._engine.import_image(image, await asyncio.to_thread(pack_busybox))
             await self.pulled.add((await self._engine.inspect_image(image)).id, image, [image])
             return ""
-        parsed = filter(None, map(parse_remote_name, await short_names.candidate_names(image)))
+
+        references = filter(None, map(parse_remote_name, await short_names.candidate_names(image)))
         failure: ImageUnavailable | None = None
-        for reference in (candidate for candidate in parsed if candidate.registry):
+        for reference in references:
+            if not reference.registry:
+                continue
             if is_pushed(reference.repository) and is_short_name(image):
                 continue
             try:
                 return await self._pull_from_agent(image, reference)
             except ImageNotFound as error:
-                kind = ImageUnavailable if is_pushed(reference.repository) else ImageNotInRegistry
-                failure = failure or kind(image, str(error))
+                error_type = ImageUnavailable if is_pushed(reference.repository) else ImageNotInRegistry
+                failure = failure or error_type(image, str(error))
             except UpstreamDenied as error:
                 failure = ImageUnavailable(image, str(error))
             except ContainerRuntimeError:

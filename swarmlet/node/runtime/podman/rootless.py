@@ -23,7 +23,8 @@ def add_port_forwards(payload: dict[str, Any], spec: ContainerSpec) -> dict[str,
     template = spec.template
     if template.options.network is not NetworkMode.BRIDGE:
         return payload
-    ports = free_ports(dict.fromkeys((*target_ports(template), *(port.target for port in template.exposed_ports))))
+    exposed_ports = [port.target for port in template.exposed_ports]
+    ports = free_ports(dict.fromkeys((*target_ports(template), *exposed_ports)))
     if ports and spec.pod:
         raise ContainerFailed("a rootless node can't reach the ports of a pod: remove 'pod', or use another node")
     mappings = [
@@ -43,7 +44,5 @@ def forwarded_endpoints(labels: Mapping[str, str]) -> tuple[Endpoint, ...] | Non
 
 def is_listening_in_namespace(pid: int, port: int) -> bool:
     """Return whether `port` is listening in a process's network namespace. Blocks."""
-    return any(
-        listener.port == port
-        for listener in read_proc_listeners(Path(f"/proc/{pid}/net", table) for table in ("tcp", "tcp6"))
-    )
+    tables = [Path(f"/proc/{pid}/net", table) for table in ("tcp", "tcp6")]
+    return any(listener.port == port for listener in read_proc_listeners(tables))

@@ -206,21 +206,25 @@ class PodmanRuntime:
 
     async def _create(self, spec: ContainerSpec) -> ContainerId:
         mounts = file_mounts(spec)
-        guard: dict[str, Any] = {}
+        guard_settings: dict[str, Any] = {}
         if spec.template.needs_lease:
             mounts = mounts + self._guard.mounts(spec.task)
-            guard = self._guard.init_settings()
+            guard_settings = self._guard.init_settings()
         try:
             host = self._host = self._host or await EngineHost.detect(self._engine)
             image = await self._full_names.resolve(spec.template.image)
-            described = await self._engine.inspect_image(image)
+            image_details = await self._engine.inspect_image(image)
             # Podman gives root its groups only if it is named.
-            with_user = spec.template.model_copy(update={"user": spec.template.user or described.user or "0"})
-            spec = replace(spec, template=apply_container_defaults(with_user, host.limits))
+            template_with_user = spec.template.model_copy(
+                update={"user": spec.template.user or image_details.user or "0"}
+            )
+            spec = replace(spec, template=apply_container_defaults(template_with_user, host.limits))
+
             network = await self._networks.ensure_network(spec.network.subnet)
-            payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard}
-            payload |= {"image": image, "unsetenv": list_unwanted_variables(spec.template, described.environment)}
-            payload = rootless.add_port_forwards(payload, spec) if host.is_rootless else payload
+            payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard_settings}
+            payload |= {"image": image, "unsetenv": list_unwanted_variables(spec.template, image_details.environment)}
+            if host.is_rootless:
+                payload = rootless.add_port_forwards(payload, spec)
             if "Networks" in payload and not spec.pod:
                 payload["sysctl"] = {
                     **self._networks.sysctls(network, spec.template.options),
@@ -229,6 +233,7 @@ class PodmanRuntime:
             if spec.template.options.extra_hosts:
                 extra_hosts = await self._networks.extra_hosts(spec.template.options, network)
                 payload["hostadd"] = [*extra_hosts, *payload.get("hostadd", ())]
+
             await self._volumes.ensure(list_engine_volumes(spec))
             template = spec.template.model_copy(update={"image": payload["image"]})
             for mount in spec.template.mounts:
@@ -240,9 +245,10 @@ class PodmanRuntime:
                     await self._directories.populate(
                         spec.staged_paths[mount.target].source, mount, template, host.limits
                     )
+
             if spec.template.command == () and spec.template.entrypoint is None:
                 # The engine honours an empty command only if the entrypoint is given explicitly.
-                payload["entrypoint"] = list(described.entrypoint)
+                payload["entrypoint"] = list(image_details.entrypoint)
             try:
                 container_id = await self._create_with_mount_sources(payload, spec, network)
             except EngineRefused as refused:
@@ -258,6 +264,7 @@ class PodmanRuntime:
         except EngineRefused as refused:
             raise_if_resources_exhausted(str(refused))
             raise ContainerFailed(_create_failure(spec, str(refused))) from None
+
         self._observer.ledger.observe(ContainerObservation(container_id, spec.task, ContainerState.CREATED))
         self._listing.known[container_id] = ContainerSummary.model_construct(
             id=container_id, labels=payload["labels"], image=payload["image"]
@@ -389,14 +396,15 @@ class PodmanRuntime:
                 await self._kill_disconnected_members()
         except (ContainerFailed, NoSuchContainer, TimeoutError) as error:
             log.warning("podman.pod_state_unknown", reason=str(error) or "timed out")
-        if (listed := await self._listing.list_containers()) is None:
+        if (summaries := await self._listing.list_containers()) is None:
             return [*await self._inspect_singly()]
+
         self._blocking = set()
-        rows = [row for row in listed if self._is_ours(row.labels)]
-        vanished = self._observer.ledger.container_ids() - {ContainerId(row.id) for row in rows}
+        rows = [row for row in summaries if self._is_ours(row.labels)]
+        vanished_ids = self._observer.ledger.container_ids() - {ContainerId(row.id) for row in rows}
         containers = await asyncio.gather(
             *(self._container_from_summary(row) for row in rows),
-            *(self._refresh_unlisted(container_id) for container_id in vanished),
+            *(self._refresh_unlisted(container_id) for container_id in vanished_ids),
         )
         return [container for container in containers if container is not None]
 
@@ -406,7 +414,11 @@ class PodmanRuntime:
         await self._observer.refresh_all(PATIENCE_S)
         observations = self._observer.ledger.observations()
         self._blocking = {seen.id for seen in observations if self._engine.silent_s(seen.id) >= BLOCKED_S}
-        return [self._describe(row, seen) for seen in observations if (row := self._listing.known.get(seen.id))]
+        containers = []
+        for observation in observations:
+            if row := self._listing.known.get(observation.id):
+                containers.append(self._describe(row, observation))
+        return containers
 
     def events(self) -> AsyncGenerator[ContainerEvent, None]:
         """Stream container starts and exits, with RESYNC first and after each gap."""
@@ -457,15 +469,18 @@ class PodmanRuntime:
 
     async def usage(self, *, with_io: bool = False) -> dict[TaskId, ContainerUsage]:
         """Read each running container's CPU and memory usage from its cgroup."""
-        running = [seen for seen in self._observer.ledger.observations() if seen.running]
+        running = [container for container in self._observer.ledger.observations() if container.running]
         usages = await asyncio.to_thread(
-            lambda: [self._cgroups.read_usage(seen.pid, seen.id, with_io=with_io) for seen in running]
+            lambda: [self._cgroups.read_usage(container.pid, container.id, with_io=with_io) for container in running]
         )
-        return {seen.task: used for seen, used in zip(running, usages, strict=True) if used is not None}
+        return {container.task: usage for container, usage in zip(running, usages, strict=True) if usage is not None}
 
     async def image_cache(self) -> ImageCache:
         """List the local images."""
-        return ImageCache(tuple(name for image in await self._engine.list_images() for name in image.names))
+        names: list[str] = []
+        for image in await self._engine.list_images():
+            names += image.names
+        return ImageCache(tuple(names))
 
     async def repair_firewall_rules(self) -> bool:
         """Restore Podman's firewall rules if they were removed, and return whether they were. Also reconcile IPv6."""
@@ -542,15 +557,18 @@ class PodmanRuntime:
         task = TaskId(row.labels[TASK_LABEL])
         forwarded = rootless.forwarded_endpoints(row.labels) if seen.running else None
         self._forwards |= {endpoint.port: (container_id, endpoint.target_port) for endpoint in forwarded or ()}
+
+        endpoints = (forwarded or endpoints_from_labels(seen.address, row.labels)) if seen.running else ()
+        has_own_address = seen.running and seen.address != LOOPBACK and forwarded is None
         return Container(
             id=container_id,
             task=task,
             state=seen.state,
             exit_code=seen.exit_code,
             started_at=seen.started_at,
-            endpoints=(forwarded or endpoints_from_labels(seen.address, row.labels)) if seen.running else (),
+            endpoints=endpoints,
             image=row.image,
-            address=seen.address if seen.running and seen.address != LOOPBACK and forwarded is None else "",
+            address=seen.address if has_own_address else "",
             devices=devices_from_labels(row.labels),
             image_check=health_check_from_labels(row.labels),
             image_id=row.image_id.removeprefix("sha256:")[:IMAGE_ID_DIGITS],

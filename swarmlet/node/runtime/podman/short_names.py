@@ -39,12 +39,11 @@ async def candidate_names(image: str) -> list[str]:
 async def find_local_image(engine: PodmanEngine, image: str) -> str | None:
     """Return the full name of the local image, or None. Raises `ImageUnavailable` and `EngineRefused`."""
     for name in await candidate_names(image):
-        parsed = ImageReference.parse(name)
-        pulled = (
-            digest_tag_name(parsed.repository, parsed.digest) if parsed and parsed.registry and parsed.digest else ""
-        )
-        if pulled and await engine.has_image(pulled):
-            return pulled
+        reference = ImageReference.parse(name)
+        if reference and reference.registry and reference.digest:
+            pulled_name = digest_tag_name(reference.repository, reference.digest)
+            if await engine.has_image(pulled_name):
+                return pulled_name
         if await engine.has_image(name) and (_is_exact(name) or _may_match(name, await engine.inspect_image(name))):
             return name
     return None

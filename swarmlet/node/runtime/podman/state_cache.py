@@ -92,9 +92,12 @@ def observation_from_inspection(
     state = parse_container_state(run.status, is_there=run.pid > 0)
     if state is ContainerState.CREATED and run.started_at is not None:
         state = ContainerState.EXITED  # after a reboot Podman 4 resets every container to "created"
-    exit_code, reason = (
-        _read_exit(run, before, booted_at, is_witnessed) if state is ContainerState.EXITED else (None, "")
-    )
+
+    exit_code: int | None = None
+    reason = ""
+    if state is ContainerState.EXITED:
+        exit_code, reason = _read_exit(run, before, booted_at, is_witnessed)
+
     addresses = [network.address for network in inspected.networks.values() if network.address]
     if not addresses and inspected.network_mode == "host":
         addresses = [LOOPBACK]  # host network
@@ -166,12 +169,17 @@ class ContainerStateCache:
         self._last[observation.id] = observation
         same_run = before is not None and before.started_at == observation.started_at
         was_running = before is not None and before.running
+        continues_active_run = same_run and was_running
+        had_already_exited = same_run and not was_running
+
         events = []
+        # The container was restarted between two observations, so the earlier run's exit code is lost.
         if was_running and not same_run:
             events.append(ContainerEvent(observation.id, observation.task, EventKind.EXITED, None))
-        if observation.running and not (same_run and was_running):
+        if observation.running and not continues_active_run:
             events.append(ContainerEvent(observation.id, observation.task, EventKind.STARTED))
-        if observation.state is ContainerState.EXITED and before is not None and not (same_run and not was_running):
+        if observation.state is ContainerState.EXITED and before is not None and not had_already_exited:
+            # A whole run can begin and end between two observations.
             if not same_run:
                 events.append(ContainerEvent(observation.id, observation.task, EventKind.STARTED))
             events.append(

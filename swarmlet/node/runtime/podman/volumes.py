@@ -59,10 +59,12 @@ class EngineVolumes:
 
     async def ensure(self, mounts: Iterable[Mount]) -> None:
         """Create the missing named volumes. Raises `VolumeUnavailable` if one exists with other options."""
-        for mount in (mount for mount in mounts if mount.kind is MountKind.VOLUME and mount.source):
+        for mount in mounts:
+            if mount.kind is not MountKind.VOLUME or not mount.source:
+                continue
             options = _to_engine_options(mount.driver_options)
             if (existing := await self._engine.find_volume(mount.source)) is None:
-                is_disposable = mount.driver_options.get("type", "" if mount.driver_options else "tmpfs") == "tmpfs"
+                is_disposable = not mount.driver_options or mount.driver_options.get("type") == "tmpfs"
                 labels = {DISPOSABLE_LABEL: self._owner} if is_disposable else {}
                 try:
                     await self._engine.create_volume(mount.source, options, labels)
@@ -111,20 +113,29 @@ class DirectorySetup:
         key = directory, template.image, mount.target
         async with self._locks.setdefault(directory, asyncio.Lock()):
             await self._remove_leftovers()
-            before = await asyncio.to_thread(_stat_if_empty, directory)
-            if before is None or (key in self._populated and not is_new):
+            initial_stat = await asyncio.to_thread(_stat_if_empty, directory)
+            if initial_stat is None or (key in self._populated and not is_new):
                 return
-            is_untouched = (before.st_uid, before.st_gid, before.st_mode) == (os.geteuid(), os.getegid(), NEW_MODE)
-            is_guessed = self._handed_over.get(directory) == before.st_ctime_ns
+
+            # Decide whether this container may set the directory's owner and mode.
+            is_untouched = (initial_stat.st_uid, initial_stat.st_gid, initial_stat.st_mode) == (
+                os.geteuid(),
+                os.getegid(),
+                NEW_MODE,
+            )
+            is_guessed = self._handed_over.get(directory) == initial_stat.st_ctime_ns
             has_directory = await self._image_has_directory(mount.target, template, limits)
             is_final = has_directory and not mount.read_only
             sets_owner = is_untouched or (is_guessed and is_final)
+
             if has_directory or (is_untouched and not mount.read_only):
                 try:
                     await self._mount_as_volume(directory, mount.target, template, limits)
                 finally:
                     if not sets_owner:
-                        await asyncio.to_thread(_restore_access, directory, before)
+                        await asyncio.to_thread(_restore_access, directory, initial_stat)
+
+            # Any later change of the owner or mode moves the ctime, and so ends the guess.
             if (is_untouched or is_guessed) and not is_final:
                 self._handed_over[directory] = (await asyncio.to_thread(os.stat, directory)).st_ctime_ns
             self._populated[key] = None

@@ -30,25 +30,26 @@ _IGNORED_OPTIONS = frozenset(
 
 def refuse_unsupported(template: TaskTemplate) -> None:
     """Raise `ContainerFailed` if the template uses settings that a plain process cannot have."""
-    refused = {
+    unsupported_values = {
         "mounts": template.mounts,
         "read_only": template.read_only,
         "cap_add": template.cap_add,
         "cap_drop": template.cap_drop,
     }
-    named = [key for key, value in refused.items() if value]
-    unset = ContainerOptions(
+    setting_names = [key for key, value in unsupported_values.items() if value]
+
+    default_options = ContainerOptions(
         security=SecurityOptions(allow_privilege_escalation=template.options.security.allow_privilege_escalation)
     )
-    differences = (
-        (name, getattr(template.options, name) != getattr(unset, name)) for name in ContainerOptions.model_fields
-    )
-    named += [name for name, differs in differences if differs and name not in _IGNORED_OPTIONS]
+    for name in ContainerOptions.model_fields:
+        if name not in _IGNORED_OPTIONS and getattr(template.options, name) != getattr(default_options, name):
+            setting_names.append(name)
     if template.options.network is NetworkMode.NONE:
-        named.append("network_mode: none")
-    if named:
+        setting_names.append("network_mode: none")
+
+    if setting_names:
         raise ContainerFailed(
-            f"the process runtime does not support {', '.join(named)}: remove it, or use a node with Podman"
+            f"the process runtime does not support {', '.join(setting_names)}: remove it, or use a node with Podman"
         )
 
 

@@ -233,19 +233,26 @@ class ProcessRuntime:
 
     async def read_diagnostics(self, container_id: ContainerId) -> RunDiagnostics:
         """Return diagnostic data for a process's current or last run."""
-        held = self._tracked.get(container_id)
-        if held is None or (run := held.run) is None:
+        container = self._tracked.get(container_id)
+        if container is None or (run := container.run) is None:
             return RunDiagnostics()
-        gauges = await asyncio.to_thread(read_process_session_gauges, run.process.pid) if held.running else TaskGauges()
-        environment = tuple(f"{name}={value}" for name, value in held.spec.template.environment.items())
+        gauges = (
+            await asyncio.to_thread(read_process_session_gauges, run.process.pid) if container.running else TaskGauges()
+        )
+        environment = tuple(f"{name}={value}" for name, value in container.spec.template.environment.items())
         return RunDiagnostics(run.started_at, environment=environment, gauges=gauges)
 
     async def usage(self, *, with_io: bool = False) -> dict[TaskId, ContainerUsage]:
         """Return the CPU and memory usage of each running task's session."""
         self._adopt()
-        leaders = {held.run.process.pid: held.spec.task for held in self._tracked.values() if held.run and held.running}
-        usages = await asyncio.to_thread(usage_by_process_session, frozenset(leaders)) if leaders else {}
-        return {leaders[pid]: used for pid, used in usages.items()}
+        task_by_leader = {}
+        for container in self._tracked.values():
+            if container.run and container.running:
+                task_by_leader[container.run.process.pid] = container.spec.task
+        if not task_by_leader:
+            return {}
+        usages = await asyncio.to_thread(usage_by_process_session, frozenset(task_by_leader))
+        return {task_by_leader[pid]: usage for pid, usage in usages.items()}
 
     async def image_cache(self) -> ImageCache:
         """List the images in use. Nothing is ever pulled."""
@@ -287,12 +294,19 @@ class ProcessRuntime:
         image = image_directory(self._images, template.image)
         uid, gid = resolve_uid_gid(template.user) or (KEEP_CURRENT_ID, KEEP_CURRENT_ID)
         ports = free_ports((*target_ports(template), *(port.target for port in template.exposed_ports)))
-        number = held.run.number + 1 if held.run else 1
+        run_number = held.run.number + 1 if held.run else 1
         lease = str(self._leases.directory_for(held.spec.task) / EXPIRY_FILE) if template.needs_lease else NO_LEASE
         argv = (
             *SUPERVISOR,
-            *(str(held.folder.path), str(number), str(uid), str(gid), self._working_dir(held, image)),
-            *(format_ports(ports), str(LOG_BYTES_MAX), lease, *build_command(template)),
+            str(held.folder.path),
+            str(run_number),
+            str(uid),
+            str(gid),
+            self._working_dir(held, image),
+            format_ports(ports),
+            str(LOG_BYTES_MAX),
+            lease,
+            *build_command(template),
         )
         return argv, build_environment(held.spec, image, ports)
 
@@ -379,7 +393,12 @@ async def _ended_within(held: _TrackedContainer, timeout_s: float) -> bool:
 
 
 def _to_container(held: _TrackedContainer) -> Container:
-    state = ContainerState.RUNNING if held.running else ContainerState.EXITED if held.run else ContainerState.CREATED
+    if held.running:
+        state = ContainerState.RUNNING
+    elif held.run:
+        state = ContainerState.EXITED
+    else:
+        state = ContainerState.CREATED
     ports = held.run.ports if held.run and held.running else {}
     return Container(
         id=held.folder.id,
@@ -387,7 +406,7 @@ def _to_container(held: _TrackedContainer) -> Container:
         state=state,
         exit_code=held.exit_code,
         started_at=held.run.started_at if held.run else None,
-        endpoints=tuple(Endpoint(target_port=t, host=LOOPBACK, port=p) for t, p in ports.items()),
+        endpoints=tuple(Endpoint(target_port=target, host=LOOPBACK, port=port) for target, port in ports.items()),
         image=held.spec.template.image,
         devices=held.spec.devices,
     )

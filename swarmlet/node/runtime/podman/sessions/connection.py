@@ -78,9 +78,15 @@ class EngineConnection:
                 while (end := self._buffer.find(b"\r\n\r\n")) < 0:
                     if len(self._buffer) > HEAD_BYTES_MAX or not await self._fill(len(self._buffer) + 1):
                         raise RuntimeUnavailable(RUNTIME_NAME, f"no response to {self._path}")
-                first, *lines = self._take(end + 4).decode("latin-1").split("\r\n")
-                headers = {name.lower(): value for name, _, value in (line.partition(": ") for line in lines)}
-                if (status := int(first.split()[1])) >= 400:
+
+                status_line, *header_lines = self._take(end + 4).decode("latin-1").split("\r\n")
+                headers = {}
+                for line in header_lines:
+                    name, _, value = line.partition(": ")
+                    headers[name.lower()] = value
+
+                status = int(status_line.split()[1])
+                if status >= 400:
                     await self._fill(min(int(headers.get("content-length", 0)), HEAD_BYTES_MAX))
                     raise error_from_response(status, bytes(self._buffer), self._container)
         except TimeoutError:

@@ -87,7 +87,7 @@ class InteractiveSessions:
 
     async def _try_execute(self, container: ContainerId, request: ExecRequest, channel: Channel) -> int | None:
         """Return the command's exit code, or None if the container is frozen. Then the channel has not been used."""
-        mark = secrets.token_hex(8)
+        tag = secrets.token_hex(8)
         config = {
             "AttachStdin": request.stdin,
             "AttachStdout": True,
@@ -95,25 +95,25 @@ class InteractiveSessions:
             "Tty": request.tty,
             "DetachKeys": NEVER_DETACH,
             "Cmd": request.command,
-            "Env": [f"{name}={value}" for name, value in {**request.environment, EXEC_TAG_VARIABLE: mark}.items()],
+            "Env": [f"{name}={value}" for name, value in {**request.environment, EXEC_TAG_VARIABLE: tag}.items()],
             "User": request.user,
             "WorkingDir": request.working_dir or "",
         }
         exec_id = await self._engine.create_exec(container, config)
-        trace = SessionRecord(mark, container, exec_id)
+        session = SessionRecord(tag, container, exec_id)
         with closing(EngineConnection(self._engine)) as connection:
-            async with self._leftovers.track_session(trace):
-                await trace.run_shielded(connection.start_exec(exec_id, request.tty, request.rows, request.columns))
+            async with self._leftovers.track_session(session):
+                await session.run_shielded(connection.start_exec(exec_id, request.tty, request.rows, request.columns))
                 started = await self._engine.inspect_exec(exec_id)  # returns only once the program has started
                 if started and not started.running and started.exit_code == ENGINE_FAILED:
-                    trace.has_exited = bool(FROZEN.search(await connection.peek_output()))
-                    if trace.has_exited:
+                    session.has_exited = bool(FROZEN.search(await connection.peek_output()))
+                    if session.has_exited:
                         return None
                 await self._relay_streams(connection, partial(self._engine.resize_exec, exec_id), request, channel)
                 ended = await self._engine.inspect_exec(exec_id)
                 if ended is None or ended.running:
                     raise SessionFailed("the command was interrupted: its task has exited, or the engine was restarted")
-                trace.has_exited = True
+                session.has_exited = True
                 return ended.exit_code
 
     async def attach(
