@@ -106,6 +106,7 @@ class ReceiverAddress(FrozenModel):
             raise ValueError(f"SMTP URLs are not supported. {USE_APPRISE_FOR_MAIL}")
         if self.kind is ReceiverKind.APPRISE:
             return self._check_apprise()
+
         try:
             url = urlsplit(self.url)
             is_url = url.scheme in ("https", "http") and bool(url.hostname) and url.port != 0
@@ -113,6 +114,7 @@ class ReceiverAddress(FrozenModel):
             is_url = False
         if not is_url:
             raise ValueError("the URL is malformed: expected https://HOST[:PORT] or http://HOST[:PORT]")
+
         if url.username is not None:
             raise ValueError("the URL contains credentials: pass --user and --password-file instead")
         if url.scheme == "http" and not self.plaintext:

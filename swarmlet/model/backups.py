@@ -41,8 +41,9 @@ REPOSITORY_URL_PATTERN = (
     r"|s3:(https?://)?[\w.:\[\]-]+(/[\w.~-]+)+|sftp://\w[\w.-]*@[\w\[][\w.:\[\]-]*/(/?[\w.~-]+)+)$"
 )
 KEPT_MAX = 100
+"""Backups per retention rule."""
 BACKUPS_MAX = 500
-"""Backups per retention rule, and in one volume's record."""
+"""Backups in one volume's record."""
 ERROR_CHARACTERS_MAX = 600
 HOOK_CHARACTERS_MAX = 4096
 ENCRYPTED_HOOK_CHARACTERS_MAX = 6 * HOOK_CHARACTERS_MAX

@@ -25,10 +25,12 @@ BUNDLE_NAME_MARK = ":path~"
 """Follows the stack in the name of a bundle's config. Declared names cannot contain `~`."""
 SINGLE_FILE = "file"
 """A mounted file is bundled as a directory that has it under this name."""
+
+# How an entry's signature starts. A file's continues with its SHA-256, and a link's with its target.
 DIRECTORY = "directory"
 FILE = "file:"
 LINK = "link:"
-"""How an entry's signature starts. A file's continues with its SHA-256, and a link's with its target."""
+
 
 Key = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 _Id = Annotated[int, Meta(ge=0, lt=2**32 - 1)]

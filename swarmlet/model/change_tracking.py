@@ -121,6 +121,7 @@ def diff_keys(before: Mapping[Key, object], after: Mapping[Key, object]) -> set[
     """Return the keys that were added, removed or replaced, comparing values by identity."""
     keys = {key for key, value in after.items() if before.get(key) is not value}
     added_count = sum(key not in before for key in keys)
+    # Unless the sizes show that a key was removed, a second pass over all keys is not needed.
     if len(before) + added_count > len(after):
         keys |= before.keys() - after.keys()
     return keys

@@ -19,9 +19,11 @@ VolumeId = NewType("VolumeId", str)
 RevisionHash = NewType("RevisionHash", str)
 """Names one immutable version of a service's task template (a prefix of its content's SHA-256)."""
 
+
+# Default ports.
 API_PORT = 8420
 PEER_PORT = 8421
-"""Default ports."""
+
 PRIVATE_NETWORKS = (
     "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "127.0.0.0/8", "169.254.0.0/16",
     "fc00::/7", "fe80::/10", "::1/128",

@@ -30,13 +30,14 @@ class PodProblem(Struct, frozen=True):
 
 def find_pod_problems(services: Iterable[ServiceSpec]) -> Iterator[PodProblem]:
     """Yield the validation errors of all pods in a stack."""
-    members: dict[str, list[ServiceSpec]] = defaultdict(list)
+    members_by_pod: dict[str, list[ServiceSpec]] = defaultdict(list)
     for service in sorted(services, key=lambda spec: spec.name):
         if service.template.pod:
-            members[service.template.pod].append(service)
-    for pod, pod_members in members.items():
-        for faults in (_check_member_options, _check_replicas, _check_platforms, _check_ports):
-            yield from (PodProblem(pod, service.name, message) for service, message in faults(pod_members))
+            members_by_pod[service.template.pod].append(service)
+
+    for pod, pod_members in members_by_pod.items():
+        for check in (_check_member_options, _check_replicas, _check_platforms, _check_ports):
+            yield from (PodProblem(pod, service.name, message) for service, message in check(pod_members))
 
 
 _Problems = Iterator[tuple[ServiceSpec, str]]
@@ -48,8 +49,8 @@ def _check_member_options(services: Sequence[ServiceSpec]) -> _Problems:
         options = service.template.options
         if options.network is not NetworkMode.BRIDGE:
             yield service, f"'{name}' has the network mode {options.network}: remove its 'network_mode'"
-        own = {"dns": options.dns, "dns_search": options.dns_search, "dns_opt": options.dns_options}
-        for key, value in (own | {"extra_hosts": options.extra_hosts}).items():
+        dns_settings = {"dns": options.dns, "dns_search": options.dns_search, "dns_opt": options.dns_options}
+        for key, value in (dns_settings | {"extra_hosts": options.extra_hosts}).items():
             if value:
                 yield service, f"'{name}' shares its network and can't have names of its own: remove {key}"
         if service.autoscale is not None:
@@ -84,10 +85,11 @@ def _check_platforms(services: Sequence[ServiceSpec]) -> _Problems:
 
 
 def _check_ports(services: Sequence[ServiceSpec]) -> _Problems:
-    taken: dict[tuple[int, str], str] = {}
+    first_listeners: dict[tuple[int, str], str] = {}
     for service in services:
-        for listens in sorted({(port.target, port.protocol) for port in service.template.ports}):
-            if listens in taken:
-                both = f"'{taken[listens]}' and '{service.name}' both listen on port {listens[0]}"
-                yield service, f"{both} of their shared network: change the port of one of them"
-            taken.setdefault(listens, service.name)
+        ports = {(port.target, port.protocol) for port in service.template.ports}
+        for number, protocol in sorted(ports):
+            if (number, protocol) in first_listeners:
+                conflict = f"'{first_listeners[number, protocol]}' and '{service.name}' both listen on port {number}"
+                yield service, f"{conflict} of their shared network: change the port of one of them"
+            first_listeners.setdefault((number, protocol), service.name)

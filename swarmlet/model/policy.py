@@ -21,10 +21,12 @@ CLUSTER_SCOPE = "_cluster"
 """No stack can have this name."""
 ENTRIES_MAX = 200
 """Maximum length of each list in a policy."""
+
+# The default limits of a stack.
 TASKS_MAX = 1_000
 STATE_BYTES_MAX = 32 << 20
 IMAGE_BYTES_MAX = 100 << 30
-"""The default limits of a stack."""
+
 
 Limit = Annotated[int, Field(ge=1, le=SIZE_BYTES_MAX)]
 EntryName = Annotated[PublicName, Field(pattern=NAME_PATTERN)]

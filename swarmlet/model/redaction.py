@@ -211,6 +211,8 @@ class Redactor:
                 merged.append(span)
             elif span.end > merged[-1].end:
                 merged[-1] = merged[-1]._replace(end=span.end)
+
+        # A placeholder is repeated on each line that it covers, so that the number of lines stays the same.
         parts = []
         position = 0
         for span in merged:
@@ -318,10 +320,9 @@ def _list_spellings(value: str) -> list[str]:
     in_python = repr(value)[1:-1]
     in_own_errors = quote_for_message(value)[1:-1]
     escaped = [in_json, in_unicode_json, in_php_json, in_go_json, in_shell, in_compose, in_python, in_own_errors]
-    spellings = [
-        spelling.replace("\n", "")
-        for spelling in (*_list_url_spellings(value), *escaped, *_list_base64_spellings(value))
-    ]
+
+    all_spellings = (*_list_url_spellings(value), *escaped, *_list_base64_spellings(value))
+    spellings = [spelling.replace("\n", "") for spelling in all_spellings]
     return [spelling for spelling in spellings if len(spelling) >= SECRET_CHARS_MIN]
 
 

@@ -134,14 +134,17 @@ class SharedImagePuller:
         return LocalImage(image, await self._ensure((image, policy, revision_key, signed_by, stack)))
 
     async def _ensure(self, key: _PullKey) -> str:
-        had_at, digest = self._ensured_at.get(key, (-math.inf, ""))
-        if self._clock() - had_at < FRESH_S:
+        ensured_at, digest = self._ensured_at.get(key, (-math.inf, ""))
+        if self._clock() - ensured_at < FRESH_S:
             return digest
+
+        # Callers share one fetch. It is cancelled when the last of them stops waiting.
         fetch = self._fetches.get(key)
         if fetch is None:
             fetch = asyncio.get_running_loop().create_task(self._fetch(key))
             self._fetches[key] = fetch
             fetch.add_done_callback(_retrieve)
+
         self._waiters[fetch] += 1
         try:
             return await asyncio.shield(fetch)
@@ -189,6 +192,8 @@ class SharedImagePuller:
                 digest = image.partition("@")[2]
             else:
                 digest = await self._runtime.ensure_image(image, policy)
+
+        # Inserting anew moves the key to the end, so that the oldest entry is evicted first.
         self._ensured_at.pop(key, None)
         self._ensured_at[key] = self._clock(), digest
         while len(self._ensured_at) > CACHE_ENTRIES_MAX:

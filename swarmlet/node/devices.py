@@ -142,11 +142,11 @@ def choose_free_devices(offered: DeviceCatalog, requested: Mapping[str, int], ta
         if kind not in offered:
             continue
         names = tuple(offered[kind].values())
-        free = [name for name in names if name not in taken]
-        number = len(names) if count == ALL_DEVICES else count
-        if not names or number > len(free):
+        free_names = [name for name in names if name not in taken]
+        needed_count = len(names) if count == ALL_DEVICES else count
+        if not names or needed_count > len(free_names):
             raise NoDeviceFree(kind, count, names, taken)
-        chosen[kind] = tuple(free[:number])
+        chosen[kind] = tuple(free_names[:needed_count])
     return chosen
 
 

@@ -98,10 +98,10 @@ class ExclusiveLeases:
 
     async def _wait_for_renewal(self, changed: asyncio.Event, known: frozenset[TaskId], due_at: float) -> None:
         """Wait until renewal is due or a new exclusive task appears."""
-        while (left_s := due_at - time.monotonic()) > 0:
+        while (remaining_s := due_at - time.monotonic()) > 0:
             if {task.id for task in self._local_leased_tasks()} - known:
                 return
-            await wait_for_event(changed, left_s)
+            await wait_for_event(changed, remaining_s)
             changed.clear()
 
     async def _request_renewal(self, tasks: list[Task]) -> bool:
@@ -155,6 +155,7 @@ class ExclusiveLeases:
         await self._consensus.read_barrier(RENEW_TIMEOUT_S)
         # Another leader may have served the barrier. It confirms our leadership only if the term is unchanged.
         self._require_leadership(term)
+
         now = time.monotonic()
         self._book.begin_term(term, now)
         granted = self._book.grant(node, requested, self._consensus.replica.state, now)

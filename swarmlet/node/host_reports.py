@@ -28,9 +28,10 @@ CacheKeys = tuple[str, ...]
 
 EPHEMERAL_PORT_MIN = 32_768
 PORTS_INTERVAL_S = 5.0
+
+# Limits on reported ports and addresses per host, because every peer stores them.
 PORTS_MAX = 256
 ADDRESSES_MAX = 8
-"""Limits on reported ports and addresses per host, because every peer stores them."""
 
 
 class ImageCacheLoop:
@@ -64,6 +65,7 @@ class ImageCacheLoop:
         now = self._clock()
         if changes == self._last_change_count and now < self._refreshed_at + CACHE_IDLE_INTERVAL_S:
             return
+
         with log_and_suppress_errors("inventory_failed"):
             cache = await self._runtime.image_cache()
             self._last_change_count = changes

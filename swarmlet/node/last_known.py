@@ -16,11 +16,11 @@ from swarmlet.workloads.controllers.dependencies import init_services
 
 def find_restartable_tasks(state: ClusterState, tasks: Iterable[Task]) -> frozenset[TaskId]:
     """Return the tasks whose containers may be started again without a quorum."""
-    inits = init_services(state)
+    init_service_ids = init_services(state)
     restartable = set()
     for task in tasks:
         # Such work may have finished just before a power cut, or have been repeated on another node.
-        runs_once = bool(task.run) or task.service in inits
+        runs_once = bool(task.run) or task.service in init_service_ids
         if not (runs_once or task.template.needs_lease or _may_have_stale_volume(state, task)):
             restartable.add(task.id)
     return frozenset(restartable)

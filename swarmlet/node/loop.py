@@ -433,6 +433,7 @@ class NodeReconciler:
             self._listing_requested.clear()
             if self._desired is None:
                 continue
+
             failures += 1
             try:
                 listing = await self._context.inventory.list_containers()
@@ -449,14 +450,17 @@ class NodeReconciler:
     def _apply_listing(self, listing: ContainerSnapshot) -> None:
         self._assign()  # assign first, so that a newly assigned task's container is not taken for an orphan
         self._listing_problem = self._describe_blockers(listing)
+
         for task_id, container in listing.containers.items():
             if task_id not in self._runners and task_id not in self._unreadable:
                 log.info("orphan_found", task=task_id, container=container.id, state=container.state.value)
                 self._spawn(task_id, absent=False).assign(None, self._restriction_of(task_id))
+
         if not self._listed:
             self._listed = True
             self.tasks_released.notify()
             self.recheck_volumes()
+
         for task_id, runner in list(self._runners.items()):
             runner.handle_event(ContainerListed(listing.containers.get(task_id), listing.asked_at))
         self._block_on_host_ports()
@@ -466,9 +470,10 @@ class NodeReconciler:
         if not blockers:
             return ""
         status = self._statuses.get(blockers[0])
-        more = f" and {len(blockers) - 1} more" if blockers[1:] else ""
+        service_note = f" of {status.service}" if status else ""
+        count_note = f" and {len(blockers) - 1} more" if len(blockers) > 1 else ""
         return (
-            f"{self._runtime.name} hangs on task {blockers[0]}{f' of {status.service}' if status else ''}{more}, while "
+            f"{self._runtime.name} hangs on task {blockers[0]}{service_note}{count_note}, while "
             f"other tasks are managed as usual: remove that service, then {RESTART_ADVICE}"
         )
 
@@ -493,18 +498,19 @@ class NodeReconciler:
     # runners -> the rest of the agent
 
     def _publish(self, task_id: TaskId, status: TaskStatus | None) -> None:
-        before = self._statuses.get(task_id)
+        previous = self._statuses.get(task_id)
         if status is None:
             self._statuses.pop(task_id, None)
         else:
-            changed = before is None or _status_key(before) != _status_key(status)
-            changed_at = self._wall() if before is None or changed else before.changed_at
-            pull_s = before.pull_s if before else 0
-            if before is not None and before.phase is Phase.PULLING:
-                pull_s += max(0, int(changed_at - before.changed_at))
+            has_changed = previous is None or _status_key(previous) != _status_key(status)
+            changed_at = self._wall() if previous is None or has_changed else previous.changed_at
+            pull_s = previous.pull_s if previous else 0
+            if previous is not None and previous.phase is Phase.PULLING:
+                pull_s += max(0, int(changed_at - previous.changed_at))
             status = status.model_copy(update={"changed_at": changed_at, "pull_s": pull_s})
             self._statuses[task_id] = status
-            if changed:
+
+            if has_changed:
                 self.changes += 1
                 if status.phase is Phase.STOPPED:
                     self._desired_changed.set()  # its host ports and volumes are now free

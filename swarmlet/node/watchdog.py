@@ -100,6 +100,7 @@ class EventLoopWatchdog:
             if self._loop_is_idle() and not self._loop.is_closed():
                 time.sleep(self._beat_s)
                 continue
+
             beat = LoopPing(time.process_time(), run_queue_delay_s(self._native_id))
             try:
                 self._loop.call_soon_threadsafe(beat.acknowledge)
@@ -108,6 +109,7 @@ class EventLoopWatchdog:
             beat.sent_at = time.monotonic()
             self._sleep(beat, self._beat_s)
             stack = self._await_answer(beat)
+
             late_s = time.monotonic() - beat.sent_at - beat.watched_s
             if beat.answered_at is not None and beat.answered_at - beat.sent_at > THRESHOLD_S:
                 self._report_if_stalled(beat, beat.answered_at - beat.sent_at, late_s, stack)
@@ -120,14 +122,14 @@ class EventLoopWatchdog:
     def _await_answer(self, beat: LoopPing) -> str:
         """Wait for the callback, and return the loop's stack if it took too long."""
         stack = ""
-        logged = False
+        is_logged = False
         while beat.answered_at is None and not self._stopping.is_set() and not self._loop.is_closed():
             if not stack and time.monotonic() - beat.sent_at >= THRESHOLD_S:
                 stack = format_stack_of(self._loop_thread)
             self._sleep(beat, STALL_POLL_S)
             waited_s = time.monotonic() - beat.sent_at
-            if not logged and beat.watched_s > STUCK_AFTER_S:
-                logged = True
+            if not is_logged and beat.watched_s > STUCK_AFTER_S:
+                is_logged = True
                 log.error("event_loop_stuck", elapsed_s=round(waited_s, 1), stack=format_stack_of(self._loop_thread))
         return stack
 

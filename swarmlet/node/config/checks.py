@@ -121,9 +121,11 @@ def check_data_dir(config: Config) -> None:
         raise config.error("data_dir", f"can't be used: {error}") from error
     except OSError as error:
         raise config.error("data_dir", f"can't be used: {error.strerror or error}") from error
-    existing = next(path for path in (config.data_dir, *config.data_dir.parents) if path.exists())
-    if not os.access(existing, os.W_OK | os.X_OK):
-        raise config.error("data_dir", f"can't be used: this user may not write to {existing}")
+
+    # The directory may not exist yet. It is then created in its nearest existing parent.
+    nearest_existing = next(path for path in (config.data_dir, *config.data_dir.parents) if path.exists())
+    if not os.access(nearest_existing, os.W_OK | os.X_OK):
+        raise config.error("data_dir", f"can't be used: this user may not write to {nearest_existing}")
 
 
 def check_engine(config: Config) -> str:
@@ -136,11 +138,11 @@ def check_engine(config: Config) -> str:
         remedy = "try again when this host is less busy, and check that `podman info` responds"
         raise config.error("runtime.podman_socket", f"is not usable yet: {error}", remedy) from error
     except (PodmanTooOld, RuntimeUnavailable) as error:
-        user = "" if os.geteuid() == 0 else "--user "
-        start = f"start it (apt-get install podman; systemctl {user}enable --now podman.socket)"
-        remedy = "install a newer version" if isinstance(error, PodmanTooOld) else start
-        instead = 'set runtime.kind = "process" for plain processes without isolation'
-        raise config.error("runtime.podman_socket", f"is not usable: {error}", f"{remedy}, or {instead}") from error
+        user_flag = "" if os.geteuid() == 0 else "--user "
+        start_advice = f"start it (apt-get install podman; systemctl {user_flag}enable --now podman.socket)"
+        remedy = "install a newer version" if isinstance(error, PodmanTooOld) else start_advice
+        alternative = 'set runtime.kind = "process" for plain processes without isolation'
+        raise config.error("runtime.podman_socket", f"is not usable: {error}", f"{remedy}, or {alternative}") from error
 
 
 def advertised_address(config: Config) -> Address:
@@ -149,10 +151,13 @@ def advertised_address(config: Config) -> Address:
         return config.advertise
     if not is_wildcard(config.address.host):
         return config.address
+
     routes = (find_route(config.address, peer) for peer in (*config.join, *ROUTE_PROBE_ADDRESSES))
-    if (host := next(filter(None, routes), None)) is None:
-        if (last := read_last_address(config.data_dir)) is not None:
-            return Address(last.host, config.address.port)  # a member must also boot without a network
+    host = next(filter(None, routes), None)
+    if host is None:
+        last_address = read_last_address(config.data_dir)
+        if last_address is not None:
+            return Address(last_address.host, config.address.port)  # a member must also boot without a network
         problem = "is a wildcard, and this host has no default route from which to detect the address to advertise"
         raise config.error("address", problem, "give this host's own address")
     if host in config.ingress.vip:

@@ -57,9 +57,10 @@ def check_key(key: str) -> None:
         return
     if key in dict(_walk_keys(Config)):
         raise BadSetting(f"{key} belongs to each host: set it in the node's configuration file, and restart its agent")
-    similar = [known for known in CLUSTER_KEYS if f".{key}." in f".{known}."]
-    similar = similar or difflib.get_close_matches(key, CLUSTER_KEYS, n=1)
-    hint = f"did you mean {' or '.join(similar)}?" if similar else "see 'swarmlet cluster settings ls'"
+
+    similar_keys = [known for known in CLUSTER_KEYS if f".{key}." in f".{known}."]
+    similar_keys = similar_keys or difflib.get_close_matches(key, CLUSTER_KEYS, n=1)
+    hint = f"did you mean {' or '.join(similar_keys)}?" if similar_keys else "see 'swarmlet cluster settings ls'"
     raise BadSetting(f"{quote_for_message(key)} is not a cluster setting; {hint}")
 
 

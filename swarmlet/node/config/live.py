@@ -76,8 +76,10 @@ class LiveConfig:
         if not state.revision:
             return
         values = read_stored_values(state)
-        if applied and applied.lineage == lineage and (state.revision < applied.revision or values == applied.values):
-            return
+        if applied and applied.lineage == lineage:
+            is_state_older = state.revision < applied.revision
+            if is_state_older or values == applied.values:
+                return
         self._applied = AppliedSettings(values, lineage, state.revision)
         self._config, self._problems = _combine(self._file, self._applied)
 
@@ -110,6 +112,7 @@ def _combine(file: Config, applied: AppliedSettings | None) -> tuple[Config, lis
     """Return the effective configuration and its problems. One bad value does not keep the others from applying."""
     if applied is None:
         return file, []
+
     parsed = {}
     problems = []
     for key, text in applied.values.items():
@@ -117,6 +120,7 @@ def _combine(file: Config, applied: AppliedSettings | None) -> tuple[Config, lis
             parsed[key] = cluster_keys.parse_value(key, text)
         except cluster_keys.BadSetting:
             problems.append(f"this version does not understand the cluster setting {key}: upgrade this node")
+
     config = cluster_keys.replace_values(file, parsed)
     problems += [f"with the cluster's settings, {key} {message}" for key, message in find_rule_violations(config)]
     if overridden := _find_overridden(file, config):

@@ -105,11 +105,12 @@ class ConfigFile(Struct, frozen=True):
         # A join token may be truncated, or stand under a misspelt key.
         is_secret = key == "join_token" or JOIN_TOKEN_PREFIX in value or has_credentials(value)
         value = "" if is_secret else value
+
         plain_key = re.sub(r"\[\d+\]", "", key)
-        target = key_parts(plain_key)
+        target_parts = key_parts(plain_key)
         for setting in self.settings:
-            parts = key_parts(setting.partition("=")[0])
-            if parts == target[: len(parts)]:
+            override_parts = key_parts(setting.partition("=")[0])
+            if override_parts == target_parts[: len(override_parts)]:
                 return ConfigError(ON_COMMAND_LINE, key, value, message, fix=fix)
         return ConfigError(self.file, key, value, message, self.line_of(plain_key), fix)
 
@@ -124,7 +125,8 @@ class ConfigFile(Struct, frozen=True):
                     return number
             elif setting := re.match(r"\s*([\w.\"' -]+?)\s*=", line):
                 path = table + key_parts(setting[1])
-                if path == target or (len(path) < len(target) and target[: len(path)] == path):
+                # A key may also be set by an inline table that is assigned to one of its parents.
+                if target[: len(path)] == path:
                     return number
         return None
 
@@ -135,11 +137,13 @@ def parse_config_file(model: type[ModelT], source: ConfigFile) -> ModelT:
         document = tomllib.loads(source.text)
     except tomllib.TOMLDecodeError as error:
         raise _syntax_error(source, str(error)) from error
+
     apply_overrides(document, source.settings)
     try:
         return model.model_validate(document, context={"directory": source.file.absolute().parent})
     except ValidationError as error:
         details = error.errors(include_url=False)
+        # A misspelt key also causes a "missing" error, and is the more helpful of the two.
         first = next((detail for detail in details if detail["type"] == "extra_forbidden"), details[0])
         raise _config_error(model, source, first) from error
 
@@ -151,6 +155,7 @@ def apply_overrides(document: dict[str, Any], settings: Sequence[str]) -> None:
         parts = key_parts(key)
         if not equals or not all(parts):
             raise ConfigError(ON_COMMAND_LINE, setting, "", "must be KEY=VALUE, as in api.listen=127.0.0.1:9000")
+
         *sections, name = parts
         table = document
         for section in sections:

@@ -103,15 +103,17 @@ def _check_ingress_ports(config: ConfigValues) -> Iterator[RuleViolation]:
 
 def _check_vips(config: ConfigValues) -> Iterator[RuleViolation]:
     proxy = config.proxy
-    fixed = {address.host for address in (config.address, config.advertise, config.api.listen, *config.join) if address}
+    own_addresses = {
+        address.host for address in (config.address, config.advertise, config.api.listen, *config.join) if address
+    }
     for vip in config.ingress.vip:
-        if vip in fixed:
+        if vip in own_addresses:
             yield "ingress.vip", f"contains a node's own address ({vip}): choose an unused address"
-        for inner in filter(None, (proxy.task_addresses, proxy.service_addresses)):
-            if ipaddress.ip_address(vip) in ipaddress.ip_network(inner):
+        for cidr in filter(None, (proxy.task_addresses, proxy.service_addresses)):
+            if ipaddress.ip_address(vip) in ipaddress.ip_network(cidr):
                 yield (
                     "ingress.vip",
-                    f"contains an address in the task or service IP range ({inner}): choose one in the nodes' subnet",
+                    f"contains an address in the task or service IP range ({cidr}): choose one in the nodes' subnet",
                 )
         wildcard = "::" if ":" in vip else "0.0.0.0"
         if config.serves_ingress and proxy.listen_address not in (wildcard, "::"):

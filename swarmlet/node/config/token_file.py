@@ -22,7 +22,8 @@ class BadTokenFile(SwarmletError):
 def load_token(path: Path) -> str:
     """Return the API token in a file of mode 0600 or stricter. Raises `BadTokenFile`."""
     token = _read_private(path).strip()
-    if len(token) < TOKEN_LENGTH_MIN or not (token.isascii() and token.isprintable()) or " " in token:
+    has_valid_characters = token.isascii() and token.isprintable() and " " not in token
+    if len(token) < TOKEN_LENGTH_MIN or not has_valid_characters:
         raise BadTokenFile(
             path, f"a token must be at least {TOKEN_LENGTH_MIN} letters, digits and symbols, without spaces"
         )

@@ -39,8 +39,8 @@ def parse_address(value: object, default_port: int) -> Address:
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
-        named = ", not a host name" if re.search("[g-zG-Z]", host) else ""
-        raise ValueError(expectation + named) from None
+        hint = ", not a host name" if re.search("[g-zG-Z]", host) else ""
+        raise ValueError(expectation + hint) from None
     if not (port.isascii() and port.isdigit() and 1 <= int(port) <= 65535):
         raise ValueError(f"{expectation}; a port is a number from 1 to 65535")
     return Address(str(ip), int(port))

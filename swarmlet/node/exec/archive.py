@@ -90,23 +90,24 @@ class TarStreamReader:
 
     def feed(self, data: bytes) -> Iterator[TarEntry | memoryview]:
         """Parse more data and yield entries, each followed by chunks of its content. Raises `BadArchive`."""
-        rest = memoryview(data)
-        while rest:
+        remaining = memoryview(data)
+        while remaining:
             if self._content_bytes:
-                taken = min(self._content_bytes, len(rest))
-                self._content_bytes -= taken
-                yield rest[:taken]
+                step_bytes = min(self._content_bytes, len(remaining))
+                self._content_bytes -= step_bytes
+                yield remaining[:step_bytes]
             elif self._padding_bytes:
-                taken = min(self._padding_bytes, len(rest))
-                self._padding_bytes -= taken
+                step_bytes = min(self._padding_bytes, len(remaining))
+                self._padding_bytes -= step_bytes
             elif self._has_ended:
                 raise BadArchive("the archive has trailing data")
             else:
-                taken = (self._extension.size if self._extension else BLOCK_BYTES) - len(self._collected)
-                self._collected += rest[:taken]
-                if taken <= len(rest) and (entry := self._read_collected()) is not None:
+                # Collect the next header or extended header, which may arrive in pieces.
+                step_bytes = (self._extension.size if self._extension else BLOCK_BYTES) - len(self._collected)
+                self._collected += remaining[:step_bytes]
+                if step_bytes <= len(remaining) and (entry := self._read_collected()) is not None:
                     yield entry
-            rest = rest[taken:]
+            remaining = remaining[step_bytes:]
 
     def finish(self) -> None:
         """Raise `BadArchive` if the archive was empty or truncated."""
@@ -116,15 +117,18 @@ class TarStreamReader:
     def _read_collected(self) -> TarEntry | None:
         block = bytes(self._collected)
         self._collected = bytearray()
+
         if self._extension is not None:
             self._overrides |= _parse_extended_header(self._extension.type, block)
             self._extension = None
             self._padding_bytes = -len(block) % BLOCK_BYTES
             return None
+        # A block of zeros ends the archive.
         if not any(block):
             self._has_ended = True
             self._padding_bytes = 2 * tarfile.RECORDSIZE
             return None
+
         self._headers += 1
         if self.entries >= ENTRIES_MAX or self._headers > 3 * (self.entries + 1):
             raise BadArchive(f"the archive has too many headers; {ENTRIES_MAX} files can be copied at once")
@@ -133,6 +137,8 @@ class TarStreamReader:
             info.size = int(self._overrides.pop("size", info.size))
         except (tarfile.HeaderError, ValueError):
             raise BadArchive("a header of the archive is damaged") from None
+
+        # An extended header describes the entry that follows it.
         if info.type != tarfile.XHDTYPE and info.type not in _LONG_FIELDS:
             return self._entry(info)
         if not 0 < info.size <= EXTENSION_BYTES_MAX:
@@ -190,11 +196,17 @@ def _parse_extended_header(kind: bytes, content: bytes) -> dict[str, str]:
     start = 0
     while start < len(content):
         record = _PAX_RECORD.match(content, start)
-        if record is None or not record.end() < (end := start + int(record[1])) <= len(content):
+        if record is None:
             raise BadArchive("an extended header of the archive is damaged")
-        if record[2].startswith(b"GNU.sparse"):
+        # A record is "LENGTH KEY=VALUE\n", and its length counts the whole record.
+        length = record[1]
+        key = record[2]
+        end = start + int(length)
+        if not record.end() < end <= len(content):
+            raise BadArchive("an extended header of the archive is damaged")
+        if key.startswith(b"GNU.sparse"):
             raise BadArchive("the archive has a sparse file")
-        if record[2] in (b"path", b"linkpath", b"size"):
-            fields[record[2].decode()] = content[record.end() : end - 1].decode(errors="surrogateescape")
+        if key in (b"path", b"linkpath", b"size"):
+            fields[key.decode()] = content[record.end() : end - 1].decode(errors="surrogateescape")
         start = end
     return fields

@@ -125,8 +125,8 @@ def load_candidates(image: ImageReference) -> list[ImageReference]:
         names = expand_short_name(image.path, load_registries_conf())
     except SETTINGS_ERRORS as error:
         raise UpstreamError(f"this node can't read its registries.conf: {error}") from error
-    parsed = filter(None, map(parse_remote_name, names))
-    return [replace(full, tag=image.tag, digest=image.digest) for full in parsed if full.registry]
+    references = filter(None, map(parse_remote_name, names))
+    return [replace(reference, tag=image.tag, digest=image.digest) for reference in references if reference.registry]
 
 
 def load_registries_conf(environment: Mapping[str, str] = os.environ) -> list[dict[str, Any]]:

@@ -105,14 +105,18 @@ class CgroupReader:
             groups = (self._proc / str(pid) / "cgroup").read_text().splitlines()
         except OSError:
             return folders
+
         for line in groups:
             _, controllers, path = line.split(":", 2)
-            before, found, after = path.partition(name)
+            prefix, matched_name, suffix = path.partition(name)
+            if not matched_name:
+                continue
+            # The process may be in a group below the container's own, which is the one that has its name.
+            container_group = prefix + matched_name + suffix.partition("/")[0]
             for controller in controllers.split(","):
-                if found and controller in self._mounts:
-                    at, root = self._mounts[controller]
-                    group = before + found + after.partition("/")[0]
-                    folders[controller] = at / group.removeprefix(root).lstrip("/")
+                if controller in self._mounts:
+                    mount_point, root = self._mounts[controller]
+                    folders[controller] = mount_point / container_group.removeprefix(root).lstrip("/")
         return folders
 
 
@@ -126,16 +130,20 @@ def _parse_cgroup_mounts(mountinfo: str) -> dict[str, tuple[Path, str]]:
     """Return, by controller, the first mount point of its hierarchy and the cgroup mounted there."""
     mounts: dict[str, tuple[Path, str]] = {}
     for line in mountinfo.splitlines():
-        before, separator, after = line.partition(" - ")
-        fields = before.split()
-        kinds = after.split()
-        if not separator or len(fields) < 5 or len(kinds) < 3:
+        # See proc_pid_mountinfo(5) for the fields on each side of the dash.
+        mount_text, separator, filesystem_text = line.partition(" - ")
+        mount_fields = mount_text.split()
+        filesystem_fields = filesystem_text.split()
+        if not separator or len(mount_fields) < 5 or len(filesystem_fields) < 3:
             continue
-        mount = Path(fields[4]), fields[3]
-        if kinds[0] == "cgroup2":
+        root, mount_point = mount_fields[3:5]
+        filesystem_type, _source, options = filesystem_fields[:3]
+
+        mount = (Path(mount_point), root)
+        if filesystem_type == "cgroup2":
             mounts.setdefault(UNIFIED, mount)
-        elif kinds[0] == "cgroup":
-            for option in kinds[2].split(","):
+        elif filesystem_type == "cgroup":
+            for option in options.split(","):
                 mounts.setdefault(option, mount)
     return mounts
 

@@ -36,16 +36,19 @@ def read_exit_gauges(folders: Mapping[str, Path]) -> TaskGauges:
         events = _read_key_values(memory.folder / memory.names.events)
         values["memory_peak_bytes"] = read_cgroup_int(memory.folder / memory.names.peak)
         values["memory_limit_bytes"] = read_cgroup_int(memory.folder / memory.names.limit)
+        # Only cgroup v1 has a separate memory controller. Its counters get the names that v2 uses.
         if events and "memory" in folders:
             events = {
                 "oom_kill": events.get("oom_kill", 0),
                 "max": read_cgroup_int(memory.folder / "memory.failcnt") or 0,
             }
         values["memory_events"] = events
+
     if (pids := _folder(folders, "pids")) is not None:
         values["forks_refused"] = _read_key_values(pids / "pids.events").get("max")
         values["pids_peak"] = read_cgroup_int(pids / "pids.peak")
         values["pids_limit"] = read_cgroup_int(pids / "pids.max")
+
     if (cpu := _folder(folders, "cpu")) is not None:
         periods = _read_key_values(cpu / "cpu.stat")
         values["cpu_periods"] = periods.get("nr_periods")
@@ -68,13 +71,14 @@ def read_container_gauges(folders: Mapping[str, Path], pid: int, proc: Path = PR
     if (memory := find_memory_cgroup(folders)) is not None:
         with suppress(OSError, ValueError):
             values["memory_bytes"] = memory.used_bytes()
+
     if (pids := _folder(folders, "pids")) is not None:
         values["pids"] = read_cgroup_int(pids / "pids.current")
         # Under systemd, crun puts the processes into a group below the container's own.
-        members = (
-            _read_text_or_empty(pids / "cgroup.procs") or _read_text_or_empty(pids / "container/cgroup.procs")
-        ).split()
-        values |= _open_files(dict.fromkeys((pid, *map(int, members))), proc)
+        procs = _read_text_or_empty(pids / "cgroup.procs") or _read_text_or_empty(pids / "container/cgroup.procs")
+        member_pids = dict.fromkeys((pid, *map(int, procs.split())))
+        values |= _open_files(member_pids, proc)
+
     if established := _ESTABLISHED.search(_read_text_or_empty(proc / f"{pid}/net/snmp")):
         values["connections"] = int(established[1])
     return read_exit_gauges(folders).model_copy(update=values)
@@ -100,13 +104,14 @@ def listening_ports(pid: int) -> tuple[str, ...]:
                 if int(state, 16) != TCP_LISTEN:
                     break
                 host, _, port = local.partition(":")
-                packed = b"".join(
-                    int(host[at : at + 8], 16).to_bytes(4, sys.byteorder) for at in range(0, len(host), 8)
-                )
+                # The kernel prints an address as 32-bit words in host byte order.
+                words = [int(host[start : start + 8], 16) for start in range(0, len(host), 8)]
+                packed = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
                 addresses.append(str(Address(str(ip_address(packed)), int(port, 16))))
-    return tuple(
-        sorted({address for address in addresses if not address.startswith("127.0.0.11:")})
-    )  # the agent's DNS server
+
+    # 127.0.0.11 is the agent's DNS server.
+    own_addresses = {address for address in addresses if not address.startswith("127.0.0.11:")}
+    return tuple(sorted(own_addresses))
 
 
 def _open_files(pids: Iterable[int], proc: Path) -> dict[str, int]:

@@ -25,6 +25,7 @@ def read_container_io(folders: Mapping[str, Path], pid: int, proc: Path) -> Cont
     with suppress(OSError, ValueError, IndexError):
         process = proc / str(pid)
         namespace = (process / "ns/net").stat().st_ino
+        # A container in the host's network namespace has no counters of its own.
         if namespace != (proc / "self/ns/net").stat().st_ino:
             network = _sum_totals([totals for name, totals in read_interfaces(process).items() if name != "lo"])
     return ContainerIo(pid, disk, network, namespace)

@@ -86,10 +86,13 @@ class LeaseFiles(TaskDirectories):
     def read(self, task: TaskId) -> float:
         """Return a task's lease expiry in seconds since boot, or 0 if it has no lease from this boot."""
         try:
-            boot_id, until = (_read_without_waiting(self.directory_for(task) / EXPIRY_FILE) or b"").decode().split()
+            content = _read_without_waiting(self.directory_for(task) / EXPIRY_FILE) or b""
+            boot_id, until_centiseconds = content.decode().split()
         except (OSError, ValueError):
             return 0.0
-        return int(until) / 100 if boot_id == self._boot_id and until.isdecimal() else 0.0
+        if boot_id != self._boot_id or not until_centiseconds.isdecimal():
+            return 0.0
+        return int(until_centiseconds) / 100
 
     def all(self) -> dict[TaskId, float]:
         """Return the expiry of every lease stored since this boot."""

@@ -72,20 +72,22 @@ def read_proc_listeners(tables: Iterable[Path], listening_state: int = TCP_LISTE
                 # The kernel prints an address as 32-bit words in host byte order.
                 words = [int(address[start : start + 8], 16) for start in range(0, len(address), 8)]
                 host = ip_address(struct.pack(f"={len(words)}I", *words))
-                yield ListeningSocket(int(port, 16), int(others[5]), host, int(others[3]))
+                uid = int(others[3])
+                inode = int(others[5])
+                yield ListeningSocket(int(port, 16), inode, host, uid)
 
 
 def is_listening(port: int, is_its_process: Callable[[int], bool]) -> bool:
     """Return whether a matching process listens on `port`; True if that cannot be determined. Blocks."""
-    sockets = {f"socket:[{inode}]" for taken, inode, *_ in listening_sockets() if taken == port}
-    seen = False
+    sockets = {f"socket:[{inode}]" for listening_port, inode, *_ in listening_sockets() if listening_port == port}
+    has_seen_open_files = False
     for process in iter_processes():
         if is_its_process(process.pid):
             for socket in _open_files(process.pid):
-                seen = True
+                has_seen_open_files = True
                 if socket in sockets:
                     return True
-    return not (seen and sockets)
+    return not (has_seen_open_files and sockets)
 
 
 def free_ports(targets: Iterable[int]) -> dict[int, int]:

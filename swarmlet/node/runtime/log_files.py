@@ -89,24 +89,25 @@ class _LineParser:
 
 def _read_batches(path: Path, tail: int | None, follow: bool, parser: _LineParser) -> Iterator[list[LogLine]]:
     """Yield batches of lines forever. An empty batch means that nothing more is available now."""
-    older = path.with_name(path.name + ".1")  # only the process supervisor keeps a rotated file
-    left: os.stat_result | None = None
+    rotated_path = path.with_name(path.name + ".1")  # only the process supervisor keeps a rotated file
+    previous_file: os.stat_result | None = None
     while True:
         with ExitStack() as stack:
-            files = _open_unread_files((older, path), left, stack)
+            files = _open_unread_files((rotated_path, path), previous_file, stack)
             if not files:
                 yield []
                 continue
-            is_whole = tail is None or not _seek_tail(files, tail)
+
+            is_at_file_start = tail is None or not _seek_tail(files, tail)
             tail = None
             for file in files:
                 end = inf if follow else os.fstat(file.fileno()).st_size
                 for lines in _read_until_rotated(path, file, end, parser):
-                    if lines and is_whole and _follows_gap(file, lines[0], left, len(files)):
+                    if lines and is_at_file_start and _follows_gap(file, lines[0], previous_file, len(files)):
                         yield [LogLine(lines[0].at, "gap", ROTATED)]
-                    is_whole = is_whole and not lines
+                    is_at_file_start = is_at_file_start and not lines
                     yield lines
-                left = os.fstat(file.fileno())
+                previous_file = os.fstat(file.fileno())
         if not follow:
             yield []
 
@@ -182,16 +183,16 @@ def _follows_gap(file: BinaryIO, first: LogLine, left: os.stat_result | None, fi
     if born_ns is None:
         return False
     if left is not None and files > 1:
-        return (
-            os.fstat(file.fileno()).st_mtime_ns > left.st_ctime_ns
-        )  # the direct successor was already full when the last file was dropped
+        # The direct successor was already full when the last file was dropped.
+        return os.fstat(file.fileno()).st_mtime_ns > left.st_ctime_ns
     if left is not None:
         # a direct successor is created before it replaces the last file
         return not left.st_nlink and born_ns > left.st_ctime_ns
+
     # Rotation creates a file for a line that is already waiting, whereas conmon creates the first file long before any
     # output.
-    is_conmons = b"T" in os.pread(file.fileno(), 11, 0)
-    return (is_conmons or files > 1) and first.at <= born_ns / 1e9 + FILE_TICK_S
+    is_conmon_file = b"T" in os.pread(file.fileno(), 11, 0)
+    return (is_conmon_file or files > 1) and first.at <= born_ns / 1e9 + FILE_TICK_S
 
 
 def _creation_time_ns(file: BinaryIO) -> int | None:

@@ -37,14 +37,14 @@ def secrets_tmpfs_dir(node: NodeId, for_processes: bool) -> Path:
 
     The user's runtime directory is preferred, except for plain processes, whose users could not enter it.
     """
-    runtime = Path("/run" if os.geteuid() == 0 else os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.geteuid()}")
-    if (
-        not for_processes
-        and strict_paths.is_dir(runtime)
-        and runtime.stat().st_uid == os.geteuid()
-        and is_on_tmpfs(runtime)
-    ):
-        return runtime / "swarmlet" / f"secrets-{node}"
+    if os.geteuid() == 0:
+        runtime_dir = Path("/run")
+    else:
+        runtime_dir = Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.geteuid()}")
+    if not for_processes and strict_paths.is_dir(runtime_dir):
+        is_own = runtime_dir.stat().st_uid == os.geteuid()
+        if is_own and is_on_tmpfs(runtime_dir):
+            return runtime_dir / "swarmlet" / f"secrets-{node}"
     return SHARED_MEMORY / f"swarmlet-secrets-{node}"
 
 
@@ -100,6 +100,7 @@ class SecretFiles(TaskDirectories):
         self._ensure_directory(path.parent)
         if not strict_paths.exists(path) and shutil.disk_usage(path.parent).free < TMPFS_RESERVE_BYTES:
             raise OSError(f"{self._folder.parent} is nearly full")
+
         if strict_paths.exists(path) and os.geteuid() != 0:
             path.chmod(mode | stat.S_IWUSR)
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)

@@ -48,10 +48,10 @@ def effective_health_check(
 ) -> HealthCheck | None:
     """Return a task's health check: the template's, else the image's, else a TCP check of its first port."""
     check = template.health_check or template.image_health_check.apply_overrides(image_check)
-    published = (port.target for port in template.ports if port.protocol == "tcp")
-    accepting = next(chain(published, template.ingress_ports), None)
-    if check is None and accepting is not None:
-        return ImplicitTcpCheck(probe=TcpProbe(port=accepting), timeout_s=settings.readiness_timeout_s)
+    tcp_ports = (port.target for port in template.ports if port.protocol == "tcp")
+    first_port = next(chain(tcp_ports, template.ingress_ports), None)
+    if check is None and first_port is not None:
+        return ImplicitTcpCheck(probe=TcpProbe(port=first_port), timeout_s=settings.readiness_timeout_s)
     return check
 
 
@@ -183,5 +183,5 @@ class HealthTracker:
             return None if self._ever_passed else now + self._settings.readiness.delay_s(self._attempts)
         if self._ever_passed:
             return self._early_until if now < self._early_until else now + check.interval_s
-        slowed_down = min((now - self._began_at) / _SLOWDOWN, START_INTERVAL_S_MAX)
-        return now + min(max(check.start_interval_s, slowed_down), check.interval_s)
+        slowed_interval_s = min((now - self._began_at) / _SLOWDOWN, START_INTERVAL_S_MAX)
+        return now + min(max(check.start_interval_s, slowed_interval_s), check.interval_s)

@@ -113,9 +113,11 @@ class TaskStateMachine:
         # Only the start has to wait. Pulling and creating do not run the task, so they go ahead.
         if state.state is not None and (self._lease_expiring or state.blocked_by is not None):
             return
+
         if state.container is not None and state.needs_recreation:
             self._begin(events.RemoveContainer(state.container))
             return
+
         state.restarts.record_start()
         if state.state is None and not state.image.is_present:
             template = task.template
@@ -173,11 +175,17 @@ class TaskStateMachine:
         readiness = state.run.readiness
         if health is None or not state.wants_to_run:
             return
+
         if health.steady_at is not None and not self._waits_until(health.steady_at, now):
             health.mark_healthy_without_probe(now)
-        until = state.restarts.crash_loop_until
-        if until is not None and health.health is Health.HEALTHY and not self._waits_until(until, now):
+        crash_loop_until = state.restarts.crash_loop_until
+        if (
+            crash_loop_until is not None
+            and health.health is Health.HEALTHY
+            and not self._waits_until(crash_loop_until, now)
+        ):
             state.restarts.leave_crash_loop()
+
         self._advance_probe(health, now)
         if readiness is not None:
             self._advance_probe(readiness, now)

@@ -44,9 +44,12 @@ EXIT_CODE_DESCRIPTIONS = {126: "a program that it needs can't be run", 127: "a p
 async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> ProbeFinished:
     """Run a probe and return its result. `margin_s` is extra time for the engine beyond a command's timeout."""
     due_at = time.monotonic() + request.timeout_s
-    late_s = list[float]()
+    loop_lags_s = list[float]()
     # Measure event loop lag with a timer that is due together with the probe's timeout.
-    timer = asyncio.get_running_loop().call_later(request.timeout_s, lambda: late_s.append(time.monotonic() - due_at))
+    timer = asyncio.get_running_loop().call_later(
+        request.timeout_s, lambda: loop_lags_s.append(time.monotonic() - due_at)
+    )
+
     output: list[str] = []
     exit_code = None
     try:
@@ -60,9 +63,10 @@ async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> Pro
                     message = f"port {request.probe.port} is in use by another process on this host"
     finally:
         timer.cancel()
-    if verdict is ProbeVerdict.FAILED and late_s and late_s[0] > LOOP_LAG_MAX_S:
+
+    if verdict is ProbeVerdict.FAILED and loop_lags_s and loop_lags_s[0] > LOOP_LAG_MAX_S:
         verdict = ProbeVerdict.INCONCLUSIVE
-        message = f"this node's agent stalled for {late_s[0]:.1f} s"
+        message = f"this node's agent stalled for {loop_lags_s[0]:.1f} s"
     return ProbeFinished(request.run, verdict, message, request.readiness, "\n".join(output).strip(), exit_code)
 
 
@@ -130,16 +134,15 @@ async def _get(endpoint: Endpoint, path: str, greeting: bytes, output: list[str]
         return ProbeVerdict.FAILED, f"no HTTP response from port {endpoint.target_port}"
     finally:
         writer.transport.abort()
+
     version, _, rest = status_line.decode("latin-1").strip().partition(" ")
     status = rest[:3]
     if not version.startswith("HTTP/") or not status.isdecimal():
         return ProbeVerdict.FAILED, f"no HTTP response from port {endpoint.target_port}"
     if 200 <= int(status) < 400:
         return ProbeVerdict.PASSED, ""
-    return (
-        ProbeVerdict.FAILED,
-        f"GET {path.partition('?')[0]} returned {status} {responses.get(int(status), '')}".strip(),
-    )
+    message = f"GET {path.partition('?')[0]} returned {status} {responses.get(int(status), '')}"
+    return ProbeVerdict.FAILED, message.strip()
 
 
 async def _body(reader: asyncio.StreamReader) -> str:

@@ -116,22 +116,24 @@ class RestartTracker:
 
     def _schedule_restart(self, why: str, now: float, *, pages: bool) -> None:
         settings = self._settings
-        factor = 1 + settings.restart_jitter * (2 * self._jitter() - 1)
-        self.parked = not pages and (
-            self._failed_in_a_row >= settings.park_after or self._unrunnable_in_a_row >= settings.park_unrunnable_after
-        )
+        jitter_factor = 1 + settings.restart_jitter * (2 * self._jitter() - 1)
+        has_failed_too_often = self._failed_in_a_row >= settings.park_after
+        is_unrunnable = self._unrunnable_in_a_row >= settings.park_unrunnable_after
+        self.parked = not pages and (has_failed_too_often or is_unrunnable)
+
         if self.parked:
             self._parked_in_a_row += 1
-            delay_s = settings.parked.delay_s(self._parked_in_a_row) * factor
-            how = f"parked after {self._failed_in_a_row} failures in a row, for {format_duration(delay_s)}"
+            delay_s = settings.parked.delay_s(self._parked_in_a_row) * jitter_factor
+            outcome = f"parked after {self._failed_in_a_row} failures in a row, for {format_duration(delay_s)}"
         else:
             self._parked_in_a_row = 0
-            delay_s = (
-                min(settings.restart.delay_s(self._in_a_row), settings.paged_delay_s_max if pages else inf) * factor
-            )
-            how = f"restarting in {delay_s:.3g} s" + (" (on_crash_loop: page)" if pages else "")
+            delay_s_max = settings.paged_delay_s_max if pages else inf
+            delay_s = min(settings.restart.delay_s(self._in_a_row), delay_s_max) * jitter_factor
+            outcome = f"restarting in {delay_s:.3g} s"
+            if pages:
+                outcome += " (on_crash_loop: page)"
         self.due_at = now + delay_s
-        self.message = f"{why}; {how}"
+        self.message = f"{why}; {outcome}"
 
     def _jitter(self) -> float:
         """Return a deterministic jitter value from 0 to 1 for this task and attempt."""

@@ -170,6 +170,7 @@ class TaskRunner:
             self._lease = event
         if self._machine.finished or self._resumes_at is not None:
             return  # the task is gone, or the next machine will rediscover the state
+
         assert not self._stepping, "fed from inside an effect"
         self._stepping = True
         try:
@@ -215,6 +216,7 @@ class TaskRunner:
         self._faults += 1
         delay_s = self._context.settings.engine.delay_s(self._faults)
         self._resumes_at = self._context.clock() + delay_s
+
         for pending in (self._operation, *self._probes.values()):
             if pending is not None and pending is not asyncio.current_task():
                 pending.cancel()
@@ -222,6 +224,8 @@ class TaskRunner:
         self._probes.clear()
         if self.task is None:
             return
+
+        # Show the fault in the task's status.
         status = self._published or TaskStatus(
             task=self.task.id, service=self.task.service, revision=self.task.revision, phase=Phase.PENDING
         )
@@ -265,7 +269,7 @@ class TaskRunner:
                 self._operation = group.create_task(self._perform(effect))
 
     async def _run_probe(self, request: events.RunProbe) -> None:
-        began = self._context.clock()
+        started_at = self._context.clock()
         frozen_before_s = self.frozen_time.total_s
         try:
             if self.task is not None:
@@ -273,7 +277,7 @@ class TaskRunner:
             result = await run_probe(request, self._context.runtime, self._context.settings.query_timeout_s)
             # Not every overlap excuses a failure, or a service that is frozen every few seconds could hang unnoticed.
             frozen_s = self.frozen_time.total_s - frozen_before_s
-            took_s = self._context.clock() - began
+            took_s = self._context.clock() - started_at
             if result.verdict is ProbeVerdict.FAILED and frozen_s > FROZEN_SHARE_MAX * took_s:
                 message = "it was frozen for a snapshot"
                 result = events.ProbeFinished(request.run, ProbeVerdict.INCONCLUSIVE, message, request.readiness)
@@ -284,6 +288,7 @@ class TaskRunner:
             result = events.ProbeFinished(
                 request.run, ProbeVerdict.INCONCLUSIVE, f"{type(fault).__name__}: {fault}", request.readiness
             )
+
         if self._probes.get(request.readiness) is asyncio.current_task():
             del self._probes[request.readiness]
             self.handle_event(result)

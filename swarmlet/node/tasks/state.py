@@ -212,7 +212,7 @@ class LocalTaskState:
                 self.restarts.retry(now)
 
     def _on_assigned(self, event: events.TaskAssigned) -> None:
-        before = self.desired
+        previously_desired = self.desired
         self.restriction = event.restriction
         if event.task is None:
             self.desired = DesiredLocalTask.GONE
@@ -223,7 +223,8 @@ class LocalTaskState:
                 self.observation = ObservationWindow(0.0 if event.is_proven else event.observation_s)
             self.task = event.task
             self.desired = DesiredLocalTask.RUN if event.task.desired is DesiredTaskState.RUN else DesiredLocalTask.STOP
-        if self.desired is not before:
+
+        if self.desired is not previously_desired:
             self.retries.volume_failures = 0
             self.retries.due_at = None  # the backoff applied to the previous goal
             self.retries.reason = self.retries.reason if self.needs_inspection else ""
@@ -246,6 +247,7 @@ class LocalTaskState:
         assert operation is not None, f"{event} matches no pending operation"
         self.retries.record_engine_call_success()
         self._settled_at = now
+
         match event, operation:
             case events.ImageReady(), _:
                 self.image.is_present = True
@@ -275,31 +277,32 @@ class LocalTaskState:
         self._settled_at = now
         self.retries.reason = event.message
         self.retries.error_type = event.kind
-        hinted, self._exit_during_operation = self._exit_during_operation, False
+        saw_exit, self._exit_during_operation = self._exit_during_operation, False
+
         if issubclass(event.kind, VolumeUnavailable):  # nothing was started, so this is not a crash
             self.start_uncertain = False
             self.retries.record_volume_failure(now)
             return
         self.retries.volume_failures = 0
-        is_start = isinstance(operation, events.EnsureImage | events.CreateContainer | events.StartContainer)
-        if is_start and issubclass(event.kind, ImageUnavailable | HostResourcesExhausted | ContainerFailed):
+
+        is_create_or_start = isinstance(operation, events.CreateContainer | events.StartContainer)
+        is_start_step = is_create_or_start or isinstance(operation, events.EnsureImage)
+        if is_start_step and issubclass(event.kind, ImageUnavailable | HostResourcesExhausted | ContainerFailed):
             self.last_end = RunOutcome(
                 now,
                 event.message,
                 TerminationCause.NOT_STARTED,
                 is_image_unavailable=issubclass(event.kind, ImageUnavailable),
             )
+
+        # The kind of failure decides how the operation is retried.
         if issubclass(event.kind, ImageUnavailable):
             self.image.is_present = False
             self.retries.record_pull_failure(now)
-        elif issubclass(event.kind, HostResourcesExhausted) and isinstance(
-            operation, events.CreateContainer | events.StartContainer
-        ):
+        elif issubclass(event.kind, HostResourcesExhausted) and is_create_or_start:
             self.start_uncertain = False
             self.retries.record_resource_shortage(now)
-        elif issubclass(event.kind, ContainerFailed) and isinstance(
-            operation, events.CreateContainer | events.StartContainer
-        ):
+        elif issubclass(event.kind, ContainerFailed) and is_create_or_start:
             self._start_refused(operation, event.message, now)
         elif issubclass(event.kind, NoSuchContainer) and isinstance(operation, events.StartContainer):
             self.retries.reason = ""
@@ -307,7 +310,7 @@ class LocalTaskState:
         else:
             self.retries.record_engine_call_failure(now)
             # The call may have taken effect despite the error. Only a pull cannot have changed the container.
-            self.needs_inspection = self.needs_inspection or hinted or not isinstance(operation, events.EnsureImage)
+            self.needs_inspection = self.needs_inspection or saw_exit or not isinstance(operation, events.EnsureImage)
 
     def _start_refused(
         self, operation: events.CreateContainer | events.StartContainer, message: str, now: float
@@ -336,6 +339,7 @@ class LocalTaskState:
         if container is None:
             self._on_container_missing(now)
             return
+
         self.container = container.id
         self.image.check = container.image_check
         self.image.id = container.image_id
@@ -373,12 +377,13 @@ class LocalTaskState:
             self._exit_during_operation = True  # even if the container's id is not known yet
         if event.container_id != self.container:
             return
+
         self._settled_at = now
         if isinstance(self.busy, events.StartContainer | events.InspectContainer):
             self._exit_during_operation = True
         elif self.state is ContainerState.RUNNING:
-            stopping = isinstance(self.busy, events.StopContainer)
-            if stopping or now - self.run.started_at >= self._settings.exit_doubt_s:
+            is_stopping = isinstance(self.busy, events.StopContainer)
+            if is_stopping or now - self.run.started_at >= self._settings.exit_doubt_s:
                 self._on_exited(event.exit_code, event.exit_reason, now)
             else:
                 self.needs_inspection = True
@@ -387,7 +392,7 @@ class LocalTaskState:
 
     def _begin_run(self, now: float) -> None:
         """Record that a run has started or was adopted."""
-        adopted = not self.start_uncertain
+        is_adopted = not self.start_uncertain
         self.state = ContainerState.RUNNING
         self.start_uncertain = False
         self.stop_returned = False
@@ -399,8 +404,9 @@ class LocalTaskState:
         self.endpoints = ()
         self.address = ""
         self.needs_inspection, self._exit_during_operation = self._exit_during_operation, False
+
         template = self.task.template if self.task is not None else None
-        self.run.begin(template, self.image.check, now, adopted)
+        self.run.begin(template, self.image.check, now, is_adopted)
         if template is not None and (self._settings.has_names or target_ports(template) or template.exposed_ports):
             self.needs_inspection = True  # addresses change with each start
 
@@ -409,21 +415,20 @@ class LocalTaskState:
         self._has_never_run = False
         self.exit_code = exit_code
         self.start_uncertain = False
+
         # The program may use the guard's exit code itself, so the code alone does not excuse the exit.
         if exit_code == LEASE_EXPIRED_EXIT_CODE and self.lease.may_have_expired(now):
             self.lease.is_stopping_task = self.task is not None and self.task.template.needs_lease
         if self.run.is_stopping_with_host:
             reason = STOPPED_WITH_HOST
-        why = (
-            self.run.health.message
-            if self.run.is_stopping_unhealthy and self.run.health is not None
-            else describe_exit(exit_code, reason)
-        )
+
+        if self.run.is_stopping_unhealthy and self.run.health is not None:
+            why = self.run.health.message
+        else:
+            why = describe_exit(exit_code, reason)
         self.last_end = RunOutcome(now, why, self._stop_cause(reason), exit_code)
-        cant_be_run = exit_code in UNRUNNABLE_EXIT_CODES
-        self._record_run_end(
-            failed=self.run.is_stopping_unhealthy or exit_code != 0, why=why, now=now, unrunnable=cant_be_run
-        )
+        has_failed = self.run.is_stopping_unhealthy or exit_code != 0
+        self._record_run_end(failed=has_failed, why=why, now=now, unrunnable=exit_code in UNRUNNABLE_EXIT_CODES)
 
     def _stop_cause(self, reason: str = "") -> TerminationCause | None:
         if reason == STOPPED_WITH_HOST:
@@ -450,14 +455,15 @@ class LocalTaskState:
     def _record_run_end(
         self, failed: bool, why: str, now: float, *, unrunnable: bool = False, refused: bool = False
     ) -> None:
-        is_with_host = self.run.is_stopping_with_host
+        stopped_with_host = self.run.is_stopping_with_host
         healthy_for_s = self.run.end(now)
-        lapsed, self.lease.is_stopping_task = self.lease.is_stopping_task, False
+        lost_lease, self.lease.is_stopping_task = self.lease.is_stopping_task, False
         self.stop_returned = False
         self.endpoints = ()
         self.address = ""
+
         # Losing a lease is not a failure. The task resumes when it has one again, whatever its restart policy.
-        is_unplanned = self.wants_to_run and not lapsed and not is_with_host
+        is_unplanned = self.wants_to_run and not lost_lease and not stopped_with_host
         if is_unplanned and self.task is not None:
             policy = self.task.template.restart
             self.restarts.record_exit(policy, failed, healthy_for_s, why, now, unrunnable=unrunnable, refused=refused)

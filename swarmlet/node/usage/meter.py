@@ -72,11 +72,11 @@ class UsageMeter:
         """Record a sample of all running tasks, and forget tasks that are not in it."""
         rates: dict[TaskId, CounterRate] = {}
         for task, usage in used.items():
-            before = self._used.get(task)
-            continues = (
-                before is not None and usage.cpu_s >= before.cpu_s and (task in self._ready or task not in ready)
-            )
-            rates[task] = self._rates[task] if continues else CounterRate(self._window_s)
+            # The rate starts anew after a restart, which resets the counter, and when the task becomes ready.
+            previous = self._used.get(task)
+            is_same_run = previous is not None and usage.cpu_s >= previous.cpu_s
+            has_become_ready = task in ready and task not in self._ready
+            rates[task] = self._rates[task] if is_same_run and not has_become_ready else CounterRate(self._window_s)
             rates[task].add(now, usage.cpu_s)
         self._rates = rates
         self._used = used

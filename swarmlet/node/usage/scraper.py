@@ -94,10 +94,11 @@ async def _scrape_isolated(
 async def _scrape_target(
     target: ScrapeTarget, session: aiohttp.ClientSession, slots: asyncio.Semaphore, result: ScrapeResult
 ) -> None:
-    pages: dict[tuple[int, str], list[PrometheusMetric]] = {}
+    metrics_by_page: dict[tuple[int, str], list[PrometheusMetric]] = {}
     for metric in target.metrics:
-        pages.setdefault((metric.port, metric.path), []).append(metric)
-    for (port, path), metrics in pages.items():
+        metrics_by_page.setdefault((metric.port, metric.path), []).append(metric)
+
+    for (port, path), metrics in metrics_by_page.items():
         try:
             plain_path = await _decrypt_path(target, path)
             async with slots:
@@ -127,13 +128,13 @@ async def _fetch_page(session: aiohttp.ClientSession, endpoints: Sequence[Endpoi
     endpoint = next((candidate for candidate in endpoints if candidate.target_port == port), None)
     if endpoint is None:
         raise MetricUnreadable(f"port {port} has no address yet")
-    shown = path.partition("?")[0]
+    path_without_query = path.partition("?")[0]
     try:
         url = f"http://{Address(endpoint.host, endpoint.port)}{path}"
         async with session.get(url, allow_redirects=False) as response:
             if response.status != 200:
-                raise MetricUnreadable(f"GET {shown} on port {port} returned {response.status}")
-            return (await _content(response, shown)).decode(errors="replace")
+                raise MetricUnreadable(f"GET {path_without_query} on port {port} returned {response.status}")
+            return (await _content(response, path_without_query)).decode(errors="replace")
     except TimeoutError:
         raise MetricUnreadable(f"no response on port {port} within {DEADLINE_S:g} s") from None
     except aiohttp.ClientConnectorError as error:

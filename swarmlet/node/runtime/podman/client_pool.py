@@ -174,7 +174,8 @@ class PodmanClientPool:
         try:
             # The socket's timeout frees the thread. It restarts with each read, so it is no deadline.
             async with asyncio.timeout(timeout_s):
-                if not (await asyncio.wait([sending], timeout=SLOW_S))[0]:
+                finished, _ = await asyncio.wait([sending], timeout=SLOW_S)
+                if not finished:
                     if container:
                         self._silent_since.setdefault(container, sent_at)
                     if self._slow_calls < SLOW_CALLS_MAX:

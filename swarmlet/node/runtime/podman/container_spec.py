@@ -142,11 +142,15 @@ def dns_settings(spec: ContainerSpec) -> dict[str, Any]:
     options = spec.template.options
     if not network.name_server:
         return {}
-    of_container = {"base_hosts_file": "none"}
-    of_pod = {"hostsFile": "none"}  # since Podman 5.0, and 5.4
+
     ndots = [] if any(option.startswith("ndots:") for option in options.dns_options) else ["ndots:0"]
-    # The name server forwards to the template's own `dns` servers, so the container is not given them.
-    return {"dns_server": [network.name_server], "dns_option": [*options.dns_options, *ndots], **of_container, **of_pod}
+    return {
+        # The name server forwards to the template's own `dns` servers, so the container is not given them.
+        "dns_server": [network.name_server],
+        "dns_option": [*options.dns_options, *ndots],
+        "base_hosts_file": "none",  # for a container, since Podman 5.0
+        "hostsFile": "none",  # for a pod, since Podman 5.4
+    }
 
 
 def bridge_settings(network: str, spec: ContainerSpec | None = None) -> dict[str, Any]:
@@ -222,7 +226,9 @@ def _staged_mount(mount: Mount, source: str) -> dict[str, Any]:
 def _mount(mount: Mount) -> dict[str, Any]:
     access = "ro" if mount.read_only else "rw"
     if mount.kind is MountKind.BIND:
-        options = ["rbind", access, *([mount.propagation] if mount.propagation else [])]
+        options = ["rbind", access]
+        if mount.propagation:
+            options.append(mount.propagation)
         return {"type": "bind", "source": mount.source, "destination": mount.target, "options": options}
     return {"type": "tmpfs", "source": "tmpfs", "destination": mount.target, "options": [access, *_tmpfs(mount)]}
 
@@ -266,10 +272,10 @@ def _volume(mount: Mount) -> dict[str, Any]:
 
 
 def _limits(limits: Resources, options: ContainerOptions) -> dict[str, Any]:
-    time = {"period": CPU_PERIOD_US, "quota": round(limits.cpus * CPU_PERIOD_US)} if limits.cpus else {}
+    cpu_quota = {"period": CPU_PERIOD_US, "quota": round(limits.cpus * CPU_PERIOD_US)} if limits.cpus else {}
     # The limit covers memory plus swap. Allow as much swap as memory, like Docker and the Podman CLI.
     memory = {"limit": limits.memory_bytes, "swap": 2 * limits.memory_bytes}
-    cpu = {**time, "shares": options.cpu_shares, "cpus": options.cpuset}
+    cpu = {**cpu_quota, "shares": options.cpu_shares, "cpus": options.cpuset}
     limits_by_controller: dict[str, dict[str, Any]] = {"cpu": cpu, "memory": memory, "pids": {"limit": limits.pids}}
     return _drop_empty({key: _drop_empty(value) for key, value in limits_by_controller.items()})
 

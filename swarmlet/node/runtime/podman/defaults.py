@@ -24,11 +24,14 @@ OMITTED_BY_PODMAN = ("AUDIT_WRITE", "MKNOD", "SYS_CHROOT")
 DEFAULT_PIDS_LIMIT = 8_192
 """A quarter of the smallest usual `kernel.pid_max`."""
 OPEN_FILES_SOFT = 65_536
+"""What Elasticsearch and MongoDB demand."""
 OPEN_FILES_HARD = 524_288
-"""What Elasticsearch and MongoDB demand, and what systemd lets a service raise it to."""
+"""What systemd lets a service raise the soft limit to."""
+
+# Bounds of the tenth of its memory that the host keeps from any one container.
 HOST_RESERVE_BYTES_MIN = 256 << 20
 HOST_RESERVE_BYTES_MAX = 2 << 30
-"""Bounds of the tenth of its memory that the host keeps from any one container."""
+
 SHM_BYTES = 64 << 20
 """As in Docker. Podman's default is a little smaller."""
 PID_MAX = Path("/proc/sys/kernel/pid_max")
@@ -119,9 +122,10 @@ class EngineHost(Struct, frozen=True):
             controllers = list(info.controllers if is_delegated else ())
         if missing := sorted({"memory", "pids"} - set(controllers)):
             log.warning("podman.default_limits_missing", controllers=missing, hint="see docs/guides/hardening.md")
+
         memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        return cls(is_rootless, DefaultLimits.for_host(memory_bytes, controllers, files, _processes_max()))
+        open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        return cls(is_rootless, DefaultLimits.for_host(memory_bytes, controllers, open_files_max, _processes_max()))
 
 
 def _processes_max() -> int:

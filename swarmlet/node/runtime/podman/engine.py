@@ -126,7 +126,8 @@ class PodmanEngine:
                 probe.connect(self.socket_path)
                 probe.sendall(b"GET /_ping HTTP/1.0\r\n\r\n")
                 _, [(_, _, credentials)], _, _ = probe.recvmsg(1024, socket.CMSG_SPACE(12))
-            variables = os.fsdecode(Path(f"/proc/{struct.unpack('3i', credentials)[0]}/environ").read_bytes())
+            pid, _uid, _gid = struct.unpack("3i", credentials)
+            variables = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes())
         except (OSError, ValueError):
             return {}
         return dict(variable.split("=", 1) for variable in variables.split("\0") if "=" in variable)

@@ -115,6 +115,7 @@ class ExecRunner:
                     kill_tagged_processes, name, lambda pid: is_container_process(container_id, pid)
                 )
             self._monitors.schedule_cleanup(session)
+
         output = UNIXPACKET_NOISE.sub("", output)
         if exit_code < 0:
             raise RuntimeUnavailable(RUNTIME_NAME, f"it lost track of {argv[0]}, so the exit status is unknown")
@@ -180,15 +181,15 @@ class _ConmonReaper:
 
 def _end_monitors(sessions: frozenset[str]) -> set[str]:
     """Wake the sleeping conmon processes of these sessions, and return the sessions that had one."""
-    monitors = {process.pid: process.parent for process in iter_processes() if process.name == "conmon"}
-    woken = set()
-    for pid, parent in monitors.items():
+    parent_by_monitor = {process.pid: process.parent for process in iter_processes() if process.name == "conmon"}
+    woken_sessions = set()
+    for pid, parent in parent_by_monitor.items():
         # The outer conmon exits with the inner one, so leave it alone.
-        if parent in monitors and (session := _session_of(pid)) in sessions:
-            woken.add(session)
+        if parent in parent_by_monitor and (session := _session_of(pid)) in sessions:
+            woken_sessions.add(session)
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(pid, signal.SIGTERM)
-    return woken
+    return woken_sessions
 
 
 def _session_of(monitor: int) -> str:

@@ -107,20 +107,21 @@ class ExitReasonTracker:
         if observation is None:
             return RunDiagnostics()
         finished_at = None if observation.exit_code is None else observation.finished_at
-        vitals = RunDiagnostics(
+        diagnostics = RunDiagnostics(
             observation.started_at,
             finished_at,
             observation.command,
             observation.environment,
             paths=dict(observation.paths),
         )
+
         if observation.running and observation.id in self._live:
             gauges = await asyncio.to_thread(read_container_gauges, self._live[observation.id].groups, observation.pid)
-            return replace(vitals, gauges=gauges, pid=observation.pid)
+            return replace(diagnostics, gauges=gauges, pid=observation.pid)
         if observation.id in self._final and self._final[observation.id][0] == observation.started_at:
-            _, final = self._final[observation.id]
-            return replace(vitals, gauges=await asyncio.shield(final))
-        return vitals
+            _, final_gauges = self._final[observation.id]
+            return replace(diagnostics, gauges=await asyncio.shield(final_gauges))
+        return diagnostics
 
     def record_kill_reason(self, container_id: ContainerId, reason: str) -> None:
         """Record the reason for which a container is about to be killed."""

@@ -19,9 +19,11 @@ def file_mounts(spec: ContainerSpec) -> list[dict[str, Any]]:
     may_lift_noexec = os.geteuid() == 0 and not spec.template.options.security.private_userns
     for file in spec.template.files:
         source = secret_file_path(Path(spec.files_dir), file)
-        mounts.append(read_only_bind_mount(source.readlink() if file.path else source, file.target))
+        mount = read_only_bind_mount(source.readlink() if file.path else source, file.target)
         if file.path:
-            mounts[-1]["options"] += ["nosuid", "nodev", "z"]
-        if (file.path or file.mode & 0o111) and may_lift_noexec:
-            mounts[-1]["options"].append("exec")
+            mount["options"] += ["nosuid", "nodev", "z"]
+        may_be_executable = file.path or file.mode & 0o111
+        if may_be_executable and may_lift_noexec:
+            mount["options"].append("exec")
+        mounts.append(mount)
     return mounts

@@ -112,12 +112,18 @@ def read_engine_settings(environment: Sequence[str] = ()) -> dict[str, Any]:
 
     `environment` is that of Podman's service, if it is known.
     """
-    files = [Path("/usr/share/containers/containers.conf")]
-    for folder in (Path("/etc/containers"), *([Path.home() / ".config/containers"] if os.geteuid() else [])):
-        files += [folder / "containers.conf", *sorted(folder.glob("containers.conf.d/*.conf"))]
-    named = [Path(variable.partition("=")[2]) for variable in environment if variable.startswith("CONTAINERS_CONF=")]
+    folders = [Path("/etc/containers")]
+    if os.geteuid() != 0:
+        folders.append(Path.home() / ".config/containers")
+    default_files = [Path("/usr/share/containers/containers.conf")]
+    for folder in folders:
+        default_files += [folder / "containers.conf", *sorted(folder.glob("containers.conf.d/*.conf"))]
+    named_files = [
+        Path(variable.partition("=")[2]) for variable in environment if variable.startswith("CONTAINERS_CONF=")
+    ]
+
     merged: dict[str, Any] = {}
-    for file in filter(strict_paths.is_file, named or files):
+    for file in filter(strict_paths.is_file, named_files or default_files):
         try:
             sections = tomllib.loads(file.read_text(errors="replace"))
         except tomllib.TOMLDecodeError as error:

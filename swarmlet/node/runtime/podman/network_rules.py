@@ -47,18 +47,19 @@ class FirewallRuleRepairer:
         """Restore missing rules and return whether any were restored. Raises `FirewallRulesLost` and engine errors."""
         if self._failed_repairs >= FAILED_REPAIRS_MAX:
             return False
-        cut = await _networks_without_rules(await self._in_use())
-        unseen = list[str]()
+        broken_networks = await _networks_without_rules(await self._in_use())
+        unrepaired_names = list[str]()
         try:
-            for network in cut:
+            for network in broken_networks:
                 async with self._pods.temporary_pod(network):
-                    unseen += await _networks_without_rules({network: cut[network]})
+                    unrepaired_names += await _networks_without_rules({network: broken_networks[network]})
         except EngineRefused as refused:
             raise FirewallRulesLost(RUNTIME_NAME, str(refused)) from None
-        self._failed_repairs = self._failed_repairs + 1 if unseen else 0
-        if unseen:
-            log.info("network_rules_missing", networks=", ".join(unseen), attempt=self._failed_repairs)
-        return bool(cut) and not unseen
+
+        self._failed_repairs = self._failed_repairs + 1 if unrepaired_names else 0
+        if unrepaired_names:
+            log.info("network_rules_missing", networks=", ".join(unrepaired_names), attempt=self._failed_repairs)
+        return bool(broken_networks) and not unrepaired_names
 
     async def _in_use(self) -> dict[str, Subnets]:
         addresses = self._addresses()

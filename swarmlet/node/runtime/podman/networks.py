@@ -39,10 +39,12 @@ UNPRIVILEGED_PORTS_SYSCTL = {"net.ipv4.ip_unprivileged_port_start": "0"}
 UNPRIVILEGED_PING_SYSCTL = {"net.ipv4.ping_group_range": "0 2147483647"}
 """Let any user ping without raw sockets, as Docker does. A user namespace lacks that many groups and refuses it."""
 
+
+# See netdevice(7).
 SIOCGIFHWADDR = 0x8927
 SIOCSIFHWADDR = 0x8924
 IFREQ = struct.Struct("16s24x")
-"""See netdevice(7)."""
+
 
 log = structlog.get_logger()
 
@@ -76,6 +78,7 @@ class BridgeNetworks:
         name = f"swarmlet-{subnet.partition('/')[0]}"
         if await self._engine.has_network(name):
             return name
+
         try:
             await self._engine.create_bridge_network(name, bridge_name(subnet), subnet)
         except EngineRefused as refused:

@@ -118,6 +118,7 @@ class ContainerObserver:
             self._forget(container_id)
             await asyncio.to_thread(self._witnessed.remove, container_id)
             raise
+
         observation = await self._endings.add_exit_reason(observation, before)
         events = self.ledger.observe(observation)
         if observation.running:
@@ -127,6 +128,7 @@ class ContainerObserver:
             is_new = self._exits.add(container_id, observation.pid)
             if is_new and not await asyncio.to_thread(is_container_process, container_id, observation.pid):
                 self._exits.drop(container_id)
+
         self._broadcast(events)
         is_new_exit = observation.exit_code is not None and (before is None or bool(events))
         if is_new_exit and not self._endings.was_stop_requested(container_id):
@@ -140,6 +142,7 @@ class ContainerObserver:
         run = inspected.state.started_at, inspected.state.finished_at
         is_witnessed = before is None and await asyncio.to_thread(self._witnessed.has, container_id, run)
         observation = observation_from_inspection(inspected, before, booted_at, is_witnessed)
+
         if observation.exit_code == 0 and await self._was_stopped_by_earlier_agent(observation):
             return replace(observation, exit_code=None, exit_reason=STOPPED_BY_EARLIER_AGENT)
         if observation.running and await asyncio.to_thread(self._is_abandoned, inspected):
@@ -180,15 +183,15 @@ class ContainerObserver:
 
     async def wait_for_exit(self, container_id: ContainerId, within_s: float) -> bool:
         """Wait for a container to exit, and return whether it did within `within_s`."""
-        ended = self._ended.setdefault(container_id, asyncio.Event())
+        exit_event = self._ended.setdefault(container_id, asyncio.Event())
         ends_at = asyncio.get_running_loop().time() + within_s
         while (last := self.ledger.last_observation(container_id)) is not None and last.running:
-            left_s = ends_at - asyncio.get_running_loop().time()
-            if left_s <= 0:
+            remaining_s = ends_at - asyncio.get_running_loop().time()
+            if remaining_s <= 0:
                 return False
-            ended.clear()
+            exit_event.clear()
             try:
-                await asyncio.wait_for(ended.wait(), min(left_s, SETTLE_MAX_S))
+                await asyncio.wait_for(exit_event.wait(), min(remaining_s, SETTLE_MAX_S))
             except TimeoutError:
                 with contextlib.suppress(NoSuchContainer):
                     await self.refresh(container_id)

@@ -169,10 +169,10 @@ def _is_disconnected(member: ContainerObservation, infra: str, holder: Container
     """
     if parse_container_state(holder.status) is not ContainerState.RUNNING:
         return True
-    ours = _network_namespace_id(member.id, member.pid)
-    theirs = _network_namespace_id(ContainerId(infra), holder.pid)
-    if ours and theirs:
-        return ours != theirs
+    member_namespace = _network_namespace_id(member.id, member.pid)
+    infra_namespace = _network_namespace_id(ContainerId(infra), holder.pid)
+    if member_namespace and infra_namespace:
+        return member_namespace != infra_namespace
     return (member.started_at or 0.0) < (holder.started_at or 0.0)
 
 

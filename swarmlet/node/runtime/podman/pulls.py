@@ -101,6 +101,7 @@ class ImagePuller:
             raise ImageUnavailable(image, "only an agent can pull it")
         if is_digest_tag(reference.tag):
             raise ImageUnavailable(image, "its tag is reserved for the images of digests: use the digest")
+
         image_id = ""
         try:
             async with asyncio.timeout(SILENCE_S_MAX) as deadline, self.source.serve(reference) as endpoint:
@@ -111,12 +112,16 @@ class ImagePuller:
                 async with self._naming_lock:
                     await self._engine.remove_image(endpoint.name)
             raise
+
         names = {digest_tag_name(reference.repository, endpoint.digest)}
-        names |= set() if reference.digest else {f"{reference.repository}:{reference.effective_tag}"}
+        if not reference.digest:
+            names |= {f"{reference.repository}:{reference.effective_tag}"}
         async with self._naming_lock:  # Podman 4 loses one of two concurrent changes to an image's names
-            present = set((await self._engine.inspect_image(image_id)).repo_tags)
-            names -= present
-            loopback_names = {name for name in present if f"/{LOOPBACK_REPOSITORY}:" in name}  # a crash may leave one
+            existing_names = set((await self._engine.inspect_image(image_id)).repo_tags)
+            names -= existing_names
+            loopback_names = {
+                name for name in existing_names if f"/{LOOPBACK_REPOSITORY}:" in name
+            }  # a crash may leave one
             await self.pulled.add(image_id, image, names | loopback_names)
             for name in names:
                 await self._engine.tag_image(image_id, name)

@@ -223,8 +223,7 @@ class PodmanRuntime:
             network = await self._networks.ensure_network(spec.network.subnet)
             payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard_settings}
             payload |= {"image": image, "unsetenv": list_unwanted_variables(spec.template, image_details.environment)}
-            if host.is_rootless:
-                payload = rootless.add_port_forwards(payload, spec)
+            payload = rootless.add_port_forwards(payload, spec) if host.is_rootless else payload
             if "Networks" in payload and not spec.pod:
                 payload["sysctl"] = {
                     **self._networks.sysctls(network, spec.template.options),
@@ -315,6 +314,7 @@ class PodmanRuntime:
             # A policy has changed since its creation, and a container's mounts cannot be changed.
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
+
         try:
             if observation.started_at is None:
                 await check_created_container(self._engine, container_id)
@@ -324,8 +324,11 @@ class PodmanRuntime:
             await self._engine.start_container(container_id)
         except ContainerFailed as refused:
             raise_if_resources_exhausted(str(refused))
-            failure = parse_exec_failure(str(refused))
-            raise ContainerFailed(failure[1]) if failure else refused from None
+            if failure := parse_exec_failure(str(refused)):
+                _exit_code, reason = failure
+                raise ContainerFailed(reason) from None
+            raise refused from None
+
         await self._networks.pin_bridge_macs()
         try:
             await self._observer.refresh(container_id)
@@ -353,12 +356,14 @@ class PodmanRuntime:
         observation = await self._observer.refresh(container_id)
         if not observation.running:
             return
+
         if grace_s > 0:
             self._exit_reasons.record_stop_signal(container_id, observation.stop_signal)
             await self._observer.record_stop(observation)
             await self.send_signal(container_id, observation.stop_signal)
             if await self._observer.wait_for_exit(container_id, grace_s):
                 return
+
         self._exit_reasons.record_stop_signal(container_id, signal.SIGKILL)
         await self.send_signal(container_id, signal.SIGKILL)
         if not await self._observer.wait_for_exit(container_id, KILL_TIMEOUT_S):
@@ -366,7 +371,7 @@ class PodmanRuntime:
 
     async def remove(self, container_id: ContainerId) -> None:
         """Kill and remove a container, and its pod if that becomes empty."""
-        known = self._observer.ledger.last_observation(container_id)
+        observation = self._observer.ledger.last_observation(container_id)
         with suppress(NoSuchContainer):
             try:
                 await self.stop(container_id, grace_s=0)
@@ -374,11 +379,11 @@ class PodmanRuntime:
                 # The engine cannot inspect a half-removed container, but it can delete it.
                 if (last := self._observer.ledger.last_observation(container_id)) is not None and last.running:
                     raise
-            known = self._observer.ledger.last_observation(container_id) or known
+            observation = self._observer.ledger.last_observation(container_id) or observation
             await self._delete(container_id)
             await self._observer.refresh(container_id)
-        if known is not None and known.pod:
-            await self._pods.on_container_removed(known.pod)
+        if observation is not None and observation.pod:
+            await self._pods.on_container_removed(observation.pod)
 
     async def _delete(self, container_id: ContainerId) -> None:
         """Delete a container. One that lost its conmon or network may need a second call."""
@@ -526,31 +531,31 @@ class PodmanRuntime:
                 raise refused from None
 
     async def _kill_disconnected_members(self) -> None:
-        members = [seen for seen in self._observer.ledger.observations() if seen.running and seen.pod]
-        for seen in await self._pods.find_disconnected_members(members):
-            log.warning("podman.pod_network_lost", task=seen.task, pod=seen.pod)
-            self._exit_reasons.record_kill_reason(seen.id, POD_LOST)
-            await self.send_signal(seen.id, signal.SIGKILL)
+        members = [member for member in self._observer.ledger.observations() if member.running and member.pod]
+        for member in await self._pods.find_disconnected_members(members):
+            log.warning("podman.pod_network_lost", task=member.task, pod=member.pod)
+            self._exit_reasons.record_kill_reason(member.id, POD_LOST)
+            await self.send_signal(member.id, signal.SIGKILL)
 
     async def _container_from_summary(self, row: ContainerSummary) -> Container | None:
         """Convert a list entry to a `Container`, taking its address from the last observation."""
         container_id = ContainerId(row.id)
         task = TaskId(row.labels[TASK_LABEL])
-        seen = self._observer.ledger.last_observation(container_id)
-        if seen is None or not self._observer.ledger.matches_listing(
-            container_id, parse_container_state(row.state), row.started_at
-        ):
+        observation = self._observer.ledger.last_observation(container_id)
+        state = parse_container_state(row.state)
+        if observation is None or not self._observer.ledger.matches_listing(container_id, state, row.started_at):
             try:
-                seen = await self._observer.refresh(container_id)
+                observation = await self._observer.refresh(container_id)
             except NoSuchContainer:
                 return None
             except ContainerFailed as error:
                 log.warning("podman.container_state_unknown", container=container_id, reason=str(error))
-                state = parse_container_state(row.state)
                 if state is ContainerState.CREATED and row.started_at > 0:  # the host has rebooted
                     state = ContainerState.EXITED
-                seen = seen or ContainerObservation(container_id, task, state, started_at=float(row.started_at))
-        return self._describe(row, seen)
+                observation = observation or ContainerObservation(
+                    container_id, task, state, started_at=float(row.started_at)
+                )
+        return self._describe(row, observation)
 
     def _describe(self, row: ContainerSummary, seen: ContainerObservation) -> Container:
         container_id = ContainerId(row.id)
@@ -593,11 +598,10 @@ def _signal_process(seen: ContainerObservation, number: int) -> bool:
 
 
 def _create_failure(spec: ContainerSpec, message: str) -> str:
-    if spec.template.options.security.private_userns and any(
-        marker in message for marker in NO_SUBORDINATE_IDS_MESSAGES
-    ):
+    lacks_subordinate_ids = any(marker in message for marker in NO_SUBORDINATE_IDS_MESSAGES)
+    if spec.template.options.security.private_userns and lacks_subordinate_ids:
         return f"{message}: for userns_mode: auto, add {SUBORDINATE_IDS} to this node's /etc/subuid and /etc/subgid"
-    missed = host_paths.find_missing_mount(spec.template.mounts, message)
-    if missed is None:
+    missing_mount = host_paths.find_missing_mount(spec.template.mounts, message)
+    if missing_mount is None:
         return message
-    return host_paths.describe_missing_source(missed.source, missed.target)
+    return host_paths.describe_missing_source(missing_mount.source, missing_mount.target)

@@ -146,11 +146,11 @@ def _exit_belongs_to_run(run: ContainerRunState, before: ContainerObservation | 
         return False
     if run.status == "initialized":
         return False  # the engine has reset the code for the next run
+
+    is_new_exit = False
     if before is not None and (not before.running or before.started_at == run.started_at):
-        is_news = before.finished_at != run.finished_at
-    else:
-        is_news = False
-    return is_witnessed or is_news or run.finished_at > run.started_at - FILE_TICK_S
+        is_new_exit = before.finished_at != run.finished_at
+    return is_witnessed or is_new_exit or run.finished_at > run.started_at - FILE_TICK_S
 
 
 class ContainerStateCache:

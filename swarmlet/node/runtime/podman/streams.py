@@ -111,6 +111,7 @@ class EngineStreams:
                 read_bufsize=LINE_BYTES_MAX,
                 timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
             )
+
         content: dict[str, Any] = {"data" if isinstance(body, aiohttp.Payload) else "json": body}
         url = f"http://podman{API_PATH}{path}"
         try:

@@ -121,15 +121,17 @@ def enable_forwarding() -> None:
     """
     if _read_setting("all", "forwarding"):
         return
-    hosts = []
+
+    host_interfaces = []
     for interface in {path.name for path in IPV6_SETTINGS.iterdir()} - {"all"}:
         with suppress(FileNotFoundError):  # its container has exited
             if not _read_setting(interface, "forwarding"):
-                hosts.append(interface)
+                host_interfaces.append(interface)
                 if _read_setting(interface, "accept_ra") == 1:
                     _write_setting(interface, "accept_ra", 2)
+
     _write_setting("all", "forwarding", 1)
-    for interface in hosts:
+    for interface in host_interfaces:
         with suppress(FileNotFoundError):
             _write_setting(interface, "forwarding", 0)
 
@@ -142,12 +144,16 @@ def _configure(container: ContainerObservation, is_enabled: bool) -> None:
         with container_network_namespace(container):
             _write_setting("eth0", "disable_ipv6", 1)
         return
+
+    # The host's side of the bridge.
     enable_forwarding()
     _write_setting(bridge, "disable_ipv6", 0)
     subnet = task_ipv6(f"{container.address}/24")
     run_iproute_batch(
         "ip", [f"address replace {GATEWAY}/64 dev {bridge} nodad", f"route replace {subnet} dev {bridge}"]
     )
+
+    # The container's side.
     gateway_mac = _read_mac(bridge)
     with container_network_namespace(container):
         if not _read_setting("all", "disable_ipv6") and not _read_mac("eth0").startswith(ISOLATED_MAC_PREFIX):

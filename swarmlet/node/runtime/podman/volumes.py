@@ -173,17 +173,23 @@ class DirectorySetup:
     ) -> AsyncIterator[ContainerId]:
         """Create a container with the template's image and user that is never started, and remove it afterwards."""
         name = _new_name()
-        bare = TaskTemplate(
+        bare_template = TaskTemplate(
             image=template.image,
             user=template.user,
             working_dir="/",
             entrypoint=("/proc/self/exe",),  # the OCI runtime insists on a program that exists
             options=ContainerOptions(network=NetworkMode.NONE, annotations=template.options.annotations),
         )
-        spec = ContainerSpec(TaskId(""), ServiceId(""), name, apply_container_defaults(bare, limits))
+        spec = ContainerSpec(TaskId(""), ServiceId(""), name, apply_container_defaults(bare_template, limits))
         # Blank the identity labels, or the image's could make it pass for a task's container.
-        labels = {CLUSTER_LABEL: "", NODE_LABEL: "", SETUP_LABEL: self._owner, **declared_annotations_label(bare)}
+        labels = {
+            CLUSTER_LABEL: "",
+            NODE_LABEL: "",
+            SETUP_LABEL: self._owner,
+            **declared_annotations_label(bare_template),
+        }
         payload = container_payload(spec, "", NodeId(""), "") | {"labels": labels, "image_volume_mode": "ignore"}
+
         self._containers.add(name)
         try:
             container = await self._engine.create_container(payload | mounts)

@@ -133,8 +133,9 @@ class ProcessRuntime:
         self._adopt()
         refuse_unsupported(spec.template)
         resolve_uid_gid(spec.template.user)
-        if any(held.spec.name == spec.name for held in self._tracked.values()):
+        if any(container.spec.name == spec.name for container in self._tracked.values()):
             raise ContainerFailed(f"the container name {spec.name} is already in use")
+
         folder = ContainerStateDir(self._containers / secrets.token_hex(8))
         try:
             folder.create(spec, self._cluster, self._node_id)
@@ -166,19 +167,21 @@ class ProcessRuntime:
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
         """Send the stop signal to the process group, then SIGKILL after `grace_s`, and wait for the exit."""
-        held = self._find(container_id)
-        if held.starting is not None:
-            await asyncio.wait([held.starting])
-        if held.running and held.run is not None:
-            await asyncio.to_thread(held.folder.record_stop, held.run, self._instance)
-        if not held.running:
+        container = self._find(container_id)
+        if container.starting is not None:
+            await asyncio.wait([container.starting])
+        if container.running and container.run is not None:
+            await asyncio.to_thread(container.folder.record_stop, container.run, self._instance)
+        if not container.running:
             return
+
         if grace_s > 0:
-            _signal_group(held, held.spec.template.options.stop_signal or signal.SIGTERM)
-            if await _ended_within(held, grace_s):
+            _signal_group(container, container.spec.template.options.stop_signal or signal.SIGTERM)
+            if await _ended_within(container, grace_s):
                 return
-        _signal_group(held, signal.SIGKILL)
-        if not await _ended_within(held, KILL_TIMEOUT_S):
+
+        _signal_group(container, signal.SIGKILL)
+        if not await _ended_within(container, KILL_TIMEOUT_S):
             raise ContainerFailed(f"the process of {container_id} did not exit within {KILL_TIMEOUT_S:g} s of SIGKILL")
 
     async def send_signal(self, container_id: ContainerId, number: int) -> None:

@@ -38,10 +38,13 @@ def main(arguments: list[str]) -> None:
     if lease != NO_LEASE and not has_valid_lease(lease):
         report_startup_result(b"it has no lease")
         os._exit(LEASE_EXPIRED_EXIT_CODE)
+
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     # Blocked until there is a process group to forward it to.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+    # Start the task. The error pipe stays empty unless that fails.
     stdout_read, stdout_write = os.pipe()
     stderr_read, stderr_write = os.pipe()
     error_read, error_write = os.pipe()
@@ -56,10 +59,13 @@ def main(arguments: list[str]) -> None:
         os.waitpid(pid, 0)
         report_startup_result(failure)
         os._exit(FAILED_TO_START)
+
     signal.signal(signal.SIGTERM, lambda *_: signal_process_group(pid, signal.SIGTERM))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-    me = os.getpid()
-    record = f"{run} {me} {process_start_ticks(me)} {pid} {process_start_ticks(pid)} {time.time():.6f} {ports or '-'}\n"
+
+    # Record both processes, so that an agent can find them again.
+    own_pid = os.getpid()
+    record = f"{run} {own_pid} {process_start_ticks(own_pid)} {pid} {process_start_ticks(pid)} {time.time():.6f} {ports or '-'}\n"
     try:
         replace_file(folder + "/run", record.encode())
     except OSError as error:  # disk full: a process that cannot be found again must not run
@@ -68,6 +74,7 @@ def main(arguments: list[str]) -> None:
         report_startup_result(f"{folder}/run can't be written: {error.strerror}".encode())
         os._exit(FAILED_TO_START)
     report_startup_result(b"ok")
+
     exit_code = supervise_until_exit(
         pid, {stdout_read: b"o", stderr_read: b"e"}, RotatingLog(folder, int(log_bytes_max)), lease
     )
@@ -127,32 +134,35 @@ def exec_first_available(programs: list[str], command: list[str]) -> None:
 
 def supervise_until_exit(pid: int, streams: dict[int, bytes], log: "RotatingLog", lease: str) -> int:
     """Copy the task's output to its log until it exits or loses its lease, and return its exit code."""
-    look_ms = None if lease == NO_LEASE else LEASE_POLL_MS
-    unfinished = dict.fromkeys(streams, b"")
-    ended = os.pidfd_open(pid)
+    timeout_ms = None if lease == NO_LEASE else LEASE_POLL_MS
+    partial_lines = dict.fromkeys(streams, b"")
+    exit_fd = os.pidfd_open(pid)
     poll = select.poll()
-    for fd in (*streams, ended):
+    for fd in (*streams, exit_fd):
         poll.register(fd, select.POLLIN)
-    alive = True
-    while alive:
-        if look_ms is not None and not has_valid_lease(lease):
+
+    is_alive = True
+    while is_alive:
+        if timeout_ms is not None and not has_valid_lease(lease):
             break
-        for fd, _ in poll.poll(look_ms):
-            if fd == ended:
-                alive = False
-            elif not copy_output_to_log(fd, streams[fd], unfinished, log):
+        for fd, _ in poll.poll(timeout_ms):
+            if fd == exit_fd:
+                is_alive = False
+            elif not copy_output_to_log(fd, streams[fd], partial_lines, log):
                 poll.unregister(fd)
+
     # Kill the group before waitpid frees its id for reuse.
     signal_process_group(pid, signal.SIGKILL)
     _, status = os.waitpid(pid, 0)
     for fd, name in streams.items():
         # Drain without blocking: a grandchild that left the group may hold the pipe open.
         os.set_blocking(fd, False)
-        while copy_output_to_log(fd, name, unfinished, log):
+        while copy_output_to_log(fd, name, partial_lines, log):
             pass
-        if unfinished[fd]:
-            log.write(name, unfinished[fd])
-    if alive:
+        if partial_lines[fd]:
+            log.write(name, partial_lines[fd])
+
+    if is_alive:
         return LEASE_EXPIRED_EXIT_CODE
     return os.WEXITSTATUS(status) if os.WIFEXITED(status) else 128 + os.WTERMSIG(status)
 

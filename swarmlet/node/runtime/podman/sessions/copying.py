@@ -57,11 +57,12 @@ async def upload_to_container(
     if request.contents_only and await engine.is_directory(container, path):
         directory = path
         name = "."
+
     with closing(EngineConnection(engine)) as connection:
-        run = await _running_since(engine, container)
+        started_at = await _running_since(engine, container)
         await connection.begin_upload(container, directory)
         await connection.write(_chunk([_preamble()]))
-        if run is None or run != await _running_since(engine, container):
+        if started_at is None or started_at != await _running_since(engine, container):
             raise SessionFailed("the task has just exited, and nothing was copied: try again when it is running")
         await channel.accept()
         reader = TarStreamReader(request.size_bytes_max)
@@ -81,17 +82,17 @@ async def _send_checked(channel: Channel, reader: TarStreamReader, name: str, co
                 reader.finish()
                 await connection.write(_chunk([padding, END_MARKER]) + _chunk([]))
                 return
+
             parts: list[bytes | memoryview] = []
             for part in reader.feed(data):
                 if not isinstance(part, TarEntry):
                     parts.append(part)
-                elif part.type not in UPLOADED_TYPES or (
-                    name == "." and not part.path and part.type != tarfile.DIRTYPE
-                ):
-                    raise BadArchive(
-                        f"{quote_for_message('/'.join((reader.root, *part.path)))} has an unsupported file type"
-                    )
-                elif part.path or name != ".":  # an existing directory keeps its owner and mode
+                    continue
+                is_existing_directory = name == "." and not part.path
+                if part.type not in UPLOADED_TYPES or (is_existing_directory and part.type != tarfile.DIRTYPE):
+                    path = "/".join((reader.root, *part.path))
+                    raise BadArchive(f"{quote_for_message(path)} has an unsupported file type")
+                if not is_existing_directory:  # it keeps its owner and mode
                     parts += padding, part.header(name or reader.root)
                     padding = part.padding
             if parts:

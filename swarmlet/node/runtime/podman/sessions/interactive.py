@@ -140,26 +140,27 @@ class InteractiveSessions:
 
     async def debug(self, container: ContainerId, request: AuthorizedDebugRequest, channel: Channel) -> int:
         """Run a debug container in the target's namespaces and return its exit code. Its image must be present."""
-        mark = secrets.token_hex(8)
+        tag = secrets.token_hex(8)
         terminal = request.terminal
-        trace = SessionRecord(mark, f"swarmlet-debug-{mark}")
+        session = SessionRecord(tag, f"swarmlet-debug-{tag}")
         template = apply_container_defaults(request.template, (await EngineHost.detect(self._engine)).limits)
         target = await self._engine.inspect_container(container)
-        payload = _debug_payload(trace.container, template, target)
-        resize = partial(self._engine.resize_container, trace.container)
-        payload["env"][EXEC_TAG_VARIABLE] = mark
+        payload = _debug_payload(session.container, template, target)
+        resize = partial(self._engine.resize_container, session.container)
+        payload["env"][EXEC_TAG_VARIABLE] = tag
         payload["image"] = await short_names.resolve_image_name(self._engine, template.image)
+
         with closing(EngineConnection(self._engine)) as connection:
-            async with self._leftovers.track_session(trace):
-                await trace.run_shielded(self._engine.create_container(payload))
-                await check_created_container(self._engine, trace.container)
-                await trace.run_shielded(self._engine.init_container(trace.container))
-                await connection.attach(trace.container, terminal.stdin)
+            async with self._leftovers.track_session(session):
+                await session.run_shielded(self._engine.create_container(payload))
+                await check_created_container(self._engine, session.container)
+                await session.run_shielded(self._engine.init_container(session.container))
+                await connection.attach(session.container, terminal.stdin)
                 if terminal.tty:
                     await _try_resize(resize, terminal.rows, terminal.columns)
-                await trace.run_shielded(self._engine.start_container(trace.container))
+                await session.run_shielded(self._engine.start_container(session.container))
                 await self._relay_streams(connection, resize, terminal, channel)
-                return await self._wait(trace.container)
+                return await self._wait(session.container)
 
     async def _wait(self, container: str) -> int:
         try:

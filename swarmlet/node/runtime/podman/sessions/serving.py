@@ -53,8 +53,11 @@ class PodmanSessions:
             return 0
         if order.debug:
             await self._ensure_image(order.debug.template)
-        if (seen := self._observer.ledger.last_observation(container)) is None or not seen.running:
+
+        observation = self._observer.ledger.last_observation(container)
+        if observation is None or not observation.running:
             raise SessionFailed(f"task {order.task} is not running: see 'swarmlet diagnose {order.task}'")
+
         if order.execute:
             return await self._programs.execute(container, order.execute, channel)
         if order.attach:

@@ -27,31 +27,33 @@ async def run_temporary_container(
     engine: PodmanEngine, cleaner: SessionCleaner, directories: DirectorySetup, spec: ContainerSpec
 ) -> AsyncIterator[ContainerId]:
     """Start a container on new directories. Stop it gracefully if the block succeeds, and remove it in any case."""
-    mark = secrets.token_hex(8)
+    tag = secrets.token_hex(8)
     limits = (await EngineHost.detect(engine)).limits
-    trace = SessionRecord(mark, f"swarmlet-restore-{mark}")
+    session = SessionRecord(tag, f"swarmlet-restore-{tag}")
     image = await short_names.resolve_image_name(engine, spec.template.image)
     template = apply_container_defaults(spec.template.model_copy(update={"image": image}), limits)
-    spec = replace(spec, name=trace.container, template=template)
-    for mount in (mount for mount in template.mounts if mount.target in spec.volume_dirs):
-        await directories.populate(spec.volume_dirs[mount.target], mount, template, limits, is_new=True)
+    spec = replace(spec, name=session.container, template=template)
+
+    for mount in template.mounts:
+        if mount.target in spec.volume_dirs:
+            await directories.populate(spec.volume_dirs[mount.target], mount, template, limits, is_new=True)
+
     # Blank the identity labels, or the image's could make it pass for a task's container.
     labels = {CLUSTER_LABEL: "", NODE_LABEL: "", **declared_annotations_label(template)}
     payload = container_payload(spec, "", NodeId(""), "", file_mounts(spec)) | {"labels": labels}
-    async with cleaner.track_session(trace):
-        container = await trace.run_shielded(engine.create_container(payload))
+    async with cleaner.track_session(session):
+        container = await session.run_shielded(engine.create_container(payload))
         try:
             inspected = await check_created_container(engine, container)
-            await trace.run_shielded(engine.start_container(container))
+            await session.run_shielded(engine.start_container(container))
             yield container
             await engine.kill_container(container, inspected.stop_signal)
             try:
-                await asyncio.wait_for(
-                    engine.streams.wait(container), max(template.stop_grace_period_s, STOP_GRACE_MIN_S)
-                )
+                grace_s = max(template.stop_grace_period_s, STOP_GRACE_MIN_S)
+                await asyncio.wait_for(engine.streams.wait(container), grace_s)
             except TimeoutError:
                 await engine.kill_container(container, signal.SIGKILL)
                 await asyncio.wait_for(engine.streams.wait(container), STOP_GRACE_MIN_S)
         finally:
             with suppress(ContainerRuntimeError):  # the cleaner keeps trying
-                await trace.run_shielded(engine.remove_container(container))
+                await session.run_shielded(engine.remove_container(container))
