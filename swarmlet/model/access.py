@@ -83,8 +83,8 @@ class AccessGrant(FrozenModel):
         return not self.stacks or any(fnmatchcase(find_governing_stack(stack), pattern) for pattern in self.stacks)
 
     def __str__(self) -> str:
-        more = f" with {', '.join(self.permissions)}" if self.permissions else ""
-        return f"{self.role} of {', '.join(self.stacks) or 'the cluster'}{more}"
+        permissions_note = f" with {', '.join(self.permissions)}" if self.permissions else ""
+        return f"{self.role} of {', '.join(self.stacks) or 'the cluster'}{permissions_note}"
 
 
 class WithheldStack(Struct, frozen=True):

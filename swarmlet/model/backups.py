@@ -195,7 +195,9 @@ class Backup(FrozenModel):
     @property
     def doubt(self) -> str:
         """Why it may not restore the services; empty if nothing is known against it."""
-        return self.warning or (f"its test restore failed: {self.test.error}" if self.test and self.test.error else "")
+        if self.warning:
+            return self.warning
+        return f"its test restore failed: {self.test.error}" if self.test and self.test.error else ""
 
     @property
     def size_bytes(self) -> int:
@@ -335,7 +337,8 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
 
     def latest_for(self, volume: VolumeId | None) -> Backup | None:
         """Return the backup that `latest` means: the volume's newest, else the newest of a removed volume."""
-        return (self.newest_of(volume) if volume else None) or next(reversed(self.backups), None)
+        newest = self.newest_of(volume) if volume else None
+        return newest or next(reversed(self.backups), None)
 
     def heirs_after_restore(self, backup: Backup, volume: VolumeId) -> dict[VolumeId, VolumeId]:
         """Return `heirs` after a backup was restored into a volume, which thereby continues that backup's history."""

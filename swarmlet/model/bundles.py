@@ -92,7 +92,10 @@ class Entry(Struct, frozen=True, array_like=True):
 
     def resolve_owner(self, deployer: tuple[int, int]) -> tuple[int, int]:
         """Return the entry's user and group, given those of the deploying user."""
-        return deployer[0] if self.uid is None else self.uid, deployer[1] if self.gid is None else self.gid
+        deployer_uid, deployer_gid = deployer
+        uid = deployer_uid if self.uid is None else self.uid
+        gid = deployer_gid if self.gid is None else self.gid
+        return uid, gid
 
 
 class Listing(Struct, frozen=True):

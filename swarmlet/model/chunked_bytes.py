@@ -42,8 +42,12 @@ class ChunkedBytes:
         index = bisect_right(self._ends, start)
         while start < stop:
             piece = self._pieces[index]
-            begin = self._ends[index] - len(piece)
-            yield piece if start == begin and stop >= self._ends[index] else piece[start - begin : stop - begin]
+            piece_start = self._ends[index] - len(piece)
+            yield (
+                piece
+                if start == piece_start and stop >= self._ends[index]
+                else piece[start - piece_start : stop - piece_start]
+            )
             start = self._ends[index]
             index += 1
 

@@ -74,11 +74,11 @@ def build_encrypted_update(field: SensitiveField, value: FieldValue, ciphertext:
 
     Empty variables stay visibly empty, because they are a common cause of failures.
     """
-    placeholder = (
-        {name: item and ENCRYPTED_PLACEHOLDER for name, item in value.items()}
-        if isinstance(value, dict)
-        else (ENCRYPTED_PLACEHOLDER,)
-    )
+    placeholder: object
+    if isinstance(value, dict):
+        placeholder = {name: item and ENCRYPTED_PLACEHOLDER for name, item in value.items()}
+    else:
+        placeholder = (ENCRYPTED_PLACEHOLDER,)
     return {field.value: placeholder, field.ciphertext_field: ciphertext}
 
 

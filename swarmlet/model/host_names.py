@@ -29,10 +29,13 @@ def host_name_prefix(service: str) -> str:
 
 def to_dns_label(text: str, length_max: int = LABEL_CHARS_MAX) -> str:
     """Convert text to a DNS label that starts with a letter. Long names are truncated and get a hash suffix."""
-    plain = re.sub(r"[^a-z0-9-]+", "-", text.lower()).strip("-")
-    if not plain or not plain[0].isalpha():
-        plain = f"x-{plain}".rstrip("-")
-    return plain if len(plain) <= length_max else f"{plain[: length_max - 7].rstrip('-')}-{short_hash(text)}"
+    label = re.sub(r"[^a-z0-9-]+", "-", text.lower()).strip("-")
+    if not label or not label[0].isalpha():
+        label = f"x-{label}".rstrip("-")
+    if len(label) <= length_max:
+        return label
+    prefix = label[: length_max - 7].rstrip("-")
+    return f"{prefix}-{short_hash(text)}"
 
 
 def short_hash(text: str) -> str:

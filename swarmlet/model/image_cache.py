@@ -31,9 +31,13 @@ def image_name_hash(name: str) -> str:
     """Return a short hash that is the same for all spellings of an image name."""
     for prefix in _PREFIXES:
         name = name.removeprefix(prefix)
-    name, at, digest = name.replace(_DIGEST_TAG, "@sha256:").partition("@")
-    tagged = _with_tag(name)
-    return _key(f"{tagged.rpartition(':')[0]}@{digest}" if at else tagged)
+    name, at_sign, digest = name.replace(_DIGEST_TAG, "@sha256:").partition("@")
+    tagged_name = _with_tag(name)
+    if not at_sign:
+        return _key(tagged_name)
+    # With a digest, the tag does not matter.
+    repository = tagged_name.rpartition(":")[0]
+    return _key(f"{repository}@{digest}")
 
 
 def repository_hash(name: str) -> str:

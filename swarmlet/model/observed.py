@@ -278,7 +278,10 @@ class NodeFacts(FrozenModel):
 
         A worker may declare only its zone. With arbitrary labels it could attract any service's tasks and secrets.
         """
-        return {**({ZONE_LABEL: self.zone} if self.zone else {}), **({} if is_worker else self.labels)}
+        labels = {ZONE_LABEL: self.zone} if self.zone else {}
+        if not is_worker:
+            labels.update(self.labels)
+        return labels
 
 
 class DiskReading(FrozenModel):

@@ -77,10 +77,10 @@ def _check_replicas(services: Sequence[ServiceSpec]) -> _Problems:
 
 def _check_platforms(services: Sequence[ServiceSpec]) -> _Problems:
     for first, other in combinations(services, 2):
-        ours = first.placement.platform
-        theirs = other.placement.platform
-        if not are_platforms_compatible(ours, theirs):
-            conflict = f"'{first.name}' requires {ours} and '{other.name}' requires {theirs}"
+        first_platform = first.placement.platform
+        other_platform = other.placement.platform
+        if not are_platforms_compatible(first_platform, other_platform):
+            conflict = f"'{first.name}' requires {first_platform} and '{other.name}' requires {other_platform}"
             yield other, f"{conflict}: no node matches both, specify one platform"
 
 

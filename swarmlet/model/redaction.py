@@ -130,6 +130,7 @@ class Redactor:
         """
         self._placeholder = placeholder
         self._reads_settings = reads_settings
+
         labelled = secrets if isinstance(secrets, Mapping) else dict.fromkeys(secrets, "")
         values: dict[str, str] = {}
         self.is_complete = True
@@ -139,12 +140,14 @@ class Redactor:
                 self.is_complete = False
                 break
             values.setdefault(value, label)
+
         self._spellings = {value.replace("\n", ""): label for value, label in values.items()}
         for value, label in values.items():
             if "\n" in value and len(value) > WHOLE_FILE_CHARS_MAX:
                 continue
             for spelling in _list_spellings(value):
                 self._spellings.setdefault(spelling, label)
+
         self._shared_runs: set[str] = set()
         for text in quoted_in_part:
             for spelling in (text, *_list_base64_spellings(text)):
@@ -156,6 +159,7 @@ class Redactor:
         plain = strip_terminal_escapes(text)
         if plain == text:
             return redacted
+
         plain_lines = self._replace(plain, self._find(plain)).split("\n")
         lines = []
         for line, plain_line in zip(redacted.split("\n"), plain_lines, strict=True):
@@ -201,6 +205,7 @@ class Redactor:
             start = joined.find(needle)
             while start >= 0:
                 end = start + len(needle)
+                # Shift the positions by the line breaks that were removed before them.
                 yield _Span(start + bisect_right(line_ends, start), end + bisect_right(line_ends, end - 1), label)
                 start = joined.find(needle, end)
 
@@ -381,8 +386,8 @@ def _find_url_logins(text: str) -> Iterator[_Span]:
     for url in _URL_TAIL.finditer(text):
         if "@" not in url[1]:
             continue
-        before = text[max(url.start() - CONTEXT_CHARS_MAX, 0) : url.start()].lower()
-        for start, end in _locate_login(before, url[1]):
+        preceding_text = text[max(url.start() - CONTEXT_CHARS_MAX, 0) : url.start()].lower()
+        for start, end in _locate_login(preceding_text, url[1]):
             yield _Span(url.start(1) + start, url.start(1) + end)
 
 
@@ -422,8 +427,8 @@ def _find_go_dsn_passwords(text: str) -> Iterator[_Span]:
     """Yield the passwords in `user:password@tcp(host)/database`, the form of Go's MySQL driver."""
     previous_end = 0
     for address in _GO_DSN_ADDRESS.finditer(text):
-        before = text[max(previous_end, address.start() - CONTEXT_CHARS_MAX) : address.start()]
-        login = re.split(r'[\s"]|://', before)[-1]
+        preceding_text = text[max(previous_end, address.start() - CONTEXT_CHARS_MAX) : address.start()]
+        login = re.split(r'[\s"]|://', preceding_text)[-1]
         password = login.partition(":")[2]
         yield _Span(address.start() - len(password), address.start())
         previous_end = address.end()

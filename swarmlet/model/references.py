@@ -70,18 +70,20 @@ class _ReferenceBuilder:
         if key in self.puts or not self._compared.isdisjoint(referrers):
             return True
         if referrers:
-            chosen = min(referrers)
-            self._compared.add(chosen)
-            self.compares.append(RevisionPrecondition(chosen, self._state.revision_of(chosen)))
+            referrer = min(referrers)
+            self._compared.add(referrer)
+            self.compares.append(RevisionPrecondition(referrer, self._state.revision_of(referrer)))
         return bool(referrers)
 
 
 def _locate_parts(kind: ObjectKind, plain: Any) -> Iterator[tuple[str, Any, Any]]:
     """Yield (key prefix, parent dict, field name) for each shared part of a decoded object."""
     for part in kind.parts:
-        *outer, last = part.path
+        *parent_path, field_name = part.path
         parent = plain
-        for step in outer:
+        for step in parent_path:
             parent = parent.get(step, {})
-        names = list(parent) if last == EVERY_KEY else [last]
-        yield from ((part.prefix, parent, name) for name in names if parent.get(name) is not None)
+        names = list(parent) if field_name == EVERY_KEY else [field_name]
+        for name in names:
+            if parent.get(name) is not None:
+                yield part.prefix, parent, name

@@ -67,6 +67,6 @@ def find_dependency_cycle(depends_on: Mapping[str, Iterable[str]]) -> tuple[str,
     except CycleError as error:
         # graphlib names each node before the one that depends on it, and the first again at the end.
         cycle: list[str] = error.args[1][:0:-1]
-        at = cycle.index(next(name for name in depends_on if name in cycle))
-        return (*cycle[at:], *cycle[: at + 1])
+        start = cycle.index(next(name for name in depends_on if name in cycle))
+        return (*cycle[start:], *cycle[: start + 1])
     return ()

@@ -81,9 +81,9 @@ class PublishedPort(FrozenModel):
         other_address = other.host_address
         if address == other_address or not address or not other_address:
             return True
-        return (":" in address) == (":" in other_address) and not WILDCARD_ADDRESSES.isdisjoint(
-            (address, other_address)
-        )
+        is_same_family = (":" in address) == (":" in other_address)
+        has_wildcard = address in WILDCARD_ADDRESSES or other_address in WILDCARD_ADDRESSES
+        return is_same_family and has_wildcard
 
 
 class ExposedPort(FrozenModel):

@@ -171,7 +171,7 @@ class SharedImagePuller:
 
     def invalidate(self, image: str) -> None:
         """Forget that an image is present, after creating a container from it has failed."""
-        self._ensured_at = {key: had for key, had in self._ensured_at.items() if key[0] != image}
+        self._ensured_at = {key: entry for key, entry in self._ensured_at.items() if key[0] != image}
 
     async def close(self) -> None:
         """Cancel the pulls and lookups in progress."""

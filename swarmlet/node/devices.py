@@ -38,11 +38,11 @@ class NoDeviceFree(ContainerFailed):
     """The node has too few free devices of the requested kind."""
 
     def __init__(self, kind: str, requested: int, names: Iterable[str], taken: Iterable[str]) -> None:
-        has = sorted(names)
+        device_names = sorted(names)
         count = "all" if requested == ALL_DEVICES else str(requested)
         super().__init__(
-            f"needs {count} of the node's {kind} devices ({', '.join(has) or 'it has none'}); "
-            f"in use by other tasks: {', '.join(sorted(set(has) & set(taken))) or 'none'}"
+            f"needs {count} of the node's {kind} devices ({', '.join(device_names) or 'it has none'}); "
+            f"in use by other tasks: {', '.join(sorted(set(device_names) & set(taken))) or 'none'}"
         )
 
 
@@ -121,11 +121,11 @@ def resolve_device_names(offered: DeviceCatalog, own: Mapping[str, tuple[str, ..
 
 def devices_in_use(listing: ContainerSnapshot, statuses: Mapping[TaskId, TaskStatus], but: TaskId) -> set[str]:
     """Return the devices held by the containers of all tasks except `but`."""
-    taken: set[str] = set()
+    device_names: set[str] = set()
     for task, container in listing.containers.items():
         if task != but and not _has_released_devices(container, statuses.get(task)):
-            taken |= set(container.devices)
-    return taken
+            device_names |= set(container.devices)
+    return device_names
 
 
 def _has_released_devices(container: Container, status: TaskStatus | None) -> bool:

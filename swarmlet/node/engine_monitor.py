@@ -78,12 +78,12 @@ class EngineMonitor:
         """Restore the engine's firewall rules if they are missing, and record any failure."""
         with log_and_suppress_errors("network_rules_check_failed"):
             try:
-                was_cut = await self._runtime.repair_firewall_rules()
+                was_restored = await self._runtime.repair_firewall_rules()
             except (FirewallRulesLost, Ipv6SetupFailed) as cut:
                 self._network_problem = str(cut)
                 return
             self._network_problem = ""
-            if was_cut:
+            if was_restored:
                 self.networks_repaired += 1
                 hint = "another program removed the rules: change the firewall without flushing the ruleset"
                 log.warning("network_rules_restored", hint=hint)
@@ -107,7 +107,8 @@ class EngineMonitor:
 
     def _record_failure(self, reason: str) -> None:
         is_first_failure = self._down_since is None
-        self._down_since = self._wall() if self._down_since is None else self._down_since
+        if self._down_since is None:
+            self._down_since = self._wall()
         since = format_time(self._down_since, "second")
         self.engine_problem = (
             f"{self._runtime.name} {reason}, since {since}: running tasks continue, but tasks can't be started or "

@@ -105,26 +105,32 @@ class HostPortsLoop:
     async def run(self) -> None:
         """Poll listening ports and publish changes until cancelled."""
         published: HostPorts | None = None
-        before = set[int]()
-        bound_before = set[int]()
+        previous_unallocated = set[int]()
+        previous_bound = set[int]()
         while True:
             with log_and_suppress_errors("host_port_scan_failed"):
+                # The allocations can change during the scan, so those from before and after it are both left out.
                 allocated = self._allocated_ports()
                 listening = await asyncio.to_thread(listening_ports, self._address)
-                foreign = listening - allocated - self._allocated_ports() - set(self._agent)
+                unallocated = listening - allocated - self._allocated_ports() - set(self._agent)
+                lasting_unallocated = sorted(unallocated & previous_unallocated)
+
                 bound = await asyncio.to_thread(foreign_ports, self._proxy_uid)
                 # Most high ports are those of short-lived UDP clients.
-                lasting = sorted(port for port in bound if port < EPHEMERAL_PORT_MIN or port in bound_before)
-                others = tuple(sorted(foreign & before)[:PORTS_MAX])
-                ipv6 = tuple((await asyncio.to_thread(list_ipv6_addresses))[:ADDRESSES_MAX])
+                lasting_bound = sorted(port for port in bound if port < EPHEMERAL_PORT_MIN or port in previous_bound)
+
+                ipv6_addresses = await asyncio.to_thread(list_ipv6_addresses)
                 ports = HostPorts(
-                    agent=self._agent, others=others, foreign=tuple(lasting[:PORTS_MAX]), ipv6_addresses=ipv6
+                    agent=self._agent,
+                    others=tuple(lasting_unallocated[:PORTS_MAX]),
+                    foreign=tuple(lasting_bound[:PORTS_MAX]),
+                    ipv6_addresses=tuple(ipv6_addresses[:ADDRESSES_MAX]),
                 )
                 if ports != published:
                     self._publish(ports)
                     published = ports
-                before = foreign
-                bound_before = bound
+                previous_unallocated = unallocated
+                previous_bound = bound
             await asyncio.sleep(PORTS_INTERVAL_S)
 
 
@@ -154,10 +160,10 @@ def foreign_ports(proxy_uid: int) -> set[int]:
 
 def listening_ports(address: str) -> set[int]:
     """Return the ports below the ephemeral range that are taken on a local address, which may be a wildcard."""
-    own = ip_address(address)
-    return {
-        listener.port
-        for listener in listening_sockets()
-        if listener.port < EPHEMERAL_PORT_MIN
-        and (own.is_unspecified or listener.address.is_unspecified or listener.address == own)
-    }
+    local_ip = ip_address(address)
+    ports = set()
+    for listener in listening_sockets():
+        is_on_address = local_ip.is_unspecified or listener.address.is_unspecified or listener.address == local_ip
+        if listener.port < EPHEMERAL_PORT_MIN and is_on_address:
+            ports.add(listener.port)
+    return ports

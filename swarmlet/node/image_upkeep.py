@@ -80,7 +80,7 @@ class ImagePrepuller:
 
 def upcoming_images(state: ClusterState, node: NodeId) -> dict[str, tuple[str, TaskTemplate]]:
     """Return the stacks and templates whose images will replace those of a node's tasks, by the image name's hash."""
-    images = {}
+    images: dict[str, tuple[str, TaskTemplate]] = {}
     for task in state.tasks_on(node):
         if task.service not in state.services:
             continue

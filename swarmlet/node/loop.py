@@ -127,6 +127,7 @@ class NodeReconciler:
         self._publish_out = publish
         self._clock = clock
         self._wall = wall
+
         self._desired: dict[TaskId, Task] | None = None
         self._unreadable: Mapping[TaskId, str] = NOTHING_UNREADABLE
         self._restartable: Collection[TaskId] | None = None
@@ -136,11 +137,13 @@ class NodeReconciler:
         self._listed = False
         self._is_host_stopping = False
         self._listing_problem = ""
+
         self._runners: dict[TaskId, TaskRunner] = {}
         self._statuses: dict[TaskId, TaskStatus] = {}
         self._leases: dict[TaskId, float] = {}
         self.tasks_released = ChangeSignal()
         """Signalled after the first listing, and when `local_tasks` loses an entry."""
+
         inventory = SharedContainerLister(runtime, clock, settings.query_timeout_s)
         self.images = SharedImagePuller(runtime, clock)
         self._context = RunnerContext(

@@ -140,6 +140,7 @@ class EventLoopWatchdog:
             beat.watched_s += duration_s
 
     def _report_if_stalled(self, beat: LoopPing, delay_s: float, late_s: float, stack: str) -> None:
+        # Time in which the process got no CPU is the host's delay, not a stall of the event loop.
         starved_s = max(0.0, late_s - (time.process_time() - beat.cpu_s))
         duration_s = delay_s - starved_s - (run_queue_delay_s(self._native_id) - beat.queued_s)
         if duration_s <= THRESHOLD_S:

@@ -47,9 +47,9 @@ class NeedsUpgrade(SwarmletError):
 
 def downgrade_to_level(value: ModelT, level: int, added: Mapping[str, VersionedFeature] = VERSIONED_FEATURES) -> ModelT:
     """Downgrade a value so that members at `level` can read it. Raises `NeedsUpgrade` if that is impossible."""
-    newer = {name: row for name, row in added.items() if row.level > level}
-    lowered: ModelT = _downgrade(value, newer) if newer else value
-    return lowered
+    newer_features = {name: feature for name, feature in added.items() if feature.level > level}
+    downgraded: ModelT = _downgrade(value, newer_features) if newer_features else value
+    return downgraded
 
 
 def _downgrade(value: Any, newer: Mapping[str, VersionedFeature]) -> Any:
@@ -78,14 +78,14 @@ def _fields(value: FrozenModel, newer: Mapping[str, VersionedFeature]) -> list[t
     """Return (name, current value, downgraded value) for each field."""
     fields = []
     for name, declared in type(value).model_fields.items():
-        before = getattr(value, name)
-        row = newer.get(f"{type(value).__name__}.{name}")
+        current = getattr(value, name)
+        feature = newer.get(f"{type(value).__name__}.{name}")
         default = declared.get_default(call_default_factory=True)
-        if row is not None and (row.is_new(before) if row.is_new else before != default):
-            after = _fallback_value(row, default)
+        if feature is not None and (feature.is_new(current) if feature.is_new else current != default):
+            downgraded = _fallback_value(feature, default)
         else:
-            after = _downgrade(before, newer)
-        fields.append((name, before, after))
+            downgraded = _downgrade(current, newer)
+        fields.append((name, current, downgraded))
     return fields
 
 

@@ -104,13 +104,13 @@ class RolloutPolicy(FrozenModel):
 
     def effective_update_policy(self, is_rollback: bool) -> UpdatePolicy:
         """Return the effective policy for an update or rollback. A failed rollback pauses instead of rolling back."""
-        chosen = (self.rollback if is_rollback else None) or self.update
+        policy = (self.rollback if is_rollback else None) or self.update
         changes: dict[str, object] = {}
-        if is_rollback and chosen.failure_action is FailureAction.ROLLBACK:
+        if is_rollback and policy.failure_action is FailureAction.ROLLBACK:
             changes["failure_action"] = FailureAction.PAUSE
         if self.blue_green:
             changes["order"] = UpdateOrder.START_FIRST
-        return chosen.model_copy(update=changes)
+        return policy.model_copy(update=changes)
 
     def with_stop_first_order(self) -> "RolloutPolicy":
         """Return a copy that uses stop-first order for both updates and rollbacks."""

@@ -94,8 +94,11 @@ def parse_schedule(expression: str, zone: str) -> Schedule:
         ) from error
     if not ever_fires:
         raise BadSchedule(f"'{expression}' never fires, use a day that exists, like '0 0 28 2 *'")
+
     seconds = sorted(parsed.seconds)
-    gaps = [after - before for before, after in zip(seconds, [*seconds[1:], seconds[0] + 60], strict=True)]
+    # The last gap reaches into the next minute.
+    following_seconds = [*seconds[1:], seconds[0] + 60]
+    gaps = [later - earlier for earlier, later in zip(seconds, following_seconds, strict=True)]
     if min(gaps) < INTERVAL_MIN_S:
         raise BadSchedule(
             f"'{expression}' fires more often than every {INTERVAL_MIN_S} s, use at most '*/{INTERVAL_MIN_S} * * * * *'"

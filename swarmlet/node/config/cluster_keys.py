@@ -79,12 +79,12 @@ def parse_value(key: str, text: str) -> Any:
 
 def extract_values(config: Config) -> dict[str, str]:
     """Return the cluster settings that a configuration gives explicitly, in TOML syntax."""
-    given = {}
+    values = {}
     for key in CLUSTER_KEYS:
         section, _, name = key.rpartition(".")
         if name in attrgetter(section)(config).model_fields_set:
-            given[key] = format_toml_value(attrgetter(key)(config))
-    return given
+            values[key] = format_toml_value(attrgetter(key)(config))
+    return values
 
 
 def replace_values(config: Config, values: Mapping[str, Any]) -> Config:
@@ -101,7 +101,12 @@ def parse_cluster_overrides(overrides: Sequence[str]) -> dict[str, str]:
 
 def select_host_overrides(overrides: Sequence[str]) -> list[str]:
     """Return the `KEY=VALUE` texts that belong in a host's file."""
-    return [text for text in overrides if not is_cluster_key(".".join(key_parts(text.partition("=")[0])))]
+    host_overrides = []
+    for text in overrides:
+        key = ".".join(key_parts(text.partition("=")[0]))
+        if not is_cluster_key(key):
+            host_overrides.append(text)
+    return host_overrides
 
 
 def format_set_command(values: Mapping[str, str]) -> str:

@@ -132,5 +132,5 @@ def _combine(file: Config, applied: AppliedSettings | None) -> tuple[Config, lis
 
 
 def _find_overridden(file: Config, effective: Config) -> Mapping[str, str]:
-    given = cluster_keys.extract_values(file)
-    return {key: text for key, text in given.items() if text != format_toml_value(attrgetter(key)(effective))}
+    file_values = cluster_keys.extract_values(file)
+    return {key: text for key, text in file_values.items() if text != format_toml_value(attrgetter(key)(effective))}

@@ -240,12 +240,14 @@ def field_descriptions(model: type[BaseModel]) -> dict[str, str]:
 
     Pydantic could do this, but would parse the source on every start.
     """
-    (declared,) = ast.parse(inspect.getsource(model)).body
-    assert isinstance(declared, ast.ClassDef)
+    (class_node,) = ast.parse(inspect.getsource(model)).body
+    assert isinstance(class_node, ast.ClassDef)
     (base,) = model.__bases__
     descriptions = field_descriptions(base) if issubclass(base, CheckedModel) else {}
-    for field, below in pairwise(declared.body):
-        match field, below:
+
+    # A field's docstring is the string that follows its declaration.
+    for field, next_statement in pairwise(class_node.body):
+        match field, next_statement:
             case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
                 descriptions[name] = " ".join(text.split())
     return descriptions

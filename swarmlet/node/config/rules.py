@@ -92,9 +92,9 @@ def _check_ingress_ports(config: ConfigValues) -> Iterator[RuleViolation]:
     https = config.ingress.https_port
     if http and http == https:
         yield "ingress.https_port", "is the same as http_port: use another port"
-    own = {*range(config.address.port, config.address.port + PEER_PORTS), config.api.listen.port}
+    own_ports = {*range(config.address.port, config.address.port + PEER_PORTS), config.api.listen.port}
     for key, port in (("ingress.http_port", http), ("ingress.https_port", https)):
-        if port in own:
+        if port in own_ports:
             yield (
                 key,
                 "conflicts with this node's own ports (address and the ports above it, api.listen): use another port",

@@ -27,8 +27,8 @@ class Config(ConfigValues):
         """Parse and validate a configuration file's text. Raises `ConfigError`."""
         config = parse_config_file(cls, source)
         config._source = source
-        if broken := next(find_rule_violations(config), None):
-            raise config.error(*broken)
+        if violation := next(find_rule_violations(config), None):
+            raise config.error(*violation)
         return config
 
     def with_overrides(self, settings: Sequence[str]) -> Self:
@@ -45,5 +45,5 @@ class Config(ConfigValues):
         value: Any = self
         for part in key.split("."):
             value = getattr(value, part)
-        shown = "" if value is None else format_toml_value(value)
-        return self._source.error(key, shown, message, fix)
+        value_text = "" if value is None else format_toml_value(value)
+        return self._source.error(key, value_text, message, fix)

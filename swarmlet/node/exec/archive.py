@@ -70,8 +70,10 @@ class TarEntry(NamedTuple):
         rejected because, after a loop, Python 3.11's `realpath` treats the remainder as an absolute path.
         """
         parts = [part for part in self.link.split("/") if part not in ("", ".")]
-        ups = parts.count("..")
-        return bool(self.link) and "//" not in f"/{self.link}" and ".." not in parts[ups:] and ups < len(self.path)
+        up_count = parts.count("..")
+        is_relative = bool(self.link) and "//" not in f"/{self.link}"
+        goes_up_only_at_start = ".." not in parts[up_count:]
+        return is_relative and goes_up_only_at_start and up_count < len(self.path)
 
 
 class TarStreamReader:

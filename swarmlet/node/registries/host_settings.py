@@ -131,9 +131,9 @@ def load_candidates(image: ImageReference) -> list[ImageReference]:
 
 def load_registries_conf(environment: Mapping[str, str] = os.environ) -> list[dict[str, Any]]:
     """Load registries.conf and its drop-ins; later entries win. Raises `SETTINGS_ERRORS`."""
-    chosen = environment.get("CONTAINERS_REGISTRIES_CONF", "")
-    main = list_readable(chosen, *(directory / "registries.conf" for directory in _list_folders()))
-    return [_parse_toml(file.read_text()) for file in (*main[:1], *_list_drop_ins("registries.conf"))]
+    configured_path = environment.get("CONTAINERS_REGISTRIES_CONF", "")
+    main_files = list_readable(configured_path, *(directory / "registries.conf" for directory in _list_folders()))
+    return [_parse_toml(file.read_text()) for file in (*main_files[:1], *_list_drop_ins("registries.conf"))]
 
 
 def list_readable(*paths: Path | str) -> list[Path]:

@@ -71,10 +71,10 @@ def read_cgroup_int(file: Path) -> int | None:
 
 def find_memory_cgroup(folders: Mapping[str, Path]) -> MemoryCgroup | None:
     """Return the memory cgroup among a container's cgroup directories, if there is one."""
-    return next(
-        (MemoryCgroup(folders[controller], names) for controller, names in _MEMORY.items() if controller in folders),
-        None,
-    )
+    for controller, names in _MEMORY.items():
+        if controller in folders:
+            return MemoryCgroup(folders[controller], names)
+    return None
 
 
 class CgroupReader:

@@ -33,6 +33,7 @@ class EventFanout:
         """Queue an event for every subscriber."""
         for reader in self._readers:
             if reader.full():
+                # The subscriber has fallen behind. One request to list the containers replaces its backlog.
                 while not reader.empty():
                     reader.get_nowait()
                 reader.put_nowait(RESYNC)

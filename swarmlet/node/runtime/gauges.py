@@ -115,14 +115,16 @@ def listening_ports(pid: int) -> tuple[str, ...]:
 
 
 def _open_files(pids: Iterable[int], proc: Path) -> dict[str, int]:
-    counted = []
+    usages = []
     for pid in islice(pids, PROCESSES_MAX):
         if limit := _FILES_LIMIT.search(_read_text_or_empty(proc / f"{pid}/limits")):
             with suppress(OSError):
-                counted.append((len(os.listdir(proc / f"{pid}/fd")), int(limit[1])))  # noqa: PTH208 - there may be many
-    if not counted:
+                usages.append((len(os.listdir(proc / f"{pid}/fd")), int(limit[1])))  # noqa: PTH208 - there may be many
+    if not usages:
         return {}
-    used, allowed = max(counted, key=lambda usage: usage[0] / max(usage[1], 1))
+
+    # Report the process that is closest to its own limit.
+    used, allowed = max(usages, key=lambda usage: usage[0] / max(usage[1], 1))
     return {"open_files": used, "open_files_limit": allowed}
 
 

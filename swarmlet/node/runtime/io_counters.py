@@ -33,8 +33,12 @@ def read_container_io(folders: Mapping[str, Path], pid: int, proc: Path) -> Cont
 
 def read_interfaces(process: Path) -> dict[str, ByteTotals]:
     """Return the traffic of each interface in the network namespace of a process, given by its directory in /proc."""
-    rows = (line.replace(":", " ").split() for line in (process / "net/dev").read_text().splitlines()[2:])
-    return {row[0]: ByteTotals(int(row[1]), int(row[9])) for row in rows}
+    totals = {}
+    # After two header lines, each row has a name, eight receive counters and eight transmit counters.
+    for line in (process / "net/dev").read_text().splitlines()[2:]:
+        fields = line.replace(":", " ").split()
+        totals[fields[0]] = ByteTotals(int(fields[1]), int(fields[9]))
+    return totals
 
 
 def is_physical_disk(device: str) -> bool:

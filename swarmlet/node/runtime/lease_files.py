@@ -36,10 +36,10 @@ def replace_file(path: Path, content: bytes, mode: int) -> None:
     """Replace a file atomically if its content differs. There is no fsync: it is rewritten after a power cut."""
     if _read_without_waiting(path) == content:
         return
-    new = path.with_name(f"{path.name}.new")
-    new.write_bytes(content)
-    new.chmod(mode)
-    new.replace(path)
+    temporary_path = path.with_name(f"{path.name}.new")
+    temporary_path.write_bytes(content)
+    temporary_path.chmod(mode)
+    temporary_path.replace(path)
 
 
 class TaskDirectories:

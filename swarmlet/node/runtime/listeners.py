@@ -95,8 +95,13 @@ def free_ports(targets: Iterable[int]) -> dict[int, int]:
 
     Another process may take a port first, in which case the task fails and is restarted.
     """
-    with ExitStack() as held:
-        return {target: held.enter_context(socket.create_server((LOOPBACK, 0))).getsockname()[1] for target in targets}
+    ports = {}
+    # All sockets stay open until the end, so that the kernel cannot hand out a port twice.
+    with ExitStack() as open_sockets:
+        for target in targets:
+            server = open_sockets.enter_context(socket.create_server((LOOPBACK, 0)))
+            ports[target] = server.getsockname()[1]
+    return ports
 
 
 def _open_files(pid: int) -> Iterator[str]:

@@ -142,17 +142,21 @@ def _seek_tail(files: list[BinaryIO], lines: int) -> bool:
 
 def _records_in_reverse(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
     """Yield each complete record with its end offset, last record first."""
-    at = size = os.fstat(file.fileno()).st_size
-    end = size + 1
-    rest = b""
-    while at:
-        before, at = at, max(0, at - READ_BYTES)
-        records = (os.pread(file.fileno(), before - at, at) + rest).split(b"\n")
-        rest = records.pop(0) if at else b""
+    size = os.fstat(file.fileno()).st_size
+    block_start = size
+    record_end = size + 1
+    partial_record = b""
+    while block_start:
+        block_end = block_start
+        block_start = max(0, block_end - READ_BYTES)
+        block = os.pread(file.fileno(), block_end - block_start, block_start)
+        records = (block + partial_record).split(b"\n")
+        # A block's first record may begin in the block before it.
+        partial_record = records.pop(0) if block_start else b""
         for record in reversed(records):
-            if end <= size:
-                yield end, record
-            end -= len(record) + 1
+            if record_end <= size:  # the text after the last line break is incomplete
+                yield record_end, record
+            record_end -= len(record) + 1
 
 
 def _read_until_rotated(path: Path, file: BinaryIO, end: float, parser: _LineParser) -> Iterator[list[LogLine]]:

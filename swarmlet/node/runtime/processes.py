@@ -48,17 +48,17 @@ def iter_processes(sessions: Container[int] | None = None) -> Iterator[ProcessSt
             try:
                 if sessions is not None and os.getsid(int(name)) not in sessions:
                     continue
-                named, _, rest = Path("/proc", name, "stat").read_text(errors="replace").rpartition(")")
+                pid_and_name, _, rest = Path("/proc", name, "stat").read_text(errors="replace").rpartition(")")
             except OSError:
                 continue  # it exited during the scan
             state, parent, _, session, *others = rest.split()
             yield ProcessStat(
                 pid=int(name),
-                name=named.partition("(")[2],
+                name=pid_and_name.partition("(")[2],
                 parent=int(parent),
                 session=int(session),
-                cpu_ticks=sum(map(int, others[7:11])),
-                memory_pages=int(others[17]),
+                cpu_ticks=sum(map(int, others[7:11])),  # utime, stime, cutime and cstime
+                memory_pages=int(others[17]),  # rss
                 is_zombie=state == "Z",
             )
 

@@ -50,12 +50,12 @@ def secrets_tmpfs_dir(node: NodeId, for_processes: bool) -> Path:
 
 def is_on_tmpfs(path: Path) -> bool:
     """Return whether a path is on a tmpfs or ramfs."""
-    kinds = dict(line.split(" ")[1:3] for line in MOUNTS.read_text(errors="replace").splitlines())
-    real = path.resolve()
-    return next((kinds[str(directory)] for directory in (real, *real.parents) if str(directory) in kinds), "") in (
-        "tmpfs",
-        "ramfs",
-    )
+    type_by_mount_point = dict(line.split(" ")[1:3] for line in MOUNTS.read_text(errors="replace").splitlines())
+    real_path = path.resolve()
+    for directory in (real_path, *real_path.parents):
+        if str(directory) in type_by_mount_point:
+            return type_by_mount_point[str(directory)] in ("tmpfs", "ramfs")
+    return False
 
 
 def secret_file_path(folder: Path, file: FileMount) -> Path:
@@ -137,7 +137,8 @@ class SecretFiles(TaskDirectories):
             raise ContainerFailed(
                 f"only an agent running as root can set the owner of {file.target}: remove uid and gid"
             )
-        return (file.uid, file.gid) if os.geteuid() == 0 else None, file.mode & 0o777
+        owner = (file.uid, file.gid) if os.geteuid() == 0 else None
+        return owner, file.mode & 0o777
 
     def _ensure_directory(self, folder: Path) -> None:
         if not self._is_own():

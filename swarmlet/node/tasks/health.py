@@ -99,6 +99,7 @@ class HealthTracker:
         self._failures = 0
         self._ever_passed = False
         self._began_at = self._count_from = self._early_until = now
+
         if check is not None:
             self._begin(check, now)
             if isinstance(check.probe, CommandProbe) and not adopted:

@@ -77,6 +77,7 @@ class TaskStateMachine:
         state = self.known
         self.wake_at = None
         self._lease_expiring = self._has_no_lease(now)
+
         # Only a pull can be abandoned, because its outcome does not affect the container.
         if isinstance(state.busy, events.EnsureImage) and not state.wants_to_run:
             self._effects.append(events.CancelOperation())
@@ -84,6 +85,7 @@ class TaskStateMachine:
         if state.busy is None and not self._waits_until(state.retries.due_at, now):
             state.retries.due_at = None
             self._choose_operation(now)
+
         self._advance_probes(now)
         self._advance_observation(now)
 

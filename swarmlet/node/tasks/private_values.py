@@ -95,7 +95,7 @@ def redact_event(event: events.Event, redact: Callable[[str], str]) -> events.Ev
             return replace(event, message=redact(event.message))
         case ContainerEvent() if event.exit_reason:
             return replace(event, exit_reason=redact(event.exit_reason))
-        case events.ContainerListed(Container() as found) | events.ContainerInspected(Container() as found):
-            reason = found.exit_reason
-            return replace(event, container=replace(found, exit_reason=redact(reason))) if reason else event
+        case events.ContainerListed(Container() as container) | events.ContainerInspected(Container() as container):
+            if container.exit_reason:
+                return replace(event, container=replace(container, exit_reason=redact(container.exit_reason)))
     return event

@@ -83,8 +83,8 @@ async def _probe_command(
     output.append(result.output[:QUOTED_CHARS_MAX])
     if result.exit_code == 0:
         return ProbeVerdict.PASSED, "", 0
-    exited = f"{program_name(probe.argv[0])} exited with status {result.exit_code}"
-    return ProbeVerdict.FAILED, EXIT_CODE_DESCRIPTIONS.get(result.exit_code, exited), result.exit_code
+    exit_message = f"{program_name(probe.argv[0])} exited with status {result.exit_code}"
+    return ProbeVerdict.FAILED, EXIT_CODE_DESCRIPTIONS.get(result.exit_code, exit_message), result.exit_code
 
 
 async def _probe_endpoint(
@@ -95,9 +95,8 @@ async def _probe_endpoint(
     try:
         async with asyncio.timeout(request.timeout_s):
             if isinstance(probe, HttpProbe):
-                return await _get(
-                    request.endpoint, probe.path, LOCAL_HEADER if request.sends_proxy_header else b"", output
-                )
+                greeting = LOCAL_HEADER if request.sends_proxy_header else b""
+                return await _get(request.endpoint, probe.path, greeting, output)
             return await _connect(request.endpoint)
     except TimeoutError:
         return ProbeVerdict.FAILED, f"no response on port {probe.port} within {request.timeout_s:g} s"
@@ -147,9 +146,11 @@ async def _get(endpoint: Endpoint, path: str, greeting: bytes, output: list[str]
 
 async def _body(reader: asyncio.StreamReader) -> str:
     """Read the start of the body, if it arrives promptly. Headers are skipped because they may hold cookies."""
-    rest = b"\r\n"
+    # The status line has been read. With its line break put back, an empty header section is found like any other.
+    response = b"\r\n"
     with suppress(OSError):
         async with asyncio.timeout(BODY_TIMEOUT_S):
-            while len(rest) < 2 * QUOTED_CHARS_MAX and (more := await reader.read(QUOTED_CHARS_MAX)):
-                rest += more
-    return rest.replace(b"\r", b"").partition(b"\n\n")[2][:QUOTED_CHARS_MAX].decode(errors="replace")
+            while len(response) < 2 * QUOTED_CHARS_MAX and (chunk := await reader.read(QUOTED_CHARS_MAX)):
+                response += chunk
+    _headers, _, body = response.replace(b"\r", b"").partition(b"\n\n")
+    return body[:QUOTED_CHARS_MAX].decode(errors="replace")

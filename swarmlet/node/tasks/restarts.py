@@ -88,6 +88,7 @@ class RestartTracker:
         self._failed_in_a_row = self._failed_in_a_row + 1 if failed else 0
         self.failure = why if failed else ""
         self._unrunnable_in_a_row = self._unrunnable_in_a_row + 1 if unrunnable or refused else 0
+
         if policy.condition is RestartCondition.NEVER:
             self._give_up(f"{why}; its restart policy is 'no'")
         elif policy.condition is RestartCondition.ON_FAILURE and not failed:

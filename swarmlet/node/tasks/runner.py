@@ -195,8 +195,9 @@ class TaskRunner:
         while not self._machine.finished:
             self._stepped.clear()
             wake_at = self._machine.wake_at if self._resumes_at is None else self._resumes_at
+            timeout_s = None if wake_at is None else max(0.0, wake_at - self._context.clock())
             try:
-                async with asyncio.timeout(None if wake_at is None else max(0.0, wake_at - self._context.clock())):
+                async with asyncio.timeout(timeout_s):
                     await self._stepped.wait()
             except TimeoutError:
                 if self._resumes_at is None:
@@ -244,6 +245,8 @@ class TaskRunner:
             self._published = None
             with log_and_suppress_errors("task_status_not_withdrawn"):
                 self._context.publish(self._machine.task_id, None)
+
+        # The new machine knows nothing, so repeat the events that it would not receive again.
         self._machine = TaskStateMachine(self._machine.task_id, self._context.settings)
         self._feed_assigned()
         self.handle_event(self._blocked)
@@ -258,8 +261,8 @@ class TaskRunner:
                 self._published = effect.status
                 self._context.publish(task_id, effect.status)
             case events.RunProbe():
-                if (former := self._probes.get(effect.readiness)) is not None:
-                    former.cancel()
+                if (previous_probe := self._probes.get(effect.readiness)) is not None:
+                    previous_probe.cancel()
                 self._probes[effect.readiness] = group.create_task(self._run_probe(effect))
             case events.CancelOperation():
                 assert self._operation is not None

@@ -303,6 +303,7 @@ class LocalTaskState:
             self.start_uncertain = False
             self.retries.record_resource_shortage(now)
         elif issubclass(event.kind, ContainerFailed) and is_create_or_start:
+            assert isinstance(operation, events.CreateContainer | events.StartContainer)
             self._start_refused(operation, event.message, now)
         elif issubclass(event.kind, NoSuchContainer) and isinstance(operation, events.StartContainer):
             self.retries.reason = ""

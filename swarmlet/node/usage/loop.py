@@ -51,12 +51,12 @@ class UsageLoop:
         """Sample periodically until cancelled."""
         sampled_at = self._clock()
         while True:
-            began = self._clock()
+            started_at = self._clock()
             watched = self._watched()
-            if watched or began >= sampled_at + SLOW_INTERVAL_S:
-                sampled_at = began
+            if watched or started_at >= sampled_at + SLOW_INTERVAL_S:
+                sampled_at = started_at
                 await self.sample_and_publish(watched)
-            await asyncio.sleep(max(0.0, began + FAST_INTERVAL_S - self._clock()))
+            await asyncio.sleep(max(0.0, started_at + FAST_INTERVAL_S - self._clock()))
 
     async def sample_and_publish(self, watched: AutoscaledTasks) -> None:
         """Take one sample and publish it if it changed significantly."""

@@ -54,9 +54,9 @@ class CounterRate:
         """Return the rate per second, or None until there are two samples with different timestamps."""
         if not self._samples:
             return None
-        (first, before) = self._samples[0]
-        (last, after) = self._samples[-1]
-        return (after - before) / (last - first) if last > first else None
+        first_at, first_total = self._samples[0]
+        last_at, last_total = self._samples[-1]
+        return (last_total - first_total) / (last_at - first_at) if last_at > first_at else None
 
 
 class UsageMeter:
@@ -84,12 +84,12 @@ class UsageMeter:
 
     def current_usage(self) -> dict[TaskId, tuple[int, int]]:
         """Return (millicores, KiB) for each task that has enough samples."""
-        rates = ((task, rate.per_s()) for task, rate in sorted(self._rates.items()))
-        return {
-            task: (round(rate * 1000), self._used[task].memory_bytes // 1024)
-            for task, rate in rates
-            if rate is not None
-        }
+        usage = {}
+        for task, rate in sorted(self._rates.items()):
+            cores = rate.per_s()
+            if cores is not None:
+                usage[task] = (round(cores * 1000), self._used[task].memory_bytes // 1024)
+        return usage
 
 
 class MetricMeter:

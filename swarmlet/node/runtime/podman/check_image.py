@@ -18,10 +18,12 @@ def pack_busybox() -> bytes:
         raise ImageUnavailable(CHECK_IMAGE, "it is made from the node's busybox: apt-get install busybox-static")
     content = io.BytesIO()
     try:
-        linked = subprocess.run(["ldd", busybox], capture_output=True, text=True, timeout=LDD_TIMEOUT_S, check=False)
+        ldd_result = subprocess.run(
+            ["ldd", busybox], capture_output=True, text=True, timeout=LDD_TIMEOUT_S, check=False
+        )
         with tarfile.open(fileobj=content, mode="w", dereference=True) as archive:
             archive.add(busybox, "busybox")
-            for library in re.findall(r"(/\S+) \(0x", linked.stdout):
+            for library in re.findall(r"(/\S+) \(0x", ldd_result.stdout):
                 archive.add(library)
     except (OSError, subprocess.SubprocessError) as error:
         raise ImageUnavailable(CHECK_IMAGE, f"{busybox} cannot be copied: {error}") from error

@@ -67,9 +67,9 @@ class _Worker:
             if error.response is not None:
                 raise error_from_response(error.response.status_code, error.response.content, container) from None
             cause = socket_error_of(error)
-            raise (
-                TimeoutError if isinstance(cause, TimeoutError) else unreachable_error(self._socket_path, cause)
-            ) from None
+            if isinstance(cause, TimeoutError):
+                raise TimeoutError from None
+            raise unreachable_error(self._socket_path, cause) from None
         except ContainerRuntimeError:
             raise
         except Exception as error:  # podman-py raises a bare `Exception` for JSON of an unexpected form
@@ -154,10 +154,13 @@ class PodmanClientPool:
     ) -> T:
         try:
             async with AsyncExitStack() as turn, AsyncExitStack() as slot:
+                # Requests about one container take turns.
                 if container:
                     async with asyncio.timeout(timeout_s):
                         await turn.enter_async_context(self._turns.setdefault(container, asyncio.Lock()))
-                if container not in self._silent_since or not self._count_as_slow(slot):
+                # A request about a container on which Podman hangs must not occupy a slot of its lane.
+                runs_without_slot = container in self._silent_since and self._count_as_slow(slot)
+                if not runs_without_slot:
                     await slot.enter_async_context(self._slots[lane])
                 if self.is_closed:
                     raise RuntimeUnavailable(RUNTIME_NAME, "this agent is stopping")

@@ -155,11 +155,11 @@ def dns_settings(spec: ContainerSpec) -> dict[str, Any]:
 
 def bridge_settings(network: str, spec: ContainerSpec | None = None) -> dict[str, Any]:
     """Return the settings that attach a container or pod to a bridge network, with a MAC derived from `spec`."""
-    link: dict[str, str] = {}
+    network_settings: dict[str, str] = {}
     if spec is not None and spec.network.mac_prefix:
-        own = blake2b((spec.pod or spec.task).encode(), digest_size=4).digest()
-        link = {"static_mac": f"{spec.network.mac_prefix}:{own.hex(':')}"}
-    return {"netns": {"nsmode": "bridge"}, "Networks": {network: link}}
+        mac_suffix = blake2b((spec.pod or spec.task).encode(), digest_size=4).digest()
+        network_settings = {"static_mac": f"{spec.network.mac_prefix}:{mac_suffix.hex(':')}"}
+    return {"netns": {"nsmode": "bridge"}, "Networks": {network: network_settings}}
 
 
 def _non_bridge_settings(template: TaskTemplate) -> dict[str, Any]:
@@ -177,8 +177,8 @@ def _device(device: Device) -> dict[str, Any]:
 
 def add_to_pod(payload: Mapping[str, Any], pod: str) -> dict[str, Any]:
     """Adapt a container payload to join a pod, dropping its own network settings."""
-    own = {"netns", "Networks"}
-    return {**{key: value for key, value in payload.items() if key not in own}, "pod": pod}
+    network_keys = {"netns", "Networks"}
+    return {**{key: value for key, value in payload.items() if key not in network_keys}, "pod": pod}
 
 
 def endpoints_from_labels(address: str, labels: Mapping[str, str]) -> tuple[Endpoint, ...]:
@@ -267,7 +267,9 @@ def _managed_volume(mount: Mount, spec: ContainerSpec) -> dict[str, Any]:
 def _volume(mount: Mount) -> dict[str, Any]:
     """Return the spec of an engine volume. An anonymous one is removed with its container."""
     name = {"Name": mount.source} if mount.source else {}
-    options = ["ro" if mount.read_only else "rw", *(["nocopy"] if mount.no_copy else [])]
+    options = ["ro" if mount.read_only else "rw"]
+    if mount.no_copy:
+        options.append("nocopy")
     return {**name, "Dest": mount.target, "Options": options}
 
 

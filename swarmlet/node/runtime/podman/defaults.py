@@ -54,11 +54,10 @@ class DefaultLimits(Struct, frozen=True):
 
         `files_max` and `processes_max` are the agent's hard limits, which a local engine can also grant.
         """
-        spared = min(
-            max(host_memory_bytes // 10, HOST_RESERVE_BYTES_MIN), HOST_RESERVE_BYTES_MAX, host_memory_bytes // 2
-        )
+        reserve_bytes = max(host_memory_bytes // 10, HOST_RESERVE_BYTES_MIN)
+        reserve_bytes = min(reserve_bytes, HOST_RESERVE_BYTES_MAX, host_memory_bytes // 2)
         return cls(
-            host_memory_bytes - spared if "memory" in controllers else 0,
+            host_memory_bytes - reserve_bytes if "memory" in controllers else 0,
             DEFAULT_PIDS_LIMIT if "pids" in controllers else 0,
             (
                 Ulimit(name="nofile", soft=min(OPEN_FILES_SOFT, files_max), hard=min(OPEN_FILES_HARD, files_max)),
@@ -98,8 +97,9 @@ def apply_container_defaults(template: TaskTemplate, defaults: DefaultLimits) ->
 
 def list_unwanted_variables(template: TaskTemplate, image_environment: Collection[str]) -> list[str]:
     """Return the variables that Podman would set and Docker would not. With `TERM`, programs colour their logs."""
-    own = {assignment.partition("=")[0] for assignment in image_environment}
-    return sorted(({"container"} if template.options.tty else {"container", "TERM"}) - own)
+    image_variables = {assignment.partition("=")[0] for assignment in image_environment}
+    unwanted_variables = {"container"} if template.options.tty else {"container", "TERM"}
+    return sorted(unwanted_variables - image_variables)
 
 
 class EngineHost(Struct, frozen=True):

@@ -84,14 +84,17 @@ def container_network_namespace(observation: ContainerObservation) -> Iterator[N
 
     Raises `OSError`; `FileNotFoundError` means that the container has exited.
     """
-    with Path("/proc/thread-self/ns/net").open() as own, Path(f"/proc/{observation.pid}/ns/net").open() as theirs:
+    with (
+        Path("/proc/thread-self/ns/net").open() as own_namespace,
+        Path(f"/proc/{observation.pid}/ns/net").open() as container_namespace,
+    ):
         if not is_container_process(observation.id, observation.pid):
             raise FileNotFoundError
-        enter_network_namespace(theirs.fileno())
+        enter_network_namespace(container_namespace.fileno())
         try:
             yield
         finally:
-            enter_network_namespace(own.fileno())
+            enter_network_namespace(own_namespace.fileno())
 
 
 def enter_network_namespace(network: int) -> None:

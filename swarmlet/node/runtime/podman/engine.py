@@ -137,7 +137,9 @@ class PodmanEngine:
     async def list_containers(self, labels: Sequence[str], id_prefix: str = "") -> list[ContainerSummary]:
         """List the containers, running or not, that have all these `key=value` labels."""
         # A list, because podman-py cannot repeat a key in a dictionary of filters.
-        filters = [f"label={label}" for label in labels] + ([f"id=^{id_prefix}"] if id_prefix else [])
+        filters = [f"label={label}" for label in labels]
+        if id_prefix:
+            filters.append(f"id=^{id_prefix}")
         return await self._read(
             "list containers",
             lambda client: _rows(ContainerSummary, client.containers.list(all=True, sparse=True, filters=filters)),

@@ -75,16 +75,16 @@ class ExecRunner:
             await asyncio.sleep(FROZEN_RETRY_S)
 
     async def _run_once(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
-        name = secrets.token_hex(8)
+        tag = secrets.token_hex(8)
         payload = {
             "AttachStdout": True,
             "AttachStderr": True,
             "Cmd": list(argv),
-            "Env": [f"{EXEC_TAG_VARIABLE}={name}"],
+            "Env": [f"{EXEC_TAG_VARIABLE}={tag}"],
         }
         try:
             session = await self._engine.create_exec(container_id, payload)
-            return await self._run(container_id, session, name, argv, timeout_s)
+            return await self._run(container_id, session, tag, argv, timeout_s)
         except EngineRefused as refused:
             raise_if_resources_exhausted(str(refused))
             raise NoSuchContainer(container_id) if refused.status == 404 else refused from None
@@ -171,11 +171,11 @@ class _ConmonReaper:
         """Clean up all waiting sessions in one process scan, backing off for those not found."""
         while self._waiting:
             await asyncio.sleep(SWEEP_AFTER_S[min(self._waiting.values())])
-            awaited = frozenset(self._waiting)
-            woken = await asyncio.to_thread(_end_monitors, awaited)
-            for session in awaited:
+            sessions = frozenset(self._waiting)
+            woken_sessions = await asyncio.to_thread(_end_monitors, sessions)
+            for session in sessions:
                 tries = self._waiting.pop(session) + 1
-                if session not in woken and tries < len(SWEEP_AFTER_S):
+                if session not in woken_sessions and tries < len(SWEEP_AFTER_S):
                     self._waiting[session] = tries
 
 

@@ -182,7 +182,7 @@ class ExitReasonTracker:
 
     async def _last_log_line(self, container_id: ContainerId) -> str:
         """Return the container's last log line, or "" if there is none."""
-        last = ""
+        last_line = ""
         with suppress(ContainerRuntimeError, TimeoutError):
             async with (
                 asyncio.timeout(LOG_READ_TIMEOUT_S),
@@ -190,5 +190,5 @@ class ExitReasonTracker:
                 aclosing(log_lines(reader)) as lines,
             ):
                 async for line in lines:
-                    last = line.text
-        return last
+                    last_line = line.text
+        return last_line

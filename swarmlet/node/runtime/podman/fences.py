@@ -58,7 +58,9 @@ class NetworkFences:
     def update(self, observations: Iterable[ContainerObservation]) -> None:
         """Set each fence's deadline from its stored lease. Does not block, and does nothing during another update."""
         if self._update is None or self._update.done():
-            running = [seen for seen in observations if seen.running and seen.address not in ("", LOOPBACK)]
+            running = [
+                container for container in observations if container.running and container.address not in ("", LOOPBACK)
+            ]
             self._update = self._thread.submit(self._reconcile, running)
 
     def close(self) -> None:
@@ -109,9 +111,12 @@ class NetworkFences:
 
     def _write_record(self, fenced: Iterable[ContainerObservation]) -> None:
         # Without the environment, which may hold secrets.
-        brief = [ContainerObservation(seen.id, seen.task, seen.state, pid=seen.pid, pod=seen.pod) for seen in fenced]
+        entries = [
+            ContainerObservation(container.id, container.task, container.state, pid=container.pid, pod=container.pod)
+            for container in fenced
+        ]
         with suppress(OSError):  # a full disk must not keep the fences from moving
-            replace_file(self._record, msgspec.json.encode(brief), 0o600)
+            replace_file(self._record, msgspec.json.encode(entries), 0o600)
 
 
 def _render_rules(until_s: float) -> str:

@@ -42,12 +42,12 @@ class SpecOverrides(Struct, frozen=True):
 
     def apply(self, spec: Mapping[str, Any]) -> dict[str, Any]:
         """Return a libpod SpecGenerator with these settings. Its own settings win."""
-        added = {"systemd": "false"}
+        defaults = {"systemd": "false"}
         if self.seccomp_profile and not spec.get("privileged"):
-            added["seccomp_profile_path"] = self.seccomp_profile
+            defaults["seccomp_profile_path"] = self.seccomp_profile
         if self.apparmor_profile and not spec.get("privileged"):
-            added["apparmor_profile"] = self.apparmor_profile
-        return {**added, **spec}
+            defaults["apparmor_profile"] = self.apparmor_profile
+        return {**defaults, **spec}
 
 
 def needs_task_profile() -> bool:

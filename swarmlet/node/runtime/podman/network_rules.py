@@ -80,8 +80,8 @@ class FirewallRuleRepairer:
 
 
 def _contains_address(address: str) -> Callable[[Subnets], bool]:
-    at = ip_address(address)
-    return lambda subnets: any(at in ip_network(subnet) for subnet in subnets)
+    ip = ip_address(address)
+    return lambda subnets: any(ip in ip_network(subnet) for subnet in subnets)
 
 
 async def _networks_without_rules(networks: Mapping[str, Subnets]) -> dict[str, Subnets]:

@@ -97,14 +97,14 @@ class ContainerObserver:
             with contextlib.suppress(ContainerRuntimeError):
                 await self.refresh(container_id)
 
-        awaited = []
+        refreshes = []
         for container_id in self.ledger.container_ids():
             if not self._engine.silent_s(container_id):
-                awaited.append(self._scope.spawn(refresh(container_id)))
+                refreshes.append(self._scope.spawn(refresh(container_id)))
             elif not self._lock(container_id).locked():
                 self._scope.spawn(refresh(container_id))
-        if awaited:
-            await asyncio.wait(awaited, timeout=within_s)
+        if refreshes:
+            await asyncio.wait(refreshes, timeout=within_s)
 
     def _lock(self, container_id: ContainerId) -> asyncio.Lock:
         return self._locks.setdefault(container_id, asyncio.Lock())
@@ -226,13 +226,13 @@ class ContainerObserver:
 
     async def _poll_until_exit_reported(self, container_id: ContainerId) -> None:
         """Poll a container whose process has exited until the engine reports the exit too."""
-        ended = self.ledger.last_observation(container_id)
+        ended_run = self.ledger.last_observation(container_id)
         delay_s = SETTLE_FIRST_S
         with contextlib.suppress(ContainerRuntimeError, TimeoutError):
             async with asyncio.timeout(SETTLE_TIMEOUT_S):
-                while ended is not None:
+                while ended_run is not None:
                     observation = await self.refresh(container_id)
-                    if not observation.running or observation.started_at != ended.started_at:
+                    if not observation.running or observation.started_at != ended_run.started_at:
                         return
                     self._exits.drop(container_id)
                     await asyncio.sleep(delay_s)

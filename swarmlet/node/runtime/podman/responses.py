@@ -37,8 +37,8 @@ class UnexpectedResponse(ContainerFailed):
     """A Podman response lacks a required field or has an unexpected form."""
 
     def __init__(self, field: str, reason: str) -> None:
-        known = f"tested with {', '.join(TESTED_VERSIONS)}"
-        super().__init__(f"podman sent a response in an unknown format ({field}: {reason}); {known}")
+        version_note = f"tested with {', '.join(TESTED_VERSIONS)}"
+        super().__init__(f"podman sent a response in an unknown format ({field}: {reason}); {version_note}")
 
 
 def parse_podman_time(written: object) -> float | None:
@@ -91,8 +91,8 @@ def validate_response(shape: type[ResponseT], decoded: object) -> ResponseT:
 
 
 def _unexpected_response(error: ValidationError) -> UnexpectedResponse:
-    first = error.errors()[0]
-    return UnexpectedResponse(".".join(map(str, first["loc"])) or "answer", first["msg"])
+    first_error = error.errors()[0]
+    return UnexpectedResponse(".".join(map(str, first_error["loc"])) or "answer", first_error["msg"])
 
 
 class ContainerRunState(PodmanResponse):
@@ -160,7 +160,9 @@ class ContainerInspection(PodmanResponse):
         """
         if self.path.endswith("init") and list(self.args[:1]) == ["--"]:
             return tuple(self.args[1:])
-        return tuple(self.args) if not self.path or list(self.args) == [self.path] else (self.path, *self.args)
+        if not self.path or list(self.args) == [self.path]:
+            return tuple(self.args)
+        return (self.path, *self.args)
 
     def to_summary(self) -> ContainerSummary:
         """Convert to a container list entry."""

@@ -125,15 +125,18 @@ class PodmanRuntime:
         self.build_inputs = BuildInputs(self._engine, self.puller)
         self._execs = ExecRunner(self._engine)
         self._sessions: PodmanSessions | None = None
+
         self._leases = LeaseFiles(state_dir / LEASES_DIR)
         self._guard = LeaseGuard(state_dir / "guard", state_dir / LEASES_DIR)
         self._fences = NetworkFences(self._leases, state_dir / "fences.json")
+
         self._pods = PodManager(self._engine, cluster, node_id)
         self._volumes = EngineVolumes(self._engine, f"{cluster}/{node_id}")
         self._directories = DirectorySetup(self._engine, f"{cluster}/{node_id}")
         self._host: EngineHost | None = None
         self._forwards: dict[int, tuple[ContainerId, int]] = {}
         """The container and target port last seen behind each forwarded host port (`rootless`)."""
+
         self._cgroups = CgroupReader()
         self._exit_reasons = ExitReasonTracker(self._engine, self._cgroups)
         self._dns_redirect = DockerDnsRedirect()
@@ -145,6 +148,7 @@ class PodmanRuntime:
             self._on_container_started,
             WitnessedExits(state_dir / "exits"),
         )
+
         self._networks = BridgeNetworks(self._engine)
         self._ipv6 = TaskIpv6()
         self._network_rules = FirewallRuleRepairer(self._engine, self._pods, self._addresses)
@@ -278,21 +282,21 @@ class PodmanRuntime:
             try:
                 return await self._create_once(payload, spec, network)
             except EngineRefused as refused:
-                missed = host_paths.find_missing_mount(spec.template.mounts, str(refused))
-                if missed is None or not missed.may_create_source_directory:
+                missing_mount = host_paths.find_missing_mount(spec.template.mounts, str(refused))
+                if missing_mount is None or not missing_mount.may_create_source_directory:
                     raise
-                await asyncio.to_thread(host_paths.create_mount_source, missed)
+                await asyncio.to_thread(host_paths.create_mount_source, missing_mount)
         return await self._create_once(payload, spec, network)
 
     async def _create_once(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> ContainerId:
         if not spec.pod:
             return await self._engine.create_container(payload)
-        own = {
+        pod_settings = {
             **dns_settings(spec),
             "sysctl": self._networks.sysctls(network, spec.template.options),
             **bridge_settings(network, spec),
         }
-        async with self._pods.ensure_pod(spec.pod, network, own) as name:
+        async with self._pods.ensure_pod(spec.pod, network, pod_settings) as name:
             return await self._engine.create_container(add_to_pod(payload, name))
 
     async def _belongs_to_task(self, name: str, task: TaskId) -> bool:
@@ -461,15 +465,15 @@ class PodmanRuntime:
     async def is_listening_on_port(self, container_id: ContainerId, port: int) -> bool:
         """Return whether this container is the one listening on a host port."""
         owner, target = self._forwards.get(port, (None, 0))
-        if owner == container_id and (seen := self._observer.ledger.last_observation(container_id)):
-            return await asyncio.to_thread(rootless.is_listening_in_namespace, seen.pid, target)
+        if owner == container_id and (observation := self._observer.ledger.last_observation(container_id)):
+            return await asyncio.to_thread(rootless.is_listening_in_namespace, observation.pid, target)
         return await asyncio.to_thread(is_listening, port, lambda pid: is_container_process(container_id, pid))
 
     async def find_freezer_cgroup(self, container_id: ContainerId) -> Path | None:
         """Return the cgroup that freezes a running container, without calling the engine."""
-        if (seen := self._observer.ledger.last_observation(container_id)) is None:
+        if (observation := self._observer.ledger.last_observation(container_id)) is None:
             return None
-        folders = await asyncio.to_thread(self._cgroups.find_directories, seen.pid, seen.id)
+        folders = await asyncio.to_thread(self._cgroups.find_directories, observation.pid, observation.id)
         return folders.get("freezer") or folders.get(UNIFIED)
 
     async def usage(self, *, with_io: bool = False) -> dict[TaskId, ContainerUsage]:
@@ -490,7 +494,7 @@ class PodmanRuntime:
     async def repair_firewall_rules(self) -> bool:
         """Restore Podman's firewall rules if they were removed, and return whether they were. Also reconcile IPv6."""
         was_restored = await self._network_rules.restore_rules()
-        await self._ipv6.reconcile(seen for seen in self._observer.ledger.observations() if seen.running)
+        await self._ipv6.reconcile(container for container in self._observer.ledger.observations() if container.running)
         return was_restored
 
     def move_fences(self) -> None:
@@ -503,8 +507,12 @@ class PodmanRuntime:
 
     def _addresses(self) -> Collection[str]:
         """Return the IPs of running containers on Podman networks."""
-        known = self._observer.ledger.observations()
-        return [seen.address for seen in known if seen.running and seen.address not in ("", LOOPBACK)]
+        observations = self._observer.ledger.observations()
+        return [
+            container.address
+            for container in observations
+            if container.running and container.address not in ("", LOOPBACK)
+        ]
 
     async def close(self) -> None:
         """Disconnect from Podman. Containers keep running."""
@@ -526,8 +534,8 @@ class PodmanRuntime:
         try:
             await self._engine.kill_container(container_id, number)
         except ContainerFailed as refused:
-            seen = await self._observer.refresh(container_id)
-            if seen.running and not await asyncio.to_thread(_signal_process, seen, number):
+            observation = await self._observer.refresh(container_id)
+            if observation.running and not await asyncio.to_thread(_signal_process, observation, number):
                 raise refused from None
 
     async def _kill_disconnected_members(self) -> None:

@@ -83,7 +83,11 @@ class ImageNameCache:
     def remember(self, image: str, name: str) -> None:
         """Cache the full name that an image has just been found under."""
         now = time.monotonic()
-        self._entries = {short: found for short, found in self._entries.items() if now < found[1]}
+        self._entries = {
+            short_name: (full_name, expires_at)
+            for short_name, (full_name, expires_at) in self._entries.items()
+            if now < expires_at
+        }
         self._entries[image] = name, now + CACHE_TTL_S
 
     async def resolve(self, image: str) -> str:

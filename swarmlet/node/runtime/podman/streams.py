@@ -155,8 +155,8 @@ async def log_lines(reader: aiohttp.StreamReader) -> AsyncGenerator[LogLine, Non
     parts: dict[Stream, tuple[float, str]] = {}
     async for stream, content in read_output_frames(reader):
         stamp, _, text = content.decode(errors="replace").partition(" ")
-        at, begun = parts.pop(stream, (parse_podman_time(stamp) or 0.0, ""))
-        text = begun + text
+        at, partial_text = parts.pop(stream, (parse_podman_time(stamp) or 0.0, ""))
+        text = partial_text + text
         if text.endswith("\n") or len(text) > LOG_LINE_CHARS_MAX:
             yield LogLine(at, stream, text.removesuffix("\n"))
         else:

@@ -241,8 +241,10 @@ def _to_engine_options(options: Mapping[str, str]) -> Mapping[str, str]:
     """Give the size of a tmpfs in pages, because Podman 4 takes `size` for a project quota and refuses it."""
 
     def count_pages(match: re.Match[str]) -> str:
-        size_bytes = int(match[1]) << 10 * " kmg".index(match[2].lower() or " ")
-        return f"nr_blocks={-(-size_bytes // mmap.PAGESIZE)}"
+        power = " kmg".index(match[2].lower() or " ")
+        size_bytes = int(match[1]) * 1024**power
+        page_count = (size_bytes + mmap.PAGESIZE - 1) // mmap.PAGESIZE
+        return f"nr_blocks={page_count}"
 
     if options.get("type") != "tmpfs" or "o" not in options:
         return options

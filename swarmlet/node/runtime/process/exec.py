@@ -32,16 +32,17 @@ async def run_in_task_environment(
     """
     account = resolve_uid_gid(user)
     identity: dict[str, Any] = {"user": account[0], "group": account[1], "extra_groups": []} if account else {}
-    name = secrets.token_hex(8)
+    tag = secrets.token_hex(8)
     starting = start_child(
         argv,
-        env={**environment, EXEC_TAG_VARIABLE: name},
+        env={**environment, EXEC_TAG_VARIABLE: tag},
         cwd=working_dir,
         stdout=PIPE,
         stderr=STDOUT,
         start_new_session=True,
         **identity,
     )
+
     async with contextlib.AsyncExitStack() as cleanup:
         try:
             process = await cleanup.enter_async_context(starting)
@@ -52,7 +53,7 @@ async def run_in_task_environment(
                 raise RuntimeUnavailable("process", f"{argv[0]} can't be started: {error.strerror}") from None
             return ExecResult(CANNOT_RUN, f"{error.filename}: {error.strerror}")
         try:
-            return await _wait_for_result(process, name, timeout_s)
+            return await _wait_for_result(process, tag, timeout_s)
         except TimeoutError:
             raise ExecTimedOut(argv, timeout_s) from None
 

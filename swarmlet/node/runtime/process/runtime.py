@@ -149,20 +149,20 @@ class ProcessRuntime:
 
     async def start(self, container_id: ContainerId, staged_targets: Collection[str] = ()) -> None:
         """Start the process. A start continues if its caller is cancelled, and the next caller waits for it."""
-        held = self._find(container_id)
-        if held.running:
+        container = self._find(container_id)
+        if container.running:
             return
-        if held.starting is None:
-            held.starting = asyncio.create_task(self._start(held, *self._supervisor_command(held)))
-        if (report := await asyncio.shield(held.starting)) != "ok":
+        if container.starting is None:
+            container.starting = asyncio.create_task(self._start(container, *self._supervisor_command(container)))
+        if (report := await asyncio.shield(container.starting)) != "ok":
             raise_if_resources_exhausted(report)
             raise ContainerFailed(report)
 
-    async def _start(self, held: _TrackedContainer, argv: tuple[str, ...], environment: dict[str, str]) -> str:
+    async def _start(self, container: _TrackedContainer, argv: tuple[str, ...], environment: dict[str, str]) -> str:
         report = await asyncio.to_thread(_launch, argv, environment)
-        held.starting = None
+        container.starting = None
         if report == "ok":
-            self._on_started(held)
+            self._on_started(container)
         return report
 
     async def stop(self, container_id: ContainerId, grace_s: float) -> None:
@@ -186,25 +186,25 @@ class ProcessRuntime:
 
     async def send_signal(self, container_id: ContainerId, number: int) -> None:
         """Send a signal to the main process, if it is running."""
-        held = self._find(container_id)
-        if held.running and held.run is not None and held.run.process.alive:
+        container = self._find(container_id)
+        if container.running and container.run is not None and container.run.process.alive:
             with suppress(ProcessLookupError):
-                os.kill(held.run.process.pid, number)
+                os.kill(container.run.process.pid, number)
 
     async def remove(self, container_id: ContainerId) -> None:
         """Kill the process and delete its state directory."""
         self._adopt()
-        held = self._tracked.get(container_id)
-        if held is None:
+        container = self._tracked.get(container_id)
+        if container is None:
             return
         await self.stop(container_id, grace_s=0)
         self._tracked.pop(container_id, None)
-        await asyncio.to_thread(held.folder.remove)
+        await asyncio.to_thread(container.folder.remove)
 
     async def list(self) -> list[Container]:
         """List this node's containers."""
         self._adopt()
-        return [_to_container(held) for held in self._tracked.values()]
+        return [_to_container(container) for container in self._tracked.values()]
 
     def events(self) -> AsyncGenerator[ContainerEvent, None]:
         """Stream process starts and exits, beginning with RESYNC."""
@@ -215,19 +215,19 @@ class ProcessRuntime:
         self, container_id: ContainerId, tail: int | None, follow: bool, pause: Pause = None
     ) -> AsyncGenerator[LogLine, None]:
         """Stream lines from the supervisor's log file."""
-        held = self._find(container_id)
-        async for line in read_lines(held.folder.path / "log", tail, follow, lambda: held.running, pause):
+        container = self._find(container_id)
+        async for line in read_lines(container.folder.path / "log", tail, follow, lambda: container.running, pause):
             yield line
 
     async def execute(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
         """Run a command with the environment and user of a running task."""
-        held = self._find(container_id)
-        if not held.running or held.run is None:
+        container = self._find(container_id)
+        if not container.running or container.run is None:
             raise ContainerFailed(f"container {container_id} is not running")
-        image = image_directory(self._images, held.spec.template.image)
-        environment = build_environment(held.spec, image, held.run.ports)
+        image = image_directory(self._images, container.spec.template.image)
+        environment = build_environment(container.spec, image, container.run.ports)
         return await run_in_task_environment(
-            argv, environment, self._working_dir(held, image), held.spec.template.user, timeout_s
+            argv, environment, self._working_dir(container, image), container.spec.template.user, timeout_s
         )
 
     async def is_listening_on_port(self, container_id: ContainerId, port: int) -> bool:
@@ -260,7 +260,7 @@ class ProcessRuntime:
     async def image_cache(self) -> ImageCache:
         """List the images in use. Nothing is ever pulled."""
         self._adopt()
-        return ImageCache(tuple(sorted({held.spec.template.image for held in self._tracked.values()})))
+        return ImageCache(tuple(sorted({container.spec.template.image for container in self._tracked.values()})))
 
     async def repair_firewall_rules(self) -> bool:
         """Return False, since processes use the host network and need no firewall rules."""
@@ -281,10 +281,10 @@ class ProcessRuntime:
         self._adopted = True
         for folder in list_container_dirs(self._containers):
             if (spec := folder.read_spec(self._cluster, self._node_id)) is not None:
-                held = self._tracked[folder.id] = _TrackedContainer(folder, spec, folder.read_run())
-                if held.run is not None:
-                    held.running = True
-                    self._watch(held, held.run)
+                container = self._tracked[folder.id] = _TrackedContainer(folder, spec, folder.read_run())
+                if container.run is not None:
+                    container.running = True
+                    self._watch(container, container.run)
 
     def _find(self, container_id: ContainerId) -> _TrackedContainer:
         self._adopt()
@@ -292,58 +292,60 @@ class ProcessRuntime:
             raise NoSuchContainer(container_id)
         return self._tracked[container_id]
 
-    def _supervisor_command(self, held: _TrackedContainer) -> tuple[tuple[str, ...], dict[str, str]]:
-        template = held.spec.template
+    def _supervisor_command(self, container: _TrackedContainer) -> tuple[tuple[str, ...], dict[str, str]]:
+        template = container.spec.template
         image = image_directory(self._images, template.image)
         uid, gid = resolve_uid_gid(template.user) or (KEEP_CURRENT_ID, KEEP_CURRENT_ID)
         ports = free_ports((*target_ports(template), *(port.target for port in template.exposed_ports)))
-        run_number = held.run.number + 1 if held.run else 1
-        lease = str(self._leases.directory_for(held.spec.task) / EXPIRY_FILE) if template.needs_lease else NO_LEASE
+        run_number = container.run.number + 1 if container.run else 1
+        lease = str(self._leases.directory_for(container.spec.task) / EXPIRY_FILE) if template.needs_lease else NO_LEASE
         argv = (
             *SUPERVISOR,
-            str(held.folder.path),
+            str(container.folder.path),
             str(run_number),
             str(uid),
             str(gid),
-            self._working_dir(held, image),
+            self._working_dir(container, image),
             format_ports(ports),
             str(LOG_BYTES_MAX),
             lease,
             *build_command(template),
         )
-        return argv, build_environment(held.spec, image, ports)
+        return argv, build_environment(container.spec, image, ports)
 
-    def _working_dir(self, held: _TrackedContainer, image: Path | None) -> str:
-        template = held.spec.template
-        return template.working_dir or str(image or held.folder.ensure_working_dir(resolve_uid_gid(template.user)))
+    def _working_dir(self, container: _TrackedContainer, image: Path | None) -> str:
+        template = container.spec.template
+        return template.working_dir or str(image or container.folder.ensure_working_dir(resolve_uid_gid(template.user)))
 
-    def _on_started(self, held: _TrackedContainer) -> None:
-        held.run = held.folder.read_run()
-        if held.run is None:
-            raise ContainerFailed(f"its directory {held.folder.path} no longer exists")
-        held.running = True
-        held.exit_code = None
-        held.ended.clear()
-        self._fanout.broadcast(ContainerEvent(held.folder.id, held.spec.task, EventKind.STARTED))
-        self._watch(held, held.run)
+    def _on_started(self, container: _TrackedContainer) -> None:
+        container.run = container.folder.read_run()
+        if container.run is None:
+            raise ContainerFailed(f"its directory {container.folder.path} no longer exists")
+        container.running = True
+        container.exit_code = None
+        container.ended.clear()
+        self._fanout.broadcast(ContainerEvent(container.folder.id, container.spec.task, EventKind.STARTED))
+        self._watch(container, container.run)
 
-    def _watch(self, held: _TrackedContainer, run: ProcessRun) -> None:
+    def _watch(self, container: _TrackedContainer, run: ProcessRun) -> None:
         """Watch for the supervisor's exit, by which time the task's exit has been recorded."""
-        if not self._exits.add(held.folder.id, run.supervisor.pid) or not run.supervisor.alive:
-            self._exits.drop(held.folder.id)
-            self._supervisor_ended(held.folder.id)
+        if not self._exits.add(container.folder.id, run.supervisor.pid) or not run.supervisor.alive:
+            self._exits.drop(container.folder.id)
+            self._supervisor_ended(container.folder.id)
 
     def _supervisor_ended(self, name: str) -> None:
-        held = self._tracked.get(ContainerId(name))
-        if held is None or held.run is None:
+        container = self._tracked.get(ContainerId(name))
+        if container is None or container.run is None:
             return
-        held.running = False
-        held.exit_code = held.folder.read_exit_code(held.run, self._instance)
-        if held.exit_code is None:
+        container.running = False
+        container.exit_code = container.folder.read_exit_code(container.run, self._instance)
+        if container.exit_code is None:
             # The supervisor was killed, so nothing would read the process's output or record its exit.
-            _signal_group(held, signal.SIGKILL)
-        held.ended.set()
-        self._fanout.broadcast(ContainerEvent(held.folder.id, held.spec.task, EventKind.EXITED, held.exit_code))
+            _signal_group(container, signal.SIGKILL)
+        container.ended.set()
+        self._fanout.broadcast(
+            ContainerEvent(container.folder.id, container.spec.task, EventKind.EXITED, container.exit_code)
+        )
 
 
 def usage_by_process_session(leaders: Set[int]) -> dict[int, ContainerUsage]:
@@ -352,19 +354,19 @@ def usage_by_process_session(leaders: Set[int]) -> dict[int, ContainerUsage]:
     One scan serves all tasks. Exited processes count once their parent has reaped them; processes that started their
     own session are missed. Shared memory counts once per process.
     """
-    used: dict[int, ContainerUsage] = {}
+    usage_by_session: dict[int, ContainerUsage] = {}
     for process in iter_processes(leaders):
-        before = used.get(process.session, ContainerUsage(0.0, 0))
+        total = usage_by_session.get(process.session, ContainerUsage(0.0, 0))
         cpu_s = process.cpu_ticks / _TICKS_PER_S
         memory_bytes = process.memory_pages * _PAGE_BYTES
-        used[process.session] = ContainerUsage(before.cpu_s + cpu_s, before.memory_bytes + memory_bytes)
-    return used
+        usage_by_session[process.session] = ContainerUsage(total.cpu_s + cpu_s, total.memory_bytes + memory_bytes)
+    return usage_by_session
 
 
 def _launch(argv: tuple[str, ...], environment: dict[str, str]) -> str:
     """Start the supervisor and return `ok` or an error message. It keeps running after closing its stdout."""
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             argv,
             env=environment,
             stdin=subprocess.DEVNULL,
@@ -375,41 +377,41 @@ def _launch(argv: tuple[str, ...], environment: dict[str, str]) -> str:
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"its supervisor can't be started: {error}"
-    return " ".join(done.stdout.decode(errors="replace").split()) or "its supervisor exited without an error message"
+    return " ".join(result.stdout.decode(errors="replace").split()) or "its supervisor exited without an error message"
 
 
-def _signal_group(held: _TrackedContainer, number: int) -> None:
-    if held.run is not None and held.run.process.alive:
+def _signal_group(container: _TrackedContainer, number: int) -> None:
+    if container.run is not None and container.run.process.alive:
         try:
-            os.killpg(held.run.process.pid, number)
+            os.killpg(container.run.process.pid, number)
         except ProcessLookupError:
             return
 
 
-async def _ended_within(held: _TrackedContainer, timeout_s: float) -> bool:
+async def _ended_within(container: _TrackedContainer, timeout_s: float) -> bool:
     try:
         async with asyncio.timeout(timeout_s):
-            await held.ended.wait()
+            await container.ended.wait()
     except TimeoutError:
         return False
     return True
 
 
-def _to_container(held: _TrackedContainer) -> Container:
-    if held.running:
+def _to_container(container: _TrackedContainer) -> Container:
+    if container.running:
         state = ContainerState.RUNNING
-    elif held.run:
+    elif container.run:
         state = ContainerState.EXITED
     else:
         state = ContainerState.CREATED
-    ports = held.run.ports if held.run and held.running else {}
+    ports = container.run.ports if container.run and container.running else {}
     return Container(
-        id=held.folder.id,
-        task=held.spec.task,
+        id=container.folder.id,
+        task=container.spec.task,
         state=state,
-        exit_code=held.exit_code,
-        started_at=held.run.started_at if held.run else None,
+        exit_code=container.exit_code,
+        started_at=container.run.started_at if container.run else None,
         endpoints=tuple(Endpoint(target_port=target, host=LOOPBACK, port=port) for target, port in ports.items()),
-        image=held.spec.template.image,
-        devices=held.spec.devices,
+        image=container.spec.template.image,
+        devices=container.spec.devices,
     )

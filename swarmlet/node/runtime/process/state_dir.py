@@ -62,7 +62,7 @@ class ContainerStateDir(Struct, frozen=True):
         self.path.mkdir(parents=True)
         for directory in (self.path, self.path.parent):
             directory.chmod(0o711)  # tasks of other users must traverse it to reach their working directory
-        written = {
+        fields = {
             "cluster": cluster,
             "node": node,
             "task": spec.task,
@@ -74,18 +74,18 @@ class ContainerStateDir(Struct, frozen=True):
             "files_dir": spec.files_dir,
             "template": spec.template.model_dump(mode="json", exclude_defaults=True),
         }
-        new = self.path / "spec.new"
-        new.write_text(json.dumps(written))
-        new.replace(self.path / "spec")
+        temporary_path = self.path / "spec.new"
+        temporary_path.write_text(json.dumps(fields))
+        temporary_path.replace(self.path / "spec")
 
     def read_spec(self, cluster: str, node: NodeId) -> ContainerSpec | None:
         """Return the stored spec, or None if it is incomplete or belongs to another cluster or node."""
         try:
-            read = json.loads((self.path / "spec").read_text())
-            if (read["cluster"], read["node"]) != (cluster, node):
+            fields = json.loads((self.path / "spec").read_text())
+            if (fields["cluster"], fields["node"]) != (cluster, node):
                 return None
-            template = validate_tolerantly(TaskTemplate, read["template"]).value  # a newer agent may have written it
-            return None if template is None else convert({**read, "template": template}, ContainerSpec)
+            template = validate_tolerantly(TaskTemplate, fields["template"]).value  # a newer agent may have written it
+            return None if template is None else convert({**fields, "template": template}, ContainerSpec)
         except (OSError, ValueError, KeyError, ValidationError):
             return None
 
@@ -131,12 +131,12 @@ class ContainerStateDir(Struct, frozen=True):
 
     def remove(self) -> None:
         """Delete the directory, renaming it first so that it disappears atomically."""
-        gone = self.path.with_name(f".{self.path.name}")
+        hidden_path = self.path.with_name(f".{self.path.name}")
         try:
-            self.path.replace(gone)
+            self.path.replace(hidden_path)
         except FileNotFoundError:
             return
-        remove_tree(gone)
+        remove_tree(hidden_path)
 
     def _read_fields(self, file: str) -> list[str]:
         return (self.path / file).read_text().split()

@@ -65,7 +65,8 @@ def main(arguments: list[str]) -> None:
 
     # Record both processes, so that an agent can find them again.
     own_pid = os.getpid()
-    record = f"{run} {own_pid} {process_start_ticks(own_pid)} {pid} {process_start_ticks(pid)} {time.time():.6f} {ports or '-'}\n"
+    processes = f"{own_pid} {process_start_ticks(own_pid)} {pid} {process_start_ticks(pid)}"
+    record = f"{run} {processes} {time.time():.6f} {ports or '-'}\n"
     try:
         replace_file(folder + "/run", record.encode())
     except OSError as error:  # disk full: a process that cannot be found again must not run
@@ -91,15 +92,19 @@ def exec_task(
     """
     try:
         # Do this before switching user: it imports a module that the new user may be unable to read.
-        programs = [command[0]] if "/" in command[0] else [f"{at}/{command[0]}" for at in os.get_exec_path()]
+        programs = (
+            [command[0]] if "/" in command[0] else [f"{directory}/{command[0]}" for directory in os.get_exec_path()]
+        )
         os.setsid()
-        nothing = os.open("/dev/null", os.O_RDONLY)
-        for source, target in ((nothing, 0), (stdout, 1), (stderr, 2)):
+        null_fd = os.open("/dev/null", os.O_RDONLY)
+        for source, target in ((null_fd, 0), (stdout, 1), (stderr, 2)):
             os.dup2(source, target)
+
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
+
         os.chdir(working_dir)
         os.umask(0o022)  # the container default, instead of the agent's restrictive umask
         if gid != KEEP_CURRENT_ID:
@@ -107,12 +112,13 @@ def exec_task(
             os.setgid(int(gid))
         if uid != KEEP_CURRENT_ID:
             os.setuid(int(uid))
+
         if lease != NO_LEASE:
             die_with_parent()
         exec_first_available(programs, command)
     except OSError as error:
-        about = error.filename if isinstance(error.filename, str) else command[0]
-        os.write(error_pipe, f"{about}: {error.strerror}".encode())
+        subject = error.filename if isinstance(error.filename, str) else command[0]
+        os.write(error_pipe, f"{subject}: {error.strerror}".encode())
     except Exception as error:  # noqa: BLE001  (the child must not go on as a second supervisor)
         os.write(error_pipe, repr(error).encode())
     finally:
@@ -170,9 +176,11 @@ def supervise_until_exit(pid: int, streams: dict[int, bytes], log: "RotatingLog"
 def has_valid_lease(lease: str) -> bool:
     """Return whether the lease file is from this boot and has not expired."""
     try:
-        boot_id, until = read_file(lease).split()
-        up_s = time.clock_gettime(time.CLOCK_BOOTTIME)
-        return boot_id == read_file("/proc/sys/kernel/random/boot_id").strip() and up_s * 100 < int(until)
+        boot_id, until_centiseconds = read_file(lease).split()
+        uptime_s = time.clock_gettime(time.CLOCK_BOOTTIME)
+        return boot_id == read_file("/proc/sys/kernel/random/boot_id").strip() and uptime_s * 100 < int(
+            until_centiseconds
+        )
     except (OSError, ValueError):
         return False
 

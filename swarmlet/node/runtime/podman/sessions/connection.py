@@ -139,6 +139,6 @@ class EngineConnection:
         return True
 
     def _take(self, size_bytes: int) -> bytes:
-        taken = bytes(self._buffer[:size_bytes])
+        data = bytes(self._buffer[:size_bytes])
         del self._buffer[:size_bytes]
-        return taken
+        return data

@@ -129,14 +129,14 @@ class InteractiveSessions:
             await connection.attach(container, request.stdin, request.with_log)
             if request.tty and request.stdin:
                 await _try_resize(resize, request.rows, request.columns)
-            exited = asyncio.create_task(_exit_code(container, events))
+            exit_code_task = asyncio.create_task(_exit_code(container, events))
             try:
                 await self._relay_streams(connection, resize, request, channel, ATTACH_STALLED_S)
                 async with asyncio.timeout(EXIT_EVENT_TIMEOUT_S):
-                    return await exited
+                    return await exit_code_task
             finally:
-                exited.cancel()
-                await asyncio.wait([exited])
+                exit_code_task.cancel()
+                await asyncio.wait([exit_code_task])
 
     async def debug(self, container: ContainerId, request: AuthorizedDebugRequest, channel: Channel) -> int:
         """Run a debug container in the target's namespaces and return its exit code. Its image must be present."""
@@ -189,10 +189,13 @@ class InteractiveSessions:
             warning = TRUNCATED_OUTPUT_WARNING
             async for descriptor, data in connection.read_output(request.tty):
                 has_output.set()
-                warning = b"" if START_FAILURE_PATTERN.match(data) else warning
-                output = warning if descriptor != 1 and BROKEN_STREAM_PATTERN.fullmatch(data) else data
+                is_stdout = descriptor == 1
+                if START_FAILURE_PATTERN.match(data):
+                    warning = b""
+                output = warning if not is_stdout and BROKEN_STREAM_PATTERN.fullmatch(data) else data
+                frame_type = FrameType.OUTPUT if is_stdout else FrameType.ERROR_OUTPUT
                 async with asyncio.timeout(stalled_s):
-                    await channel.send((FrameType.OUTPUT if descriptor == 1 else FrameType.ERROR_OUTPUT).frame(output))
+                    await channel.send(frame_type.frame(output))
 
         await channel.accept()
         await run_with_background(send_output(), take_input())
@@ -229,13 +232,13 @@ async def _exit_code(container: ContainerId, events: AsyncIterator[ContainerEven
 
 def _debug_payload(name: str, template: TaskTemplate, target: ContainerInspection) -> dict[str, Any]:
     payload = container_payload(ContainerSpec(TaskId(""), ServiceId(""), name, template), "", NodeId(""), "")
-    shared = {"nsmode": "container", "value": target.id}
+    target_namespace = {"nsmode": "container", "value": target.id}
     payload = {key: value for key, value in payload.items() if key not in ("Networks", "idmappings")}
     return payload | {
         # Blank these, or the image's labels could make it pass for a task's container.
         "labels": {CLUSTER_LABEL: "", NODE_LABEL: "", DEBUG_LABEL: target.id, **declared_annotations_label(template)},
-        "netns": shared,
-        "pidns": shared,
-        **({"userns": shared} if template.options.security.private_userns else {}),
+        "netns": target_namespace,
+        "pidns": target_namespace,
+        **({"userns": target_namespace} if template.options.security.private_userns else {}),
         **({"pod": target.pod} if target.pod else {}),
     }

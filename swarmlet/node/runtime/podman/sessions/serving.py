@@ -89,9 +89,9 @@ class PodmanSessions:
 
     async def open_socket_in_container(self, container: ContainerId, family: socket.AddressFamily) -> socket.socket:
         """Create a TCP socket in a container's network namespace. Needs root; raises `OSError`."""
-        if (seen := self._observer.ledger.last_observation(container)) is None:
+        if (observation := self._observer.ledger.last_observation(container)) is None:
             raise FileNotFoundError
-        return await asyncio.get_running_loop().run_in_executor(self._thread, _socket_inside, seen, family)
+        return await asyncio.get_running_loop().run_in_executor(self._thread, _socket_inside, observation, family)
 
     async def close(self) -> None:
         """Release the worker thread and finish pending cleanups."""
