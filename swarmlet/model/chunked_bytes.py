@@ -43,11 +43,8 @@ class ChunkedBytes:
         while start < stop:
             piece = self._pieces[index]
             piece_start = self._ends[index] - len(piece)
-            yield (
-                piece
-                if start == piece_start and stop >= self._ends[index]
-                else piece[start - piece_start : stop - piece_start]
-            )
+            is_whole_piece = start == piece_start and stop >= self._ends[index]
+            yield piece if is_whole_piece else piece[start - piece_start : stop - piece_start]
             start = self._ends[index]
             index += 1
 

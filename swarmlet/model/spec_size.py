@@ -32,8 +32,8 @@ def measure_spec(spec: ServiceSpec) -> int:
     for mount in spec.template.mounts:
         size_bytes += ENCRYPTED_TEXT_BYTES * len(list_option_values(mount.driver_options))
     # Nodes combine the allowed callers with every port, route and address range of a route.
-    guarded = len(spec.template.ports) + sum(1 + len(policy.allow_from) for _, policy in spec.served_routes)
-    size_bytes += VALUE_BYTES * guarded * len(spec.allow_from or ())
+    guarded_count = len(spec.template.ports) + sum(1 + len(policy.allow_from) for _, policy in spec.served_routes)
+    size_bytes += VALUE_BYTES * guarded_count * len(spec.allow_from or ())
     return max(SERVICE_BYTES_MIN, size_bytes + MOUNT_BYTES * len(spec.template.mounts))
 
 

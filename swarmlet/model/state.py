@@ -68,6 +68,8 @@ class ClusterState:
         self.unreadable = {}
         self.references = ReferenceIndex()
         self.tables = {prefix: ObjectTable(kind) for prefix, kind in KINDS.items()}
+
+        # Typed views of the tables.
         self.stacks: Mapping[StackName, Versioned[objects.Stack]] = self.tables[objects.STACKS].objects
         revisions = self.tables[STACK_REVISIONS].by["stack"]
         self.stack_revisions: Mapping[StackName, Mapping[int, Versioned[StackRevision]]] = revisions
@@ -79,12 +81,14 @@ class ClusterState:
         self.volumes: Mapping[str, Versioned[Volume]] = self.tables[VOLUMES].objects
         self.volume_operations: Mapping[str, Versioned[VolumeOperation]] = self.tables[VOLUME_OPERATIONS].objects
         self.image_blobs: Mapping[str, Versioned[ImageBlob]] = self.tables[IMAGE_BLOBS].objects
+
         manifests = self.tables[IMAGE_MANIFESTS]
         tags = self.tables[IMAGE_TAGS]
         self.image_manifests: Mapping[str, Mapping[str, Versioned[ImageManifest]]] = manifests.by["repository"]
         """Keyed by repository, then by digest."""
         self.image_tags: Mapping[str, Mapping[str, Versioned[ImageTag]]] = tags.by["repository"]
         """Keyed by repository, then by tag."""
+
         self.node_pools: Mapping[str, Versioned[NodePool]] = self.tables[NODE_POOLS].objects
         self.machines: Mapping[str, Versioned[Machine]] = self.tables[MACHINES].objects
         self.rollouts: Mapping[ServiceId, Versioned[Rollout]] = self.tables[ROLLOUTS].objects
@@ -118,6 +122,7 @@ class ClusterState:
         table = self.tables.get(prefix)
         if table is None:
             return False
+
         referenced_keys: list[str] = []
         self._undecrypted.pop(key, None)
         resolve = partial(self._resolve_and_record, key, value, referenced_keys)
@@ -125,12 +130,17 @@ class ClusterState:
         self.references.set_references(key, referenced_keys)
         if decoded.value is not None:
             existing = table.objects.get(name)
-            table.put(name, Versioned(decoded.value, revision, created or (existing.created if existing else revision)))
+            if not created:
+                created = existing.created if existing else revision
+            table.put(name, Versioned(decoded.value, revision, created))
+
+        # A problem with a shared part is reported in preference to one of the object itself.
         problem = next(filter(None, map(self._reference_problem, referenced_keys)), decoded.problem)
         if problem:
             self.unreadable[key] = UnreadableObject(problem, _service_of(table.kind, name, value))
         else:
             self.unreadable.pop(key, None)
+
         if prefix in (DATA_KEYS, STATE_KEYS):
             self._reload_text_keys()
         return True

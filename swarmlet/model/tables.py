@@ -38,8 +38,10 @@ class ObjectTable:
         self.objects[name] = after
         for index in self._indexes:
             places = index.list_places(name, after.value)
-            if before is not None and (former := index.list_places(name, before.value)) != places:
-                self._remove_from_index(index, former)
+            if before is not None:
+                former_places = index.list_places(name, before.value)
+                if former_places != places:
+                    self._remove_from_index(index, former_places)
             for value, key in places:
                 self.by[index.field].setdefault(value, {})[key] = after
 

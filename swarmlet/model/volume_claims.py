@@ -188,10 +188,12 @@ class VolumeUsage:
         with_anonymous_volumes = state.tables[VOLUMES].by["service"]
         for id_, stored in sorted(state.services.items()):
             service = stored.value
-            template = stored.value.spec.template
+            template = service.spec.template
             if template.pod and service.spec.job is None:
                 self._pods[service.stack, template.pod].append(id_)
-            for replica in list_replicas(state, service) if template.mounts or id_ in with_anonymous_volumes else ():
+            if not template.mounts and id_ not in with_anonymous_volumes:
+                continue
+            for replica in list_replicas(state, service):
                 for claim in claims_of(state, service, replica.slot, replica.node):
                     self.claims.setdefault(replica, []).append(claim)
                     self._claimants[claim.name].append((replica, claim))
@@ -237,8 +239,12 @@ class VolumeUsage:
 
     def _pod_of(self, replica: Replica) -> list[Replica]:
         stored = self._state.services.get(replica.service)
-        members = self._pods.get((stored.value.stack, stored.value.spec.template.pod), []) if stored else []
-        return [replica._replace(service=member) for member in members] if replica.service in members else []
+        if not stored:
+            return []
+        members = self._pods.get((stored.value.stack, stored.value.spec.template.pod), [])
+        if replica.service not in members:
+            return []
+        return [replica._replace(service=member) for member in members]
 
 
 def users_of(state: ClusterState, volume: Volume) -> VolumeUsers:
@@ -371,11 +377,8 @@ def _claim_on_node(state: ClusterState, service: Service, mount: Mount, node: No
         return VolumeClaim(name, mount)
     first_copy = state.volumes.get(name)
     per_node_name = f"{name}~node-{node}"
-    if (
-        first_copy is not None
-        and first_copy.value.node == node
-        and (mount.read_only or per_node_name not in state.volumes)
-    ):
+    is_first_copy_here = first_copy is not None and first_copy.value.node == node
+    if is_first_copy_here and (mount.read_only or per_node_name not in state.volumes):
         return VolumeClaim(name, mount)
     is_first = first_copy is None and per_node_name not in state.volumes and not mount.read_only
     return VolumeClaim(per_node_name, mount, first_copy=name if is_first else "")

@@ -62,11 +62,8 @@ def _downgrade(value: Any, newer: Mapping[str, VersionedFeature]) -> Any:
             return type(value)(_fallback_value(row, None))
         case tuple():
             items = [_downgrade(item, newer) for item in value]
-            return (
-                value
-                if all(new_item is old_item for new_item, old_item in zip(items, value, strict=True))
-                else tuple(items)
-            )
+            is_unchanged = all(new_item is old_item for new_item, old_item in zip(items, value, strict=True))
+            return value if is_unchanged else tuple(items)
         case dict():
             entries = {key: _downgrade(item, newer) for key, item in value.items()}
             return value if all(entries[key] is item for key, item in value.items()) else entries

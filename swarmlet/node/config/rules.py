@@ -103,9 +103,8 @@ def _check_ingress_ports(config: ConfigValues) -> Iterator[RuleViolation]:
 
 def _check_vips(config: ConfigValues) -> Iterator[RuleViolation]:
     proxy = config.proxy
-    own_addresses = {
-        address.host for address in (config.address, config.advertise, config.api.listen, *config.join) if address
-    }
+    addresses = (config.address, config.advertise, config.api.listen, *config.join)
+    own_addresses = {address.host for address in addresses if address}
     for vip in config.ingress.vip:
         if vip in own_addresses:
             yield "ingress.vip", f"contains a node's own address ({vip}): choose an unused address"

@@ -72,7 +72,7 @@ class UsagePublishThrottle:
         if usage == published:
             return False
 
-        # Autoscaling depends on its tasks' usage, so smaller changes count for them, and at any time.
+        # Autoscaling depends on its tasks' usage, so smaller changes count for them.
         tasks = usage.tasks.keys() | published.tasks.keys()
         if any(_differs(published, usage, task, FINE) for task in tasks if task in scaled):
             return True
@@ -95,9 +95,9 @@ def _differs(published: NodeUsage, usage: NodeUsage, task: TaskId, share: float)
         return True
     old_metrics = published.metrics.get(task, {})
     new_metrics = usage.metrics.get(task, {})
-    return old_metrics.keys() != new_metrics.keys() or any(
-        _moved(old_metrics[key], new_metrics[key], 0.0, share) for key in old_metrics
-    )
+    if old_metrics.keys() != new_metrics.keys():
+        return True
+    return any(_moved(old_metrics[key], new_metrics[key], 0.0, share) for key in old_metrics)
 
 
 def _moved(before: float, after: float, floor: float, share: float) -> bool:

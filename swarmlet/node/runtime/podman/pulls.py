@@ -119,9 +119,8 @@ class ImagePuller:
         async with self._naming_lock:  # Podman 4 loses one of two concurrent changes to an image's names
             existing_names = set((await self._engine.inspect_image(image_id)).repo_tags)
             names -= existing_names
-            loopback_names = {
-                name for name in existing_names if f"/{LOOPBACK_REPOSITORY}:" in name
-            }  # a crash may leave one
+            # A crash may leave a loopback name behind.
+            loopback_names = {name for name in existing_names if f"/{LOOPBACK_REPOSITORY}:" in name}
             await self.pulled.add(image_id, image, names | loopback_names)
             for name in names:
                 await self._engine.tag_image(image_id, name)

@@ -219,9 +219,8 @@ class PodmanRuntime:
             image = await self._full_names.resolve(spec.template.image)
             image_details = await self._engine.inspect_image(image)
             # Podman gives root its groups only if it is named.
-            template_with_user = spec.template.model_copy(
-                update={"user": spec.template.user or image_details.user or "0"}
-            )
+            user = spec.template.user or image_details.user or "0"
+            template_with_user = spec.template.model_copy(update={"user": user})
             spec = replace(spec, template=apply_container_defaults(template_with_user, host.limits))
 
             network = await self._networks.ensure_network(spec.network.subnet)

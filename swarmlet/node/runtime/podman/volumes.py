@@ -118,11 +118,8 @@ class DirectorySetup:
                 return
 
             # Decide whether this container may set the directory's owner and mode.
-            is_untouched = (initial_stat.st_uid, initial_stat.st_gid, initial_stat.st_mode) == (
-                os.geteuid(),
-                os.getegid(),
-                NEW_MODE,
-            )
+            is_owned_by_agent = initial_stat.st_uid == os.geteuid() and initial_stat.st_gid == os.getegid()
+            is_untouched = is_owned_by_agent and initial_stat.st_mode == NEW_MODE
             is_guessed = self._handed_over.get(directory) == initial_stat.st_ctime_ns
             has_directory = await self._image_has_directory(mount.target, template, limits)
             is_final = has_directory and not mount.read_only

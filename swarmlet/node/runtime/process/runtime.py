@@ -239,9 +239,10 @@ class ProcessRuntime:
         container = self._tracked.get(container_id)
         if container is None or (run := container.run) is None:
             return RunDiagnostics()
-        gauges = (
-            await asyncio.to_thread(read_process_session_gauges, run.process.pid) if container.running else TaskGauges()
-        )
+        if container.running:
+            gauges = await asyncio.to_thread(read_process_session_gauges, run.process.pid)
+        else:
+            gauges = TaskGauges()
         environment = tuple(f"{name}={value}" for name, value in container.spec.template.environment.items())
         return RunDiagnostics(run.started_at, environment=environment, gauges=gauges)
 

@@ -92,9 +92,11 @@ def exec_task(
     """
     try:
         # Do this before switching user: it imports a module that the new user may be unable to read.
-        programs = (
-            [command[0]] if "/" in command[0] else [f"{directory}/{command[0]}" for directory in os.get_exec_path()]
-        )
+        if "/" in command[0]:
+            programs = [command[0]]
+        else:
+            programs = [f"{directory}/{command[0]}" for directory in os.get_exec_path()]
+
         os.setsid()
         null_fd = os.open("/dev/null", os.O_RDONLY)
         for source, target in ((null_fd, 0), (stdout, 1), (stderr, 2)):
@@ -178,9 +180,8 @@ def has_valid_lease(lease: str) -> bool:
     try:
         boot_id, until_centiseconds = read_file(lease).split()
         uptime_s = time.clock_gettime(time.CLOCK_BOOTTIME)
-        return boot_id == read_file("/proc/sys/kernel/random/boot_id").strip() and uptime_s * 100 < int(
-            until_centiseconds
-        )
+        is_this_boot = boot_id == read_file("/proc/sys/kernel/random/boot_id").strip()
+        return is_this_boot and uptime_s * 100 < int(until_centiseconds)
     except (OSError, ValueError):
         return False
 
