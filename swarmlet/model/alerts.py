@@ -14,7 +14,9 @@ from swarmlet.model.frozen import FrozenModel, StoredModel
 from swarmlet.model.secrets import Ciphertext
 from swarmlet.model.texts import EncryptedText, PublicName
 
-RECEIVERS, SILENCES, INCIDENTS = "receivers/", "silences/", "incidents/"
+RECEIVERS = "receivers/"
+SILENCES = "silences/"
+INCIDENTS = "incidents/"
 APPRISE_SCHEMES = (
     "discord", "gchat", "gotifys", "mailtos", "matrixs", "mmosts", "ntfys", "opsgenie", "pagerduty", "pbul", "pover",
     "rockets", "signals", "slack", "tgram", "twilio", "workflow", "workflows", "zulip",
@@ -104,6 +106,7 @@ class ReceiverAddress(FrozenModel):
             raise ValueError(f"SMTP URLs are not supported. {USE_APPRISE_FOR_MAIL}")
         if self.kind is ReceiverKind.APPRISE:
             return self._check_apprise()
+
         try:
             url = urlsplit(self.url)
             is_url = url.scheme in ("https", "http") and bool(url.hostname) and url.port != 0
@@ -111,6 +114,7 @@ class ReceiverAddress(FrozenModel):
             is_url = False
         if not is_url:
             raise ValueError("the URL is malformed: expected https://HOST[:PORT] or http://HOST[:PORT]")
+
         if url.username is not None:
             raise ValueError("the URL contains credentials: pass --user and --password-file instead")
         if url.scheme == "http" and not self.plaintext:
@@ -119,7 +123,8 @@ class ReceiverAddress(FrozenModel):
 
     def _check_apprise(self) -> Self:
         if self.url.partition("://")[0] not in ("https", *self.apprise_schemes):
-            secure, plaintext = ", ".join(APPRISE_SCHEMES), ", ".join(APPRISE_PLAINTEXT_SCHEMES)
+            secure = ", ".join(APPRISE_SCHEMES)
+            plaintext = ", ".join(APPRISE_PLAINTEXT_SCHEMES)
             raise ValueError(f"the URL's scheme must be https, {secure}; or with --plaintext {plaintext}")
         # Apprise would take the host for a topic, and publish the alerts on ntfy.sh.
         if self.url.startswith(("ntfy://", "ntfys://")) and not NTFY_URL_WITH_TOPIC.match(self.url):

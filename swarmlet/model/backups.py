@@ -25,7 +25,9 @@ from swarmlet.model.texts import (
     PublicSetting,
 )
 
-BACKUP_REPOSITORIES, VOLUME_BACKUPS, RESTORE_TESTS = "backup-repositories/", "volume-backups/", "restore-tests/"
+BACKUP_REPOSITORIES = "backup-repositories/"
+VOLUME_BACKUPS = "volume-backups/"
+RESTORE_TESTS = "restore-tests/"
 DEFAULT_REPOSITORY = "default"
 NODES_URL = "nodes"
 """The URL of a repository that is stored on the cluster's own nodes."""
@@ -38,13 +40,16 @@ REPOSITORY_URL_PATTERN = (
     rf"^({NODES_URL}|(/\w[\w.~-]*)+"
     r"|s3:(https?://)?[\w.:\[\]-]+(/[\w.~-]+)+|sftp://\w[\w.-]*@[\w\[][\w.:\[\]-]*/(/?[\w.~-]+)+)$"
 )
-KEPT_MAX, BACKUPS_MAX = 100, 500
-"""Backups per retention rule, and in one volume's record."""
+KEPT_MAX = 100
+"""Backups per retention rule."""
+BACKUPS_MAX = 500
+"""Backups in one volume's record."""
 ERROR_CHARACTERS_MAX = 600
 HOOK_CHARACTERS_MAX = 4096
 ENCRYPTED_HOOK_CHARACTERS_MAX = 6 * HOOK_CHARACTERS_MAX
 """A character has up to four bytes, and base64 adds a third."""
-EXCLUSIONS_MAX, EXCLUSION_PATTERN = 32, r"^(?!.*\*\*|(.*/)?\.\.?(/|$))/?[^/?\[\\$\n]{1,128}(/[^/?\[\\$\n]{1,128}){0,7}$"
+EXCLUSIONS_MAX = 32
+EXCLUSION_PATTERN = r"^(?!.*\*\*|(.*/)?\.\.?(/|$))/?[^/?\[\\$\n]{1,128}(/[^/?\[\\$\n]{1,128}){0,7}$"
 
 
 class BackupMethod(StrEnum):
@@ -190,7 +195,9 @@ class Backup(FrozenModel):
     @property
     def doubt(self) -> str:
         """Why it may not restore the services; empty if nothing is known against it."""
-        return self.warning or (f"its test restore failed: {self.test.error}" if self.test and self.test.error else "")
+        if self.warning:
+            return self.warning
+        return f"its test restore failed: {self.test.error}" if self.test and self.test.error else ""
 
     @property
     def size_bytes(self) -> int:
@@ -330,7 +337,8 @@ class VolumeBackups(StoredModel, key=VOLUME_BACKUPS + "{name}"):
 
     def latest_for(self, volume: VolumeId | None) -> Backup | None:
         """Return the backup that `latest` means: the volume's newest, else the newest of a removed volume."""
-        return (self.newest_of(volume) if volume else None) or next(reversed(self.backups), None)
+        newest = self.newest_of(volume) if volume else None
+        return newest or next(reversed(self.backups), None)
 
     def heirs_after_restore(self, backup: Backup, volume: VolumeId) -> dict[VolumeId, VolumeId]:
         """Return `heirs` after a backup was restored into a volume, which thereby continues that backup's history."""

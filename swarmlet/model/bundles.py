@@ -25,8 +25,12 @@ BUNDLE_NAME_MARK = ":path~"
 """Follows the stack in the name of a bundle's config. Declared names cannot contain `~`."""
 SINGLE_FILE = "file"
 """A mounted file is bundled as a directory that has it under this name."""
-DIRECTORY, FILE, LINK = "directory", "file:", "link:"
-"""How an entry's signature starts. A file's continues with its SHA-256, and a link's with its target."""
+
+# How an entry's signature starts. A file's continues with its SHA-256, and a link's with its target.
+DIRECTORY = "directory"
+FILE = "file:"
+LINK = "link:"
+
 
 Key = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 _Id = Annotated[int, Meta(ge=0, lt=2**32 - 1)]
@@ -88,7 +92,10 @@ class Entry(Struct, frozen=True, array_like=True):
 
     def resolve_owner(self, deployer: tuple[int, int]) -> tuple[int, int]:
         """Return the entry's user and group, given those of the deploying user."""
-        return deployer[0] if self.uid is None else self.uid, deployer[1] if self.gid is None else self.gid
+        deployer_uid, deployer_gid = deployer
+        uid = deployer_uid if self.uid is None else self.uid
+        gid = deployer_gid if self.gid is None else self.gid
+        return uid, gid
 
 
 class Listing(Struct, frozen=True):

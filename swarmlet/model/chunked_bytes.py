@@ -42,8 +42,9 @@ class ChunkedBytes:
         index = bisect_right(self._ends, start)
         while start < stop:
             piece = self._pieces[index]
-            begin = self._ends[index] - len(piece)
-            yield piece if start == begin and stop >= self._ends[index] else piece[start - begin : stop - begin]
+            piece_start = self._ends[index] - len(piece)
+            is_whole_piece = start == piece_start and stop >= self._ends[index]
+            yield piece if is_whole_piece else piece[start - piece_start : stop - piece_start]
             start = self._ends[index]
             index += 1
 

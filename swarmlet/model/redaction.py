@@ -34,7 +34,9 @@ SOUNDS_SECRET = re.compile(
 """Matches part of the name of a variable or label whose value is probably a credential."""
 SECRET_CHARS_MIN = 4
 """Shorter texts occur by chance, so a line or a spelling of a value is searched for only from this length."""
-BASE64_CHARS_MIN, SHARED_CHARS_MIN, NAME_CHARS_MAX = 8, 12, 64
+BASE64_CHARS_MIN = 8
+SHARED_CHARS_MIN = 12
+NAME_CHARS_MAX = 64
 WHOLE_FILE_CHARS_MAX = 16_384
 """Encoding a longer file is slow and adds little, because the spellings of its lines cover it."""
 CONTEXT_CHARS_MAX = 256
@@ -57,7 +59,8 @@ _AUTHORITY = re.compile(r"[^/?#]*")
 _HOST_AND_PORT = re.compile(r"(\[[^\]]*\]|[^:]*)(?P<port>:(\d{1,5}|\$\{?\w+\}?))?\\?")
 _AT_SIGN = re.compile(r"@(?!sha\d+:)")
 """Matches an `@` that may end a login. That of an image's digest does not."""
-_SSH_SCHEMES, _WEB_SCHEMES = ("ssh", "sftp", "scp"), ("http", "https", "ws", "wss")
+_SSH_SCHEMES = ("ssh", "sftp", "scp")
+_WEB_SCHEMES = ("http", "https", "ws", "wss")
 _GO_DSN_ADDRESS = re.compile(r"@(?:tcp|unix)\(")
 
 # A value ends at a separator only if another name follows, because passwords contain separators too.
@@ -127,6 +130,7 @@ class Redactor:
         """
         self._placeholder = placeholder
         self._reads_settings = reads_settings
+
         labelled = secrets if isinstance(secrets, Mapping) else dict.fromkeys(secrets, "")
         values: dict[str, str] = {}
         self.is_complete = True
@@ -136,12 +140,14 @@ class Redactor:
                 self.is_complete = False
                 break
             values.setdefault(value, label)
+
         self._spellings = {value.replace("\n", ""): label for value, label in values.items()}
         for value, label in values.items():
             if "\n" in value and len(value) > WHOLE_FILE_CHARS_MAX:
                 continue
             for spelling in _list_spellings(value):
                 self._spellings.setdefault(spelling, label)
+
         self._shared_runs: set[str] = set()
         for text in quoted_in_part:
             for spelling in (text, *_list_base64_spellings(text)):
@@ -153,6 +159,7 @@ class Redactor:
         plain = strip_terminal_escapes(text)
         if plain == text:
             return redacted
+
         plain_lines = self._replace(plain, self._find(plain)).split("\n")
         lines = []
         for line, plain_line in zip(redacted.split("\n"), plain_lines, strict=True):
@@ -198,6 +205,7 @@ class Redactor:
             start = joined.find(needle)
             while start >= 0:
                 end = start + len(needle)
+                # Shift the positions by the line breaks that were removed before them.
                 yield _Span(start + bisect_right(line_ends, start), end + bisect_right(line_ends, end - 1), label)
                 start = joined.find(needle, end)
 
@@ -208,6 +216,8 @@ class Redactor:
                 merged.append(span)
             elif span.end > merged[-1].end:
                 merged[-1] = merged[-1]._replace(end=span.end)
+
+        # A placeholder is repeated on each line that it covers, so that the number of lines stays the same.
         parts = []
         position = 0
         for span in merged:
@@ -315,10 +325,9 @@ def _list_spellings(value: str) -> list[str]:
     in_python = repr(value)[1:-1]
     in_own_errors = quote_for_message(value)[1:-1]
     escaped = [in_json, in_unicode_json, in_php_json, in_go_json, in_shell, in_compose, in_python, in_own_errors]
-    spellings = [
-        spelling.replace("\n", "")
-        for spelling in (*_list_url_spellings(value), *escaped, *_list_base64_spellings(value))
-    ]
+
+    all_spellings = (*_list_url_spellings(value), *escaped, *_list_base64_spellings(value))
+    spellings = [spelling.replace("\n", "") for spelling in all_spellings]
     return [spelling for spelling in spellings if len(spelling) >= SECRET_CHARS_MIN]
 
 
@@ -377,8 +386,8 @@ def _find_url_logins(text: str) -> Iterator[_Span]:
     for url in _URL_TAIL.finditer(text):
         if "@" not in url[1]:
             continue
-        before = text[max(url.start() - CONTEXT_CHARS_MAX, 0) : url.start()].lower()
-        for start, end in _locate_login(before, url[1]):
+        preceding_text = text[max(url.start() - CONTEXT_CHARS_MAX, 0) : url.start()].lower()
+        for start, end in _locate_login(preceding_text, url[1]):
             yield _Span(url.start(1) + start, url.start(1) + end)
 
 
@@ -390,6 +399,7 @@ def _locate_login(scheme: str, tail: str) -> Iterator[tuple[int, int]]:
     at_signs = [match.start() for match in _AT_SIGN.finditer(tail)]
     if not at_signs:
         return
+
     is_web = scheme.endswith(_WEB_SCHEMES)
     authority = _AUTHORITY.match(tail)
     assert authority is not None, "the pattern matches empty text"
@@ -398,6 +408,7 @@ def _locate_login(scheme: str, tail: str) -> Iterator[tuple[int, int]]:
     # In `db://a:12/b@c`, '12/b' is probably a password. On the web or in a query, an `@` is common after a port.
     if address and (is_web or not address["port"] or "=" in tail[: at_signs[0]]):
         return
+
     user, colon, _ = tail[: (login_ends or at_signs)[0]].partition(":")
     if colon:
         login_ends.append(at_signs[-1])
@@ -416,8 +427,8 @@ def _find_go_dsn_passwords(text: str) -> Iterator[_Span]:
     """Yield the passwords in `user:password@tcp(host)/database`, the form of Go's MySQL driver."""
     previous_end = 0
     for address in _GO_DSN_ADDRESS.finditer(text):
-        before = text[max(previous_end, address.start() - CONTEXT_CHARS_MAX) : address.start()]
-        login = re.split(r'[\s"]|://', before)[-1]
+        preceding_text = text[max(previous_end, address.start() - CONTEXT_CHARS_MAX) : address.start()]
+        login = re.split(r'[\s"]|://', preceding_text)[-1]
         password = login.partition(":")[2]
         yield _Span(address.start() - len(password), address.start())
         previous_end = address.end()

@@ -18,7 +18,8 @@ MOUNT_BYTES = 4 << 10
 """What a mount counts in addition, since its volume is an object that is placed, replicated and backed up."""
 SERVICE_BYTES_MIN = 4 << 10
 """What the smallest service counts, which limits the number of services in a stack."""
-SERVICE_BYTES_MAX, STACK_BYTES_MAX = 512 << 10, 2 << 20
+SERVICE_BYTES_MAX = 512 << 10
+STACK_BYTES_MAX = 2 << 20
 BYTES_PER_TASK = 8 << 10
 """The average size that a stack's tasks may have at its limit. Each task repeats some of the work on its spec."""
 
@@ -31,8 +32,8 @@ def measure_spec(spec: ServiceSpec) -> int:
     for mount in spec.template.mounts:
         size_bytes += ENCRYPTED_TEXT_BYTES * len(list_option_values(mount.driver_options))
     # Nodes combine the allowed callers with every port, route and address range of a route.
-    guarded = len(spec.template.ports) + sum(1 + len(policy.allow_from) for _, policy in spec.served_routes)
-    size_bytes += VALUE_BYTES * guarded * len(spec.allow_from or ())
+    guarded_count = len(spec.template.ports) + sum(1 + len(policy.allow_from) for _, policy in spec.served_routes)
+    size_bytes += VALUE_BYTES * guarded_count * len(spec.allow_from or ())
     return max(SERVICE_BYTES_MIN, size_bytes + MOUNT_BYTES * len(spec.template.mounts))
 
 

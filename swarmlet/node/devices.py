@@ -38,11 +38,11 @@ class NoDeviceFree(ContainerFailed):
     """The node has too few free devices of the requested kind."""
 
     def __init__(self, kind: str, requested: int, names: Iterable[str], taken: Iterable[str]) -> None:
-        has = sorted(names)
+        device_names = sorted(names)
         count = "all" if requested == ALL_DEVICES else str(requested)
         super().__init__(
-            f"needs {count} of the node's {kind} devices ({', '.join(has) or 'it has none'}); "
-            f"in use by other tasks: {', '.join(sorted(set(has) & set(taken))) or 'none'}"
+            f"needs {count} of the node's {kind} devices ({', '.join(device_names) or 'it has none'}); "
+            f"in use by other tasks: {', '.join(sorted(set(device_names) & set(taken))) or 'none'}"
         )
 
 
@@ -60,7 +60,9 @@ class DeviceAllocator:
         """`tasks` returns the tasks assigned to this node."""
         self._offered = offered
         self._tasks = tasks
-        self._runtime, self._inventory, self._statuses = runtime, inventory, statuses
+        self._runtime = runtime
+        self._inventory = inventory
+        self._statuses = statuses
         self._allocation_lock = asyncio.Lock()
 
     async def create(self, spec: ContainerSpec, own: Mapping[str, tuple[str, ...]]) -> ContainerId:
@@ -74,21 +76,25 @@ class DeviceAllocator:
             return await self._runtime.create(spec)
         async with self._allocation_lock:
             listing = await self._inventory.list_containers()
-            taken = devices_in_use(listing, self._statuses(), but=spec.task)
-            given = resolve_device_names(self._offered, own, taken)
-            left = {kind: count for kind, count in requested.items() if kind not in own}
-            given |= choose_free_devices(self._offered, left, taken | self._assigned_to_other_tasks(spec.task))
-            variables = {
-                f"SWARMLET_DEVICES_{_env_suffix(kind)}": ",".join(names) for kind, names in sorted(given.items())
-            }
-            devices = tuple(name for _, names in sorted(given.items()) for name in names)
-            return await self._runtime.create(
-                replace(spec, devices=devices, environment={**spec.environment, **variables})
-            )
+            busy_devices = devices_in_use(listing, self._statuses(), but=spec.task)
+            names_by_kind = resolve_device_names(self._offered, own, busy_devices)
+
+            # This node chooses the devices of the kinds for which the leader assigned no ids.
+            unassigned_counts = {kind: count for kind, count in requested.items() if kind not in own}
+            unavailable_devices = busy_devices | self._assigned_to_other_tasks(spec.task)
+            names_by_kind |= choose_free_devices(self._offered, unassigned_counts, unavailable_devices)
+
+            environment = dict(spec.environment)
+            devices: list[str] = []
+            for kind, names in sorted(names_by_kind.items()):
+                environment[f"SWARMLET_DEVICES_{_env_suffix(kind)}"] = ",".join(names)
+                devices += names
+            return await self._runtime.create(replace(spec, devices=tuple(devices), environment=environment))
 
     def _assigned_to_other_tasks(self, but: TaskId) -> set[str]:
         """Return the devices that the leader assigned to other tasks, which may not have containers yet."""
-        statuses, assigned = self._statuses(), set[str]()
+        statuses = self._statuses()
+        assigned = set[str]()
         for task in self._tasks():
             status = statuses.get(task.id)
             if task.id != but and not (status and status.phase in FINISHED_PHASES):
@@ -115,11 +121,11 @@ def resolve_device_names(offered: DeviceCatalog, own: Mapping[str, tuple[str, ..
 
 def devices_in_use(listing: ContainerSnapshot, statuses: Mapping[TaskId, TaskStatus], but: TaskId) -> set[str]:
     """Return the devices held by the containers of all tasks except `but`."""
-    taken: set[str] = set()
+    device_names: set[str] = set()
     for task, container in listing.containers.items():
         if task != but and not _has_released_devices(container, statuses.get(task)):
-            taken |= set(container.devices)
-    return taken
+            device_names |= set(container.devices)
+    return device_names
 
 
 def _has_released_devices(container: Container, status: TaskStatus | None) -> bool:
@@ -136,11 +142,11 @@ def choose_free_devices(offered: DeviceCatalog, requested: Mapping[str, int], ta
         if kind not in offered:
             continue
         names = tuple(offered[kind].values())
-        free = [name for name in names if name not in taken]
-        number = len(names) if count == ALL_DEVICES else count
-        if not names or number > len(free):
+        free_names = [name for name in names if name not in taken]
+        needed_count = len(names) if count == ALL_DEVICES else count
+        if not names or needed_count > len(free_names):
             raise NoDeviceFree(kind, count, names, taken)
-        chosen[kind] = tuple(free[:number])
+        chosen[kind] = tuple(free_names[:needed_count])
     return chosen
 
 

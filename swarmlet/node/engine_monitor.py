@@ -41,7 +41,10 @@ class EngineMonitor:
         wall: Callable[[], float] = time.time,
     ) -> None:
         """`is_back` is called when the engine recovers."""
-        self._runtime, self._has_tasks, self._on_recovered, self._wall = runtime, has_tasks, is_back, wall
+        self._runtime = runtime
+        self._has_tasks = has_tasks
+        self._on_recovered = is_back
+        self._wall = wall
         self._down_since: float | None = None
         self.engine_problem = ""
         """Description of the current outage, stable while it lasts. Empty while the engine responds."""
@@ -75,12 +78,12 @@ class EngineMonitor:
         """Restore the engine's firewall rules if they are missing, and record any failure."""
         with log_and_suppress_errors("network_rules_check_failed"):
             try:
-                was_cut = await self._runtime.repair_firewall_rules()
+                was_restored = await self._runtime.repair_firewall_rules()
             except (FirewallRulesLost, Ipv6SetupFailed) as cut:
                 self._network_problem = str(cut)
                 return
             self._network_problem = ""
-            if was_cut:
+            if was_restored:
                 self.networks_repaired += 1
                 hint = "another program removed the rules: change the firewall without flushing the ruleset"
                 log.warning("network_rules_restored", hint=hint)
@@ -97,13 +100,15 @@ class EngineMonitor:
             log.debug("engine_ping_failed", reason=str(error))
         else:
             if self.engine_problem:
-                self._down_since, self.engine_problem = None, ""
+                self._down_since = None
+                self.engine_problem = ""
                 log.info("engine_recovered", engine=self._runtime.name)
                 self._on_recovered()
 
     def _record_failure(self, reason: str) -> None:
         is_first_failure = self._down_since is None
-        self._down_since = self._wall() if self._down_since is None else self._down_since
+        if self._down_since is None:
+            self._down_since = self._wall()
         since = format_time(self._down_since, "second")
         self.engine_problem = (
             f"{self._runtime.name} {reason}, since {since}: running tasks continue, but tasks can't be started or "

@@ -28,8 +28,10 @@ CacheKeys = tuple[str, ...]
 
 EPHEMERAL_PORT_MIN = 32_768
 PORTS_INTERVAL_S = 5.0
-PORTS_MAX, ADDRESSES_MAX = 256, 8
-"""Limits on reported ports and addresses per host, because every peer stores them."""
+
+# Limits on reported ports and addresses per host, because every peer stores them.
+PORTS_MAX = 256
+ADDRESSES_MAX = 8
 
 
 class ImageCacheLoop:
@@ -43,7 +45,10 @@ class ImageCacheLoop:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Create the loop. `changes` returns the number of task status changes on this node so far."""
-        self._runtime, self._changes, self._publish, self._clock = runtime, changes, publish, clock
+        self._runtime = runtime
+        self._changes = changes
+        self._publish = publish
+        self._clock = clock
         self._published: CacheKeys = ()
         self._last_change_count: int | None = None
         self._refreshed_at = 0.0
@@ -56,12 +61,15 @@ class ImageCacheLoop:
 
     async def refresh(self) -> None:
         """Publish changed images. Skip the query if it ran recently and no task has changed."""
-        changes, now = self._changes(), self._clock()
+        changes = self._changes()
+        now = self._clock()
         if changes == self._last_change_count and now < self._refreshed_at + CACHE_IDLE_INTERVAL_S:
             return
+
         with log_and_suppress_errors("inventory_failed"):
             cache = await self._runtime.image_cache()
-            self._last_change_count, self._refreshed_at = changes, now
+            self._last_change_count = changes
+            self._refreshed_at = now
             keys = sort_and_limit_keys(map(image_name_hash, cache.images))
             if keys != self._published:
                 self._published = keys
@@ -88,30 +96,41 @@ class HostPortsLoop:
             address: The local address on which this node publishes ports.
             proxy_uid: The user that the data plane runs as.
         """
-        self._address, self._proxy_uid = address, proxy_uid
-        self._agent, self._allocated_ports, self._publish = tuple(sorted(set(agent))), known, publish
+        self._address = address
+        self._proxy_uid = proxy_uid
+        self._agent = tuple(sorted(set(agent)))
+        self._allocated_ports = known
+        self._publish = publish
 
     async def run(self) -> None:
         """Poll listening ports and publish changes until cancelled."""
         published: HostPorts | None = None
-        before, bound_before = set[int](), set[int]()
+        previous_unallocated = set[int]()
+        previous_bound = set[int]()
         while True:
             with log_and_suppress_errors("host_port_scan_failed"):
+                # The allocations can change during the scan, so those from before and after it are both left out.
                 allocated = self._allocated_ports()
                 listening = await asyncio.to_thread(listening_ports, self._address)
-                foreign = listening - allocated - self._allocated_ports() - set(self._agent)
+                unallocated = listening - allocated - self._allocated_ports() - set(self._agent)
+                lasting_unallocated = sorted(unallocated & previous_unallocated)
+
                 bound = await asyncio.to_thread(foreign_ports, self._proxy_uid)
                 # Most high ports are those of short-lived UDP clients.
-                lasting = sorted(port for port in bound if port < EPHEMERAL_PORT_MIN or port in bound_before)
-                others = tuple(sorted(foreign & before)[:PORTS_MAX])
-                ipv6 = tuple((await asyncio.to_thread(list_ipv6_addresses))[:ADDRESSES_MAX])
+                lasting_bound = sorted(port for port in bound if port < EPHEMERAL_PORT_MIN or port in previous_bound)
+
+                ipv6_addresses = await asyncio.to_thread(list_ipv6_addresses)
                 ports = HostPorts(
-                    agent=self._agent, others=others, foreign=tuple(lasting[:PORTS_MAX]), ipv6_addresses=ipv6
+                    agent=self._agent,
+                    others=tuple(lasting_unallocated[:PORTS_MAX]),
+                    foreign=tuple(lasting_bound[:PORTS_MAX]),
+                    ipv6_addresses=tuple(ipv6_addresses[:ADDRESSES_MAX]),
                 )
                 if ports != published:
                     self._publish(ports)
                     published = ports
-                before, bound_before = foreign, bound
+                previous_unallocated = unallocated
+                previous_bound = bound
             await asyncio.sleep(PORTS_INTERVAL_S)
 
 
@@ -121,14 +140,16 @@ def allocated_tcp_ports(state: ClusterState, node: NodeId, http_ports: Iterable[
     Host-network tasks may also use the TCP port that matches each of their UDP ports. `http_ports` are the node's
     ingress ports, which count only while some service has an ingress.
     """
-    ingress_ports = http_ports if any(service.value.spec.served_routes for service in state.services.values()) else ()
-    published = (port for service in state.services.values() for port in service.value.spec.template.published_ports)
-    on_host = (port for task in state.tasks_on(node) for port in task.template.host_ports)
-    return {
-        *(port.published for port in published if port.published and port.protocol == "tcp"),
-        *on_host,
-        *ingress_ports,
-    }
+    ports: set[int] = set()
+    for service in state.services.values():
+        for port in service.value.spec.template.published_ports:
+            if port.published and port.protocol == "tcp":
+                ports.add(port.published)
+    for task in state.tasks_on(node):
+        ports.update(task.template.host_ports)
+    if any(service.value.spec.served_routes for service in state.services.values()):
+        ports.update(http_ports)
+    return ports
 
 
 def foreign_ports(proxy_uid: int) -> set[int]:
@@ -139,10 +160,10 @@ def foreign_ports(proxy_uid: int) -> set[int]:
 
 def listening_ports(address: str) -> set[int]:
     """Return the ports below the ephemeral range that are taken on a local address, which may be a wildcard."""
-    own = ip_address(address)
-    return {
-        listener.port
-        for listener in listening_sockets()
-        if listener.port < EPHEMERAL_PORT_MIN
-        and (own.is_unspecified or listener.address.is_unspecified or listener.address == own)
-    }
+    local_ip = ip_address(address)
+    ports = set()
+    for listener in listening_sockets():
+        is_on_address = local_ip.is_unspecified or listener.address.is_unspecified or listener.address == local_ip
+        if listener.port < EPHEMERAL_PORT_MIN and is_on_address:
+            ports.add(listener.port)
+    return ports

@@ -121,8 +121,13 @@ class NodeReconciler:
         before_removal: Callable[[ContainerId], Awaitable[None]] = lambda _container: asyncio.sleep(0),
     ) -> None:
         """See `RunnerContext` for the callbacks from `network` onwards."""
-        self._node_id, self._runtime, self._settings = node_id, runtime, settings
-        self._publish_out, self._clock, self._wall = publish, clock, wall
+        self._node_id = node_id
+        self._runtime = runtime
+        self._settings = settings
+        self._publish_out = publish
+        self._clock = clock
+        self._wall = wall
+
         self._desired: dict[TaskId, Task] | None = None
         self._unreadable: Mapping[TaskId, str] = NOTHING_UNREADABLE
         self._restartable: Collection[TaskId] | None = None
@@ -132,11 +137,13 @@ class NodeReconciler:
         self._listed = False
         self._is_host_stopping = False
         self._listing_problem = ""
+
         self._runners: dict[TaskId, TaskRunner] = {}
         self._statuses: dict[TaskId, TaskStatus] = {}
         self._leases: dict[TaskId, float] = {}
         self.tasks_released = ChangeSignal()
         """Signalled after the first listing, and when `local_tasks` loses an entry."""
+
         inventory = SharedContainerLister(runtime, clock, settings.query_timeout_s)
         self.images = SharedImagePuller(runtime, clock)
         self._context = RunnerContext(
@@ -185,7 +192,8 @@ class NodeReconciler:
         foreign = [task.id for task in tasks if task.node != self._node_id]
         assert not foreign, f"tasks of other nodes: {foreign}"
         self._desired = {task.id: task for task in tasks}
-        self._unreadable, self._restartable = unreadable, restartable
+        self._unreadable = unreadable
+        self._restartable = restartable
         self._desired_changed.set()
 
     def extend_lease(self, task: TaskId, for_s: float) -> None:
@@ -196,7 +204,8 @@ class NodeReconciler:
 
     def retry(self, task: TaskId) -> None:
         """Retry a pending, backed-off or parked task now. Raises `UnknownTask`, `NothingToRetry`."""
-        runner, status = self._runners.get(task), self._statuses.get(task)
+        runner = self._runners.get(task)
+        status = self._statuses.get(task)
         if runner is None or status is None:
             raise UnknownTask(task)
         if status.phase not in RETRYABLE_PHASES:
@@ -214,13 +223,15 @@ class NodeReconciler:
     async def stop_tasks_for_shutdown(self) -> None:
         """Drain and stop all tasks, each by its own rules, and wait until none runs or the time is up."""
         self._is_host_stopping = True
-        templates = [task.template for task in self.local_tasks()]
-        drain_s, settings = self._settings.drain_s, self._settings
-        needed_s = max(
-            (max(template.drain_s, drain_s) + template.stop_grace_period_s for template in templates), default=0.0
-        )
+        settings = self._settings
+        longest_stop_s = 0.0
+        for task in self.local_tasks():
+            drain_s = max(task.template.drain_s, settings.drain_s)
+            longest_stop_s = max(longest_stop_s, drain_s + task.template.stop_grace_period_s)
+        timeout_s = min(longest_stop_s + settings.query_timeout_s, settings.shutdown_timeout_s)
+
         with suppress(TimeoutError):
-            async with asyncio.timeout(min(needed_s + settings.query_timeout_s, settings.shutdown_timeout_s)):
+            async with asyncio.timeout(timeout_s):
                 while True:
                     # Repeated, because a runner replaces its machine after a fault.
                     for runner in list(self._runners.values()):
@@ -245,7 +256,8 @@ class NodeReconciler:
     def may_have_mounted(self, volume: VolumeId) -> bool:
         """Return whether a container may be using a volume. One whose task is unknown may be using any."""
         for task_id, runner in self._runners.items():
-            status, task = self._statuses.get(task_id), runner.task
+            status = self._statuses.get(task_id)
+            task = runner.task
             has_ended = status is not None and status.phase in (Phase.STOPPED, Phase.EXITED)
             if not has_ended and (task is None or any(ref.id == volume for ref in task.volumes.values())):
                 return True
@@ -258,8 +270,12 @@ class NodeReconciler:
         """
         if not self._listed:
             return None
-        tasks = ((runner, runner.task_state.task) for _, runner in sorted(self._runners.items()))
-        return [runner for runner, task in tasks if task is None or any(writes_to(task, id_) for id_ in volumes)]
+        writers = []
+        for _, runner in sorted(self._runners.items()):
+            task = runner.task_state.task
+            if task is None or any(writes_to(task, volume) for volume in volumes):
+                writers.append(runner)
+        return writers
 
     def lease_end(self, task: TaskId) -> float:
         """Return the monotonic time until which a task that needs a lease may run."""
@@ -303,7 +319,8 @@ class NodeReconciler:
 
     def local_tasks(self) -> list[Task]:
         """Return the assigned tasks, and the deleted ones whose container has not been removed yet."""
-        return [task for runner in self._runners.values() if (task := runner.task_state.task) is not None]
+        tasks = (runner.task_state.task for runner in self._runners.values())
+        return [task for task in tasks if task is not None]
 
     def tasks_awaiting_quorum(self) -> list[Task]:
         """Return the tasks that cannot start until a leader has confirmed this node's state."""
@@ -361,14 +378,17 @@ class NodeReconciler:
             runner.assign(task, self._restriction_of(task_id))
             if existing is None and (until := self._leases.get(task_id)) is not None:
                 runner.handle_event(LeaseExtended(until))
-        for task_id in [
-            existing for existing in self._runners if existing not in desired and existing not in self._unreadable
-        ]:
+
+        # A task whose record is unreadable may still be assigned here.
+        unassigned_ids = [id_ for id_ in self._runners if id_ not in desired and id_ not in self._unreadable]
+        for task_id in unassigned_ids:
             self._runners[task_id].assign(None, self._restriction_of(task_id))
         self._block_on_host_ports()
+
         for runner in list(self._runners.values()):
             state = runner.task_state
-            if state.retries.volume_failures or (state.busy is not None and runner.task and runner.task.volumes):
+            is_busy_with_volumes = state.busy is not None and runner.task and runner.task.volumes
+            if state.retries.volume_failures or is_busy_with_volumes:
                 runner.handle_event(VolumesChanged())
 
     def _restriction_of(self, task: TaskId) -> Restriction | None:
@@ -378,15 +398,16 @@ class NodeReconciler:
 
     def _block_on_host_ports(self) -> None:
         """Block each task that needs a host port until the stopping container releases it."""
-        leaving = {
-            port: task_id
-            for task_id, runner in self._runners.items()
-            if not runner.task_state.wants_to_run
-            for port in runner.task_state.held_ports
-        }
+        stopping_task_by_port = {}
+        for task_id, runner in self._runners.items():
+            if not runner.task_state.wants_to_run:
+                for port in runner.task_state.held_ports:
+                    stopping_task_by_port[port] = task_id
+
         for runner in self._runners.values():
-            needed = runner.task.template.host_ports if runner.task and runner.task_state.wants_to_run else ()
-            runner.set_blocked_by(next((leaving[port] for port in needed if port in leaving), None))
+            needed_ports = runner.task.template.host_ports if runner.task and runner.task_state.wants_to_run else ()
+            blockers = (stopping_task_by_port[port] for port in needed_ports if port in stopping_task_by_port)
+            runner.set_blocked_by(next(blockers, None))
 
     def _spawn(self, task_id: TaskId, absent: bool) -> TaskRunner:
         runner = TaskRunner(task_id, self._context, absent)
@@ -415,6 +436,7 @@ class NodeReconciler:
             self._listing_requested.clear()
             if self._desired is None:
                 continue
+
             failures += 1
             try:
                 listing = await self._context.inventory.list_containers()
@@ -431,14 +453,17 @@ class NodeReconciler:
     def _apply_listing(self, listing: ContainerSnapshot) -> None:
         self._assign()  # assign first, so that a newly assigned task's container is not taken for an orphan
         self._listing_problem = self._describe_blockers(listing)
+
         for task_id, container in listing.containers.items():
             if task_id not in self._runners and task_id not in self._unreadable:
                 log.info("orphan_found", task=task_id, container=container.id, state=container.state.value)
                 self._spawn(task_id, absent=False).assign(None, self._restriction_of(task_id))
+
         if not self._listed:
             self._listed = True
             self.tasks_released.notify()
             self.recheck_volumes()
+
         for task_id, runner in list(self._runners.items()):
             runner.handle_event(ContainerListed(listing.containers.get(task_id), listing.asked_at))
         self._block_on_host_ports()
@@ -447,9 +472,11 @@ class NodeReconciler:
         blockers = sorted(task for task, container in listing.containers.items() if container.blocks_engine)
         if not blockers:
             return ""
-        status, more = self._statuses.get(blockers[0]), f" and {len(blockers) - 1} more" if blockers[1:] else ""
+        status = self._statuses.get(blockers[0])
+        service_note = f" of {status.service}" if status else ""
+        count_note = f" and {len(blockers) - 1} more" if len(blockers) > 1 else ""
         return (
-            f"{self._runtime.name} hangs on task {blockers[0]}{f' of {status.service}' if status else ''}{more}, while "
+            f"{self._runtime.name} hangs on task {blockers[0]}{service_note}{count_note}, while "
             f"other tasks are managed as usual: remove that service, then {RESTART_ADVICE}"
         )
 
@@ -474,18 +501,19 @@ class NodeReconciler:
     # runners -> the rest of the agent
 
     def _publish(self, task_id: TaskId, status: TaskStatus | None) -> None:
-        before = self._statuses.get(task_id)
+        previous = self._statuses.get(task_id)
         if status is None:
             self._statuses.pop(task_id, None)
         else:
-            changed = before is None or _status_key(before) != _status_key(status)
-            changed_at = self._wall() if before is None or changed else before.changed_at
-            pull_s = before.pull_s if before else 0
-            if before is not None and before.phase is Phase.PULLING:
-                pull_s += max(0, int(changed_at - before.changed_at))
+            has_changed = previous is None or _status_key(previous) != _status_key(status)
+            changed_at = self._wall() if previous is None or has_changed else previous.changed_at
+            pull_s = previous.pull_s if previous else 0
+            if previous is not None and previous.phase is Phase.PULLING:
+                pull_s += max(0, int(changed_at - previous.changed_at))
             status = status.model_copy(update={"changed_at": changed_at, "pull_s": pull_s})
             self._statuses[task_id] = status
-            if changed:
+
+            if has_changed:
                 self.changes += 1
                 if status.phase is Phase.STOPPED:
                     self._desired_changed.set()  # its host ports and volumes are now free

@@ -76,7 +76,8 @@ class EventLoopWatchdog:
         """`is_urgent`, called from the watchdog thread, returns whether a short stall would affect other nodes."""
         assert 0 < beat_s <= THRESHOLD_S
         self.stalls = 0
-        self._beat_s, self._is_urgent = beat_s, is_urgent
+        self._beat_s = beat_s
+        self._is_urgent = is_urgent
         self._loop = asyncio.get_running_loop()
         self._loop_thread = threading.get_ident()
         self._native_id = threading.get_native_id()
@@ -99,6 +100,7 @@ class EventLoopWatchdog:
             if self._loop_is_idle() and not self._loop.is_closed():
                 time.sleep(self._beat_s)
                 continue
+
             beat = LoopPing(time.process_time(), run_queue_delay_s(self._native_id))
             try:
                 self._loop.call_soon_threadsafe(beat.acknowledge)
@@ -107,6 +109,7 @@ class EventLoopWatchdog:
             beat.sent_at = time.monotonic()
             self._sleep(beat, self._beat_s)
             stack = self._await_answer(beat)
+
             late_s = time.monotonic() - beat.sent_at - beat.watched_s
             if beat.answered_at is not None and beat.answered_at - beat.sent_at > THRESHOLD_S:
                 self._report_if_stalled(beat, beat.answered_at - beat.sent_at, late_s, stack)
@@ -118,14 +121,15 @@ class EventLoopWatchdog:
 
     def _await_answer(self, beat: LoopPing) -> str:
         """Wait for the callback, and return the loop's stack if it took too long."""
-        stack, logged = "", False
+        stack = ""
+        is_logged = False
         while beat.answered_at is None and not self._stopping.is_set() and not self._loop.is_closed():
             if not stack and time.monotonic() - beat.sent_at >= THRESHOLD_S:
                 stack = format_stack_of(self._loop_thread)
             self._sleep(beat, STALL_POLL_S)
             waited_s = time.monotonic() - beat.sent_at
-            if not logged and beat.watched_s > STUCK_AFTER_S:
-                logged = True
+            if not is_logged and beat.watched_s > STUCK_AFTER_S:
+                is_logged = True
                 log.error("event_loop_stuck", elapsed_s=round(waited_s, 1), stack=format_stack_of(self._loop_thread))
         return stack
 
@@ -136,6 +140,7 @@ class EventLoopWatchdog:
             beat.watched_s += duration_s
 
     def _report_if_stalled(self, beat: LoopPing, delay_s: float, late_s: float, stack: str) -> None:
+        # Time in which the process got no CPU is the host's delay, not a stall of the event loop.
         starved_s = max(0.0, late_s - (time.process_time() - beat.cpu_s))
         duration_s = delay_s - starved_s - (run_queue_delay_s(self._native_id) - beat.queued_s)
         if duration_s <= THRESHOLD_S:

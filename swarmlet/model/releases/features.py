@@ -47,9 +47,9 @@ class NeedsUpgrade(SwarmletError):
 
 def downgrade_to_level(value: ModelT, level: int, added: Mapping[str, VersionedFeature] = VERSIONED_FEATURES) -> ModelT:
     """Downgrade a value so that members at `level` can read it. Raises `NeedsUpgrade` if that is impossible."""
-    newer = {name: row for name, row in added.items() if row.level > level}
-    lowered: ModelT = _downgrade(value, newer) if newer else value
-    return lowered
+    newer_features = {name: feature for name, feature in added.items() if feature.level > level}
+    downgraded: ModelT = _downgrade(value, newer_features) if newer_features else value
+    return downgraded
 
 
 def _downgrade(value: Any, newer: Mapping[str, VersionedFeature]) -> Any:
@@ -62,10 +62,11 @@ def _downgrade(value: Any, newer: Mapping[str, VersionedFeature]) -> Any:
             return type(value)(_fallback_value(row, None))
         case tuple():
             items = [_downgrade(item, newer) for item in value]
-            return value if all(a is b for a, b in zip(items, value, strict=True)) else tuple(items)
+            is_unchanged = all(new_item is old_item for new_item, old_item in zip(items, value, strict=True))
+            return value if is_unchanged else tuple(items)
         case dict():
-            below = {key: _downgrade(item, newer) for key, item in value.items()}
-            return value if all(below[key] is item for key, item in value.items()) else below
+            entries = {key: _downgrade(item, newer) for key, item in value.items()}
+            return value if all(entries[key] is item for key, item in value.items()) else entries
         case _:
             return value
 
@@ -74,13 +75,14 @@ def _fields(value: FrozenModel, newer: Mapping[str, VersionedFeature]) -> list[t
     """Return (name, current value, downgraded value) for each field."""
     fields = []
     for name, declared in type(value).model_fields.items():
-        before, row = getattr(value, name), newer.get(f"{type(value).__name__}.{name}")
+        current = getattr(value, name)
+        feature = newer.get(f"{type(value).__name__}.{name}")
         default = declared.get_default(call_default_factory=True)
-        if row is not None and (row.is_new(before) if row.is_new else before != default):
-            after = _fallback_value(row, default)
+        if feature is not None and (feature.is_new(current) if feature.is_new else current != default):
+            downgraded = _fallback_value(feature, default)
         else:
-            after = _downgrade(before, newer)
-        fields.append((name, before, after))
+            downgraded = _downgrade(current, newer)
+        fields.append((name, current, downgraded))
     return fields
 
 

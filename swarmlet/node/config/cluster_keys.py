@@ -57,9 +57,10 @@ def check_key(key: str) -> None:
         return
     if key in dict(_walk_keys(Config)):
         raise BadSetting(f"{key} belongs to each host: set it in the node's configuration file, and restart its agent")
-    similar = [known for known in CLUSTER_KEYS if f".{key}." in f".{known}."]
-    similar = similar or difflib.get_close_matches(key, CLUSTER_KEYS, n=1)
-    hint = f"did you mean {' or '.join(similar)}?" if similar else "see 'swarmlet cluster settings ls'"
+
+    similar_keys = [known for known in CLUSTER_KEYS if f".{key}." in f".{known}."]
+    similar_keys = similar_keys or difflib.get_close_matches(key, CLUSTER_KEYS, n=1)
+    hint = f"did you mean {' or '.join(similar_keys)}?" if similar_keys else "see 'swarmlet cluster settings ls'"
     raise BadSetting(f"{quote_for_message(key)} is not a cluster setting; {hint}")
 
 
@@ -78,12 +79,12 @@ def parse_value(key: str, text: str) -> Any:
 
 def extract_values(config: Config) -> dict[str, str]:
     """Return the cluster settings that a configuration gives explicitly, in TOML syntax."""
-    given = {}
+    values = {}
     for key in CLUSTER_KEYS:
         section, _, name = key.rpartition(".")
         if name in attrgetter(section)(config).model_fields_set:
-            given[key] = format_toml_value(attrgetter(key)(config))
-    return given
+            values[key] = format_toml_value(attrgetter(key)(config))
+    return values
 
 
 def replace_values(config: Config, values: Mapping[str, Any]) -> Config:
@@ -100,7 +101,12 @@ def parse_cluster_overrides(overrides: Sequence[str]) -> dict[str, str]:
 
 def select_host_overrides(overrides: Sequence[str]) -> list[str]:
     """Return the `KEY=VALUE` texts that belong in a host's file."""
-    return [text for text in overrides if not is_cluster_key(".".join(key_parts(text.partition("=")[0])))]
+    host_overrides = []
+    for text in overrides:
+        key = ".".join(key_parts(text.partition("=")[0]))
+        if not is_cluster_key(key):
+            host_overrides.append(text)
+    return host_overrides
 
 
 def format_set_command(values: Mapping[str, str]) -> str:

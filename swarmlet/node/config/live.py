@@ -40,7 +40,9 @@ class LiveConfig:
     """The configuration that follows the cluster's settings."""
 
     def __init__(self, file: Config, replica: ClusterStateReplica, lineage: Callable[[], Lineage]) -> None:
-        self._file, self._replica, self._lineage = file, replica, lineage
+        self._file = file
+        self._replica = replica
+        self._lineage = lineage
         self._applied = _read_applied(file)
         self._config, self._problems = _combine(file, self._applied)
 
@@ -62,17 +64,22 @@ class LiveConfig:
             while True:
                 changed.clear()
                 if self.current is not configured:
-                    configure(configured := self.current)
+                    configured = self.current
+                    configure(configured)
                     await self._save()
                 await changed.wait()
 
     def _refresh(self) -> None:
-        state, lineage, applied = self._replica.state, self._lineage(), self._applied
+        state = self._replica.state
+        lineage = self._lineage()
+        applied = self._applied
         if not state.revision:
             return
         values = read_stored_values(state)
-        if applied and applied.lineage == lineage and (state.revision < applied.revision or values == applied.values):
-            return
+        if applied and applied.lineage == lineage:
+            is_state_older = state.revision < applied.revision
+            if is_state_older or values == applied.values:
+                return
         self._applied = AppliedSettings(values, lineage, state.revision)
         self._config, self._problems = _combine(self._file, self._applied)
 
@@ -105,12 +112,15 @@ def _combine(file: Config, applied: AppliedSettings | None) -> tuple[Config, lis
     """Return the effective configuration and its problems. One bad value does not keep the others from applying."""
     if applied is None:
         return file, []
-    parsed, problems = {}, []
+
+    parsed = {}
+    problems = []
     for key, text in applied.values.items():
         try:
             parsed[key] = cluster_keys.parse_value(key, text)
         except cluster_keys.BadSetting:
             problems.append(f"this version does not understand the cluster setting {key}: upgrade this node")
+
     config = cluster_keys.replace_values(file, parsed)
     problems += [f"with the cluster's settings, {key} {message}" for key, message in find_rule_violations(config)]
     if overridden := _find_overridden(file, config):
@@ -122,5 +132,5 @@ def _combine(file: Config, applied: AppliedSettings | None) -> tuple[Config, lis
 
 
 def _find_overridden(file: Config, effective: Config) -> Mapping[str, str]:
-    given = cluster_keys.extract_values(file)
-    return {key: text for key, text in given.items() if text != format_toml_value(attrgetter(key)(effective))}
+    file_values = cluster_keys.extract_values(file)
+    return {key: text for key, text in file_values.items() if text != format_toml_value(attrgetter(key)(effective))}

@@ -105,17 +105,19 @@ class ConfigFile(Struct, frozen=True):
         # A join token may be truncated, or stand under a misspelt key.
         is_secret = key == "join_token" or JOIN_TOKEN_PREFIX in value or has_credentials(value)
         value = "" if is_secret else value
+
         plain_key = re.sub(r"\[\d+\]", "", key)
-        target = key_parts(plain_key)
+        target_parts = key_parts(plain_key)
         for setting in self.settings:
-            parts = key_parts(setting.partition("=")[0])
-            if parts == target[: len(parts)]:
+            override_parts = key_parts(setting.partition("=")[0])
+            if override_parts == target_parts[: len(override_parts)]:
                 return ConfigError(ON_COMMAND_LINE, key, value, message, fix=fix)
         return ConfigError(self.file, key, value, message, self.line_of(plain_key), fix)
 
     def line_of(self, key: str) -> int | None:
         """Return the number of the line that sets a dotted key, if a simple scan finds it."""
-        target, table = key_parts(key), list[str]()
+        target = key_parts(key)
+        table = list[str]()
         for number, line in enumerate(self.text.splitlines(), start=1):
             if header := re.match(r"\s*\[\s*([^\[\]]+?)\s*\]", line):
                 table = key_parts(header[1])
@@ -123,7 +125,8 @@ class ConfigFile(Struct, frozen=True):
                     return number
             elif setting := re.match(r"\s*([\w.\"' -]+?)\s*=", line):
                 path = table + key_parts(setting[1])
-                if path == target or (len(path) < len(target) and target[: len(path)] == path):
+                # A key may also be set by an inline table that is assigned to one of its parents.
+                if target[: len(path)] == path:
                     return number
         return None
 
@@ -134,11 +137,13 @@ def parse_config_file(model: type[ModelT], source: ConfigFile) -> ModelT:
         document = tomllib.loads(source.text)
     except tomllib.TOMLDecodeError as error:
         raise _syntax_error(source, str(error)) from error
+
     apply_overrides(document, source.settings)
     try:
         return model.model_validate(document, context={"directory": source.file.absolute().parent})
     except ValidationError as error:
         details = error.errors(include_url=False)
+        # A misspelt key also causes a "missing" error, and is the more helpful of the two.
         first = next((detail for detail in details if detail["type"] == "extra_forbidden"), details[0])
         raise _config_error(model, source, first) from error
 
@@ -150,6 +155,7 @@ def apply_overrides(document: dict[str, Any], settings: Sequence[str]) -> None:
         parts = key_parts(key)
         if not equals or not all(parts):
             raise ConfigError(ON_COMMAND_LINE, setting, "", "must be KEY=VALUE, as in api.listen=127.0.0.1:9000")
+
         *sections, name = parts
         table = document
         for section in sections:
@@ -212,13 +218,17 @@ def _suggest_key(model: type[BaseModel], location: Sequence[str]) -> str:
     *sections, name = location
     current: type[BaseModel] | None = model
     for section in sections:
-        current = section_model(current.model_fields[section]) if current and not section.isdigit() else current
+        # A numeric part is a list index, not a section.
+        if current and not section.isdigit():
+            current = section_model(current.model_fields[section])
     known_keys = list(current.model_fields) if current else []
-    if close := difflib.get_close_matches(name, known_keys, n=1):
-        return f"is an unknown key; did you mean {close[0]}?"
+    if similar_keys := difflib.get_close_matches(name, known_keys, n=1):
+        return f"is an unknown key; did you mean {similar_keys[0]}?"
+
+    # The key may be spelled correctly, but stand in the wrong section.
     for section, field in model.model_fields.items():
-        inner = section_model(field)
-        if inner is not None and name in inner.model_fields:
+        section_type = section_model(field)
+        if section_type is not None and name in section_type.model_fields:
             return f"is an unknown key here; {name} belongs in [{section}]"
     if sections and name in model.model_fields:
         return f"is an unknown key here; {name} belongs at the top, before the first [section]"
@@ -230,12 +240,14 @@ def field_descriptions(model: type[BaseModel]) -> dict[str, str]:
 
     Pydantic could do this, but would parse the source on every start.
     """
-    (declared,) = ast.parse(inspect.getsource(model)).body
-    assert isinstance(declared, ast.ClassDef)
+    (class_node,) = ast.parse(inspect.getsource(model)).body
+    assert isinstance(class_node, ast.ClassDef)
     (base,) = model.__bases__
     descriptions = field_descriptions(base) if issubclass(base, CheckedModel) else {}
-    for field, below in pairwise(declared.body):
-        match field, below:
+
+    # A field's docstring is the string that follows its declaration.
+    for field, next_statement in pairwise(class_node.body):
+        match field, next_statement:
             case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
                 descriptions[name] = " ".join(text.split())
     return descriptions

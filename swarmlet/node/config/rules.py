@@ -31,9 +31,14 @@ def is_wildcard(host: str) -> bool:
 def find_rule_violations(config: ConfigValues) -> Iterator[RuleViolation]:
     """Yield every cross-key rule violation in a configuration."""
     yield from _check_bootstrap(config)
-    names = Counter(name for devices in config.resources.named_devices.values() for name in devices.values())
-    for name in (name for name, count in names.items() if count > 1):
+
+    name_counts = Counter[str]()
+    for devices in config.resources.named_devices.values():
+        name_counts.update(devices.values())
+    repeated_names = [name for name, count in name_counts.items() if count > 1]
+    for name in repeated_names:
         yield "resources.devices", f"lists {name} under two device kinds, so two tasks could get it: list it only once"
+
     yield from _check_addresses(config)
     yield from _check_vips(config)
 
@@ -57,22 +62,25 @@ def _check_bootstrap(config: ConfigValues) -> Iterator[RuleViolation]:
 
 
 def _check_addresses(config: ConfigValues) -> Iterator[RuleViolation]:
-    peer, api = config.address, config.api.listen
+    peer = config.address
+    api = config.api.listen
     if config.advertise is not None and is_wildcard(config.advertise.host):
         yield "advertise", "is not an address that peers can reach: give one of this host's addresses"
     if (config.api.cert_file is None) != (config.api.key_file is None):
         given = "api.key_file" if config.api.cert_file is None else "api.cert_file"
         yield given, "is not enough: give both api.cert_file and api.key_file, or neither"
-    is_taken = api.port - peer.port in range(PEER_PORTS)
-    if is_taken and (peer.host == api.host or is_wildcard(peer.host) or is_wildcard(api.host)):
+
+    is_peer_port = api.port - peer.port in range(PEER_PORTS)
+    is_same_host = peer.host == api.host or is_wildcard(peer.host) or is_wildcard(api.host)
+    if is_peer_port and is_same_host:
         yield (
             "api.listen",
             f"conflicts with this node's peer address {peer} and the three ports above it: use another port",
         )
     yield from _check_ingress_ports(config)
-    ranges = [
-        ipaddress.ip_network(cidr) for cidr in (config.proxy.task_addresses, config.proxy.service_addresses) if cidr
-    ]
+
+    cidrs = (config.proxy.task_addresses, config.proxy.service_addresses)
+    ranges = [ipaddress.ip_network(cidr) for cidr in cidrs if cidr]
     if len(ranges) > 1 and ranges[0].overlaps(ranges[1]):
         yield "proxy.task_addresses", f"overlaps proxy.service_addresses ({ranges[1]}): choose another range"
     if config.api.unix is not None and len(bytes(config.api.unix)) > UNIX_PATH_BYTES_MAX:
@@ -80,12 +88,13 @@ def _check_addresses(config: ConfigValues) -> Iterator[RuleViolation]:
 
 
 def _check_ingress_ports(config: ConfigValues) -> Iterator[RuleViolation]:
-    http, https = config.ingress.http_port, config.ingress.https_port
+    http = config.ingress.http_port
+    https = config.ingress.https_port
     if http and http == https:
         yield "ingress.https_port", "is the same as http_port: use another port"
-    own = {*range(config.address.port, config.address.port + PEER_PORTS), config.api.listen.port}
+    own_ports = {*range(config.address.port, config.address.port + PEER_PORTS), config.api.listen.port}
     for key, port in (("ingress.http_port", http), ("ingress.https_port", https)):
-        if port in own:
+        if port in own_ports:
             yield (
                 key,
                 "conflicts with this node's own ports (address and the ports above it, api.listen): use another port",
@@ -94,15 +103,16 @@ def _check_ingress_ports(config: ConfigValues) -> Iterator[RuleViolation]:
 
 def _check_vips(config: ConfigValues) -> Iterator[RuleViolation]:
     proxy = config.proxy
-    fixed = {address.host for address in (config.address, config.advertise, config.api.listen, *config.join) if address}
+    addresses = (config.address, config.advertise, config.api.listen, *config.join)
+    own_addresses = {address.host for address in addresses if address}
     for vip in config.ingress.vip:
-        if vip in fixed:
+        if vip in own_addresses:
             yield "ingress.vip", f"contains a node's own address ({vip}): choose an unused address"
-        for inner in filter(None, (proxy.task_addresses, proxy.service_addresses)):
-            if ipaddress.ip_address(vip) in ipaddress.ip_network(inner):
+        for cidr in filter(None, (proxy.task_addresses, proxy.service_addresses)):
+            if ipaddress.ip_address(vip) in ipaddress.ip_network(cidr):
                 yield (
                     "ingress.vip",
-                    f"contains an address in the task or service IP range ({inner}): choose one in the nodes' subnet",
+                    f"contains an address in the task or service IP range ({cidr}): choose one in the nodes' subnet",
                 )
         wildcard = "::" if ":" in vip else "0.0.0.0"
         if config.serves_ingress and proxy.listen_address not in (wildcard, "::"):

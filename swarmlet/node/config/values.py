@@ -39,8 +39,8 @@ def parse_address(value: object, default_port: int) -> Address:
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:
-        named = ", not a host name" if re.search("[g-zG-Z]", host) else ""
-        raise ValueError(expectation + named) from None
+        hint = ", not a host name" if re.search("[g-zG-Z]", host) else ""
+        raise ValueError(expectation + hint) from None
     if not (port.isascii() and port.isdigit() and 1 <= int(port) <= 65535):
         raise ValueError(f"{expectation}; a port is a number from 1 to 65535")
     return Address(str(ip), int(port))
@@ -91,9 +91,9 @@ def _check_network(value: str) -> str:
 
 def parse_floating_ips(value: object) -> tuple[str, ...]:
     """Parse one floating IP or a list of them into canonical form, which is also the name of the IP's lease."""
-    given = value if isinstance(value, list | tuple) else [value]
+    items = value if isinstance(value, list | tuple) else [value]
     try:
-        addresses = dict.fromkeys(ipaddress.ip_address(str(item)) for item in given)
+        addresses = dict.fromkeys(ipaddress.ip_address(str(item)) for item in items)
     except ValueError:
         raise ValueError('must be an IP address without a prefix, as in "192.0.2.10", or a list of them') from None
     for ip in addresses:

@@ -19,7 +19,8 @@ from swarmlet.node.exec.frames import SessionFailed
 BLOCK_BYTES = tarfile.BLOCKSIZE
 END_MARKER = bytes(2 * BLOCK_BYTES)
 ENTRIES_MAX = 1_000_000
-PATH_CHARS_MAX, DEPTH_MAX = 4096, 128
+PATH_CHARS_MAX = 4096
+DEPTH_MAX = 128
 EXTENSION_BYTES_MAX = 256 << 10
 TIME_MAX = 2**33 - 1
 _LONG_FIELDS = {tarfile.GNUTYPE_LONGNAME: "path", tarfile.GNUTYPE_LONGLINK: "linkpath"}
@@ -49,7 +50,10 @@ class TarEntry(NamedTuple):
     def header(self, root: str) -> bytes:
         """Encode the entry as a GNU tar header, with its path under `root`."""
         info = tarfile.TarInfo("/".join((root, *self.path)))
-        info.type, info.mode, info.mtime, info.size = self.type, self.mode, self.modified_at, self.size_bytes
+        info.type = self.type
+        info.mode = self.mode
+        info.mtime = self.modified_at
+        info.size = self.size_bytes
         info.linkname = f"{root}/{self.link}" if self.type == tarfile.LNKTYPE else self.link
         return info.tobuf(tarfile.GNU_FORMAT, "utf-8")
 
@@ -66,8 +70,10 @@ class TarEntry(NamedTuple):
         rejected because, after a loop, Python 3.11's `realpath` treats the remainder as an absolute path.
         """
         parts = [part for part in self.link.split("/") if part not in ("", ".")]
-        ups = parts.count("..")
-        return bool(self.link) and "//" not in f"/{self.link}" and ".." not in parts[ups:] and ups < len(self.path)
+        up_count = parts.count("..")
+        is_relative = bool(self.link) and "//" not in f"/{self.link}"
+        goes_up_only_at_start = ".." not in parts[up_count:]
+        return is_relative and goes_up_only_at_start and up_count < len(self.path)
 
 
 class TarStreamReader:
@@ -86,23 +92,24 @@ class TarStreamReader:
 
     def feed(self, data: bytes) -> Iterator[TarEntry | memoryview]:
         """Parse more data and yield entries, each followed by chunks of its content. Raises `BadArchive`."""
-        rest = memoryview(data)
-        while rest:
+        remaining = memoryview(data)
+        while remaining:
             if self._content_bytes:
-                taken = min(self._content_bytes, len(rest))
-                self._content_bytes -= taken
-                yield rest[:taken]
+                step_bytes = min(self._content_bytes, len(remaining))
+                self._content_bytes -= step_bytes
+                yield remaining[:step_bytes]
             elif self._padding_bytes:
-                taken = min(self._padding_bytes, len(rest))
-                self._padding_bytes -= taken
+                step_bytes = min(self._padding_bytes, len(remaining))
+                self._padding_bytes -= step_bytes
             elif self._has_ended:
                 raise BadArchive("the archive has trailing data")
             else:
-                taken = (self._extension.size if self._extension else BLOCK_BYTES) - len(self._collected)
-                self._collected += rest[:taken]
-                if taken <= len(rest) and (entry := self._read_collected()) is not None:
+                # Collect the next header or extended header, which may arrive in pieces.
+                step_bytes = (self._extension.size if self._extension else BLOCK_BYTES) - len(self._collected)
+                self._collected += remaining[:step_bytes]
+                if step_bytes <= len(remaining) and (entry := self._read_collected()) is not None:
                     yield entry
-            rest = rest[taken:]
+            remaining = remaining[step_bytes:]
 
     def finish(self) -> None:
         """Raise `BadArchive` if the archive was empty or truncated."""
@@ -110,14 +117,20 @@ class TarStreamReader:
             raise BadArchive("the archive is incomplete: the task has ended, or a file changed or can't be read")
 
     def _read_collected(self) -> TarEntry | None:
-        block, self._collected = bytes(self._collected), bytearray()
+        block = bytes(self._collected)
+        self._collected = bytearray()
+
         if self._extension is not None:
             self._overrides |= _parse_extended_header(self._extension.type, block)
-            self._extension, self._padding_bytes = None, -len(block) % BLOCK_BYTES
+            self._extension = None
+            self._padding_bytes = -len(block) % BLOCK_BYTES
             return None
+        # A block of zeros ends the archive.
         if not any(block):
-            self._has_ended, self._padding_bytes = True, 2 * tarfile.RECORDSIZE
+            self._has_ended = True
+            self._padding_bytes = 2 * tarfile.RECORDSIZE
             return None
+
         self._headers += 1
         if self.entries >= ENTRIES_MAX or self._headers > 3 * (self.entries + 1):
             raise BadArchive(f"the archive has too many headers; {ENTRIES_MAX} files can be copied at once")
@@ -126,6 +139,8 @@ class TarStreamReader:
             info.size = int(self._overrides.pop("size", info.size))
         except (tarfile.HeaderError, ValueError):
             raise BadArchive("a header of the archive is damaged") from None
+
+        # An extended header describes the entry that follows it.
         if info.type != tarfile.XHDTYPE and info.type not in _LONG_FIELDS:
             return self._entry(info)
         if not 0 < info.size <= EXTENSION_BYTES_MAX:
@@ -134,22 +149,36 @@ class TarStreamReader:
         return None
 
     def _entry(self, info: tarfile.TarInfo) -> TarEntry:
-        name, link = self._overrides.pop("path", info.name), self._overrides.pop("linkpath", info.linkname)
-        path, kind = self._below_root(name), tarfile.REGTYPE if info.type == tarfile.AREGTYPE else info.type
-        if not self.entries:
+        name = self._overrides.pop("path", info.name)
+        link = self._overrides.pop("linkpath", info.linkname)
+        path = self._below_root(name)
+        kind = tarfile.REGTYPE if info.type == tarfile.AREGTYPE else info.type
+
+        # The first entry must be the root, whose path is empty. Only a directory has further entries.
+        is_first = not self.entries
+        is_root = not path
+        if is_first:
             self._root_is_directory = info.isdir()
-        if bool(path) != bool(self.entries) or (path and not self._root_is_directory):
+        if is_root != is_first or (not is_root and not self._root_is_directory):
             raise BadArchive(f"{quote_for_message(name)} was not requested")
-        if info.size < 0 or (info.size and kind != tarfile.REGTYPE) or "\0" in link or len(link) > PATH_CHARS_MAX:
+        has_bad_size = info.size < 0 or (info.size > 0 and kind != tarfile.REGTYPE)
+        has_bad_link = "\0" in link or len(link) > PATH_CHARS_MAX
+        if has_bad_size or has_bad_link:
             raise BadArchive(f"the header of {quote_for_message(name)} is damaged")
-        self.entries, self.size_bytes = self.entries + 1, self.size_bytes + info.size
+
+        self.entries += 1
+        self.size_bytes += info.size
         if self.size_bytes > self._size_bytes_max:
             raise BadArchive(
                 f"{quote_for_message(name)} exceeds the limit of {self._size_bytes_max} bytes; raise --max-size"
             )
-        self._content_bytes, self._padding_bytes = info.size, -info.size % BLOCK_BYTES
-        link = "/".join(self._below_root(link)) if info.islnk() else link
-        return TarEntry(path, kind, info.mode & 0o777, min(max(int(info.mtime), 0), TIME_MAX), info.size, link)
+        self._content_bytes = info.size
+        self._padding_bytes = -info.size % BLOCK_BYTES
+
+        if info.islnk():
+            link = "/".join(self._below_root(link))
+        modified_at = min(max(int(info.mtime), 0), TIME_MAX)
+        return TarEntry(path, kind, info.mode & 0o777, modified_at, info.size, link)
 
     def _below_root(self, name: str) -> tuple[str, ...]:
         parts = name.removesuffix("/").split("/")
@@ -165,14 +194,21 @@ def _parse_extended_header(kind: bytes, content: bytes) -> dict[str, str]:
     """Parse a GNU or POSIX.1-2001 extended header into overrides for the next entry."""
     if kind in _LONG_FIELDS:
         return {_LONG_FIELDS[kind]: content.rstrip(b"\0").decode(errors="surrogateescape")}
-    fields, start = {}, 0
+    fields = {}
+    start = 0
     while start < len(content):
         record = _PAX_RECORD.match(content, start)
-        if record is None or not record.end() < (end := start + int(record[1])) <= len(content):
+        if record is None:
             raise BadArchive("an extended header of the archive is damaged")
-        if record[2].startswith(b"GNU.sparse"):
+        # A record is "LENGTH KEY=VALUE\n", and its length counts the whole record.
+        length = record[1]
+        key = record[2]
+        end = start + int(length)
+        if not record.end() < end <= len(content):
+            raise BadArchive("an extended header of the archive is damaged")
+        if key.startswith(b"GNU.sparse"):
             raise BadArchive("the archive has a sparse file")
-        if record[2] in (b"path", b"linkpath", b"size"):
-            fields[record[2].decode()] = content[record.end() : end - 1].decode(errors="surrogateescape")
+        if key in (b"path", b"linkpath", b"size"):
+            fields[key.decode()] = content[record.end() : end - 1].decode(errors="surrogateescape")
         start = end
     return fields

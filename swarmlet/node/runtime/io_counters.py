@@ -17,12 +17,15 @@ _DISK_V2 = re.compile(r"(\d+:\d+) rbytes=(\d+) wbytes=(\d+)")
 
 def read_container_io(folders: Mapping[str, Path], pid: int, proc: Path) -> ContainerIo:
     """Read the counters of the container whose main process is `pid`. `folders` has its cgroups by controller."""
-    disk, network, namespace = None, None, 0
+    disk = None
+    network = None
+    namespace = 0
     with suppress(OSError, KeyError):
         disk = _read_disk_totals(folders)
     with suppress(OSError, ValueError, IndexError):
         process = proc / str(pid)
         namespace = (process / "ns/net").stat().st_ino
+        # A container in the host's network namespace has no counters of its own.
         if namespace != (proc / "self/ns/net").stat().st_ino:
             network = _sum_totals([totals for name, totals in read_interfaces(process).items() if name != "lo"])
     return ContainerIo(pid, disk, network, namespace)
@@ -30,8 +33,12 @@ def read_container_io(folders: Mapping[str, Path], pid: int, proc: Path) -> Cont
 
 def read_interfaces(process: Path) -> dict[str, ByteTotals]:
     """Return the traffic of each interface in the network namespace of a process, given by its directory in /proc."""
-    rows = (line.replace(":", " ").split() for line in (process / "net/dev").read_text().splitlines()[2:])
-    return {row[0]: ByteTotals(int(row[1]), int(row[9])) for row in rows}
+    totals = {}
+    # After two header lines, each row has a name, eight receive counters and eight transmit counters.
+    for line in (process / "net/dev").read_text().splitlines()[2:]:
+        fields = line.replace(":", " ").split()
+        totals[fields[0]] = ByteTotals(int(fields[1]), int(fields[9]))
+    return totals
 
 
 def is_physical_disk(device: str) -> bool:

@@ -36,10 +36,10 @@ def replace_file(path: Path, content: bytes, mode: int) -> None:
     """Replace a file atomically if its content differs. There is no fsync: it is rewritten after a power cut."""
     if _read_without_waiting(path) == content:
         return
-    new = path.with_name(f"{path.name}.new")
-    new.write_bytes(content)
-    new.chmod(mode)
-    new.replace(path)
+    temporary_path = path.with_name(f"{path.name}.new")
+    temporary_path.write_bytes(content)
+    temporary_path.chmod(mode)
+    temporary_path.replace(path)
 
 
 class TaskDirectories:
@@ -86,11 +86,18 @@ class LeaseFiles(TaskDirectories):
     def read(self, task: TaskId) -> float:
         """Return a task's lease expiry in seconds since boot, or 0 if it has no lease from this boot."""
         try:
-            boot_id, until = (_read_without_waiting(self.directory_for(task) / EXPIRY_FILE) or b"").decode().split()
+            content = _read_without_waiting(self.directory_for(task) / EXPIRY_FILE) or b""
+            boot_id, until_centiseconds = content.decode().split()
         except (OSError, ValueError):
             return 0.0
-        return int(until) / 100 if boot_id == self._boot_id and until.isdecimal() else 0.0
+        if boot_id != self._boot_id or not until_centiseconds.isdecimal():
+            return 0.0
+        return int(until_centiseconds) / 100
 
     def all(self) -> dict[TaskId, float]:
         """Return the expiry of every lease stored since this boot."""
-        return {task: until for task in self.find_other_tasks(()) if (until := self.read(task))}
+        expiries = {}
+        for task in self.find_other_tasks(()):
+            if until := self.read(task):
+                expiries[task] = until
+        return expiries

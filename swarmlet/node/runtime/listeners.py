@@ -22,7 +22,8 @@ from swarmlet.node.runtime.processes import iter_processes
 
 TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 UDP_TABLES = (Path("/proc/net/udp"), Path("/proc/net/udp6"))
-TCP_LISTEN, UDP_UNCONNECTED = 10, 7
+TCP_LISTEN = 10
+UDP_UNCONNECTED = 7
 
 
 class ListeningSocket(NamedTuple):
@@ -71,20 +72,22 @@ def read_proc_listeners(tables: Iterable[Path], listening_state: int = TCP_LISTE
                 # The kernel prints an address as 32-bit words in host byte order.
                 words = [int(address[start : start + 8], 16) for start in range(0, len(address), 8)]
                 host = ip_address(struct.pack(f"={len(words)}I", *words))
-                yield ListeningSocket(int(port, 16), int(others[5]), host, int(others[3]))
+                uid = int(others[3])
+                inode = int(others[5])
+                yield ListeningSocket(int(port, 16), inode, host, uid)
 
 
 def is_listening(port: int, is_its_process: Callable[[int], bool]) -> bool:
     """Return whether a matching process listens on `port`; True if that cannot be determined. Blocks."""
-    sockets = {f"socket:[{inode}]" for taken, inode, *_ in listening_sockets() if taken == port}
-    seen = False
+    sockets = {f"socket:[{inode}]" for listening_port, inode, *_ in listening_sockets() if listening_port == port}
+    has_seen_open_files = False
     for process in iter_processes():
         if is_its_process(process.pid):
             for socket in _open_files(process.pid):
-                seen = True
+                has_seen_open_files = True
                 if socket in sockets:
                     return True
-    return not (seen and sockets)
+    return not (has_seen_open_files and sockets)
 
 
 def free_ports(targets: Iterable[int]) -> dict[int, int]:
@@ -92,8 +95,13 @@ def free_ports(targets: Iterable[int]) -> dict[int, int]:
 
     Another process may take a port first, in which case the task fails and is restarted.
     """
-    with ExitStack() as held:
-        return {target: held.enter_context(socket.create_server((LOOPBACK, 0))).getsockname()[1] for target in targets}
+    ports = {}
+    # All sockets stay open until the end, so that the kernel cannot hand out a port twice.
+    with ExitStack() as open_sockets:
+        for target in targets:
+            server = open_sockets.enter_context(socket.create_server((LOOPBACK, 0)))
+            ports[target] = server.getsockname()[1]
+    return ports
 
 
 def _open_files(pid: int) -> Iterator[str]:

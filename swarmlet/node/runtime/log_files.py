@@ -33,7 +33,8 @@ ROTATED = "earlier lines are missing: the log reached its size limit and was rot
 _RECORD = re.compile(rb"\0*+(?:(\d+\.\d+) ([oe])|(\S+) std([oe])(?:ut|rr) ([FP])) (.*)", re.DOTALL)
 """A power loss can leave zeros at the end of a file, which then precede the next record."""
 _PARTIAL = re.compile(rb"\S+ std(out|err) P ")
-_AT_EMPTY_PATH, _STATX_BTIME = 0x1000, 0x800
+_AT_EMPTY_PATH = 0x1000
+_STATX_BTIME = 0x800
 _STATX = struct.Struct("=I76xqI164x")
 """The mask and birth time in a statx(2) result."""
 _LIBC = ctypes.CDLL(None)
@@ -88,24 +89,25 @@ class _LineParser:
 
 def _read_batches(path: Path, tail: int | None, follow: bool, parser: _LineParser) -> Iterator[list[LogLine]]:
     """Yield batches of lines forever. An empty batch means that nothing more is available now."""
-    older = path.with_name(path.name + ".1")  # only the process supervisor keeps a rotated file
-    left: os.stat_result | None = None
+    rotated_path = path.with_name(path.name + ".1")  # only the process supervisor keeps a rotated file
+    previous_file: os.stat_result | None = None
     while True:
         with ExitStack() as stack:
-            files = _open_unread_files((older, path), left, stack)
+            files = _open_unread_files((rotated_path, path), previous_file, stack)
             if not files:
                 yield []
                 continue
-            is_whole = tail is None or not _seek_tail(files, tail)
+
+            is_at_file_start = tail is None or not _seek_tail(files, tail)
             tail = None
             for file in files:
                 end = inf if follow else os.fstat(file.fileno()).st_size
                 for lines in _read_until_rotated(path, file, end, parser):
-                    if lines and is_whole and _follows_gap(file, lines[0], left, len(files)):
+                    if lines and is_at_file_start and _follows_gap(file, lines[0], previous_file, len(files)):
                         yield [LogLine(lines[0].at, "gap", ROTATED)]
-                    is_whole = is_whole and not lines
+                    is_at_file_start = is_at_file_start and not lines
                     yield lines
-                left = os.fstat(file.fileno())
+                previous_file = os.fstat(file.fileno())
         if not follow:
             yield []
 
@@ -140,16 +142,21 @@ def _seek_tail(files: list[BinaryIO], lines: int) -> bool:
 
 def _records_in_reverse(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
     """Yield each complete record with its end offset, last record first."""
-    at = size = os.fstat(file.fileno()).st_size
-    end, rest = size + 1, b""
-    while at:
-        before, at = at, max(0, at - READ_BYTES)
-        records = (os.pread(file.fileno(), before - at, at) + rest).split(b"\n")
-        rest = records.pop(0) if at else b""
+    size = os.fstat(file.fileno()).st_size
+    block_start = size
+    record_end = size + 1
+    partial_record = b""
+    while block_start:
+        block_end = block_start
+        block_start = max(0, block_end - READ_BYTES)
+        block = os.pread(file.fileno(), block_end - block_start, block_start)
+        records = (block + partial_record).split(b"\n")
+        # A block's first record may begin in the block before it.
+        partial_record = records.pop(0) if block_start else b""
         for record in reversed(records):
-            if end <= size:
-                yield end, record
-            end -= len(record) + 1
+            if record_end <= size:  # the text after the last line break is incomplete
+                yield record_end, record
+            record_end -= len(record) + 1
 
 
 def _read_until_rotated(path: Path, file: BinaryIO, end: float, parser: _LineParser) -> Iterator[list[LogLine]]:
@@ -180,21 +187,22 @@ def _follows_gap(file: BinaryIO, first: LogLine, left: os.stat_result | None, fi
     if born_ns is None:
         return False
     if left is not None and files > 1:
-        return (
-            os.fstat(file.fileno()).st_mtime_ns > left.st_ctime_ns
-        )  # the direct successor was already full when the last file was dropped
+        # The direct successor was already full when the last file was dropped.
+        return os.fstat(file.fileno()).st_mtime_ns > left.st_ctime_ns
     if left is not None:
         # a direct successor is created before it replaces the last file
         return not left.st_nlink and born_ns > left.st_ctime_ns
+
     # Rotation creates a file for a line that is already waiting, whereas conmon creates the first file long before any
     # output.
-    is_conmons = b"T" in os.pread(file.fileno(), 11, 0)
-    return (is_conmons or files > 1) and first.at <= born_ns / 1e9 + FILE_TICK_S
+    is_conmon_file = b"T" in os.pread(file.fileno(), 11, 0)
+    return (is_conmon_file or files > 1) and first.at <= born_ns / 1e9 + FILE_TICK_S
 
 
 def _creation_time_ns(file: BinaryIO) -> int | None:
     """Return a file's creation time, or None if the file system or C library does not provide it."""
-    buffer, statx = ctypes.create_string_buffer(_STATX.size), getattr(_LIBC, "statx", None)
+    buffer = ctypes.create_string_buffer(_STATX.size)
+    statx = getattr(_LIBC, "statx", None)
     if statx is None or statx(file.fileno(), b"", _AT_EMPTY_PATH, _STATX_BTIME, buffer):
         return None
     mask, seconds, nanoseconds = _STATX.unpack(buffer.raw)

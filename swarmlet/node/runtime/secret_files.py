@@ -37,25 +37,25 @@ def secrets_tmpfs_dir(node: NodeId, for_processes: bool) -> Path:
 
     The user's runtime directory is preferred, except for plain processes, whose users could not enter it.
     """
-    runtime = Path("/run" if os.geteuid() == 0 else os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.geteuid()}")
-    if (
-        not for_processes
-        and strict_paths.is_dir(runtime)
-        and runtime.stat().st_uid == os.geteuid()
-        and is_on_tmpfs(runtime)
-    ):
-        return runtime / "swarmlet" / f"secrets-{node}"
+    if os.geteuid() == 0:
+        runtime_dir = Path("/run")
+    else:
+        runtime_dir = Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.geteuid()}")
+    if not for_processes and strict_paths.is_dir(runtime_dir):
+        is_own = runtime_dir.stat().st_uid == os.geteuid()
+        if is_own and is_on_tmpfs(runtime_dir):
+            return runtime_dir / "swarmlet" / f"secrets-{node}"
     return SHARED_MEMORY / f"swarmlet-secrets-{node}"
 
 
 def is_on_tmpfs(path: Path) -> bool:
     """Return whether a path is on a tmpfs or ramfs."""
-    kinds = dict(line.split(" ")[1:3] for line in MOUNTS.read_text(errors="replace").splitlines())
-    real = path.resolve()
-    return next((kinds[str(directory)] for directory in (real, *real.parents) if str(directory) in kinds), "") in (
-        "tmpfs",
-        "ramfs",
-    )
+    type_by_mount_point = dict(line.split(" ")[1:3] for line in MOUNTS.read_text(errors="replace").splitlines())
+    real_path = path.resolve()
+    for directory in (real_path, *real_path.parents):
+        if str(directory) in type_by_mount_point:
+            return type_by_mount_point[str(directory)] in ("tmpfs", "ramfs")
+    return False
 
 
 def secret_file_path(folder: Path, file: FileMount) -> Path:
@@ -100,6 +100,7 @@ class SecretFiles(TaskDirectories):
         self._ensure_directory(path.parent)
         if not strict_paths.exists(path) and shutil.disk_usage(path.parent).free < TMPFS_RESERVE_BYTES:
             raise OSError(f"{self._folder.parent} is nearly full")
+
         if strict_paths.exists(path) and os.geteuid() != 0:
             path.chmod(mode | stat.S_IWUSR)
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
@@ -136,7 +137,8 @@ class SecretFiles(TaskDirectories):
             raise ContainerFailed(
                 f"only an agent running as root can set the owner of {file.target}: remove uid and gid"
             )
-        return (file.uid, file.gid) if os.geteuid() == 0 else None, file.mode & 0o777
+        owner = (file.uid, file.gid) if os.geteuid() == 0 else None
+        return owner, file.mode & 0o777
 
     def _ensure_directory(self, folder: Path) -> None:
         if not self._is_own():

@@ -43,9 +43,13 @@ EXIT_CODE_DESCRIPTIONS = {126: "a program that it needs can't be run", 127: "a p
 
 async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> ProbeFinished:
     """Run a probe and return its result. `margin_s` is extra time for the engine beyond a command's timeout."""
-    due_at, late_s = time.monotonic() + request.timeout_s, list[float]()
+    due_at = time.monotonic() + request.timeout_s
+    loop_lags_s = list[float]()
     # Measure event loop lag with a timer that is due together with the probe's timeout.
-    timer = asyncio.get_running_loop().call_later(request.timeout_s, lambda: late_s.append(time.monotonic() - due_at))
+    timer = asyncio.get_running_loop().call_later(
+        request.timeout_s, lambda: loop_lags_s.append(time.monotonic() - due_at)
+    )
+
     output: list[str] = []
     exit_code = None
     try:
@@ -55,14 +59,14 @@ async def run_probe(request: RunProbe, runtime: Runtime, margin_s: float) -> Pro
             case HttpProbe() | TcpProbe():
                 verdict, message = await _probe_endpoint(request, request.probe, output)
                 if verdict is ProbeVerdict.PASSED and not await _container_owns_port(request, runtime):
-                    verdict, message = (
-                        ProbeVerdict.FAILED,
-                        f"port {request.probe.port} is in use by another process on this host",
-                    )
+                    verdict = ProbeVerdict.FAILED
+                    message = f"port {request.probe.port} is in use by another process on this host"
     finally:
         timer.cancel()
-    if verdict is ProbeVerdict.FAILED and late_s and late_s[0] > LOOP_LAG_MAX_S:
-        verdict, message = ProbeVerdict.INCONCLUSIVE, f"this node's agent stalled for {late_s[0]:.1f} s"
+
+    if verdict is ProbeVerdict.FAILED and loop_lags_s and loop_lags_s[0] > LOOP_LAG_MAX_S:
+        verdict = ProbeVerdict.INCONCLUSIVE
+        message = f"this node's agent stalled for {loop_lags_s[0]:.1f} s"
     return ProbeFinished(request.run, verdict, message, request.readiness, "\n".join(output).strip(), exit_code)
 
 
@@ -79,8 +83,8 @@ async def _probe_command(
     output.append(result.output[:QUOTED_CHARS_MAX])
     if result.exit_code == 0:
         return ProbeVerdict.PASSED, "", 0
-    exited = f"{program_name(probe.argv[0])} exited with status {result.exit_code}"
-    return ProbeVerdict.FAILED, EXIT_CODE_DESCRIPTIONS.get(result.exit_code, exited), result.exit_code
+    exit_message = f"{program_name(probe.argv[0])} exited with status {result.exit_code}"
+    return ProbeVerdict.FAILED, EXIT_CODE_DESCRIPTIONS.get(result.exit_code, exit_message), result.exit_code
 
 
 async def _probe_endpoint(
@@ -91,9 +95,8 @@ async def _probe_endpoint(
     try:
         async with asyncio.timeout(request.timeout_s):
             if isinstance(probe, HttpProbe):
-                return await _get(
-                    request.endpoint, probe.path, LOCAL_HEADER if request.sends_proxy_header else b"", output
-                )
+                greeting = LOCAL_HEADER if request.sends_proxy_header else b""
+                return await _get(request.endpoint, probe.path, greeting, output)
             return await _connect(request.endpoint)
     except TimeoutError:
         return ProbeVerdict.FAILED, f"no response on port {probe.port} within {request.timeout_s:g} s"
@@ -130,23 +133,24 @@ async def _get(endpoint: Endpoint, path: str, greeting: bytes, output: list[str]
         return ProbeVerdict.FAILED, f"no HTTP response from port {endpoint.target_port}"
     finally:
         writer.transport.abort()
+
     version, _, rest = status_line.decode("latin-1").strip().partition(" ")
     status = rest[:3]
     if not version.startswith("HTTP/") or not status.isdecimal():
         return ProbeVerdict.FAILED, f"no HTTP response from port {endpoint.target_port}"
     if 200 <= int(status) < 400:
         return ProbeVerdict.PASSED, ""
-    return (
-        ProbeVerdict.FAILED,
-        f"GET {path.partition('?')[0]} returned {status} {responses.get(int(status), '')}".strip(),
-    )
+    message = f"GET {path.partition('?')[0]} returned {status} {responses.get(int(status), '')}"
+    return ProbeVerdict.FAILED, message.strip()
 
 
 async def _body(reader: asyncio.StreamReader) -> str:
     """Read the start of the body, if it arrives promptly. Headers are skipped because they may hold cookies."""
-    rest = b"\r\n"
+    # The status line has been read. With its line break put back, an empty header section is found like any other.
+    response = b"\r\n"
     with suppress(OSError):
         async with asyncio.timeout(BODY_TIMEOUT_S):
-            while len(rest) < 2 * QUOTED_CHARS_MAX and (more := await reader.read(QUOTED_CHARS_MAX)):
-                rest += more
-    return rest.replace(b"\r", b"").partition(b"\n\n")[2][:QUOTED_CHARS_MAX].decode(errors="replace")
+            while len(response) < 2 * QUOTED_CHARS_MAX and (chunk := await reader.read(QUOTED_CHARS_MAX)):
+                response += chunk
+    _headers, _, body = response.replace(b"\r", b"").partition(b"\n\n")
+    return body[:QUOTED_CHARS_MAX].decode(errors="replace")

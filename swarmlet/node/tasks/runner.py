@@ -138,20 +138,24 @@ class TaskRunner:
 
     def set_context(self, context: RunnerContext) -> None:
         """Continue with other settings."""
-        self._context, self._machine.settings = context, context.settings
+        self._context = context
+        self._machine.settings = context.settings
 
     def assign(self, task: Task | None, restriction: events.Restriction | None) -> None:
         """Set the task's desired state, or None if the task was deleted."""
         if (task is not self.task and task != self.task) or restriction is not self._restriction:
-            self.task, self._restriction = task, restriction
+            self.task = task
+            self._restriction = restriction
             self._feed_assigned()
 
     def _feed_assigned(self) -> None:
-        task, context = self.task, self._context
+        task = self.task
+        context = self._context
         if task is None:
             self.handle_event(events.TaskAssigned(None, restriction=self._restriction))
         else:
-            is_proven, observation_s = context.is_proven(task), context.observation_s(task)
+            is_proven = context.is_proven(task)
+            observation_s = context.observation_s(task)
             self.handle_event(events.TaskAssigned(task, is_proven, observation_s, self._restriction))
 
     def set_blocked_by(self, by: TaskId | None) -> None:
@@ -166,6 +170,7 @@ class TaskRunner:
             self._lease = event
         if self._machine.finished or self._resumes_at is not None:
             return  # the task is gone, or the next machine will rediscover the state
+
         assert not self._stepping, "fed from inside an effect"
         self._stepping = True
         try:
@@ -190,8 +195,9 @@ class TaskRunner:
         while not self._machine.finished:
             self._stepped.clear()
             wake_at = self._machine.wake_at if self._resumes_at is None else self._resumes_at
+            timeout_s = None if wake_at is None else max(0.0, wake_at - self._context.clock())
             try:
-                async with asyncio.timeout(None if wake_at is None else max(0.0, wake_at - self._context.clock())):
+                async with asyncio.timeout(timeout_s):
                     await self._stepped.wait()
             except TimeoutError:
                 if self._resumes_at is None:
@@ -211,6 +217,7 @@ class TaskRunner:
         self._faults += 1
         delay_s = self._context.settings.engine.delay_s(self._faults)
         self._resumes_at = self._context.clock() + delay_s
+
         for pending in (self._operation, *self._probes.values()):
             if pending is not None and pending is not asyncio.current_task():
                 pending.cancel()
@@ -218,6 +225,8 @@ class TaskRunner:
         self._probes.clear()
         if self.task is None:
             return
+
+        # Show the fault in the task's status.
         status = self._published or TaskStatus(
             task=self.task.id, service=self.task.service, revision=self.task.revision, phase=Phase.PENDING
         )
@@ -236,6 +245,8 @@ class TaskRunner:
             self._published = None
             with log_and_suppress_errors("task_status_not_withdrawn"):
                 self._context.publish(self._machine.task_id, None)
+
+        # The new machine knows nothing, so repeat the events that it would not receive again.
         self._machine = TaskStateMachine(self._machine.task_id, self._context.settings)
         self._feed_assigned()
         self.handle_event(self._blocked)
@@ -243,14 +254,15 @@ class TaskRunner:
             self.handle_event(self._lease)
 
     def _execute_effect(self, effect: events.Effect) -> None:
-        task_id, group = self._machine.task_id, self._context.group
+        task_id = self._machine.task_id
+        group = self._context.group
         match effect:
             case events.PublishStatus():
                 self._published = effect.status
                 self._context.publish(task_id, effect.status)
             case events.RunProbe():
-                if (former := self._probes.get(effect.readiness)) is not None:
-                    former.cancel()
+                if (previous_probe := self._probes.get(effect.readiness)) is not None:
+                    previous_probe.cancel()
                 self._probes[effect.readiness] = group.create_task(self._run_probe(effect))
             case events.CancelOperation():
                 assert self._operation is not None
@@ -260,13 +272,15 @@ class TaskRunner:
                 self._operation = group.create_task(self._perform(effect))
 
     async def _run_probe(self, request: events.RunProbe) -> None:
-        began, frozen_before_s = self._context.clock(), self.frozen_time.total_s
+        started_at = self._context.clock()
+        frozen_before_s = self.frozen_time.total_s
         try:
             if self.task is not None:
                 request = replace(request, probe=await self._context.provide_probe(self.task, request.probe))
             result = await run_probe(request, self._context.runtime, self._context.settings.query_timeout_s)
             # Not every overlap excuses a failure, or a service that is frozen every few seconds could hang unnoticed.
-            frozen_s, took_s = self.frozen_time.total_s - frozen_before_s, self._context.clock() - began
+            frozen_s = self.frozen_time.total_s - frozen_before_s
+            took_s = self._context.clock() - started_at
             if result.verdict is ProbeVerdict.FAILED and frozen_s > FROZEN_SHARE_MAX * took_s:
                 message = "it was frozen for a snapshot"
                 result = events.ProbeFinished(request.run, ProbeVerdict.INCONCLUSIVE, message, request.readiness)
@@ -277,6 +291,7 @@ class TaskRunner:
             result = events.ProbeFinished(
                 request.run, ProbeVerdict.INCONCLUSIVE, f"{type(fault).__name__}: {fault}", request.readiness
             )
+
         if self._probes.get(request.readiness) is asyncio.current_task():
             del self._probes[request.readiness]
             self.handle_event(result)
@@ -344,17 +359,20 @@ class TaskRunner:
         return events.OperationSucceeded()
 
     async def _create(self, task: Task) -> events.ContainerCreated:
-        context, image = self._context, self._image or task.template.image
+        context = self._context
+        image = self._image or task.template.image
         template = await context.provide_template(task)
-        described = await context.images.describe(image, task.revision, context.settings.call_timeout_s)
+        image_details = await context.images.describe(image, task.revision, context.settings.call_timeout_s)
         uses_image_check = template.health_check is None and template.image_health_check.enabled
-        check = described.health_check if uses_image_check else None
+        check = image_details.health_check if uses_image_check else None
+
         variables = build_task_variables(task.id, task.service, task.slot, context.node_id, context.node_name)
-        variables |= {"SWARMLET_RUN": task.run} if task.run else {}
+        if task.run:
+            variables |= {"SWARMLET_RUN": task.run}
         environment = {name: expand_placeholders(value, variables) for name, value in template.environment.items()}
-        options = template.options.model_copy(
-            update={"hostname": expand_placeholders(template.options.hostname, variables)}
-        )
+        hostname = expand_placeholders(template.options.hostname, variables)
+        options = template.options.model_copy(update={"hostname": hostname})
+
         spec = ContainerSpec(
             task=task.id,
             service=task.service,
@@ -367,11 +385,12 @@ class TaskRunner:
             files_dir=await context.provide_files(task),
         )
         # Tasks without data may overlap with their successors, and so must not share a name with them.
-        if (template.writes_data or described.volumes) and not task.run:
+        if (template.writes_data or image_details.volumes) and not task.run:
             name = replica_host_name(task.service.partition(".")[2], task.slot, context.node_name)
             spec = replace(spec, replica_host_name=name)
+
         if context.volumes is not None:
-            spec = await context.volumes.prepare(task, spec, described.volumes)
+            spec = await context.volumes.prepare(task, spec, image_details.volumes)
         async with self._stage_host_paths(task) as staged_paths:
             spec = replace(spec, staged_paths=staged_paths)
             container = await context.devices.create(spec, task.devices)

@@ -36,21 +36,27 @@ class UsageLoop:
         clock: Callable[[], float] = time.monotonic,
         texts: TextSource | None = None,
     ) -> None:
-        self._runtime, self._statuses, self._watched, self._nodes = runtime, statuses, watched, nodes
-        self._publish, self._clock = publish, clock
+        self._runtime = runtime
+        self._statuses = statuses
+        self._watched = watched
+        self._nodes = nodes
+        self._publish = publish
+        self._clock = clock
         self._texts = texts
-        self._meter, self._metrics, self._throttle = UsageMeter(), MetricMeter(), UsagePublishThrottle()
+        self._meter = UsageMeter()
+        self._metrics = MetricMeter()
+        self._throttle = UsagePublishThrottle()
 
     async def run(self) -> None:
         """Sample periodically until cancelled."""
         sampled_at = self._clock()
         while True:
-            began = self._clock()
+            started_at = self._clock()
             watched = self._watched()
-            if watched or began >= sampled_at + SLOW_INTERVAL_S:
-                sampled_at = began
+            if watched or started_at >= sampled_at + SLOW_INTERVAL_S:
+                sampled_at = started_at
                 await self.sample_and_publish(watched)
-            await asyncio.sleep(max(0.0, began + FAST_INTERVAL_S - self._clock()))
+            await asyncio.sleep(max(0.0, started_at + FAST_INTERVAL_S - self._clock()))
 
     async def sample_and_publish(self, watched: AutoscaledTasks) -> None:
         """Take one sample and publish it if it changed significantly."""
@@ -65,13 +71,14 @@ class UsageLoop:
         ready = {task: status for task, status in statuses.items() if status.ready}
         self._meter.record_sample(await self._runtime.usage() if statuses else {}, ready.keys(), self._clock())
         usage = self._meter.current_usage()
-        scraped = await scrape(
-            [
-                ScrapeTarget(task, ready[task].endpoints, metrics, ready[task].service.partition(".")[0], self._texts)
-                for task, metrics in watched.items()
-                if task in ready
-            ]
-        )
+
+        targets = []
+        for task, watched_metrics in watched.items():
+            if task in ready:
+                stack = ready[task].service.partition(".")[0]
+                targets.append(ScrapeTarget(task, ready[task].endpoints, watched_metrics, stack, self._texts))
+        scraped = await scrape(targets)
+
         metrics: dict[TaskId, dict[str, float]] = {}
         for (task, key), value in self._metrics.record_scrape(scraped.readings, self._clock()).items():
             metrics.setdefault(task, {})[key] = value

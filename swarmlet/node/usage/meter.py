@@ -54,8 +54,9 @@ class CounterRate:
         """Return the rate per second, or None until there are two samples with different timestamps."""
         if not self._samples:
             return None
-        (first, before), (last, after) = self._samples[0], self._samples[-1]
-        return (after - before) / (last - first) if last > first else None
+        first_at, first_total = self._samples[0]
+        last_at, last_total = self._samples[-1]
+        return (last_total - first_total) / (last_at - first_at) if last_at > first_at else None
 
 
 class UsageMeter:
@@ -71,22 +72,24 @@ class UsageMeter:
         """Record a sample of all running tasks, and forget tasks that are not in it."""
         rates: dict[TaskId, CounterRate] = {}
         for task, usage in used.items():
-            before = self._used.get(task)
-            continues = (
-                before is not None and usage.cpu_s >= before.cpu_s and (task in self._ready or task not in ready)
-            )
-            rates[task] = self._rates[task] if continues else CounterRate(self._window_s)
+            # The rate starts anew after a restart, which resets the counter, and when the task becomes ready.
+            previous = self._used.get(task)
+            is_same_run = previous is not None and usage.cpu_s >= previous.cpu_s
+            has_become_ready = task in ready and task not in self._ready
+            rates[task] = self._rates[task] if is_same_run and not has_become_ready else CounterRate(self._window_s)
             rates[task].add(now, usage.cpu_s)
-        self._rates, self._used, self._ready = rates, used, frozenset(ready)
+        self._rates = rates
+        self._used = used
+        self._ready = frozenset(ready)
 
     def current_usage(self) -> dict[TaskId, tuple[int, int]]:
         """Return (millicores, KiB) for each task that has enough samples."""
-        rates = ((task, rate.per_s()) for task, rate in sorted(self._rates.items()))
-        return {
-            task: (round(rate * 1000), self._used[task].memory_bytes // 1024)
-            for task, rate in rates
-            if rate is not None
-        }
+        usage = {}
+        for task, rate in sorted(self._rates.items()):
+            cores = rate.per_s()
+            if cores is not None:
+                usage[task] = (round(cores * 1000), self._used[task].memory_bytes // 1024)
+        return usage
 
 
 class MetricMeter:
@@ -101,18 +104,23 @@ class MetricMeter:
     def record_scrape(self, readings: Mapping[TaskMetricKey, MetricReading], now: float) -> dict[TaskMetricKey, float]:
         """Record a scrape and return gauge values and counter rates. Metrics missing from it are forgotten."""
         values = {name: math.fsum(reading.series.values()) for name, reading in readings.items() if not reading.counter}
-        grown: dict[TaskMetricKey, CounterRate] = {}
+        rates: dict[TaskMetricKey, CounterRate] = {}
         for name, reading in readings.items():
-            if reading.counter:
-                rate = grown[name] = self._grown.get(name) or CounterRate(self._window_s)
-                before = self._read[name].series if name in self._grown else reading.series
-                rate.add(now, (rate.total or 0.0) + _growth(before, reading.series))
-                if (per_s := rate.per_s()) is not None:
-                    values[name] = per_s
-        self._grown, self._read = grown, readings
+            if not reading.counter:
+                continue
+            rate = self._grown.get(name) or CounterRate(self._window_s)
+            rates[name] = rate
+            # A counter's first reading is its baseline, and shows no growth.
+            previous_series = self._read[name].series if name in self._grown else reading.series
+            rate.add(now, (rate.total or 0.0) + _growth(previous_series, reading.series))
+            if (per_s := rate.per_s()) is not None:
+                values[name] = per_s
+        self._grown = rates
+        self._read = readings
         return values
 
 
 def _growth(before: Mapping[Labels, float], series: Mapping[Labels, float]) -> float:
     pairs = ((value, before.get(labels, value)) for labels, value in series.items())
+    # A counter that has fallen was reset, so all of its value is growth.
     return sum(value - last if value >= last else value for value, last in pairs)

@@ -94,10 +94,11 @@ async def _scrape_isolated(
 async def _scrape_target(
     target: ScrapeTarget, session: aiohttp.ClientSession, slots: asyncio.Semaphore, result: ScrapeResult
 ) -> None:
-    pages: dict[tuple[int, str], list[PrometheusMetric]] = {}
+    metrics_by_page: dict[tuple[int, str], list[PrometheusMetric]] = {}
     for metric in target.metrics:
-        pages.setdefault((metric.port, metric.path), []).append(metric)
-    for (port, path), metrics in pages.items():
+        metrics_by_page.setdefault((metric.port, metric.path), []).append(metric)
+
+    for (port, path), metrics in metrics_by_page.items():
         try:
             plain_path = await _decrypt_path(target, path)
             async with slots:
@@ -105,7 +106,8 @@ async def _scrape_target(
             # Parse in a thread, since a large page is slow.
             readings, problem = await asyncio.to_thread(_read, page, metrics)
         except MetricUnreadable as error:
-            readings, problem = {}, str(error)
+            readings = {}
+            problem = str(error)
         result.readings |= {(target.task, key): reading for key, reading in readings.items()}
         if problem:
             result.problems.setdefault(target.task, problem[:PROBLEM_CHARS_MAX])
@@ -126,13 +128,13 @@ async def _fetch_page(session: aiohttp.ClientSession, endpoints: Sequence[Endpoi
     endpoint = next((candidate for candidate in endpoints if candidate.target_port == port), None)
     if endpoint is None:
         raise MetricUnreadable(f"port {port} has no address yet")
-    shown = path.partition("?")[0]
+    path_without_query = path.partition("?")[0]
     try:
         url = f"http://{Address(endpoint.host, endpoint.port)}{path}"
         async with session.get(url, allow_redirects=False) as response:
             if response.status != 200:
-                raise MetricUnreadable(f"GET {shown} on port {port} returned {response.status}")
-            return (await _content(response, shown)).decode(errors="replace")
+                raise MetricUnreadable(f"GET {path_without_query} on port {port} returned {response.status}")
+            return (await _content(response, path_without_query)).decode(errors="replace")
     except TimeoutError:
         raise MetricUnreadable(f"no response on port {port} within {DEADLINE_S:g} s") from None
     except aiohttp.ClientConnectorError as error:
@@ -172,12 +174,11 @@ def read_metric(page: str, metric: PrometheusMetric) -> MetricReading:
     name = metric.name
     try:
         families = [parsed for parsed in text_string_to_metric_families(_lines_of(name, page)) if parsed.samples]
-        series = {
-            tuple(sorted(sample.labels.items())): float(sample.value)
-            for family in families
-            for sample in family.samples
-            if metric.labels.items() <= sample.labels.items() and not math.isnan(sample.value)
-        }
+        series = {}
+        for family in families:
+            for sample in family.samples:
+                if metric.labels.items() <= sample.labels.items() and not math.isnan(sample.value):
+                    series[tuple(sorted(sample.labels.items()))] = float(sample.value)
     except (ValueError, IndexError, KeyError, OverflowError):
         raise MetricUnreadable(f"{name} can't be read: a line is not in Prometheus' text format") from None
     if not series:

@@ -25,7 +25,8 @@ OVERHEAD_BYTES = 60
 """Size of a gossip record without its value."""
 SENDS_PER_DIGIT = 4
 """Gossip retransmissions of an update per decimal digit of the node count (`GossipSettings`)."""
-FINE, COARSE = 0.05, 0.25
+FINE = 0.05
+COARSE = 0.25
 FLOORS = (10, 1_024)
 """Changes below 10 millicores or 1 MiB are ignored."""
 
@@ -62,35 +63,41 @@ class UsagePublishThrottle:
         if not self._budget.has_capacity(now) or not self._is_significant(usage, scaled, now):
             return False
         self._budget.spend(usage, nodes)
-        self._published, self._published_at = usage, now
+        self._published = usage
+        self._published_at = now
         return True
 
     def _is_significant(self, usage: NodeUsage, scaled: Set[TaskId], now: float) -> bool:
         published = self._published or NodeUsage()
         if usage == published:
             return False
-        fine = [task for task in usage.tasks.keys() | published.tasks.keys() if task in scaled]
-        if any(_differs(published, usage, task, FINE) for task in fine):
+
+        # Autoscaling depends on its tasks' usage, so smaller changes count for them.
+        tasks = usage.tasks.keys() | published.tasks.keys()
+        if any(_differs(published, usage, task, FINE) for task in tasks if task in scaled):
             return True
-        if (
-            self._published is not None
-            and now < self._published_at + COARSE_S
-            and usage.tasks.keys() <= published.tasks.keys()
-        ):
+
+        was_published_recently = self._published is not None and now < self._published_at + COARSE_S
+        has_new_tasks = not usage.tasks.keys() <= published.tasks.keys()
+        if was_published_recently and not has_new_tasks:
             return False
-        return any(_differs(published, usage, task, COARSE) for task in usage.tasks.keys() | published.tasks.keys())
+        return any(_differs(published, usage, task, COARSE) for task in tasks)
 
 
 def _differs(published: NodeUsage, usage: NodeUsage, task: TaskId, share: float) -> bool:
-    before, after = published.tasks.get(task), usage.tasks.get(task)
+    before = published.tasks.get(task)
+    after = usage.tasks.get(task)
     if before is None or after is None:
         return before is not after
     if any(_moved(*pair, share) for pair in zip(before, after, FLOORS, strict=True)):
         return True
     if published.problems.get(task) != usage.problems.get(task):
         return True
-    old, new = published.metrics.get(task, {}), usage.metrics.get(task, {})
-    return old.keys() != new.keys() or any(_moved(old[key], new[key], 0.0, share) for key in old)
+    old_metrics = published.metrics.get(task, {})
+    new_metrics = usage.metrics.get(task, {})
+    if old_metrics.keys() != new_metrics.keys():
+        return True
+    return any(_moved(old_metrics[key], new_metrics[key], 0.0, share) for key in old_metrics)
 
 
 def _moved(before: float, after: float, floor: float, share: float) -> bool:

@@ -53,7 +53,8 @@ class _Worker:
 
     def __init__(self, socket_path: str, timeout_s: float) -> None:
         self.thread = ThreadPoolExecutor(1, "podman")
-        self._socket_path, self._client = socket_path, LocalPodmanClient(socket_path, timeout_s)
+        self._socket_path = socket_path
+        self._client = LocalPodmanClient(socket_path, timeout_s)
         self._used_at = time.monotonic()
 
     def send(self, request: Callable[[PodmanClient], T], timeout_s: float, container: str) -> T:
@@ -66,9 +67,9 @@ class _Worker:
             if error.response is not None:
                 raise error_from_response(error.response.status_code, error.response.content, container) from None
             cause = socket_error_of(error)
-            raise (
-                TimeoutError if isinstance(cause, TimeoutError) else unreachable_error(self._socket_path, cause)
-            ) from None
+            if isinstance(cause, TimeoutError):
+                raise TimeoutError from None
+            raise unreachable_error(self._socket_path, cause) from None
         except ContainerRuntimeError:
             raise
         except Exception as error:  # podman-py raises a bare `Exception` for JSON of an unexpected form
@@ -153,10 +154,13 @@ class PodmanClientPool:
     ) -> T:
         try:
             async with AsyncExitStack() as turn, AsyncExitStack() as slot:
+                # Requests about one container take turns.
                 if container:
                     async with asyncio.timeout(timeout_s):
                         await turn.enter_async_context(self._turns.setdefault(container, asyncio.Lock()))
-                if container not in self._silent_since or not self._count_as_slow(slot):
+                # A request about a container on which Podman hangs must not occupy a slot of its lane.
+                runs_without_slot = container in self._silent_since and self._count_as_slow(slot)
+                if not runs_without_slot:
                     await slot.enter_async_context(self._slots[lane])
                 if self.is_closed:
                     raise RuntimeUnavailable(RUNTIME_NAME, "this agent is stopping")
@@ -167,12 +171,14 @@ class PodmanClientPool:
     async def _send(
         self, request: Callable[[PodmanClient], T], timeout_s: float, container: str, slot: AsyncExitStack
     ) -> T:
-        worker, sent_at = self._idle.pop() if self._idle else _Worker(self._socket_path, timeout_s), time.monotonic()
+        worker = self._idle.pop() if self._idle else _Worker(self._socket_path, timeout_s)
+        sent_at = time.monotonic()
         sending = asyncio.get_running_loop().run_in_executor(worker.thread, worker.send, request, timeout_s, container)
         try:
             # The socket's timeout frees the thread. It restarts with each read, so it is no deadline.
             async with asyncio.timeout(timeout_s):
-                if not (await asyncio.wait([sending], timeout=SLOW_S))[0]:
+                finished, _ = await asyncio.wait([sending], timeout=SLOW_S)
+                if not finished:
                     if container:
                         self._silent_since.setdefault(container, sent_at)
                     if self._slow_calls < SLOW_CALLS_MAX:

@@ -47,11 +47,12 @@ def container_payload(
     `network` is the Podman network to use in bridge mode. `files` are the mounts for configs and secrets.
     """
     template = spec.template
+    is_bridged = template.options.network is NetworkMode.BRIDGE
     own_labels = {
         **declared_annotations_label(template),
         PORTS_LABEL: ",".join(str(port) for port in target_ports(template)),
         FORWARDS_LABEL: "",  # reset, or a service or image could claim any port of the node
-        NAME_SERVER_LABEL: spec.network.name_server if template.options.network is NetworkMode.BRIDGE else "",
+        NAME_SERVER_LABEL: spec.network.name_server if is_bridged else "",
     }
     payload: dict[str, Any] = {
         "name": spec.name,
@@ -73,12 +74,8 @@ def container_payload(
         "healthconfig": {"Test": ["NONE"]},
         "stop_timeout": math.ceil(template.stop_grace_period_s),
         **_options(template.options, spec.devices),
-        **(dns_settings(spec) if template.options.network is NetworkMode.BRIDGE and not spec.pod else {}),
-        **(
-            bridge_settings(network, spec)
-            if template.options.network is NetworkMode.BRIDGE
-            else _non_bridge_settings(template)
-        ),
+        **(dns_settings(spec) if is_bridged and not spec.pod else {}),
+        **(bridge_settings(network, spec) if is_bridged else _non_bridge_settings(template)),
         **_host_name_settings(spec),
     }
     if template.entrypoint is not None:
@@ -90,7 +87,8 @@ def container_payload(
 
 def _options(options: ContainerOptions, devices: Sequence[str]) -> dict[str, Any]:
     """Translate container options. `devices` are extra paths or CDI names."""
-    security, sysctls = options.security, dict(options.sysctls)
+    security = options.security
+    sysctls = dict(options.sysctls)
     if options.domainname:
         sysctls["kernel.domainname"] = options.domainname
     log_file = {"driver": "k8s-file", "size": options.logging.size_bytes_max or LOG_BYTES_MAX}
@@ -140,22 +138,28 @@ def dns_settings(spec: ContainerSpec) -> dict[str, Any]:
     As in Docker, a name without dots is tried before the host's search domains, and the host's /etc/hosts is not copied
     (older engines ignore that setting).
     """
-    network, options = spec.network, spec.template.options
+    network = spec.network
+    options = spec.template.options
     if not network.name_server:
         return {}
-    of_container, of_pod = {"base_hosts_file": "none"}, {"hostsFile": "none"}  # since Podman 5.0, and 5.4
+
     ndots = [] if any(option.startswith("ndots:") for option in options.dns_options) else ["ndots:0"]
-    # The name server forwards to the template's own `dns` servers, so the container is not given them.
-    return {"dns_server": [network.name_server], "dns_option": [*options.dns_options, *ndots], **of_container, **of_pod}
+    return {
+        # The name server forwards to the template's own `dns` servers, so the container is not given them.
+        "dns_server": [network.name_server],
+        "dns_option": [*options.dns_options, *ndots],
+        "base_hosts_file": "none",  # for a container, since Podman 5.0
+        "hostsFile": "none",  # for a pod, since Podman 5.4
+    }
 
 
 def bridge_settings(network: str, spec: ContainerSpec | None = None) -> dict[str, Any]:
     """Return the settings that attach a container or pod to a bridge network, with a MAC derived from `spec`."""
-    link: dict[str, str] = {}
+    network_settings: dict[str, str] = {}
     if spec is not None and spec.network.mac_prefix:
-        own = blake2b((spec.pod or spec.task).encode(), digest_size=4).digest()
-        link = {"static_mac": f"{spec.network.mac_prefix}:{own.hex(':')}"}
-    return {"netns": {"nsmode": "bridge"}, "Networks": {network: link}}
+        mac_suffix = blake2b((spec.pod or spec.task).encode(), digest_size=4).digest()
+        network_settings = {"static_mac": f"{spec.network.mac_prefix}:{mac_suffix.hex(':')}"}
+    return {"netns": {"nsmode": "bridge"}, "Networks": {network: network_settings}}
 
 
 def _non_bridge_settings(template: TaskTemplate) -> dict[str, Any]:
@@ -173,8 +177,8 @@ def _device(device: Device) -> dict[str, Any]:
 
 def add_to_pod(payload: Mapping[str, Any], pod: str) -> dict[str, Any]:
     """Adapt a container payload to join a pod, dropping its own network settings."""
-    own = {"netns", "Networks"}
-    return {**{key: value for key, value in payload.items() if key not in own}, "pod": pod}
+    network_keys = {"netns", "Networks"}
+    return {**{key: value for key, value in payload.items() if key not in network_keys}, "pod": pod}
 
 
 def endpoints_from_labels(address: str, labels: Mapping[str, str]) -> tuple[Endpoint, ...]:
@@ -222,7 +226,9 @@ def _staged_mount(mount: Mount, source: str) -> dict[str, Any]:
 def _mount(mount: Mount) -> dict[str, Any]:
     access = "ro" if mount.read_only else "rw"
     if mount.kind is MountKind.BIND:
-        options = ["rbind", access, *([mount.propagation] if mount.propagation else [])]
+        options = ["rbind", access]
+        if mount.propagation:
+            options.append(mount.propagation)
         return {"type": "bind", "source": mount.source, "destination": mount.target, "options": options}
     return {"type": "tmpfs", "source": "tmpfs", "destination": mount.target, "options": [access, *_tmpfs(mount)]}
 
@@ -233,10 +239,21 @@ def _tmpfs(mount: Mount) -> list[str]:
     Podman cannot set an owner, so if one is requested, everyone gets the owner's permissions.
     """
     flags = [option for option in mount.options if not option.startswith(("uid=", "gid="))]
-    mode = mount.mode | (mount.mode >> 6 & 0o7) if flags != list(mount.options) else mount.mode
-    size = [f"size={mount.size_bytes}"] if mount.size_bytes else []
-    no_exec = [] if {"exec", "noexec"} & set(flags) else ["noexec"]
-    return ["notmpcopyup", *no_exec, *flags, *size, *([f"mode={mode:04o}"] if mode else [])]
+    requests_owner = flags != list(mount.options)
+    mode = mount.mode
+    if requests_owner:
+        owner_permissions = mount.mode >> 6 & 0o7
+        mode |= owner_permissions
+
+    options = ["notmpcopyup"]
+    if "exec" not in flags and "noexec" not in flags:
+        options.append("noexec")
+    options += flags
+    if mount.size_bytes:
+        options.append(f"size={mount.size_bytes}")
+    if mode:
+        options.append(f"mode={mode:04o}")
+    return options
 
 
 def _managed_volume(mount: Mount, spec: ContainerSpec) -> dict[str, Any]:
@@ -250,15 +267,17 @@ def _managed_volume(mount: Mount, spec: ContainerSpec) -> dict[str, Any]:
 def _volume(mount: Mount) -> dict[str, Any]:
     """Return the spec of an engine volume. An anonymous one is removed with its container."""
     name = {"Name": mount.source} if mount.source else {}
-    options = ["ro" if mount.read_only else "rw", *(["nocopy"] if mount.no_copy else [])]
+    options = ["ro" if mount.read_only else "rw"]
+    if mount.no_copy:
+        options.append("nocopy")
     return {**name, "Dest": mount.target, "Options": options}
 
 
 def _limits(limits: Resources, options: ContainerOptions) -> dict[str, Any]:
-    time = {"period": CPU_PERIOD_US, "quota": round(limits.cpus * CPU_PERIOD_US)} if limits.cpus else {}
+    cpu_quota = {"period": CPU_PERIOD_US, "quota": round(limits.cpus * CPU_PERIOD_US)} if limits.cpus else {}
     # The limit covers memory plus swap. Allow as much swap as memory, like Docker and the Podman CLI.
     memory = {"limit": limits.memory_bytes, "swap": 2 * limits.memory_bytes}
-    cpu = {**time, "shares": options.cpu_shares, "cpus": options.cpuset}
+    cpu = {**cpu_quota, "shares": options.cpu_shares, "cpus": options.cpuset}
     limits_by_controller: dict[str, dict[str, Any]] = {"cpu": cpu, "memory": memory, "pids": {"limit": limits.pids}}
     return _drop_empty({key: _drop_empty(value) for key, value in limits_by_controller.items()})
 

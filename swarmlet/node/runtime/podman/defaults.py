@@ -23,10 +23,15 @@ OMITTED_BY_PODMAN = ("AUDIT_WRITE", "MKNOD", "SYS_CHROOT")
 """The default capabilities that some releases of Podman lack."""
 DEFAULT_PIDS_LIMIT = 8_192
 """A quarter of the smallest usual `kernel.pid_max`."""
-OPEN_FILES_SOFT, OPEN_FILES_HARD = 65_536, 524_288
-"""What Elasticsearch and MongoDB demand, and what systemd lets a service raise it to."""
-HOST_RESERVE_BYTES_MIN, HOST_RESERVE_BYTES_MAX = 256 << 20, 2 << 30
-"""Bounds of the tenth of its memory that the host keeps from any one container."""
+OPEN_FILES_SOFT = 65_536
+"""What Elasticsearch and MongoDB demand."""
+OPEN_FILES_HARD = 524_288
+"""What systemd lets a service raise the soft limit to."""
+
+# Bounds of the tenth of its memory that the host keeps from any one container.
+HOST_RESERVE_BYTES_MIN = 256 << 20
+HOST_RESERVE_BYTES_MAX = 2 << 30
+
 SHM_BYTES = 64 << 20
 """As in Docker. Podman's default is a little smaller."""
 PID_MAX = Path("/proc/sys/kernel/pid_max")
@@ -49,11 +54,10 @@ class DefaultLimits(Struct, frozen=True):
 
         `files_max` and `processes_max` are the agent's hard limits, which a local engine can also grant.
         """
-        spared = min(
-            max(host_memory_bytes // 10, HOST_RESERVE_BYTES_MIN), HOST_RESERVE_BYTES_MAX, host_memory_bytes // 2
-        )
+        reserve_bytes = max(host_memory_bytes // 10, HOST_RESERVE_BYTES_MIN)
+        reserve_bytes = min(reserve_bytes, HOST_RESERVE_BYTES_MAX, host_memory_bytes // 2)
         return cls(
-            host_memory_bytes - spared if "memory" in controllers else 0,
+            host_memory_bytes - reserve_bytes if "memory" in controllers else 0,
             DEFAULT_PIDS_LIMIT if "pids" in controllers else 0,
             (
                 Ulimit(name="nofile", soft=min(OPEN_FILES_SOFT, files_max), hard=min(OPEN_FILES_HARD, files_max)),
@@ -66,29 +70,36 @@ class DefaultLimits(Struct, frozen=True):
 
 def apply_container_defaults(template: TaskTemplate, defaults: DefaultLimits) -> TaskTemplate:
     """Return the template with default limits and capabilities filled in."""
-    options, limits = template.options, template.limits
-    memory = defaults.memory_bytes and max(defaults.memory_bytes, template.reservations.memory_bytes)
-    limits = limits.model_copy(
-        update={"memory_bytes": limits.memory_bytes or memory, "pids": limits.pids or defaults.pids}
-    )
+    # A default memory limit is never below the task's reservation.
+    default_memory_bytes = defaults.memory_bytes and max(defaults.memory_bytes, template.reservations.memory_bytes)
+    memory_bytes = template.limits.memory_bytes or default_memory_bytes
+    pids = template.limits.pids or defaults.pids
+    limits = template.limits.model_copy(update={"memory_bytes": memory_bytes, "pids": pids})
+
+    options = template.options
     ulimits = {ulimit.name: ulimit for ulimit in (*defaults.ulimits, *options.ulimits)}
     security = options.security.model_copy(update={"no_new_privileges": template.forbids_new_privileges})
     options = options.model_copy(update={"ulimits": tuple(ulimits.values()), "security": security})
     if Namespace.IPC not in options.host_namespaces:
         options = options.model_copy(update={"shm_size_bytes": options.shm_size_bytes or SHM_BYTES})
-    named, added, dropped = {*template.cap_add, *template.cap_drop}, template.cap_add, template.cap_drop
-    if not options.privileged and "ALL" not in named:
-        dropped += () if NET_RAW in named else (NET_RAW,)
+
+    named_capabilities = {*template.cap_add, *template.cap_drop}
+    added = template.cap_add
+    dropped = template.cap_drop
+    if not options.privileged and "ALL" not in named_capabilities:
+        if NET_RAW not in named_capabilities:
+            dropped += (NET_RAW,)
         # Podman would let any user use an added capability, which Docker reserves for root.
         if template.user.partition(":")[0] in ("root", "0"):
-            added += tuple(capability for capability in OMITTED_BY_PODMAN if capability not in named)
+            added += tuple(capability for capability in OMITTED_BY_PODMAN if capability not in named_capabilities)
     return template.model_copy(update={"options": options, "limits": limits, "cap_add": added, "cap_drop": dropped})
 
 
 def list_unwanted_variables(template: TaskTemplate, image_environment: Collection[str]) -> list[str]:
     """Return the variables that Podman would set and Docker would not. With `TERM`, programs colour their logs."""
-    own = {assignment.partition("=")[0] for assignment in image_environment}
-    return sorted(({"container"} if template.options.tty else {"container", "TERM"}) - own)
+    image_variables = {assignment.partition("=")[0] for assignment in image_environment}
+    unwanted_variables = {"container"} if template.options.tty else {"container", "TERM"}
+    return sorted(unwanted_variables - image_variables)
 
 
 class EngineHost(Struct, frozen=True):
@@ -103,15 +114,18 @@ class EngineHost(Struct, frozen=True):
 
         As root this skips `podman info`, which can take a second.
         """
-        is_rootless, controllers = False, kernel_controllers()
+        is_rootless = False
+        controllers = kernel_controllers()
         if os.geteuid() != 0 and (info := await engine.info()).is_rootless:
             is_delegated = (info.cgroups, info.manager) == ("v2", "systemd")
-            is_rootless, controllers = True, list(info.controllers if is_delegated else ())
+            is_rootless = True
+            controllers = list(info.controllers if is_delegated else ())
         if missing := sorted({"memory", "pids"} - set(controllers)):
             log.warning("podman.default_limits_missing", controllers=missing, hint="see docs/guides/hardening.md")
+
         memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        return cls(is_rootless, DefaultLimits.for_host(memory_bytes, controllers, files, _processes_max()))
+        open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        return cls(is_rootless, DefaultLimits.for_host(memory_bytes, controllers, open_files_max, _processes_max()))
 
 
 def _processes_max() -> int:

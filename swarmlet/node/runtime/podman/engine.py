@@ -126,7 +126,8 @@ class PodmanEngine:
                 probe.connect(self.socket_path)
                 probe.sendall(b"GET /_ping HTTP/1.0\r\n\r\n")
                 _, [(_, _, credentials)], _, _ = probe.recvmsg(1024, socket.CMSG_SPACE(12))
-            variables = os.fsdecode(Path(f"/proc/{struct.unpack('3i', credentials)[0]}/environ").read_bytes())
+            pid, _uid, _gid = struct.unpack("3i", credentials)
+            variables = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes())
         except (OSError, ValueError):
             return {}
         return dict(variable.split("=", 1) for variable in variables.split("\0") if "=" in variable)
@@ -136,7 +137,9 @@ class PodmanEngine:
     async def list_containers(self, labels: Sequence[str], id_prefix: str = "") -> list[ContainerSummary]:
         """List the containers, running or not, that have all these `key=value` labels."""
         # A list, because podman-py cannot repeat a key in a dictionary of filters.
-        filters = [f"label={label}" for label in labels] + ([f"id=^{id_prefix}"] if id_prefix else [])
+        filters = [f"label={label}" for label in labels]
+        if id_prefix:
+            filters.append(f"id=^{id_prefix}")
         return await self._read(
             "list containers",
             lambda client: _rows(ContainerSummary, client.containers.list(all=True, sparse=True, filters=filters)),
@@ -294,7 +297,8 @@ class PodmanEngine:
 
     async def import_image(self, name: str, root_archive: bytes) -> None:
         """Create an image from a tar archive of its files."""
-        path, params = "/images/import", {"reference": name}
+        path = "/images/import"
+        params = {"reference": name}
         await self._write(
             "import an image", lambda client: client.api.post(path, params=params, data=root_archive).raise_for_status()
         )
@@ -315,7 +319,8 @@ class PodmanEngine:
     async def _rename_image(self, verb: str, image_id: str, name: str) -> None:
         # podman-py has no untag.
         repository, _, tag = name.rpartition(":")
-        path, params = f"/images/{image_id}/{verb}", {"repo": repository, "tag": tag}
+        path = f"/images/{image_id}/{verb}"
+        params = {"repo": repository, "tag": tag}
         await self._write(f"{verb} an image", lambda client: client.api.post(path, params=params).raise_for_status())
 
     # Networks

@@ -75,16 +75,16 @@ class ExecRunner:
             await asyncio.sleep(FROZEN_RETRY_S)
 
     async def _run_once(self, container_id: ContainerId, argv: tuple[str, ...], timeout_s: float) -> ExecResult:
-        name = secrets.token_hex(8)
+        tag = secrets.token_hex(8)
         payload = {
             "AttachStdout": True,
             "AttachStderr": True,
             "Cmd": list(argv),
-            "Env": [f"{EXEC_TAG_VARIABLE}={name}"],
+            "Env": [f"{EXEC_TAG_VARIABLE}={tag}"],
         }
         try:
             session = await self._engine.create_exec(container_id, payload)
-            return await self._run(container_id, session, name, argv, timeout_s)
+            return await self._run(container_id, session, tag, argv, timeout_s)
         except EngineRefused as refused:
             raise_if_resources_exhausted(str(refused))
             raise NoSuchContainer(container_id) if refused.status == 404 else refused from None
@@ -115,6 +115,7 @@ class ExecRunner:
                     kill_tagged_processes, name, lambda pid: is_container_process(container_id, pid)
                 )
             self._monitors.schedule_cleanup(session)
+
         output = UNIXPACKET_NOISE.sub("", output)
         if exit_code < 0:
             raise RuntimeUnavailable(RUNTIME_NAME, f"it lost track of {argv[0]}, so the exit status is unknown")
@@ -170,25 +171,25 @@ class _ConmonReaper:
         """Clean up all waiting sessions in one process scan, backing off for those not found."""
         while self._waiting:
             await asyncio.sleep(SWEEP_AFTER_S[min(self._waiting.values())])
-            awaited = frozenset(self._waiting)
-            woken = await asyncio.to_thread(_end_monitors, awaited)
-            for session in awaited:
+            sessions = frozenset(self._waiting)
+            woken_sessions = await asyncio.to_thread(_end_monitors, sessions)
+            for session in sessions:
                 tries = self._waiting.pop(session) + 1
-                if session not in woken and tries < len(SWEEP_AFTER_S):
+                if session not in woken_sessions and tries < len(SWEEP_AFTER_S):
                     self._waiting[session] = tries
 
 
 def _end_monitors(sessions: frozenset[str]) -> set[str]:
     """Wake the sleeping conmon processes of these sessions, and return the sessions that had one."""
-    monitors = {process.pid: process.parent for process in iter_processes() if process.name == "conmon"}
-    woken = set()
-    for pid, parent in monitors.items():
+    parent_by_monitor = {process.pid: process.parent for process in iter_processes() if process.name == "conmon"}
+    woken_sessions = set()
+    for pid, parent in parent_by_monitor.items():
         # The outer conmon exits with the inner one, so leave it alone.
-        if parent in monitors and (session := _session_of(pid)) in sessions:
-            woken.add(session)
+        if parent in parent_by_monitor and (session := _session_of(pid)) in sessions:
+            woken_sessions.add(session)
             with suppress(ProcessLookupError, PermissionError):
                 os.kill(pid, signal.SIGTERM)
-    return woken
+    return woken_sessions
 
 
 def _session_of(monitor: int) -> str:

@@ -39,8 +39,10 @@ EXEC_FAILURE_WINDOW_S = 3.0
 EXEC_FAILURE_CHARS_MAX = 4096
 """The search takes quadratic time, and the task controls its log."""
 LOG_READ_TIMEOUT_S = 5.0
-RUNC_FAILED, KILLED = 1, 137
-CANT_BE_EXECUTED, NOT_FOUND = 126, 127
+RUNC_FAILED = 1
+KILLED = 137
+CANT_BE_EXECUTED = 126
+NOT_FOUND = 127
 
 _EXEC_FAILED = re.compile(r"exec:? [\"'`]?(?P<program>[^\"'`:]+)[\"'`]?: (?P<why>.+)", re.IGNORECASE)
 _REASONS = (
@@ -76,7 +78,8 @@ class ExitReasonTracker:
     """Tracker that collects exit reasons and final resource metrics of containers."""
 
     def __init__(self, engine: PodmanEngine, cgroups: CgroupReader) -> None:
-        self._engine, self._cgroups = engine, cgroups
+        self._engine = engine
+        self._cgroups = cgroups
         self._live: dict[ContainerId, _LiveRun] = {}
         self._final: dict[ContainerId, tuple[float | None, asyncio.Future[TaskGauges]]] = {}
         """Per exited container: its start time and final cgroup metrics."""
@@ -95,7 +98,8 @@ class ExitReasonTracker:
         """Start reading a container's final cgroup metrics. Call this as soon as its main process exits."""
         if container_id not in self._live:
             return
-        loop, run = asyncio.get_running_loop(), self._live.pop(container_id)
+        loop = asyncio.get_running_loop()
+        run = self._live.pop(container_id)
         self._final[container_id] = run.started_at, loop.run_in_executor(None, read_exit_gauges, run.groups)
 
     async def read_diagnostics(self, observation: ContainerObservation | None) -> RunDiagnostics:
@@ -103,20 +107,21 @@ class ExitReasonTracker:
         if observation is None:
             return RunDiagnostics()
         finished_at = None if observation.exit_code is None else observation.finished_at
-        vitals = RunDiagnostics(
+        diagnostics = RunDiagnostics(
             observation.started_at,
             finished_at,
             observation.command,
             observation.environment,
             paths=dict(observation.paths),
         )
+
         if observation.running and observation.id in self._live:
             gauges = await asyncio.to_thread(read_container_gauges, self._live[observation.id].groups, observation.pid)
-            return replace(vitals, gauges=gauges, pid=observation.pid)
+            return replace(diagnostics, gauges=gauges, pid=observation.pid)
         if observation.id in self._final and self._final[observation.id][0] == observation.started_at:
-            _, final = self._final[observation.id]
-            return replace(vitals, gauges=await asyncio.shield(final))
-        return vitals
+            _, final_gauges = self._final[observation.id]
+            return replace(diagnostics, gauges=await asyncio.shield(final_gauges))
+        return diagnostics
 
     def record_kill_reason(self, container_id: ContainerId, reason: str) -> None:
         """Record the reason for which a container is about to be killed."""
@@ -149,17 +154,23 @@ class ExitReasonTracker:
             return observation
         if before is not None and before.exit_reason and before.started_at == observation.started_at:
             return replace(observation, exit_code=before.exit_code, exit_reason=before.exit_reason)
-        blamed = self._kill_reasons.pop(observation.id, "")
+
+        kill_reason = self._kill_reasons.pop(observation.id, "")
         gauges = (await self.read_diagnostics(observation)).gauges
-        if reason := describe_oom_kill(gauges) or blamed:
+        if reason := describe_oom_kill(gauges) or kill_reason:
             return replace(observation, exit_reason=reason)
         if not gauges.memory_events and await self._is_oom_kill_logged(observation, before):
             return replace(observation, exit_reason=OUT_OF_MEMORY)
+
+        # A run that ends at once with runc's own exit code may never have reached its program.
         lasted_s = (observation.finished_at or 0.0) - (observation.started_at or 0.0)
         if observation.exit_code != RUNC_FAILED or lasted_s > EXEC_FAILURE_WINDOW_S:
             return observation
         failure = parse_exec_failure(await self._last_log_line(observation.id))
-        return replace(observation, exit_code=failure[0], exit_reason=failure[1]) if failure else observation
+        if not failure:
+            return observation
+        exit_code, exit_reason = failure
+        return replace(observation, exit_code=exit_code, exit_reason=exit_reason)
 
     async def _is_oom_kill_logged(self, observation: ContainerObservation, before: ContainerObservation | None) -> bool:
         """Search the journal, once per run, for the cause of a SIGKILL that nothing else explains."""
@@ -171,7 +182,7 @@ class ExitReasonTracker:
 
     async def _last_log_line(self, container_id: ContainerId) -> str:
         """Return the container's last log line, or "" if there is none."""
-        last = ""
+        last_line = ""
         with suppress(ContainerRuntimeError, TimeoutError):
             async with (
                 asyncio.timeout(LOG_READ_TIMEOUT_S),
@@ -179,5 +190,5 @@ class ExitReasonTracker:
                 aclosing(log_lines(reader)) as lines,
             ):
                 async for line in lines:
-                    last = line.text
-        return last
+                    last_line = line.text
+        return last_line

@@ -45,7 +45,8 @@ class NetworkFences:
 
     def __init__(self, leases: LeaseFiles, record: Path) -> None:
         """`record` lists the fenced containers, so that the next agent can move their fences while Podman is down."""
-        self._leases, self._record = leases, record
+        self._leases = leases
+        self._record = record
         self._thread = ThreadPoolExecutor(1, "network-fences")
         """A dedicated thread, because it enters containers' network namespaces."""
         self._update: Future[None] | None = None
@@ -57,7 +58,9 @@ class NetworkFences:
     def update(self, observations: Iterable[ContainerObservation]) -> None:
         """Set each fence's deadline from its stored lease. Does not block, and does nothing during another update."""
         if self._update is None or self._update.done():
-            running = [seen for seen in observations if seen.running and seen.address not in ("", LOOPBACK)]
+            running = [
+                container for container in observations if container.running and container.address not in ("", LOOPBACK)
+            ]
             self._update = self._thread.submit(self._reconcile, running)
 
     def close(self) -> None:
@@ -65,16 +68,27 @@ class NetworkFences:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def _reconcile(self, running: list[ContainerObservation]) -> None:
-        leases, namespaces = self._leases.all(), defaultdict[str, list[ContainerObservation]](list)
-        for seen in {(seen.id, seen.pid): seen for seen in (*self._read_record(), *running)}.values():
-            if (seen.pod or seen.task in leases) and is_container_process(seen.id, seen.pid):
-                namespaces[seen.pod or seen.id].append(seen)
-        self._write_record(seen for members in namespaces.values() for seen in members if seen.task in leases)
-        was_unfenced, self._unfenced_pods, problem = self._unfenced_pods, set(), ""
+        leases = self._leases.all()
+
+        # The members of a pod share one network namespace, and so one fence.
+        runs = {(container.id, container.pid): container for container in (*self._read_record(), *running)}
+        namespaces = defaultdict[str, list[ContainerObservation]](list)
+        for container in runs.values():
+            if (container.pod or container.task in leases) and is_container_process(container.id, container.pid):
+                namespaces[container.pod or container.id].append(container)
+
+        leased_containers = []
+        for members in namespaces.values():
+            leased_containers += [member for member in members if member.task in leases]
+        self._write_record(leased_containers)
+
+        previously_unfenced = self._unfenced_pods
+        self._unfenced_pods = set()
+        problem = ""
         for name, members in namespaces.items():
-            expiries = [leases[seen.task] for seen in members if seen.task in leases]
+            expiries = [leases[member.task] for member in members if member.task in leases]
             try:
-                if expiries or name not in was_unfenced:
+                if expiries or name not in previously_unfenced:
                     with container_network_namespace(members[0]):
                         Nftables().run(_render_rules(min(expiries)) if expiries else NO_RULES)
                 if not expiries:
@@ -82,7 +96,9 @@ class NetworkFences:
             except FileNotFoundError:
                 continue  # the container has exited
             except (OSError, NftablesError) as error:
-                problem = str(error) if expiries else problem
+                if expiries:
+                    problem = str(error)
+
         if problem and problem != self._problem:
             log.warning("podman.network_fence_unavailable", problem=problem)
         self._problem = problem
@@ -95,9 +111,12 @@ class NetworkFences:
 
     def _write_record(self, fenced: Iterable[ContainerObservation]) -> None:
         # Without the environment, which may hold secrets.
-        brief = [ContainerObservation(seen.id, seen.task, seen.state, pid=seen.pid, pod=seen.pod) for seen in fenced]
+        entries = [
+            ContainerObservation(container.id, container.task, container.state, pid=container.pid, pod=container.pod)
+            for container in fenced
+        ]
         with suppress(OSError):  # a full disk must not keep the fences from moving
-            replace_file(self._record, msgspec.json.encode(brief), 0o600)
+            replace_file(self._record, msgspec.json.encode(entries), 0o600)
 
 
 def _render_rules(until_s: float) -> str:

@@ -20,7 +20,8 @@ from msgspec import Struct
 from swarmlet._util import strict_paths
 from swarmlet.node.runtime.lease_files import replace_file
 
-APPARMOR_ENABLED, CRUN_PROFILE = Path("/sys/module/apparmor/parameters/enabled"), Path("/etc/apparmor.d/crun")
+APPARMOR_ENABLED = Path("/sys/module/apparmor/parameters/enabled")
+CRUN_PROFILE = Path("/etc/apparmor.d/crun")
 TASK_PROFILE = Path("/etc/apparmor.d/swarmlet-task")
 TASK_PROFILE_SOURCE = Path(__file__).parents[2] / "config/swarmlet-task.apparmor"
 SIGNALS_DENIED = "under crun, Podman's AppArmor profile stops a container's processes from signalling each other"
@@ -28,7 +29,8 @@ INSTALL_TASK_PROFILE = f"cp {TASK_PROFILE_SOURCE} {TASK_PROFILE} && apparmor_par
 SECCOMP_PROFILES = (Path("/etc/containers/seccomp.json"), Path("/usr/share/containers/seccomp.json"))
 CLONE_NEWUSER = 0x10000000
 NAMESPACE_CALLS = ("clone", "clone3", "unshare")
-EPERM, ENOSYS = 1, 38
+EPERM = 1
+ENOSYS = 38
 
 
 class SpecOverrides(Struct, frozen=True):
@@ -40,12 +42,12 @@ class SpecOverrides(Struct, frozen=True):
 
     def apply(self, spec: Mapping[str, Any]) -> dict[str, Any]:
         """Return a libpod SpecGenerator with these settings. Its own settings win."""
-        added = {"systemd": "false"}
+        defaults = {"systemd": "false"}
         if self.seccomp_profile and not spec.get("privileged"):
-            added["seccomp_profile_path"] = self.seccomp_profile
+            defaults["seccomp_profile_path"] = self.seccomp_profile
         if self.apparmor_profile and not spec.get("privileged"):
-            added["apparmor_profile"] = self.apparmor_profile
-        return {**added, **spec}
+            defaults["apparmor_profile"] = self.apparmor_profile
+        return {**defaults, **spec}
 
 
 def needs_task_profile() -> bool:
@@ -78,18 +80,23 @@ def write_seccomp_profile(state_dir: Path) -> str:
 
 def deny_user_namespaces(profile: Mapping[str, Any]) -> dict[str, Any]:
     """Return a seccomp profile in which the calls that it always allowed need CAP_SYS_ADMIN for a user namespace."""
-    rules, calls = [], set[str]()
+    # Take the calls that create namespaces out of the rules that allow them unconditionally.
+    rules = []
+    restricted_calls = set[str]()
     for rule in profile.get("syscalls") or ():
         is_always_allowed = rule["action"] == "SCMP_ACT_ALLOW" and not any(
             rule.get(condition) for condition in ("args", "includes", "excludes")
         )
-        taken = {*rule["names"]} & {*NAMESPACE_CALLS} if is_always_allowed else set()
-        calls |= taken
-        if names := [name for name in rule["names"] if name not in taken]:
+        removed_calls = {*rule["names"]} & {*NAMESPACE_CALLS} if is_always_allowed else set()
+        restricted_calls |= removed_calls
+        if names := [name for name in rule["names"] if name not in removed_calls]:
             rules.append({**rule, "names": names})
+
+    # Allow them again, but without CAP_SYS_ADMIN only if their flags lack CLONE_NEWUSER.
     admin = {"caps": ["CAP_SYS_ADMIN"]}
-    allow, deny = {"action": "SCMP_ACT_ALLOW"}, {"action": "SCMP_ACT_ERRNO", "errnoRet": EPERM}
-    for call in sorted(calls):
+    allow = {"action": "SCMP_ACT_ALLOW"}
+    deny = {"action": "SCMP_ACT_ERRNO", "errnoRet": EPERM}
+    for call in sorted(restricted_calls):
         rules.append({"names": [call], **allow, "includes": admin})
         if call == "clone3":  # seccomp cannot read its flags; on ENOSYS the C library uses clone
             rules.append({"names": [call], **deny, "errnoRet": ENOSYS, "excludes": admin})
@@ -105,12 +112,18 @@ def read_engine_settings(environment: Sequence[str] = ()) -> dict[str, Any]:
 
     `environment` is that of Podman's service, if it is known.
     """
-    files = [Path("/usr/share/containers/containers.conf")]
-    for folder in (Path("/etc/containers"), *([Path.home() / ".config/containers"] if os.geteuid() else [])):
-        files += [folder / "containers.conf", *sorted(folder.glob("containers.conf.d/*.conf"))]
-    named = [Path(variable.partition("=")[2]) for variable in environment if variable.startswith("CONTAINERS_CONF=")]
+    folders = [Path("/etc/containers")]
+    if os.geteuid() != 0:
+        folders.append(Path.home() / ".config/containers")
+    default_files = [Path("/usr/share/containers/containers.conf")]
+    for folder in folders:
+        default_files += [folder / "containers.conf", *sorted(folder.glob("containers.conf.d/*.conf"))]
+    named_files = [
+        Path(variable.partition("=")[2]) for variable in environment if variable.startswith("CONTAINERS_CONF=")
+    ]
+
     merged: dict[str, Any] = {}
-    for file in filter(strict_paths.is_file, named or files):
+    for file in filter(strict_paths.is_file, named_files or default_files):
         try:
             sections = tomllib.loads(file.read_text(errors="replace"))
         except tomllib.TOMLDecodeError as error:

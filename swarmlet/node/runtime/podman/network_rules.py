@@ -36,7 +36,9 @@ class FirewallRuleRepairer:
 
     def __init__(self, engine: PodmanEngine, pods: PodManager, addresses: Callable[[], Collection[str]]) -> None:
         """`addresses` returns the IPs of running containers; a network has rules only while it has one."""
-        self._engine, self._pods, self._addresses = engine, pods, addresses
+        self._engine = engine
+        self._pods = pods
+        self._addresses = addresses
         self._subnets_by_network: dict[str, Subnets] = {}
         """Subnets by Podman network name."""
         self._failed_repairs = 0
@@ -45,35 +47,41 @@ class FirewallRuleRepairer:
         """Restore missing rules and return whether any were restored. Raises `FirewallRulesLost` and engine errors."""
         if self._failed_repairs >= FAILED_REPAIRS_MAX:
             return False
-        cut, unseen = await _networks_without_rules(await self._in_use()), list[str]()
+        broken_networks = await _networks_without_rules(await self._in_use())
+        unrepaired_names = list[str]()
         try:
-            for network in cut:
+            for network in broken_networks:
                 async with self._pods.temporary_pod(network):
-                    unseen += await _networks_without_rules({network: cut[network]})
+                    unrepaired_names += await _networks_without_rules({network: broken_networks[network]})
         except EngineRefused as refused:
             raise FirewallRulesLost(RUNTIME_NAME, str(refused)) from None
-        self._failed_repairs = self._failed_repairs + 1 if unseen else 0
-        if unseen:
-            log.info("network_rules_missing", networks=", ".join(unseen), attempt=self._failed_repairs)
-        return bool(cut) and not unseen
+
+        self._failed_repairs = self._failed_repairs + 1 if unrepaired_names else 0
+        if unrepaired_names:
+            log.info("network_rules_missing", networks=", ".join(unrepaired_names), attempt=self._failed_repairs)
+        return bool(broken_networks) and not unrepaired_names
 
     async def _in_use(self) -> dict[str, Subnets]:
         addresses = self._addresses()
-        if not all(any(map(_contains_address(address), self._subnets_by_network.values())) for address in addresses):
+        if not all(self._is_in_known_network(address) for address in addresses):
             networks = await self._engine.list_networks()
-            self._subnets_by_network = {
-                network.name: tuple(subnet.subnet for subnet in network.subnets) for network in networks
-            }
-        return {
-            name: subnets
-            for name, subnets in self._subnets_by_network.items()
-            if any(_contains_address(address)(subnets) for address in addresses)
-        }
+            self._subnets_by_network = {}
+            for network in networks:
+                self._subnets_by_network[network.name] = tuple(subnet.subnet for subnet in network.subnets)
+
+        used_networks = {}
+        for name, subnets in self._subnets_by_network.items():
+            if any(_contains_address(address)(subnets) for address in addresses):
+                used_networks[name] = subnets
+        return used_networks
+
+    def _is_in_known_network(self, address: str) -> bool:
+        return any(map(_contains_address(address), self._subnets_by_network.values()))
 
 
 def _contains_address(address: str) -> Callable[[Subnets], bool]:
-    at = ip_address(address)
-    return lambda subnets: any(at in ip_network(subnet) for subnet in subnets)
+    ip = ip_address(address)
+    return lambda subnets: any(ip in ip_network(subnet) for subnet in subnets)
 
 
 async def _networks_without_rules(networks: Mapping[str, Subnets]) -> dict[str, Subnets]:
@@ -81,19 +89,22 @@ async def _networks_without_rules(networks: Mapping[str, Subnets]) -> dict[str, 
     rules = await _ruleset() if networks else None
     if rules is None:
         return {}
-    return {
-        name: all_ for name, all_ in networks.items() if not all(has_outbound_rules(rules, subnet) for subnet in all_)
-    }
+    broken_networks = {}
+    for name, subnets in networks.items():
+        if not all(has_outbound_rules(rules, subnet) for subnet in subnets):
+            broken_networks[name] = subnets
+    return broken_networks
 
 
 def has_outbound_rules(ruleset: str, subnet: str) -> bool:
     """Return whether the ruleset jumps to a chain for traffic from `subnet`, as all netavark versions do."""
-    tables = (
-        table
-        for table in re.split(r"^table ", ruleset, flags=re.MULTILINE)
-        if OWN_TABLE_PREFIX not in table.partition("{")[0]
-    )
-    return any(f" saddr {subnet} " in line and "jump" in line for table in tables for line in table.splitlines())
+    for table in re.split(r"^table ", ruleset, flags=re.MULTILINE):
+        heading = table.partition("{")[0]
+        if OWN_TABLE_PREFIX in heading:
+            continue
+        if any(f" saddr {subnet} " in line and "jump" in line for line in table.splitlines()):
+            return True
+    return False
 
 
 async def _ruleset() -> str | None:

@@ -74,9 +74,11 @@ class ContainerObserver:
         self.ledger = ContainerStateCache()
         self.fanout = EventFanout(connected=False)
         self._engine = engine
-        self._endings, self._witnessed = endings, witnessed
+        self._endings = endings
+        self._witnessed = witnessed
         self._is_ours = is_ours
-        self._cluster, self._on_started = cluster, began
+        self._cluster = cluster
+        self._on_started = began
         self._exits = ProcessExitWatcher(self._process_ended)
         self._locks: dict[ContainerId, asyncio.Lock] = {}
         self._ended: dict[ContainerId, asyncio.Event] = {}
@@ -95,14 +97,14 @@ class ContainerObserver:
             with contextlib.suppress(ContainerRuntimeError):
                 await self.refresh(container_id)
 
-        awaited = []
+        refreshes = []
         for container_id in self.ledger.container_ids():
             if not self._engine.silent_s(container_id):
-                awaited.append(self._scope.spawn(refresh(container_id)))
+                refreshes.append(self._scope.spawn(refresh(container_id)))
             elif not self._lock(container_id).locked():
                 self._scope.spawn(refresh(container_id))
-        if awaited:
-            await asyncio.wait(awaited, timeout=within_s)
+        if refreshes:
+            await asyncio.wait(refreshes, timeout=within_s)
 
     def _lock(self, container_id: ContainerId) -> asyncio.Lock:
         return self._locks.setdefault(container_id, asyncio.Lock())
@@ -116,6 +118,7 @@ class ContainerObserver:
             self._forget(container_id)
             await asyncio.to_thread(self._witnessed.remove, container_id)
             raise
+
         observation = await self._endings.add_exit_reason(observation, before)
         events = self.ledger.observe(observation)
         if observation.running:
@@ -125,6 +128,7 @@ class ContainerObserver:
             is_new = self._exits.add(container_id, observation.pid)
             if is_new and not await asyncio.to_thread(is_container_process, container_id, observation.pid):
                 self._exits.drop(container_id)
+
         self._broadcast(events)
         is_new_exit = observation.exit_code is not None and (before is None or bool(events))
         if is_new_exit and not self._endings.was_stop_requested(container_id):
@@ -138,6 +142,7 @@ class ContainerObserver:
         run = inspected.state.started_at, inspected.state.finished_at
         is_witnessed = before is None and await asyncio.to_thread(self._witnessed.has, container_id, run)
         observation = observation_from_inspection(inspected, before, booted_at, is_witnessed)
+
         if observation.exit_code == 0 and await self._was_stopped_by_earlier_agent(observation):
             return replace(observation, exit_code=None, exit_reason=STOPPED_BY_EARLIER_AGENT)
         if observation.running and await asyncio.to_thread(self._is_abandoned, inspected):
@@ -168,7 +173,8 @@ class ContainerObserver:
 
     def _is_abandoned(self, inspected: ContainerInspection) -> bool:
         """Return whether both the process and its conmon are gone, so the engine will never see the exit."""
-        run, container_id = inspected.state, ContainerId(inspected.id)
+        run = inspected.state
+        container_id = ContainerId(inspected.id)
         if run.pid <= 0 or is_container_process(container_id, run.pid):
             return False
         if run.conmon_pid <= 0 or is_container_process(container_id, run.conmon_pid, named_in="cmdline"):
@@ -177,15 +183,15 @@ class ContainerObserver:
 
     async def wait_for_exit(self, container_id: ContainerId, within_s: float) -> bool:
         """Wait for a container to exit, and return whether it did within `within_s`."""
-        ended = self._ended.setdefault(container_id, asyncio.Event())
+        exit_event = self._ended.setdefault(container_id, asyncio.Event())
         ends_at = asyncio.get_running_loop().time() + within_s
         while (last := self.ledger.last_observation(container_id)) is not None and last.running:
-            left_s = ends_at - asyncio.get_running_loop().time()
-            if left_s <= 0:
+            remaining_s = ends_at - asyncio.get_running_loop().time()
+            if remaining_s <= 0:
                 return False
-            ended.clear()
+            exit_event.clear()
             try:
-                await asyncio.wait_for(ended.wait(), min(left_s, SETTLE_MAX_S))
+                await asyncio.wait_for(exit_event.wait(), min(remaining_s, SETTLE_MAX_S))
             except TimeoutError:
                 with contextlib.suppress(NoSuchContainer):
                     await self.refresh(container_id)
@@ -220,13 +226,13 @@ class ContainerObserver:
 
     async def _poll_until_exit_reported(self, container_id: ContainerId) -> None:
         """Poll a container whose process has exited until the engine reports the exit too."""
-        ended = self.ledger.last_observation(container_id)
+        ended_run = self.ledger.last_observation(container_id)
         delay_s = SETTLE_FIRST_S
         with contextlib.suppress(ContainerRuntimeError, TimeoutError):
             async with asyncio.timeout(SETTLE_TIMEOUT_S):
-                while ended is not None:
+                while ended_run is not None:
                     observation = await self.refresh(container_id)
-                    if not observation.running or observation.started_at != ended.started_at:
+                    if not observation.running or observation.started_at != ended_run.started_at:
                         return
                     self._exits.drop(container_id)
                     await asyncio.sleep(delay_s)
@@ -254,7 +260,8 @@ class ContainerObserver:
             self.fanout.broadcast(RESYNC)  # a pod's infra container died; a listing finds the affected members
         if event.action not in _RELEVANT_ACTIONS or not self._is_ours(event.attributes):
             return
-        container_id, at = ContainerId(event.container), event.at_ns / 1e9
+        container_id = ContainerId(event.container)
+        at = event.at_ns / 1e9
         if self.ledger.is_new_event(container_id, event.action, at):
             self._scope.spawn(self._refresh_if_new(container_id, event.action, at))
 

@@ -106,11 +106,13 @@ class PodManager:
         disconnected: list[ContainerObservation] = []
         for pod in {member.pod for member in members}:
             pod_members = [member for member in members if member.pod == pod]
-            if (infra_and_state := await self._inspect_infra(pod)) is not None:
-                infra, holder = infra_and_state
-                disconnected += [
-                    member for member in pod_members if await asyncio.to_thread(_is_disconnected, member, infra, holder)
-                ]
+            infra_and_state = await self._inspect_infra(pod)
+            if infra_and_state is None:
+                continue
+            infra, holder = infra_and_state
+            for member in pod_members:
+                if await asyncio.to_thread(_is_disconnected, member, infra, holder):
+                    disconnected.append(member)
         return disconnected
 
     async def _inspect_infra(self, pod_id: str) -> tuple[str, ContainerRunState] | None:
@@ -167,9 +169,10 @@ def _is_disconnected(member: ContainerObservation, infra: str, holder: Container
     """
     if parse_container_state(holder.status) is not ContainerState.RUNNING:
         return True
-    ours, theirs = _network_namespace_id(member.id, member.pid), _network_namespace_id(ContainerId(infra), holder.pid)
-    if ours and theirs:
-        return ours != theirs
+    member_namespace = _network_namespace_id(member.id, member.pid)
+    infra_namespace = _network_namespace_id(ContainerId(infra), holder.pid)
+    if member_namespace and infra_namespace:
+        return member_namespace != infra_namespace
     return (member.started_at or 0.0) < (holder.started_at or 0.0)
 
 

@@ -36,7 +36,8 @@ class ImagePuller:
     """Puller of images for one Podman service."""
 
     def __init__(self, engine: PodmanEngine, state_dir: Path) -> None:
-        self._engine, self._markers_dir = engine, state_dir / "signed"
+        self._engine = engine
+        self._markers_dir = state_dir / "signed"
         self._naming_lock = asyncio.Lock()
         self.read_engine_environment = engine.read_environment
         self.pulled = PulledImages(engine, state_dir / "pulled-images.json")
@@ -74,16 +75,19 @@ class ImagePuller:
             await self._engine.import_image(image, await asyncio.to_thread(pack_busybox))
             await self.pulled.add((await self._engine.inspect_image(image)).id, image, [image])
             return ""
-        parsed = filter(None, map(parse_remote_name, await short_names.candidate_names(image)))
+
+        references = filter(None, map(parse_remote_name, await short_names.candidate_names(image)))
         failure: ImageUnavailable | None = None
-        for reference in (candidate for candidate in parsed if candidate.registry):
+        for reference in references:
+            if not reference.registry:
+                continue
             if is_pushed(reference.repository) and is_short_name(image):
                 continue
             try:
                 return await self._pull_from_agent(image, reference)
             except ImageNotFound as error:
-                kind = ImageUnavailable if is_pushed(reference.repository) else ImageNotInRegistry
-                failure = failure or kind(image, str(error))
+                error_type = ImageUnavailable if is_pushed(reference.repository) else ImageNotInRegistry
+                failure = failure or error_type(image, str(error))
             except UpstreamDenied as error:
                 failure = ImageUnavailable(image, str(error))
             except ContainerRuntimeError:
@@ -97,6 +101,7 @@ class ImagePuller:
             raise ImageUnavailable(image, "only an agent can pull it")
         if is_digest_tag(reference.tag):
             raise ImageUnavailable(image, "its tag is reserved for the images of digests: use the digest")
+
         image_id = ""
         try:
             async with asyncio.timeout(SILENCE_S_MAX) as deadline, self.source.serve(reference) as endpoint:
@@ -107,12 +112,15 @@ class ImagePuller:
                 async with self._naming_lock:
                     await self._engine.remove_image(endpoint.name)
             raise
+
         names = {digest_tag_name(reference.repository, endpoint.digest)}
-        names |= set() if reference.digest else {f"{reference.repository}:{reference.effective_tag}"}
+        if not reference.digest:
+            names |= {f"{reference.repository}:{reference.effective_tag}"}
         async with self._naming_lock:  # Podman 4 loses one of two concurrent changes to an image's names
-            present = set((await self._engine.inspect_image(image_id)).repo_tags)
-            names -= present
-            loopback_names = {name for name in present if f"/{LOOPBACK_REPOSITORY}:" in name}  # a crash may leave one
+            existing_names = set((await self._engine.inspect_image(image_id)).repo_tags)
+            names -= existing_names
+            # A crash may leave a loopback name behind.
+            loopback_names = {name for name in existing_names if f"/{LOOPBACK_REPOSITORY}:" in name}
             await self.pulled.add(image_id, image, names | loopback_names)
             for name in names:
                 await self._engine.tag_image(image_id, name)
@@ -126,7 +134,8 @@ class ImagePuller:
             async with self._engine.streams.pull(endpoint.name, endpoint.password) as reader:
                 async for line in read_json_lines(reader):
                     progress = parse_response(PullProgressLine, line)
-                    error, image_id = progress.error or error, progress.id or image_id
+                    error = progress.error or error
+                    image_id = progress.id or image_id
         except EngineRefused as refused:
             error = str(refused)
         if image_id and not error:

@@ -95,10 +95,8 @@ log = structlog.get_logger()
 
 IMAGE_ID_DIGITS = 12
 POD_LOST = "its pod's shared network was lost"
-NO_SUBORDINATE_IDS_MESSAGES, SUBORDINATE_IDS = (
-    ("enough available IDs", "enough unused IDs"),
-    "containers:2000000000:100000000",
-)
+NO_SUBORDINATE_IDS_MESSAGES = ("enough available IDs", "enough unused IDs")
+SUBORDINATE_IDS = "containers:2000000000:100000000"
 KILL_TIMEOUT_S = 30.0
 """A container that survives SIGKILL this long is stuck in the kernel, and the call fails."""
 BLOCKED_S = 20.0
@@ -127,15 +125,18 @@ class PodmanRuntime:
         self.build_inputs = BuildInputs(self._engine, self.puller)
         self._execs = ExecRunner(self._engine)
         self._sessions: PodmanSessions | None = None
+
         self._leases = LeaseFiles(state_dir / LEASES_DIR)
         self._guard = LeaseGuard(state_dir / "guard", state_dir / LEASES_DIR)
         self._fences = NetworkFences(self._leases, state_dir / "fences.json")
+
         self._pods = PodManager(self._engine, cluster, node_id)
         self._volumes = EngineVolumes(self._engine, f"{cluster}/{node_id}")
         self._directories = DirectorySetup(self._engine, f"{cluster}/{node_id}")
         self._host: EngineHost | None = None
         self._forwards: dict[int, tuple[ContainerId, int]] = {}
         """The container and target port last seen behind each forwarded host port (`rootless`)."""
+
         self._cgroups = CgroupReader()
         self._exit_reasons = ExitReasonTracker(self._engine, self._cgroups)
         self._dns_redirect = DockerDnsRedirect()
@@ -147,6 +148,7 @@ class PodmanRuntime:
             self._on_container_started,
             WitnessedExits(state_dir / "exits"),
         )
+
         self._networks = BridgeNetworks(self._engine)
         self._ipv6 = TaskIpv6()
         self._network_rules = FirewallRuleRepairer(self._engine, self._pods, self._addresses)
@@ -208,19 +210,22 @@ class PodmanRuntime:
 
     async def _create(self, spec: ContainerSpec) -> ContainerId:
         mounts = file_mounts(spec)
-        guard: dict[str, Any] = {}
+        guard_settings: dict[str, Any] = {}
         if spec.template.needs_lease:
-            mounts, guard = mounts + self._guard.mounts(spec.task), self._guard.init_settings()
+            mounts = mounts + self._guard.mounts(spec.task)
+            guard_settings = self._guard.init_settings()
         try:
             host = self._host = self._host or await EngineHost.detect(self._engine)
             image = await self._full_names.resolve(spec.template.image)
-            described = await self._engine.inspect_image(image)
+            image_details = await self._engine.inspect_image(image)
             # Podman gives root its groups only if it is named.
-            with_user = spec.template.model_copy(update={"user": spec.template.user or described.user or "0"})
-            spec = replace(spec, template=apply_container_defaults(with_user, host.limits))
+            user = spec.template.user or image_details.user or "0"
+            template_with_user = spec.template.model_copy(update={"user": user})
+            spec = replace(spec, template=apply_container_defaults(template_with_user, host.limits))
+
             network = await self._networks.ensure_network(spec.network.subnet)
-            payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard}
-            payload |= {"image": image, "unsetenv": list_unwanted_variables(spec.template, described.environment)}
+            payload = {**container_payload(spec, self._cluster, self._node_id, network, mounts), **guard_settings}
+            payload |= {"image": image, "unsetenv": list_unwanted_variables(spec.template, image_details.environment)}
             payload = rootless.add_port_forwards(payload, spec) if host.is_rootless else payload
             if "Networks" in payload and not spec.pod:
                 payload["sysctl"] = {
@@ -230,6 +235,7 @@ class PodmanRuntime:
             if spec.template.options.extra_hosts:
                 extra_hosts = await self._networks.extra_hosts(spec.template.options, network)
                 payload["hostadd"] = [*extra_hosts, *payload.get("hostadd", ())]
+
             await self._volumes.ensure(list_engine_volumes(spec))
             template = spec.template.model_copy(update={"image": payload["image"]})
             for mount in spec.template.mounts:
@@ -241,9 +247,10 @@ class PodmanRuntime:
                     await self._directories.populate(
                         spec.staged_paths[mount.target].source, mount, template, host.limits
                     )
+
             if spec.template.command == () and spec.template.entrypoint is None:
                 # The engine honours an empty command only if the entrypoint is given explicitly.
-                payload["entrypoint"] = list(described.entrypoint)
+                payload["entrypoint"] = list(image_details.entrypoint)
             try:
                 container_id = await self._create_with_mount_sources(payload, spec, network)
             except EngineRefused as refused:
@@ -259,6 +266,7 @@ class PodmanRuntime:
         except EngineRefused as refused:
             raise_if_resources_exhausted(str(refused))
             raise ContainerFailed(_create_failure(spec, str(refused))) from None
+
         self._observer.ledger.observe(ContainerObservation(container_id, spec.task, ContainerState.CREATED))
         self._listing.known[container_id] = ContainerSummary.model_construct(
             id=container_id, labels=payload["labels"], image=payload["image"]
@@ -273,21 +281,21 @@ class PodmanRuntime:
             try:
                 return await self._create_once(payload, spec, network)
             except EngineRefused as refused:
-                missed = host_paths.find_missing_mount(spec.template.mounts, str(refused))
-                if missed is None or not missed.may_create_source_directory:
+                missing_mount = host_paths.find_missing_mount(spec.template.mounts, str(refused))
+                if missing_mount is None or not missing_mount.may_create_source_directory:
                     raise
-                await asyncio.to_thread(host_paths.create_mount_source, missed)
+                await asyncio.to_thread(host_paths.create_mount_source, missing_mount)
         return await self._create_once(payload, spec, network)
 
     async def _create_once(self, payload: dict[str, Any], spec: ContainerSpec, network: str) -> ContainerId:
         if not spec.pod:
             return await self._engine.create_container(payload)
-        own = {
+        pod_settings = {
             **dns_settings(spec),
             "sysctl": self._networks.sysctls(network, spec.template.options),
             **bridge_settings(network, spec),
         }
-        async with self._pods.ensure_pod(spec.pod, network, own) as name:
+        async with self._pods.ensure_pod(spec.pod, network, pod_settings) as name:
             return await self._engine.create_container(add_to_pod(payload, name))
 
     async def _belongs_to_task(self, name: str, task: TaskId) -> bool:
@@ -309,6 +317,7 @@ class PodmanRuntime:
             # A policy has changed since its creation, and a container's mounts cannot be changed.
             await self.remove(container_id)
             raise NoSuchContainer(container_id)
+
         try:
             if observation.started_at is None:
                 await check_created_container(self._engine, container_id)
@@ -318,8 +327,11 @@ class PodmanRuntime:
             await self._engine.start_container(container_id)
         except ContainerFailed as refused:
             raise_if_resources_exhausted(str(refused))
-            failure = parse_exec_failure(str(refused))
-            raise ContainerFailed(failure[1]) if failure else refused from None
+            if failure := parse_exec_failure(str(refused)):
+                _exit_code, reason = failure
+                raise ContainerFailed(reason) from None
+            raise refused from None
+
         await self._networks.pin_bridge_macs()
         try:
             await self._observer.refresh(container_id)
@@ -347,12 +359,14 @@ class PodmanRuntime:
         observation = await self._observer.refresh(container_id)
         if not observation.running:
             return
+
         if grace_s > 0:
             self._exit_reasons.record_stop_signal(container_id, observation.stop_signal)
             await self._observer.record_stop(observation)
             await self.send_signal(container_id, observation.stop_signal)
             if await self._observer.wait_for_exit(container_id, grace_s):
                 return
+
         self._exit_reasons.record_stop_signal(container_id, signal.SIGKILL)
         await self.send_signal(container_id, signal.SIGKILL)
         if not await self._observer.wait_for_exit(container_id, KILL_TIMEOUT_S):
@@ -360,7 +374,7 @@ class PodmanRuntime:
 
     async def remove(self, container_id: ContainerId) -> None:
         """Kill and remove a container, and its pod if that becomes empty."""
-        known = self._observer.ledger.last_observation(container_id)
+        observation = self._observer.ledger.last_observation(container_id)
         with suppress(NoSuchContainer):
             try:
                 await self.stop(container_id, grace_s=0)
@@ -368,11 +382,11 @@ class PodmanRuntime:
                 # The engine cannot inspect a half-removed container, but it can delete it.
                 if (last := self._observer.ledger.last_observation(container_id)) is not None and last.running:
                     raise
-            known = self._observer.ledger.last_observation(container_id) or known
+            observation = self._observer.ledger.last_observation(container_id) or observation
             await self._delete(container_id)
             await self._observer.refresh(container_id)
-        if known is not None and known.pod:
-            await self._pods.on_container_removed(known.pod)
+        if observation is not None and observation.pod:
+            await self._pods.on_container_removed(observation.pod)
 
     async def _delete(self, container_id: ContainerId) -> None:
         """Delete a container. One that lost its conmon or network may need a second call."""
@@ -390,14 +404,15 @@ class PodmanRuntime:
                 await self._kill_disconnected_members()
         except (ContainerFailed, NoSuchContainer, TimeoutError) as error:
             log.warning("podman.pod_state_unknown", reason=str(error) or "timed out")
-        if (listed := await self._listing.list_containers()) is None:
+        if (summaries := await self._listing.list_containers()) is None:
             return [*await self._inspect_singly()]
+
         self._blocking = set()
-        rows = [row for row in listed if self._is_ours(row.labels)]
-        vanished = self._observer.ledger.container_ids() - {ContainerId(row.id) for row in rows}
+        rows = [row for row in summaries if self._is_ours(row.labels)]
+        vanished_ids = self._observer.ledger.container_ids() - {ContainerId(row.id) for row in rows}
         containers = await asyncio.gather(
             *(self._container_from_summary(row) for row in rows),
-            *(self._refresh_unlisted(container_id) for container_id in vanished),
+            *(self._refresh_unlisted(container_id) for container_id in vanished_ids),
         )
         return [container for container in containers if container is not None]
 
@@ -407,7 +422,11 @@ class PodmanRuntime:
         await self._observer.refresh_all(PATIENCE_S)
         observations = self._observer.ledger.observations()
         self._blocking = {seen.id for seen in observations if self._engine.silent_s(seen.id) >= BLOCKED_S}
-        return [self._describe(row, seen) for seen in observations if (row := self._listing.known.get(seen.id))]
+        containers = []
+        for observation in observations:
+            if row := self._listing.known.get(observation.id):
+                containers.append(self._describe(row, observation))
+        return containers
 
     def events(self) -> AsyncGenerator[ContainerEvent, None]:
         """Stream container starts and exits, with RESYNC first and after each gap."""
@@ -445,33 +464,36 @@ class PodmanRuntime:
     async def is_listening_on_port(self, container_id: ContainerId, port: int) -> bool:
         """Return whether this container is the one listening on a host port."""
         owner, target = self._forwards.get(port, (None, 0))
-        if owner == container_id and (seen := self._observer.ledger.last_observation(container_id)):
-            return await asyncio.to_thread(rootless.is_listening_in_namespace, seen.pid, target)
+        if owner == container_id and (observation := self._observer.ledger.last_observation(container_id)):
+            return await asyncio.to_thread(rootless.is_listening_in_namespace, observation.pid, target)
         return await asyncio.to_thread(is_listening, port, lambda pid: is_container_process(container_id, pid))
 
     async def find_freezer_cgroup(self, container_id: ContainerId) -> Path | None:
         """Return the cgroup that freezes a running container, without calling the engine."""
-        if (seen := self._observer.ledger.last_observation(container_id)) is None:
+        if (observation := self._observer.ledger.last_observation(container_id)) is None:
             return None
-        folders = await asyncio.to_thread(self._cgroups.find_directories, seen.pid, seen.id)
+        folders = await asyncio.to_thread(self._cgroups.find_directories, observation.pid, observation.id)
         return folders.get("freezer") or folders.get(UNIFIED)
 
     async def usage(self, *, with_io: bool = False) -> dict[TaskId, ContainerUsage]:
         """Read each running container's CPU and memory usage from its cgroup."""
-        running = [seen for seen in self._observer.ledger.observations() if seen.running]
+        running = [container for container in self._observer.ledger.observations() if container.running]
         usages = await asyncio.to_thread(
-            lambda: [self._cgroups.read_usage(seen.pid, seen.id, with_io=with_io) for seen in running]
+            lambda: [self._cgroups.read_usage(container.pid, container.id, with_io=with_io) for container in running]
         )
-        return {seen.task: used for seen, used in zip(running, usages, strict=True) if used is not None}
+        return {container.task: usage for container, usage in zip(running, usages, strict=True) if usage is not None}
 
     async def image_cache(self) -> ImageCache:
         """List the local images."""
-        return ImageCache(tuple(name for image in await self._engine.list_images() for name in image.names))
+        names: list[str] = []
+        for image in await self._engine.list_images():
+            names += image.names
+        return ImageCache(tuple(names))
 
     async def repair_firewall_rules(self) -> bool:
         """Restore Podman's firewall rules if they were removed, and return whether they were. Also reconcile IPv6."""
         was_restored = await self._network_rules.restore_rules()
-        await self._ipv6.reconcile(seen for seen in self._observer.ledger.observations() if seen.running)
+        await self._ipv6.reconcile(container for container in self._observer.ledger.observations() if container.running)
         return was_restored
 
     def move_fences(self) -> None:
@@ -484,8 +506,12 @@ class PodmanRuntime:
 
     def _addresses(self) -> Collection[str]:
         """Return the IPs of running containers on Podman networks."""
-        known = self._observer.ledger.observations()
-        return [seen.address for seen in known if seen.running and seen.address not in ("", LOOPBACK)]
+        observations = self._observer.ledger.observations()
+        return [
+            container.address
+            for container in observations
+            if container.running and container.address not in ("", LOOPBACK)
+        ]
 
     async def close(self) -> None:
         """Disconnect from Podman. Containers keep running."""
@@ -507,49 +533,54 @@ class PodmanRuntime:
         try:
             await self._engine.kill_container(container_id, number)
         except ContainerFailed as refused:
-            seen = await self._observer.refresh(container_id)
-            if seen.running and not await asyncio.to_thread(_signal_process, seen, number):
+            observation = await self._observer.refresh(container_id)
+            if observation.running and not await asyncio.to_thread(_signal_process, observation, number):
                 raise refused from None
 
     async def _kill_disconnected_members(self) -> None:
-        members = [seen for seen in self._observer.ledger.observations() if seen.running and seen.pod]
-        for seen in await self._pods.find_disconnected_members(members):
-            log.warning("podman.pod_network_lost", task=seen.task, pod=seen.pod)
-            self._exit_reasons.record_kill_reason(seen.id, POD_LOST)
-            await self.send_signal(seen.id, signal.SIGKILL)
+        members = [member for member in self._observer.ledger.observations() if member.running and member.pod]
+        for member in await self._pods.find_disconnected_members(members):
+            log.warning("podman.pod_network_lost", task=member.task, pod=member.pod)
+            self._exit_reasons.record_kill_reason(member.id, POD_LOST)
+            await self.send_signal(member.id, signal.SIGKILL)
 
     async def _container_from_summary(self, row: ContainerSummary) -> Container | None:
         """Convert a list entry to a `Container`, taking its address from the last observation."""
-        container_id, task = ContainerId(row.id), TaskId(row.labels[TASK_LABEL])
-        seen = self._observer.ledger.last_observation(container_id)
-        if seen is None or not self._observer.ledger.matches_listing(
-            container_id, parse_container_state(row.state), row.started_at
-        ):
+        container_id = ContainerId(row.id)
+        task = TaskId(row.labels[TASK_LABEL])
+        observation = self._observer.ledger.last_observation(container_id)
+        state = parse_container_state(row.state)
+        if observation is None or not self._observer.ledger.matches_listing(container_id, state, row.started_at):
             try:
-                seen = await self._observer.refresh(container_id)
+                observation = await self._observer.refresh(container_id)
             except NoSuchContainer:
                 return None
             except ContainerFailed as error:
                 log.warning("podman.container_state_unknown", container=container_id, reason=str(error))
-                state = parse_container_state(row.state)
                 if state is ContainerState.CREATED and row.started_at > 0:  # the host has rebooted
                     state = ContainerState.EXITED
-                seen = seen or ContainerObservation(container_id, task, state, started_at=float(row.started_at))
-        return self._describe(row, seen)
+                observation = observation or ContainerObservation(
+                    container_id, task, state, started_at=float(row.started_at)
+                )
+        return self._describe(row, observation)
 
     def _describe(self, row: ContainerSummary, seen: ContainerObservation) -> Container:
-        container_id, task = ContainerId(row.id), TaskId(row.labels[TASK_LABEL])
+        container_id = ContainerId(row.id)
+        task = TaskId(row.labels[TASK_LABEL])
         forwarded = rootless.forwarded_endpoints(row.labels) if seen.running else None
         self._forwards |= {endpoint.port: (container_id, endpoint.target_port) for endpoint in forwarded or ()}
+
+        endpoints = (forwarded or endpoints_from_labels(seen.address, row.labels)) if seen.running else ()
+        has_own_address = seen.running and seen.address != LOOPBACK and forwarded is None
         return Container(
             id=container_id,
             task=task,
             state=seen.state,
             exit_code=seen.exit_code,
             started_at=seen.started_at,
-            endpoints=(forwarded or endpoints_from_labels(seen.address, row.labels)) if seen.running else (),
+            endpoints=endpoints,
             image=row.image,
-            address=seen.address if seen.running and seen.address != LOOPBACK and forwarded is None else "",
+            address=seen.address if has_own_address else "",
             devices=devices_from_labels(row.labels),
             image_check=health_check_from_labels(row.labels),
             image_id=row.image_id.removeprefix("sha256:")[:IMAGE_ID_DIGITS],
@@ -574,11 +605,10 @@ def _signal_process(seen: ContainerObservation, number: int) -> bool:
 
 
 def _create_failure(spec: ContainerSpec, message: str) -> str:
-    if spec.template.options.security.private_userns and any(
-        marker in message for marker in NO_SUBORDINATE_IDS_MESSAGES
-    ):
+    lacks_subordinate_ids = any(marker in message for marker in NO_SUBORDINATE_IDS_MESSAGES)
+    if spec.template.options.security.private_userns and lacks_subordinate_ids:
         return f"{message}: for userns_mode: auto, add {SUBORDINATE_IDS} to this node's /etc/subuid and /etc/subgid"
-    missed = host_paths.find_missing_mount(spec.template.mounts, message)
-    if missed is None:
+    missing_mount = host_paths.find_missing_mount(spec.template.mounts, message)
+    if missing_mount is None:
         return message
-    return host_paths.describe_missing_source(missed.source, missed.target)
+    return host_paths.describe_missing_source(missing_mount.source, missing_mount.target)

@@ -39,12 +39,11 @@ async def candidate_names(image: str) -> list[str]:
 async def find_local_image(engine: PodmanEngine, image: str) -> str | None:
     """Return the full name of the local image, or None. Raises `ImageUnavailable` and `EngineRefused`."""
     for name in await candidate_names(image):
-        parsed = ImageReference.parse(name)
-        pulled = (
-            digest_tag_name(parsed.repository, parsed.digest) if parsed and parsed.registry and parsed.digest else ""
-        )
-        if pulled and await engine.has_image(pulled):
-            return pulled
+        reference = ImageReference.parse(name)
+        if reference and reference.registry and reference.digest:
+            pulled_name = digest_tag_name(reference.repository, reference.digest)
+            if await engine.has_image(pulled_name):
+                return pulled_name
         if await engine.has_image(name) and (_is_exact(name) or _may_match(name, await engine.inspect_image(name))):
             return name
     return None
@@ -84,7 +83,11 @@ class ImageNameCache:
     def remember(self, image: str, name: str) -> None:
         """Cache the full name that an image has just been found under."""
         now = time.monotonic()
-        self._entries = {short: found for short, found in self._entries.items() if now < found[1]}
+        self._entries = {
+            short_name: (full_name, expires_at)
+            for short_name, (full_name, expires_at) in self._entries.items()
+            if now < expires_at
+        }
         self._entries[image] = name, now + CACHE_TTL_S
 
     async def resolve(self, image: str) -> str:

@@ -26,7 +26,8 @@ from swarmlet.node.runtime.podman.state_cache import ContainerObservation
 from swarmlet.node.runtime.processes import is_container_process
 
 GATEWAY = "fe80::1"
-CLEANUP_TIMEOUT_S, CLEANUP_POLL_S = 10.0, 0.02
+CLEANUP_TIMEOUT_S = 10.0
+CLEANUP_POLL_S = 0.02
 INTERFACE_SETTINGS = {"addr_gen_mode": 1, "accept_ra": 0, "accept_redirects": 0, "disable_ipv6": 0}
 """In this order, so that no link-local address is ever generated."""
 RULES = """\
@@ -67,7 +68,8 @@ class TaskIpv6:
 
     async def reconcile(self, running: Iterable[ContainerObservation]) -> None:
         """Enable or disable IPv6 in all running containers. Raises `Ipv6SetupFailed` after trying all of them."""
-        is_enabled, problem = self.is_available(), ""
+        is_enabled = self.is_available()
+        problem = ""
         containers = {(container.id, container.pid): container for container in running}
         self._is_enabled = {run: state for run, state in self._is_enabled.items() if run in containers}
         for run, container in containers.items():
@@ -119,15 +121,17 @@ def enable_forwarding() -> None:
     """
     if _read_setting("all", "forwarding"):
         return
-    hosts = []
+
+    host_interfaces = []
     for interface in {path.name for path in IPV6_SETTINGS.iterdir()} - {"all"}:
         with suppress(FileNotFoundError):  # its container has exited
             if not _read_setting(interface, "forwarding"):
-                hosts.append(interface)
+                host_interfaces.append(interface)
                 if _read_setting(interface, "accept_ra") == 1:
                     _write_setting(interface, "accept_ra", 2)
+
     _write_setting("all", "forwarding", 1)
-    for interface in hosts:
+    for interface in host_interfaces:
         with suppress(FileNotFoundError):
             _write_setting(interface, "forwarding", 0)
 
@@ -140,12 +144,16 @@ def _configure(container: ContainerObservation, is_enabled: bool) -> None:
         with container_network_namespace(container):
             _write_setting("eth0", "disable_ipv6", 1)
         return
+
+    # The host's side of the bridge.
     enable_forwarding()
     _write_setting(bridge, "disable_ipv6", 0)
     subnet = task_ipv6(f"{container.address}/24")
     run_iproute_batch(
         "ip", [f"address replace {GATEWAY}/64 dev {bridge} nodad", f"route replace {subnet} dev {bridge}"]
     )
+
+    # The container's side.
     gateway_mac = _read_mac(bridge)
     with container_network_namespace(container):
         if not _read_setting("all", "disable_ipv6") and not _read_mac("eth0").startswith(ISOLATED_MAC_PREFIX):

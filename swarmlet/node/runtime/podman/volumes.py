@@ -54,14 +54,17 @@ class EngineVolumes:
     """The volumes that Podman manages: those with `driver_opts`, and disposable ones. Raises `EngineRefused`."""
 
     def __init__(self, engine: PodmanEngine, owner: str) -> None:
-        self._engine, self._owner = engine, owner
+        self._engine = engine
+        self._owner = owner
 
     async def ensure(self, mounts: Iterable[Mount]) -> None:
         """Create the missing named volumes. Raises `VolumeUnavailable` if one exists with other options."""
-        for mount in (mount for mount in mounts if mount.kind is MountKind.VOLUME and mount.source):
+        for mount in mounts:
+            if mount.kind is not MountKind.VOLUME or not mount.source:
+                continue
             options = _to_engine_options(mount.driver_options)
             if (existing := await self._engine.find_volume(mount.source)) is None:
-                is_disposable = mount.driver_options.get("type", "" if mount.driver_options else "tmpfs") == "tmpfs"
+                is_disposable = not mount.driver_options or mount.driver_options.get("type") == "tmpfs"
                 labels = {DISPOSABLE_LABEL: self._owner} if is_disposable else {}
                 try:
                     await self._engine.create_volume(mount.source, options, labels)
@@ -88,7 +91,8 @@ class DirectorySetup:
     """Prepares the directories of managed volumes for an image's user. Raises `EngineRefused`."""
 
     def __init__(self, engine: PodmanEngine, owner: str) -> None:
-        self._engine, self._owner = engine, owner
+        self._engine = engine
+        self._owner = owner
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._containers: set[str] = set()
         """The names of the temporary containers in use."""
@@ -109,20 +113,26 @@ class DirectorySetup:
         key = directory, template.image, mount.target
         async with self._locks.setdefault(directory, asyncio.Lock()):
             await self._remove_leftovers()
-            before = await asyncio.to_thread(_stat_if_empty, directory)
-            if before is None or (key in self._populated and not is_new):
+            initial_stat = await asyncio.to_thread(_stat_if_empty, directory)
+            if initial_stat is None or (key in self._populated and not is_new):
                 return
-            is_untouched = (before.st_uid, before.st_gid, before.st_mode) == (os.geteuid(), os.getegid(), NEW_MODE)
-            is_guessed = self._handed_over.get(directory) == before.st_ctime_ns
+
+            # Decide whether this container may set the directory's owner and mode.
+            is_owned_by_agent = initial_stat.st_uid == os.geteuid() and initial_stat.st_gid == os.getegid()
+            is_untouched = is_owned_by_agent and initial_stat.st_mode == NEW_MODE
+            is_guessed = self._handed_over.get(directory) == initial_stat.st_ctime_ns
             has_directory = await self._image_has_directory(mount.target, template, limits)
             is_final = has_directory and not mount.read_only
             sets_owner = is_untouched or (is_guessed and is_final)
+
             if has_directory or (is_untouched and not mount.read_only):
                 try:
                     await self._mount_as_volume(directory, mount.target, template, limits)
                 finally:
                     if not sets_owner:
-                        await asyncio.to_thread(_restore_access, directory, before)
+                        await asyncio.to_thread(_restore_access, directory, initial_stat)
+
+            # Any later change of the owner or mode moves the ctime, and so ends the guess.
             if (is_untouched or is_guessed) and not is_final:
                 self._handed_over[directory] = (await asyncio.to_thread(os.stat, directory)).st_ctime_ns
             self._populated[key] = None
@@ -160,17 +170,23 @@ class DirectorySetup:
     ) -> AsyncIterator[ContainerId]:
         """Create a container with the template's image and user that is never started, and remove it afterwards."""
         name = _new_name()
-        bare = TaskTemplate(
+        bare_template = TaskTemplate(
             image=template.image,
             user=template.user,
             working_dir="/",
             entrypoint=("/proc/self/exe",),  # the OCI runtime insists on a program that exists
             options=ContainerOptions(network=NetworkMode.NONE, annotations=template.options.annotations),
         )
-        spec = ContainerSpec(TaskId(""), ServiceId(""), name, apply_container_defaults(bare, limits))
+        spec = ContainerSpec(TaskId(""), ServiceId(""), name, apply_container_defaults(bare_template, limits))
         # Blank the identity labels, or the image's could make it pass for a task's container.
-        labels = {CLUSTER_LABEL: "", NODE_LABEL: "", SETUP_LABEL: self._owner, **declared_annotations_label(bare)}
+        labels = {
+            CLUSTER_LABEL: "",
+            NODE_LABEL: "",
+            SETUP_LABEL: self._owner,
+            **declared_annotations_label(bare_template),
+        }
         payload = container_payload(spec, "", NodeId(""), "") | {"labels": labels, "image_volume_mode": "ignore"}
+
         self._containers.add(name)
         try:
             container = await self._engine.create_container(payload | mounts)
@@ -222,8 +238,10 @@ def _to_engine_options(options: Mapping[str, str]) -> Mapping[str, str]:
     """Give the size of a tmpfs in pages, because Podman 4 takes `size` for a project quota and refuses it."""
 
     def count_pages(match: re.Match[str]) -> str:
-        size_bytes = int(match[1]) << 10 * " kmg".index(match[2].lower() or " ")
-        return f"nr_blocks={-(-size_bytes // mmap.PAGESIZE)}"
+        power = " kmg".index(match[2].lower() or " ")
+        size_bytes = int(match[1]) * 1024**power
+        page_count = (size_bytes + mmap.PAGESIZE - 1) // mmap.PAGESIZE
+        return f"nr_blocks={page_count}"
 
     if options.get("type") != "tmpfs" or "o" not in options:
         return options

@@ -38,10 +38,13 @@ def main(arguments: list[str]) -> None:
     if lease != NO_LEASE and not has_valid_lease(lease):
         report_startup_result(b"it has no lease")
         os._exit(LEASE_EXPIRED_EXIT_CODE)
+
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     # Blocked until there is a process group to forward it to.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+    # Start the task. The error pipe stays empty unless that fails.
     stdout_read, stdout_write = os.pipe()
     stderr_read, stderr_write = os.pipe()
     error_read, error_write = os.pipe()
@@ -56,10 +59,14 @@ def main(arguments: list[str]) -> None:
         os.waitpid(pid, 0)
         report_startup_result(failure)
         os._exit(FAILED_TO_START)
+
     signal.signal(signal.SIGTERM, lambda *_: signal_process_group(pid, signal.SIGTERM))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-    me = os.getpid()
-    record = f"{run} {me} {process_start_ticks(me)} {pid} {process_start_ticks(pid)} {time.time():.6f} {ports or '-'}\n"
+
+    # Record both processes, so that an agent can find them again.
+    own_pid = os.getpid()
+    processes = f"{own_pid} {process_start_ticks(own_pid)} {pid} {process_start_ticks(pid)}"
+    record = f"{run} {processes} {time.time():.6f} {ports or '-'}\n"
     try:
         replace_file(folder + "/run", record.encode())
     except OSError as error:  # disk full: a process that cannot be found again must not run
@@ -68,6 +75,7 @@ def main(arguments: list[str]) -> None:
         report_startup_result(f"{folder}/run can't be written: {error.strerror}".encode())
         os._exit(FAILED_TO_START)
     report_startup_result(b"ok")
+
     exit_code = supervise_until_exit(
         pid, {stdout_read: b"o", stderr_read: b"e"}, RotatingLog(folder, int(log_bytes_max)), lease
     )
@@ -84,15 +92,21 @@ def exec_task(
     """
     try:
         # Do this before switching user: it imports a module that the new user may be unable to read.
-        programs = [command[0]] if "/" in command[0] else [f"{at}/{command[0]}" for at in os.get_exec_path()]
+        if "/" in command[0]:
+            programs = [command[0]]
+        else:
+            programs = [f"{directory}/{command[0]}" for directory in os.get_exec_path()]
+
         os.setsid()
-        nothing = os.open("/dev/null", os.O_RDONLY)
-        for source, target in ((nothing, 0), (stdout, 1), (stderr, 2)):
+        null_fd = os.open("/dev/null", os.O_RDONLY)
+        for source, target in ((null_fd, 0), (stdout, 1), (stderr, 2)):
             os.dup2(source, target)
+
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, [])
+
         os.chdir(working_dir)
         os.umask(0o022)  # the container default, instead of the agent's restrictive umask
         if gid != KEEP_CURRENT_ID:
@@ -100,12 +114,13 @@ def exec_task(
             os.setgid(int(gid))
         if uid != KEEP_CURRENT_ID:
             os.setuid(int(uid))
+
         if lease != NO_LEASE:
             die_with_parent()
         exec_first_available(programs, command)
     except OSError as error:
-        about = error.filename if isinstance(error.filename, str) else command[0]
-        os.write(error_pipe, f"{about}: {error.strerror}".encode())
+        subject = error.filename if isinstance(error.filename, str) else command[0]
+        os.write(error_pipe, f"{subject}: {error.strerror}".encode())
     except Exception as error:  # noqa: BLE001  (the child must not go on as a second supervisor)
         os.write(error_pipe, repr(error).encode())
     finally:
@@ -127,32 +142,35 @@ def exec_first_available(programs: list[str], command: list[str]) -> None:
 
 def supervise_until_exit(pid: int, streams: dict[int, bytes], log: "RotatingLog", lease: str) -> int:
     """Copy the task's output to its log until it exits or loses its lease, and return its exit code."""
-    look_ms = None if lease == NO_LEASE else LEASE_POLL_MS
-    unfinished = dict.fromkeys(streams, b"")
-    ended = os.pidfd_open(pid)
+    timeout_ms = None if lease == NO_LEASE else LEASE_POLL_MS
+    partial_lines = dict.fromkeys(streams, b"")
+    exit_fd = os.pidfd_open(pid)
     poll = select.poll()
-    for fd in (*streams, ended):
+    for fd in (*streams, exit_fd):
         poll.register(fd, select.POLLIN)
-    alive = True
-    while alive:
-        if look_ms is not None and not has_valid_lease(lease):
+
+    is_alive = True
+    while is_alive:
+        if timeout_ms is not None and not has_valid_lease(lease):
             break
-        for fd, _ in poll.poll(look_ms):
-            if fd == ended:
-                alive = False
-            elif not copy_output_to_log(fd, streams[fd], unfinished, log):
+        for fd, _ in poll.poll(timeout_ms):
+            if fd == exit_fd:
+                is_alive = False
+            elif not copy_output_to_log(fd, streams[fd], partial_lines, log):
                 poll.unregister(fd)
+
     # Kill the group before waitpid frees its id for reuse.
     signal_process_group(pid, signal.SIGKILL)
     _, status = os.waitpid(pid, 0)
     for fd, name in streams.items():
         # Drain without blocking: a grandchild that left the group may hold the pipe open.
         os.set_blocking(fd, False)
-        while copy_output_to_log(fd, name, unfinished, log):
+        while copy_output_to_log(fd, name, partial_lines, log):
             pass
-        if unfinished[fd]:
-            log.write(name, unfinished[fd])
-    if alive:
+        if partial_lines[fd]:
+            log.write(name, partial_lines[fd])
+
+    if is_alive:
         return LEASE_EXPIRED_EXIT_CODE
     return os.WEXITSTATUS(status) if os.WIFEXITED(status) else 128 + os.WTERMSIG(status)
 
@@ -160,9 +178,10 @@ def supervise_until_exit(pid: int, streams: dict[int, bytes], log: "RotatingLog"
 def has_valid_lease(lease: str) -> bool:
     """Return whether the lease file is from this boot and has not expired."""
     try:
-        boot_id, until = read_file(lease).split()
-        up_s = time.clock_gettime(time.CLOCK_BOOTTIME)
-        return boot_id == read_file("/proc/sys/kernel/random/boot_id").strip() and up_s * 100 < int(until)
+        boot_id, until_centiseconds = read_file(lease).split()
+        uptime_s = time.clock_gettime(time.CLOCK_BOOTTIME)
+        is_this_boot = boot_id == read_file("/proc/sys/kernel/random/boot_id").strip()
+        return is_this_boot and uptime_s * 100 < int(until_centiseconds)
     except (OSError, ValueError):
         return False
 

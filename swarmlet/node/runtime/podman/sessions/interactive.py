@@ -69,7 +69,8 @@ class InteractiveSessions:
     """Runner of interactive exec, attach and debug sessions."""
 
     def __init__(self, engine: PodmanEngine, leftovers: SessionCleaner) -> None:
-        self._engine, self._leftovers = engine, leftovers
+        self._engine = engine
+        self._leftovers = leftovers
 
     async def execute(self, container: ContainerId, request: ExecRequest, channel: Channel) -> int:
         """Run a command in a container, connected to the client, and return its exit code.
@@ -86,7 +87,7 @@ class InteractiveSessions:
 
     async def _try_execute(self, container: ContainerId, request: ExecRequest, channel: Channel) -> int | None:
         """Return the command's exit code, or None if the container is frozen. Then the channel has not been used."""
-        mark = secrets.token_hex(8)
+        tag = secrets.token_hex(8)
         config = {
             "AttachStdin": request.stdin,
             "AttachStdout": True,
@@ -94,25 +95,25 @@ class InteractiveSessions:
             "Tty": request.tty,
             "DetachKeys": NEVER_DETACH,
             "Cmd": request.command,
-            "Env": [f"{name}={value}" for name, value in {**request.environment, EXEC_TAG_VARIABLE: mark}.items()],
+            "Env": [f"{name}={value}" for name, value in {**request.environment, EXEC_TAG_VARIABLE: tag}.items()],
             "User": request.user,
             "WorkingDir": request.working_dir or "",
         }
         exec_id = await self._engine.create_exec(container, config)
-        trace = SessionRecord(mark, container, exec_id)
+        session = SessionRecord(tag, container, exec_id)
         with closing(EngineConnection(self._engine)) as connection:
-            async with self._leftovers.track_session(trace):
-                await trace.run_shielded(connection.start_exec(exec_id, request.tty, request.rows, request.columns))
+            async with self._leftovers.track_session(session):
+                await session.run_shielded(connection.start_exec(exec_id, request.tty, request.rows, request.columns))
                 started = await self._engine.inspect_exec(exec_id)  # returns only once the program has started
                 if started and not started.running and started.exit_code == ENGINE_FAILED:
-                    trace.has_exited = bool(FROZEN.search(await connection.peek_output()))
-                    if trace.has_exited:
+                    session.has_exited = bool(FROZEN.search(await connection.peek_output()))
+                    if session.has_exited:
                         return None
                 await self._relay_streams(connection, partial(self._engine.resize_exec, exec_id), request, channel)
                 ended = await self._engine.inspect_exec(exec_id)
                 if ended is None or ended.running:
                     raise SessionFailed("the command was interrupted: its task has exited, or the engine was restarted")
-                trace.has_exited = True
+                session.has_exited = True
                 return ended.exit_code
 
     async def attach(
@@ -128,36 +129,38 @@ class InteractiveSessions:
             await connection.attach(container, request.stdin, request.with_log)
             if request.tty and request.stdin:
                 await _try_resize(resize, request.rows, request.columns)
-            exited = asyncio.create_task(_exit_code(container, events))
+            exit_code_task = asyncio.create_task(_exit_code(container, events))
             try:
                 await self._relay_streams(connection, resize, request, channel, ATTACH_STALLED_S)
                 async with asyncio.timeout(EXIT_EVENT_TIMEOUT_S):
-                    return await exited
+                    return await exit_code_task
             finally:
-                exited.cancel()
-                await asyncio.wait([exited])
+                exit_code_task.cancel()
+                await asyncio.wait([exit_code_task])
 
     async def debug(self, container: ContainerId, request: AuthorizedDebugRequest, channel: Channel) -> int:
         """Run a debug container in the target's namespaces and return its exit code. Its image must be present."""
-        mark, terminal = secrets.token_hex(8), request.terminal
-        trace = SessionRecord(mark, f"swarmlet-debug-{mark}")
+        tag = secrets.token_hex(8)
+        terminal = request.terminal
+        session = SessionRecord(tag, f"swarmlet-debug-{tag}")
         template = apply_container_defaults(request.template, (await EngineHost.detect(self._engine)).limits)
         target = await self._engine.inspect_container(container)
-        payload = _debug_payload(trace.container, template, target)
-        resize = partial(self._engine.resize_container, trace.container)
-        payload["env"][EXEC_TAG_VARIABLE] = mark
+        payload = _debug_payload(session.container, template, target)
+        resize = partial(self._engine.resize_container, session.container)
+        payload["env"][EXEC_TAG_VARIABLE] = tag
         payload["image"] = await short_names.resolve_image_name(self._engine, template.image)
+
         with closing(EngineConnection(self._engine)) as connection:
-            async with self._leftovers.track_session(trace):
-                await trace.run_shielded(self._engine.create_container(payload))
-                await check_created_container(self._engine, trace.container)
-                await trace.run_shielded(self._engine.init_container(trace.container))
-                await connection.attach(trace.container, terminal.stdin)
+            async with self._leftovers.track_session(session):
+                await session.run_shielded(self._engine.create_container(payload))
+                await check_created_container(self._engine, session.container)
+                await session.run_shielded(self._engine.init_container(session.container))
+                await connection.attach(session.container, terminal.stdin)
                 if terminal.tty:
                     await _try_resize(resize, terminal.rows, terminal.columns)
-                await trace.run_shielded(self._engine.start_container(trace.container))
+                await session.run_shielded(self._engine.start_container(session.container))
                 await self._relay_streams(connection, resize, terminal, channel)
-                return await self._wait(trace.container)
+                return await self._wait(session.container)
 
     async def _wait(self, container: str) -> int:
         try:
@@ -186,10 +189,13 @@ class InteractiveSessions:
             warning = TRUNCATED_OUTPUT_WARNING
             async for descriptor, data in connection.read_output(request.tty):
                 has_output.set()
-                warning = b"" if START_FAILURE_PATTERN.match(data) else warning
-                output = warning if descriptor != 1 and BROKEN_STREAM_PATTERN.fullmatch(data) else data
+                is_stdout = descriptor == 1
+                if START_FAILURE_PATTERN.match(data):
+                    warning = b""
+                output = warning if not is_stdout and BROKEN_STREAM_PATTERN.fullmatch(data) else data
+                frame_type = FrameType.OUTPUT if is_stdout else FrameType.ERROR_OUTPUT
                 async with asyncio.timeout(stalled_s):
-                    await channel.send((FrameType.OUTPUT if descriptor == 1 else FrameType.ERROR_OUTPUT).frame(output))
+                    await channel.send(frame_type.frame(output))
 
         await channel.accept()
         await run_with_background(send_output(), take_input())
@@ -226,13 +232,13 @@ async def _exit_code(container: ContainerId, events: AsyncIterator[ContainerEven
 
 def _debug_payload(name: str, template: TaskTemplate, target: ContainerInspection) -> dict[str, Any]:
     payload = container_payload(ContainerSpec(TaskId(""), ServiceId(""), name, template), "", NodeId(""), "")
-    shared = {"nsmode": "container", "value": target.id}
+    target_namespace = {"nsmode": "container", "value": target.id}
     payload = {key: value for key, value in payload.items() if key not in ("Networks", "idmappings")}
     return payload | {
         # Blank these, or the image's labels could make it pass for a task's container.
         "labels": {CLUSTER_LABEL: "", NODE_LABEL: "", DEBUG_LABEL: target.id, **declared_annotations_label(template)},
-        "netns": shared,
-        "pidns": shared,
-        **({"userns": shared} if template.options.security.private_userns else {}),
+        "netns": target_namespace,
+        "pidns": target_namespace,
+        **({"userns": target_namespace} if template.options.security.private_userns else {}),
         **({"pod": target.pod} if target.pod else {}),
     }

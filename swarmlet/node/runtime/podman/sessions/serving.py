@@ -37,7 +37,9 @@ class PodmanSessions:
         directories: DirectorySetup,
         folder: Path,
     ) -> None:
-        self._runtime, self._engine, self._observer = runtime, engine, observer
+        self._runtime = runtime
+        self._engine = engine
+        self._observer = observer
         self._directories = directories
         self.cleaner = SessionCleaner(engine, execs, folder)
         self._programs = InteractiveSessions(engine, self.cleaner)
@@ -51,8 +53,11 @@ class PodmanSessions:
             return 0
         if order.debug:
             await self._ensure_image(order.debug.template)
-        if (seen := self._observer.ledger.last_observation(container)) is None or not seen.running:
+
+        observation = self._observer.ledger.last_observation(container)
+        if observation is None or not observation.running:
             raise SessionFailed(f"task {order.task} is not running: see 'swarmlet diagnose {order.task}'")
+
         if order.execute:
             return await self._programs.execute(container, order.execute, channel)
         if order.attach:
@@ -84,9 +89,9 @@ class PodmanSessions:
 
     async def open_socket_in_container(self, container: ContainerId, family: socket.AddressFamily) -> socket.socket:
         """Create a TCP socket in a container's network namespace. Needs root; raises `OSError`."""
-        if (seen := self._observer.ledger.last_observation(container)) is None:
+        if (observation := self._observer.ledger.last_observation(container)) is None:
             raise FileNotFoundError
-        return await asyncio.get_running_loop().run_in_executor(self._thread, _socket_inside, seen, family)
+        return await asyncio.get_running_loop().run_in_executor(self._thread, _socket_inside, observation, family)
 
     async def close(self) -> None:
         """Release the worker thread and finish pending cleanups."""
