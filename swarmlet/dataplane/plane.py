@@ -76,17 +76,21 @@ class DataPlane:
             self._budget,
         )
         self._network.set_peer_authorizer(PeerAuthorizer(*start.gate))
-        self._nodes.open_direct_relay, self._nodes.has_path = self._network.open_relay, self._network.can_relay_to
+        self._nodes.open_direct_relay = self._network.open_relay
+        self._nodes.has_path = self._network.can_relay_to
         self._offers: dict[NodeId, int] = {}
         inherited = {Address(host, port): socket.socket(fileno=number) for host, port, number in start.listeners}
         self._relay_listener = inherited.pop(start.setup.relays, None)
         self._relay_problem = ""
-        node, host, published = start.setup.node, start.setup.listen_host, self._budget.published
+        node = start.setup.node
+        host = start.setup.listen_host
+        published = self._budget.published
         # Take this listener before the proxy closes it for not being in the routing table.
         names_at = Address(ALL_ADDRESSES, self._names_port)
         self._names_listener = inherited.pop(names_at, None) if start.setup.virtual else None
         of_handshakes = {key: inherited.pop(key) for key in (RAW_SOCKET, LOG_SOCKET) if key in inherited}
-        self._table, self._local_endpoints = RoutingTable(), dict[tuple[TaskId, int], Address]()
+        self._table = RoutingTable()
+        self._local_endpoints = dict[tuple[TaskId, int], Address]()
         self._serving_nodes_cache: tuple[object, set[NodeId]] = None, set()
         """A cache: the routes, and the nodes that have serving tasks according to them."""
         self.proxy = Proxy(
@@ -94,7 +98,8 @@ class DataPlane:
         )
         self._relays = RelayServer(self._endpoint, self._budget, self.proxy.tasks.here, self._nodes.forward_relay)
         self._guard = RelayPolicyChecker(self._table)
-        self._relays.admits, self.proxy.tasks.caller_at = self._guard.is_allowed, self._guard.service_of_task_ip
+        self._relays.admits = self._guard.is_allowed
+        self.proxy.tasks.caller_at = self._guard.service_of_task_ip
         self._relays.stack_of_task = self._guard.stack_of_task
         self._apply_peer_message(ControlKind.RELAY_RESTRICTIONS, start.guarded)
         self._network.on_relay(self._relays)

@@ -49,7 +49,8 @@ class DataPlaneProcess:
     """The main data plane process: it talks to the agent, runs the workers and hands over to a successor."""
 
     def __init__(self, directory: Path, start: StartupState) -> None:
-        self._directory, self._setup = directory, start.setup
+        self._directory = directory
+        self._setup = start.setup
         self._started_in = directory.absolute()
         self._plane = DataPlane(start)
         self._plane.on_service_used = partial(self._send_to_agent, ControlKind.SERVICE_USED)
@@ -142,7 +143,10 @@ class DataPlaneProcess:
         if self._server is None:
             writer.close()  # the agent connected just as draining began; another process will serve it
             return
-        previous, self._agent, self._reported, self._served = self._agent, writer, None, None
+        previous = self._agent
+        self._agent = writer
+        self._reported = None
+        self._served = None
         if previous is not None:
             previous.close()
         self._plane.expect_new_agent()

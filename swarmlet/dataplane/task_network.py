@@ -140,10 +140,8 @@ class TaskNetwork:
         has_tasks = self._received.subnet or self._received.clients
         if self._handshakes is not None and self._listener is not None and has_tasks:
             self._handshakes.open()
-        had_tasks, self._applied_rules = (
-            self._applied_rules is not None and bool(self._applied_rules.tasks),
-            self._desired_rules(),
-        )
+        had_tasks = self._applied_rules is not None and bool(self._applied_rules.tasks)
+        self._applied_rules = self._desired_rules()
         if self._applied_rules.tasks and not had_tasks:
             self._firewall_at = 0.0  # the container engine has written its rules by now
         if await asyncio.to_thread(self._rules.reconcile, self._applied_rules):
@@ -166,7 +164,8 @@ class TaskNetwork:
 
     def _desired_rules(self) -> DesiredRules:
         datagrams = self.at.port + 1 if self._datagrams.is_open else 0
-        is_listening, tasks = self._listener is not None, self._received.directory.services_by_task_ip
+        is_listening = self._listener is not None
+        tasks = self._received.directory.services_by_task_ip
         egress = self._known.egress if self._has_egress else None
         return DesiredRules(
             is_listening,
@@ -269,7 +268,8 @@ class TaskNetwork:
     def update_egress_policy(self, policy: tuple[object, ...], is_certain: bool) -> None:
         """Replace the egress policy, unless a provisional policy would replace a complete one."""
         if is_certain or not self._is_egress_certain:
-            self._known.egress, self._is_egress_certain = EgressPolicy.unpack(policy), is_certain
+            self._known.egress = EgressPolicy.unpack(policy)
+            self._is_egress_certain = is_certain
             self._has_egress = True
             self._changed.set()
 

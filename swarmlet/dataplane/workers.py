@@ -44,7 +44,8 @@ OUTPUT_FILE_NAME = "dataplane-helper.log"
 RESTART_DELAY_S = 1.0
 TICK_S = 1.0
 REPLY_WAIT_S = 0.2
-CLIENTS_PER_BATCH, PORT_BYTES_MAX = 64, 256
+CLIENTS_PER_BATCH = 64
+PORT_BYTES_MAX = 256
 
 log = structlog.get_logger()
 
@@ -53,7 +54,8 @@ class _Worker:
     """The main process's handle on one worker process."""
 
     def __init__(self, control: asyncio.StreamWriter, clients: socket.socket) -> None:
-        self.control, self.clients = control, clients
+        self.control = control
+        self.clients = clients
         self.report: DataPlaneReport = {}, (), [], ()
         self.shown: list[PortStats] = []
         self.served: list[RouteMetrics] = []
@@ -63,7 +65,9 @@ class WorkerPool:
     """The pool of worker processes, managed by the main data plane process."""
 
     def __init__(self, directory: Path, setup: DataPlaneConfig, plane: DataPlane) -> None:
-        self._directory, self._setup, self._plane = directory, setup, plane
+        self._directory = directory
+        self._setup = setup
+        self._plane = plane
         self._scope = TaskScope("data plane workers")
         self._connected: list[_Worker] = []
         self._ready: list[_Worker] = []
@@ -211,17 +215,17 @@ async def run_worker(directory: Path, start: StartupState) -> None:
         main_process, ControlKind.CONNECTION_REFUSED, *refusal
     )
     await plane.open(start)
-    loop, life = asyncio.get_running_loop(), DataPlaneLifecycle(0.0, time.monotonic())
+    loop = asyncio.get_running_loop()
+    life = DataPlaneLifecycle(0.0, time.monotonic())
     loop.add_signal_handler(signal.SIGTERM, main_process.close)
     loop.add_reader(clients, _receive_clients, clients, plane)
     write_message(main_process, ControlKind.SETUP, start.setup, os.getpid())
-    receiver, reported, served = (
-        asyncio.create_task(_receive_messages(reader, main_process, plane)),
-        None,
-        list[RouteMetrics](),
-    )
+    receiver = asyncio.create_task(_receive_messages(reader, main_process, plane))
+    reported = None
+    served = list[RouteMetrics]()
     while True:
-        now, has_main_process = time.monotonic(), not receiver.done()
+        now = time.monotonic()
+        has_main_process = not receiver.done()
         stage = life.tick(now, has_agent=has_main_process, can_be_found=False, connections=plane.connections)
         if stage is LifecycleStage.OVER:
             break

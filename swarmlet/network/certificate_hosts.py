@@ -11,7 +11,8 @@ from swarmlet.model.ids import is_ip_address
 from swarmlet.model.settings import SET_COMMAND
 from swarmlet.model.state import ClusterState
 
-ANY_HOST_NAME, WILDCARD = "*", "*."
+ANY_HOST_NAME = "*"
+WILDCARD = "*."
 NEEDS_DNS_COMMAND = f"a wildcard needs a DNS challenge: '{SET_COMMAND} ingress.acme.dns_command=PROGRAM' enables it"
 PRIVATE_TLDS = frozenset(
     {

@@ -12,7 +12,8 @@ COUNTS = struct.Struct("!4x3H2x")
 RECORD = struct.Struct("!4xIH")
 """The TTL and data length that follow a record's name."""
 TYPE_AND_CLASS_BYTES = 4
-POINTER, POINTER_BYTES = 0xC0, 2
+POINTER = 0xC0
+POINTER_BYTES = 2
 
 
 class DnsRecordLayout(NamedTuple):
@@ -31,7 +32,8 @@ def scan_dns_records(message: bytes) -> DnsRecordLayout | None:
         at = COUNTS.size
         for _ in range(questions):
             at = _skip_name(message, at) + TYPE_AND_CLASS_BYTES
-        ends, ttls_s = [at], []
+        ends = [at]
+        ttls_s = []
         for _ in range(answers + authorities):
             at = _skip_name(message, at)
             ttl_s, size_bytes = RECORD.unpack_from(message, at)

@@ -24,14 +24,18 @@ from swarmlet.dataplane.dns.outline import scan_dns_records
 from swarmlet.dataplane.protocol.directory import DOMAIN, ServiceDirectory, ServiceEntry, list_task_endpoints
 from swarmlet.dataplane.protocol.table import ANY_PORT, TCP, UDP, RoutedEndpoint, RoutesByPort
 
-TTL_S, TASK_TTL_S = 5, 1
+TTL_S = 5
+TASK_TTL_S = 1
 DATAGRAM_BYTES = 512
 """The UDP response size that all clients accept."""
 QUERY_BYTES_MAX = 4_096
-NAME_BYTES_MAX, LABEL_BYTES_MAX = 255, 63
+NAME_BYTES_MAX = 255
+LABEL_BYTES_MAX = 63
 EXTRA_RECORDS_MAX = 4
 """Maximum number of extra records in a query, such as EDNS and a signature."""
-HEAD, IS_REPLY, IS_TRUNCATED = struct.Struct("!2x5H"), 0x8000, 0x0200
+HEAD = struct.Struct("!2x5H")
+IS_REPLY = 0x8000
+IS_TRUNCATED = 0x0200
 NO_ROUTES: RoutesByPort = {}
 REVERSE = ".in-addr.arpa"
 
@@ -105,7 +109,8 @@ def _is_one_question(query: bytes) -> bool:
     if not HEAD.size < len(query) <= QUERY_BYTES_MAX:
         return False
     flags, questions, *records = HEAD.unpack_from(query)
-    name, at = query[HEAD.size : HEAD.size + NAME_BYTES_MAX], 0
+    name = query[HEAD.size : HEAD.size + NAME_BYTES_MAX]
+    at = 0
     while at < len(name) and 0 < name[at] <= LABEL_BYTES_MAX:
         at += 1 + name[at]
     return not flags & IS_REPLY and questions == 1 and sum(records) <= EXTRA_RECORDS_MAX and name[at : at + 1] == b"\0"
@@ -142,11 +147,13 @@ def _reverse_lookup(
     request: DNSRecord, address: str, client: ServiceEntry | None, directory: ServiceDirectory, routes: RoutesByPort
 ) -> bytes | QueryAction:
     """Answer a reverse lookup of a service IP or task IP, as databases do for their clients."""
-    service, task = directory.service_by_ip(address), ""
+    service = directory.service_by_ip(address)
+    task = ""
     for published, route in routes.items() if service is None else ():
         slot = next((endpoint.slot for endpoint in route.endpoints if endpoint.own_address == address), 0)
         if slot and published.port == ANY_PORT:
-            service, task = directory.service_by_ip(published.host_address), f"{slot}."
+            service = directory.service_by_ip(published.host_address)
+            task = f"{slot}."
             break
     if service is not None and directory.may_reach(client, service):
         name = f"{task}{_fqdn(service)}"

@@ -49,7 +49,8 @@ from swarmlet.model.ids import Address, ServiceId, stack_of
 NEW_TASK_WAIT_S = 3.0
 WAKE_WAIT_S = 2.0
 """musl retries after 2.5 s, and glibc after 5 s."""
-WAITING_MAX, PENDING_PER_TASK_MAX = 1_000, 500
+WAITING_MAX = 1_000
+PENDING_PER_TASK_MAX = 500
 UNKNOWN_STACK = "?"
 READ_BATCH_SIZE = 32
 """Queries to read before yielding to the event loop."""
@@ -168,14 +169,16 @@ class DnsServer:
     """The DNS server that resolves service names for local tasks and forwards other queries."""
 
     def __init__(self, known: DiscoveryState, upstream: UpstreamResolver) -> None:
-        self._discovery, self._upstream = known, upstream
+        self._discovery = known
+        self._upstream = upstream
         self._scope = TaskScope("name server")
         self._bound: socket.socket | None = None
         self._answers: dict[tuple[str, bytes], bytes] = {}
         """Cached responses by client IP and query, both without the message ID. Each fits in any datagram."""
         self._cache_source: tuple[ServiceDirectory, RoutesByPort] = known.directory, known.routes
-        self._streams, self._waiting = Counter[str](), Counter[str]()
-        """TCP connections and pending queries, by task IP."""
+        # TCP connections and pending queries, by task IP.
+        self._streams = Counter[str]()
+        self._waiting = Counter[str]()
         self._slots = SharedLimit(WAITING_MAX)
         """One slot for each TCP connection and pending UDP query."""
         self.refused = 0
@@ -218,7 +221,8 @@ class DnsServer:
 
     def _on_readable(self, bound: socket.socket) -> None:
         """Read a batch of queries. Cached responses are sent together, so a client wakes only once."""
-        cache_get, responses = self._current_cache().get, []
+        cache_get = self._current_cache().get
+        responses = []
         for _ in range(READ_BATCH_SIZE):
             try:
                 data, source = bound.recvfrom(QUERY_BYTES_MAX)
@@ -344,8 +348,10 @@ class DnsServer:
         return result
 
     def _current_cache(self) -> dict[tuple[str, bytes], bytes]:
-        directory, routes = self._discovery.directory, self._discovery.routes
+        directory = self._discovery.directory
+        routes = self._discovery.routes
         of_directory, of_routes = self._cache_source
         if of_directory is not directory or of_routes is not routes or len(self._answers) > CACHE_SIZE_MAX:
-            self._answers, self._cache_source = {}, (directory, routes)
+            self._answers = {}
+            self._cache_source = (directory, routes)
         return self._answers

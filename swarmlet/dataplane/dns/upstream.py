@@ -30,11 +30,13 @@ PORT = 53
 QUERY_TIMEOUT_S = 1.5
 ROUNDS = 2
 """How often a datagram is sent to a server. The response is awaited for one more `QUERY_TIMEOUT_S`."""
-SILENT_S, SILENT_SERVERS_MAX = 30.0, 256
+SILENT_S = 30.0
+SILENT_SERVERS_MAX = 256
 CACHE_TTL_MAX_S = 5.0
 """Short enough that the TTLs in cached responses need not be decremented."""
-CACHE_SIZE_MAX, CACHE_ENTRY_BYTES_MAX = 10_000, 2_048
-"""Limits on the number of cache entries, and on the size of a response plus its query."""
+# Limits on the number of cache entries, and on the size of a response plus its query.
+CACHE_SIZE_MAX = 10_000
+CACHE_ENTRY_BYTES_MAX = 2_048
 WAITING_MAX = 1_000
 HEADER_BYTES = 12
 FAILURES = frozenset({RCODE.SERVFAIL, RCODE.NOTIMP, RCODE.REFUSED})
@@ -51,7 +53,8 @@ class UpstreamResolver:
     """A caching forwarder to upstream DNS servers."""
 
     def __init__(self, config: Path = RESOLV_CONF, port: int = PORT) -> None:
-        self._config, self._port = config, port
+        self._config = config
+        self._port = port
         self._scope = TaskScope("name server")
         self._waiting: dict[bytes, asyncio.Task[bytes | None]] = {}
         self._cache: dict[bytes, tuple[float, bytes]] = {}
@@ -90,7 +93,8 @@ class UpstreamResolver:
                 del self._cache[next(iter(self._cache))]
 
     async def _query_servers(self, query: bytes, by_stream: bool, servers: Sequence[str]) -> bytes | None:
-        ask, listed = _query_tcp if by_stream else _query_udp, tuple(servers or self._servers())
+        ask = _query_tcp if by_stream else _query_udp
+        listed = tuple(servers or self._servers())
         failures: list[bytes] = []
         silent: list[str] = []
 

@@ -18,20 +18,36 @@ from typing import NamedTuple
 from swarmlet._util.nftables import NETLINK_NETFILTER
 from swarmlet.model.ids import Address
 
-GET, DELETE, ERROR, DONE = 1 << 8 | 1, 1 << 8 | 2, 2, 3
-"""IPCTNL_MSG_CT_GET and _DELETE of NFNL_SUBSYS_CTNETLINK; NLMSG_ERROR and _DONE"""
-REQUEST, ACKNOWLEDGED, DUMP = 1, 4, 0x300
-TUPLE_ORIG, TUPLE_REPLY, STATUS, ID, FILTER, STATUS_MASK = 1, 2, 3, 12, 25, 26
-IP, PROTOCOL = 1, 2
-"""Attributes of a tuple. Their nested attributes follow."""
-SOURCE, DESTINATION = 1, 2
-NUMBER, SOURCE_PORT, DESTINATION_PORT = 1, 2, 3
-ORIG_FLAGS, BY_PROTOCOL = 1, struct.pack("I", 1 << 3)
-"""Attribute and value of a dump filter."""
+# IPCTNL_MSG_CT_GET and _DELETE of NFNL_SUBSYS_CTNETLINK; NLMSG_ERROR and _DONE
+GET = 1 << 8 | 1
+DELETE = 1 << 8 | 2
+ERROR = 2
+DONE = 3
+REQUEST = 1
+ACKNOWLEDGED = 4
+DUMP = 0x300
+TUPLE_ORIG = 1
+TUPLE_REPLY = 2
+STATUS = 3
+ID = 12
+FILTER = 25
+STATUS_MASK = 26
+# Attributes of a tuple. Their nested attributes follow.
+IP = 1
+PROTOCOL = 2
+SOURCE = 1
+DESTINATION = 2
+NUMBER = 1
+SOURCE_PORT = 2
+DESTINATION_PORT = 3
+# Attribute and value of a dump filter.
+ORIG_FLAGS = 1
+BY_PROTOCOL = struct.pack("I", 1 << 3)
 SEEN_REPLY = 1 << 1
 MESSAGE_HEAD, NETFILTER_HEAD, ATTRIBUTE, PORT = (struct.Struct(layout) for layout in ("IHHII", "BBH", "HH", "!H"))
 ERROR_NUMBER = struct.Struct("i")
-NESTED, KIND_BITS = 0x8000, 0x3FFF
+NESTED = 0x8000
+KIND_BITS = 0x3FFF
 RESPONSE_BYTES_MAX = 8_192
 PROTOCOL_NUMBERS = {"tcp": bytes([socket.IPPROTO_TCP]), "udp": bytes([socket.IPPROTO_UDP])}
 NULL_ADDRESS = Address("0.0.0.0", 0)
@@ -118,7 +134,8 @@ class Conntrack:
         body = NETFILTER_HEAD.pack(socket.AF_INET, 0, 0) + payload
         self._socket.send(MESSAGE_HEAD.pack(MESSAGE_HEAD.size + len(body), kind, REQUEST | flags, 0, 0) + body)
         while True:
-            response, at = self._socket.recv(RESPONSE_BYTES_MAX), 0
+            response = self._socket.recv(RESPONSE_BYTES_MAX)
+            at = 0
             while at < len(response):
                 length, kind, *_ = MESSAGE_HEAD.unpack_from(response, at)
                 if kind in (ERROR, DONE):
@@ -130,7 +147,8 @@ class Conntrack:
 
 
 def _parse_entry(protocol: str, entry: dict[int, bytes]) -> ConntrackEntry:
-    (client, destination), (translated, _) = _parse_tuple(entry[TUPLE_ORIG]), _parse_tuple(entry[TUPLE_REPLY])
+    (client, destination) = _parse_tuple(entry[TUPLE_ORIG])
+    (translated, _) = _parse_tuple(entry[TUPLE_REPLY])
     is_answered = bool(int.from_bytes(entry[STATUS]) & SEEN_REPLY)
     key = pack_attribute(TUPLE_ORIG | NESTED, entry[TUPLE_ORIG]) + pack_attribute(ID, entry[ID])
     return ConntrackEntry(protocol, client, destination, translated, is_answered, key)
@@ -139,7 +157,8 @@ def _parse_entry(protocol: str, entry: dict[int, bytes]) -> ConntrackEntry:
 def _parse_tuple(packed: bytes) -> tuple[Address, Address]:
     """Decode the source and destination of a tuple."""
     parts = parse_netlink_attributes(packed)
-    hosts, ports = parse_netlink_attributes(parts[IP]), parse_netlink_attributes(parts[PROTOCOL])
+    hosts = parse_netlink_attributes(parts[IP])
+    ports = parse_netlink_attributes(parts[PROTOCOL])
     return (
         Address(socket.inet_ntoa(hosts[SOURCE]), int.from_bytes(ports[SOURCE_PORT])),
         Address(socket.inet_ntoa(hosts[DESTINATION]), int.from_bytes(ports[DESTINATION_PORT])),
@@ -158,7 +177,8 @@ def pack_attribute(kind: int, data: bytes) -> bytes:
 
 def parse_netlink_attributes(packed: bytes) -> dict[int, bytes]:
     """Parse netlink attributes into a mapping from type to payload."""
-    by_type, offset = {}, 0
+    by_type = {}
+    offset = 0
     while offset < len(packed):
         length, kind = ATTRIBUTE.unpack_from(packed, offset)
         by_type[kind & KIND_BITS] = packed[offset + ATTRIBUTE.size : offset + length]

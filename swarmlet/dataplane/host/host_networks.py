@@ -13,8 +13,10 @@ from swarmlet.model.task_addresses import TASK_BRIDGE_PREFIX
 CATCH_ALL_BITS = 8
 ROUTES = Path("/proc/net/route")
 BRIDGES_FILTERED = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
-SIOCGIFHWADDR, IFREQ, LINK_ADDRESS = 0x8927, struct.Struct("16s24x"), slice(18, 24)
-"""See netdevice(7)."""
+# See netdevice(7).
+SIOCGIFHWADDR = 0x8927
+IFREQ = struct.Struct("16s24x")
+LINK_ADDRESS = slice(18, 24)
 
 
 def find_overlapping_network(virtual: str, routes: str) -> str:

@@ -10,7 +10,8 @@ from ipaddress import ip_address
 from swarmlet._util.ipv6 import find_ipv6_source
 from swarmlet.model.task_addresses import TASK_BRIDGE_PREFIX
 
-SIOCGIFCONF, IFCONF = 0x8912, struct.Struct("iP")
+SIOCGIFCONF = 0x8912
+IFCONF = struct.Struct("iP")
 IFREQ = struct.Struct("16s4x4s16x")
 """An interface's name and IPv4 address, on a 64-bit system. See netdevice(7)."""
 INTERFACES_MAX = 256
@@ -20,7 +21,8 @@ INTERNAL_PREFIXES = (TASK_BRIDGE_PREFIX, "podman", "cni", "docker", "br-", "virb
 
 def list_own_addresses(*, with_ipv6: bool) -> list[str]:
     """Return the IPv4 addresses of the host's outside interfaces, and the IPv6 address of its default route."""
-    addresses, buffer = [], array.array("B", bytes(IFREQ.size * INTERFACES_MAX))
+    addresses = []
+    buffer = array.array("B", bytes(IFREQ.size * INTERFACES_MAX))
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as kernel:
         size_bytes, _ = IFCONF.unpack(
             fcntl.ioctl(kernel, SIOCGIFCONF, IFCONF.pack(len(buffer), buffer.buffer_info()[0]))

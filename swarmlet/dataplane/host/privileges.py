@@ -26,9 +26,15 @@ DATA_PLANE_UID = 65_521
 DIRECTORY_NAME = "dataplane"
 WORKING_DIRECTORY = Path()
 
-CAP_DAC_READ_SEARCH, CAP_NET_BIND_SERVICE, CAP_NET_ADMIN = 2, 10, 12
+CAP_DAC_READ_SEARCH = 2
+CAP_NET_BIND_SERVICE = 10
+CAP_NET_ADMIN = 12
 CAPABILITY_VERSION = 0x20080522
-PR_SET_KEEPCAPS, PR_CAPBSET_DROP, PR_SET_NO_NEW_PRIVS, PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE = 8, 24, 38, 47, 2
+PR_SET_KEEPCAPS = 8
+PR_CAPBSET_DROP = 24
+PR_SET_NO_NEW_PRIVS = 38
+PR_CAP_AMBIENT = 47
+PR_CAP_AMBIENT_RAISE = 2
 
 
 def drop_privileges(directory: Path) -> Path:
@@ -87,7 +93,9 @@ def _is_world_readable() -> bool:
 
 def _make_own_directory(data: Path) -> None:
     """Create the process's directory, and the link by which the agent finds its socket."""
-    own, socket, link = data / DIRECTORY_NAME, data / SOCKET_NAME, data / f"{SOCKET_NAME}.{os.getpid()}"
+    own = data / DIRECTORY_NAME
+    socket = data / SOCKET_NAME
+    link = data / f"{SOCKET_NAME}.{os.getpid()}"
     own.mkdir(exist_ok=True)
     os.chown(own, DATA_PLANE_UID, DATA_PLANE_UID)
     if not socket.is_symlink():
@@ -104,7 +112,8 @@ def _become_user(kept: Collection[int]) -> None:
     os.setresgid(DATA_PLANE_UID, DATA_PLANE_UID, DATA_PLANE_UID)
     os.setresuid(DATA_PLANE_UID, DATA_PLANE_UID, DATA_PLANE_UID)
     mask = sum(1 << bit for bit in kept)
-    header, sets = struct.pack("Ii", CAPABILITY_VERSION, 0), struct.pack("6I", mask, mask, mask, 0, 0, 0)
+    header = struct.pack("Ii", CAPABILITY_VERSION, 0)
+    sets = struct.pack("6I", mask, mask, mask, 0, 0, 0)
     if ctypes.CDLL(None, use_errno=True).capset(header, sets):
         raise OSError(ctypes.get_errno(), f"capset: {os.strerror(ctypes.get_errno())}")
     for capability in kept:

@@ -20,18 +20,23 @@ from swarmlet.dataplane.host.conntrack import pack_attribute
 
 ALIAS_FIRST_OCTET = "240"
 """First octet of alias addresses, from a reserved range (RFC 1112, section 4)."""
-MARK, ROUTING_TABLE_ID = 0x5377, 5377
-"""The packet mark for replies, and the ID of their routing table."""
+# The packet mark for replies, and the ID of their routing table.
+MARK = 0x5377
+ROUTING_TABLE_ID = 5377
 RULE_PRIORITY = "1"
 """The rule's priority. It precedes other rules, which may match everything, and affects only marked packets."""
 PROBE_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 """Documentation addresses that no host has (RFC 5737, RFC 3849)."""
-NEWROUTE, GETROUTE, REQUEST = 24, 26, 1
-DESTINATION_KIND, MARK_KIND = 1, 16
-"""RTA_DST and RTA_MARK"""
+NEWROUTE = 24
+GETROUTE = 26
+REQUEST = 1
+# RTA_DST and RTA_MARK
+DESTINATION_KIND = 1
+MARK_KIND = 16
 LOCAL = 2
 """RTN_LOCAL: the packet is delivered to this host."""
-HEAD, ROUTE = struct.Struct("IHHII"), struct.Struct("8BI")
+HEAD = struct.Struct("IHHII")
+ROUTE = struct.Struct("8BI")
 RESPONSE_BYTES_MAX = 4_096
 VALID_MARKS = Path("/proc/sys/net/ipv4/conf/all/src_valid_mark")
 TIMEOUT_S = 10.0

@@ -32,7 +32,9 @@ class AccessLog:
         if (now := int(time.monotonic())) != self._second:
             if self._skipped:
                 log.warning("requests_not_logged", count=self._skipped)
-            self._second, self._logged, self._skipped = now, 0, 0
+            self._second = now
+            self._logged = 0
+            self._skipped = 0
         if self._logged >= ENTRIES_PER_SECOND_MAX:
             self._skipped += 1
             return False

@@ -18,16 +18,15 @@ class ActiveRule:
     """An active ingress rule with its policies, header edits and metrics."""
 
     def __init__(self, rule: Rule, internal: Networks, budgets: StackBudgets) -> None:
-        self.rule, self._budgets = rule, budgets
+        self.rule = rule
+        self._budgets = budgets
         self.name = rule.host + rule.path
         """The display name: host and path."""
         self.policies = RequestPolicies(rule, internal, budgets.patterns)
         self.basic_auth = BasicAuth(dict(rule.users), self.name) if rule.users else None
         self._auth_headers = HeaderEdits((name, "") for auth in rule.auth_services for name in auth.response_headers)
-        self._request_edits, self._response_edits = (
-            HeaderEdits(rule.request_headers),
-            HeaderEdits(rule.response_headers),
-        )
+        self._request_edits = HeaderEdits(rule.request_headers)
+        self._response_edits = HeaderEdits(rule.response_headers)
         self._prefix = rule.path.rstrip("/").encode() if rule.strips_path else b""
         self.metrics = RouteCounters()
 

@@ -35,7 +35,8 @@ class BasicAuth:
         )
         self._verified: OrderedDict[bytes, None] = OrderedDict()
         """LRU cache of the digests of valid Authorization headers."""
-        self._lock, self._waiting = asyncio.Lock(), 0
+        self._lock = asyncio.Lock()
+        self._waiting = 0
 
     async def check(self, request: RequestHead) -> None:
         """Verify a request's credentials.

@@ -9,7 +9,8 @@ from collections.abc import Mapping
 
 from swarmlet.model.ids import TaskId
 
-CLIENT_CLOSED, SERVER_ERROR = 499, 500
+CLIENT_CLOSED = 499
+SERVER_ERROR = 500
 
 CountsByTask = Mapping[TaskId, tuple[int, int, int]]
 """Requests, errors, slow requests."""
@@ -27,7 +28,9 @@ class CanaryCounter:
 
         `limits_s` maps the tasks to count from now on to their latency limit, or 0 for none.
         """
-        counts, self._counts, self._limits_s = self._counts, {}, limits_s
+        counts = self._counts
+        self._counts = {}
+        self._limits_s = limits_s
         return counts
 
     def count(self, task: TaskId | None, status: int, took_s: float) -> None:

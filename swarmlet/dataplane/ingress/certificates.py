@@ -22,7 +22,8 @@ PROTOCOLS = ["h2", "http/1.1"]
 """ALPN protocols offered to clients, in order of preference."""
 CONTEXTS_MAX = 1_000
 """Size of the LRU cache of TLS contexts. Each takes 20 KB."""
-HANDSHAKE, CLIENT_HELLO = 22, 1
+HANDSHAKE = 22
+CLIENT_HELLO = 1
 _ACME_ALPN_BYTES = bytes([len(ALPN)]) + ALPN.encode()
 """The ALPN protocol name as encoded in a ClientHello (RFC 7301, 3.1)."""
 
@@ -69,7 +70,8 @@ class Certificates:
     def set_protocols(self, protocols: list[str]) -> None:
         """Set the ALPN protocols that new connections are offered."""
         if protocols != self._protocols:
-            self._protocols, self._contexts = protocols, {}
+            self._protocols = protocols
+            self._contexts = {}
 
     def set_challenges(
         self, texts: Mapping[str, str], certificates: Mapping[str, bytes], thumbprints: Mapping[str, str] = {}

@@ -12,7 +12,8 @@ COMPRESSIBLE_TYPE = re.compile(
     rb"text/(?!event-stream)|application/(x-)?(javascript|json|ndjson|xml|wasm)\b|(?!application/grpc)[^;]*\+(json|xml)"
 )
 ACCEPTS_GZIP = re.compile(rb"(?:^|,) ?gzip(?! ?; ?q=0(?:\.0{0,3})? ?(?:,|$)) ?(?:[,;]|$)")
-GZIP_WINDOW_BITS, MEMORY_LEVEL = 16 + 14, 6
+GZIP_WINDOW_BITS = 16 + 14
+MEMORY_LEVEL = 6
 COMPRESSOR_BYTES = 104 << 10
 """The state of one response with these settings."""
 ETAG_END = b'-ingress-gzip"'

@@ -48,8 +48,10 @@ class TaskConnection(HttpConnection, ABC):
     def __init__(self, pool: ConnectionPool, load: EndpointLoad, grant: DescriptorReservation, greeting: bytes) -> None:
         """Create a connection that first sends `greeting`, a PROXY protocol header for a single client."""
         super().__init__()
-        self.load, self.idle_since = load, 0.0
-        self._pool, self._proxy_header = pool, greeting
+        self.load = load
+        self.idle_since = 0.0
+        self._pool = pool
+        self._proxy_header = greeting
         self._grant: DescriptorReservation | None = grant
         self.is_authenticated = False
         """True once a client has logged in the connection itself. No other client may use it then."""

@@ -8,7 +8,8 @@ class CpuBudget:
     """A token bucket of CPU time, stored as the time at which it is full again."""
 
     def __init__(self, core_fraction: float) -> None:
-        self._core_fraction, self._full_at = core_fraction, 0.0
+        self._core_fraction = core_fraction
+        self._full_at = 0.0
 
     def is_exhausted(self, now: float) -> bool:
         """Return whether further work must be refused."""
@@ -23,4 +24,5 @@ class StackBudgets:
     """The CPU budgets of one stack."""
 
     def __init__(self) -> None:
-        self.patterns, self.compression = CpuBudget(0.1), CpuBudget(0.25)
+        self.patterns = CpuBudget(0.1)
+        self.compression = CpuBudget(0.25)

@@ -20,7 +20,8 @@ class RuleDispatcher:
 
     def __init__(self, rule: Rule, pools: Sequence[UpstreamPool], internal: Networks, budgets: StackBudgets) -> None:
         """Activate a rule. `pools` has one pool for each of `rule.all_backends`."""
-        self.rule, self._pools = rule, pools[: len(rule.backends)]
+        self.rule = rule
+        self._pools = pools[: len(rule.backends)]
         self.active = ActiveRule(rule, internal, budgets)
         self.authorizers: Sequence[Authorizer] = [
             ForwardAuthClient(

@@ -57,8 +57,10 @@ class Ingress:
 
     def __init__(self, setup: DataPlaneConfig, proxy: Proxy, account: DescriptorQuota) -> None:
         """Create the ingress. Client and task connections are charged to the descriptor budget `account`."""
-        self._setup, self._proxy = setup, proxy
-        self.account, self.certificates = account, Certificates()
+        self._setup = setup
+        self._proxy = proxy
+        self.account = account
+        self.certificates = Certificates()
         internal = PRIVATE_NETWORKS if setup.internal_networks is None else setup.internal_networks
         self._internal = [ip_network(network) for network in internal]
         self._budgets: WeakValueDictionary[str, StackBudgets] = WeakValueDictionary()
@@ -91,7 +93,8 @@ class Ingress:
         """Replace the ingress rules, unless the update is older than the current one."""
         if not should_accept_version(self._stamp, stamp, is_certain):
             return
-        self._stamp, before = stamp, self._rules
+        self._stamp = stamp
+        before = self._rules
         rules = [decode_rule(fields) for fields in reported]
         desired = {
             backend_route_key(target.service, target.port): target.service
@@ -127,7 +130,8 @@ class Ingress:
                 pool.update(route)
 
     def _port_factories(self) -> dict[PublishedAddress, Callable[[], TcpPort]]:
-        http, https = self._setup.http_port, self._setup.https_port
+        http = self._setup.http_port
+        https = self._setup.https_port
         factories: dict[PublishedAddress, Callable[[], TcpPort]] = {}
         if http:
             factories[PublishedAddress("", http)] = lambda: self._create_port(None)

@@ -47,7 +47,8 @@ ATTEMPTS_MAX = 3
 """Attempts per request, so that a request that crashes tasks cannot crash all of them."""
 CLIENT_CLOSED_STATUS = 499
 """nginx's status, for metrics and logs, for a client that disconnected before the response."""
-SWITCHING_PROTOCOLS, FINAL_STATUS_MIN = 101, 200
+SWITCHING_PROTOCOLS = 101
+FINAL_STATUS_MIN = 200
 NEVER = float("inf")
 EXCHANGE_BYTES = 10 << 10
 """The objects of one request, including its stream and the task that connects it."""
@@ -216,16 +217,21 @@ class HttpExchange:
         self._head_bytes = 0
         """The memory of the request's head, once it has been measured."""
         self._connecting: asyncio.Task[None] | None = None
-        self._context, self._downstream, self._peer = context, downstream, peer
-        self.request, self.client, self.request_id = request, peer, ""
+        self._context = context
+        self._downstream = downstream
+        self._peer = peer
+        self.request = request
+        self.client = peer
+        self.request_id = ""
         self.rule: ActiveRule | None = None
         self._dispatcher: Dispatcher
         """Set together with `rule`."""
         self.service = ""
         """Display name of the service that handles the request."""
         self.task: TaskId | None = None
-        self.status, self.is_finished = 0, False
-        """The status sent to the client, and whether the exchange has finished."""
+        # The status sent to the client, and whether the exchange has finished.
+        self.status = 0
+        self.is_finished = False
         self.reply: IngressGeneratedResponse | None = None
         """The response, if the ingress has generated it."""
         self._upstream: Upstream | None = None
@@ -242,7 +248,9 @@ class HttpExchange:
         """Sizes of the request body and the response body so far."""
         self.took_s = 0.0
         """Time until the response started."""
-        self.started_at, self._deadline, self._sent_at = time.monotonic(), NEVER, NEVER
+        self.started_at = time.monotonic()
+        self._deadline = NEVER
+        self._sent_at = NEVER
         self._compressor: Compressor | None = None
         self._subrequest: HttpExchange | None = None
         self._auth_cookies: Fields = []
@@ -289,9 +297,11 @@ class HttpExchange:
 
     def start(self) -> None:
         """Match the request to a rule, enforce its policies, and forward or reject the request."""
-        request, context = self.request, self._context
+        request = self.request
+        context = self._context
         forwarded = resolve_forwarding(self._peer, request.authority, request.apart, context.trusted_proxies)
-        self.client, self.request_id = forwarded.client, forwarded.request_id
+        self.client = forwarded.client
+        self.request_id = forwarded.request_id
         try:
             self._dispatcher = dispatcher = context.match_rule(request, forwarded.client)
             self.rule = rule = dispatcher.active
@@ -330,7 +340,8 @@ class HttpExchange:
 
     def end_request(self, trailers: Fields) -> None:
         """Mark the request as complete and forward its trailers."""
-        self._is_complete, self._trailers = True, trailers
+        self._is_complete = True
+        self._trailers = trailers
         if self._upstream is not None:
             self._end_upstream(self._upstream)
 
@@ -358,7 +369,9 @@ class HttpExchange:
             _close_or_reset(upstream, is_proper=self.status == SWITCHING_PROTOCOLS and error is None)
         # A background step can keep this exchange for seconds, during which no account pays for it.
         self.request.path = self.request.query = self.path = b""
-        self.request.fields, self.request.apart, self._trailers = [], {}, []
+        self.request.fields = []
+        self.request.apart = {}
+        self._trailers = []
         # Otherwise the attempt goes on, because its result tells the load balancer about the task.
         if connecting is not None and len(self._context.scope) > STEPS_MAX:
             connecting.cancel()
@@ -371,7 +384,8 @@ class HttpExchange:
         """Retry the request or respond with 504 if the response deadline has passed. Call about once a second."""
         if now <= self._deadline or self.rule is None:
             return
-        upstream, is_silent = self._upstream, self._avoid_silent_task(now, 0.0)
+        upstream = self._upstream
+        is_silent = self._avoid_silent_task(now, 0.0)
         is_repeatable = self.request.method in SAFE_METHODS and not (self._has_sent_body or self._tried)
         if (
             upstream is not None
@@ -380,7 +394,10 @@ class HttpExchange:
             and self._dispatcher.has_usable_task(self.client.address)
         ):
             self._context.canaries.count(self.task, 504, now - self._sent_at)
-            self._upstream, self.task, self._tried, self._deadline = None, None, (upstream.load,), NEVER
+            self._upstream = None
+            self.task = None
+            self._tried = (upstream.load,)
+            self._deadline = NEVER
             upstream.reset()
             self._dispatcher.dispatch(self, self._tried)
             return
@@ -401,7 +418,8 @@ class HttpExchange:
         head.date = head.date or http_date()
         if head.is_final:
             now = time.monotonic()
-            self._deadline, self.took_s = NEVER, now - self.started_at
+            self._deadline = NEVER
+            self.took_s = now - self.started_at
             if self.rule is not None and self._upstream is not None:
                 load = self._upstream.load
                 load.record_response(now)
@@ -512,15 +530,19 @@ class HttpExchange:
         """Send a request without a body on behalf of this one. It is aborted if the client disconnects."""
         subrequest = self._subrequest = HttpExchange(self._context, receiver, self._peer, request, self.account)
         self.account.charge_later(EXCHANGE_BYTES)
-        subrequest._dispatcher, subrequest.rule = dispatcher, dispatcher.active
-        subrequest.client, subrequest.request_id = self.client, self.request_id
+        subrequest._dispatcher = dispatcher
+        subrequest.rule = dispatcher.active
+        subrequest.client = self.client
+        subrequest.request_id = self.request_id
         subrequest.end_request([])
         dispatcher.dispatch(subrequest, ())
         return subrequest
 
     def send(self, upstream: Upstream, service: str) -> None:
         """Send the request to the selected task of `service`."""
-        self._upstream, self.service, self.task = upstream, service, upstream.load.endpoint.task
+        self._upstream = upstream
+        self.service = service
+        self.task = upstream.load.endpoint.task
         if not self._is_complete:
             self._downstream.resume_reading()  # before writing, which may pause reading again
         upstream.send_request(self, self.request)
@@ -551,13 +573,12 @@ class HttpExchange:
         route = self.rule.name if self.rule is not None else ""
         head, body = render_reply(reply, route, self.request_id, self.request.get(b"accept"))
         # The traceback would keep this exchange alive in a cycle.
-        self.reply, self.status, self.took_s = (
-            reply.with_traceback(None),
-            head.status,
-            time.monotonic() - self.started_at,
-        )
+        self.reply = reply.with_traceback(None)
+        self.status = head.status
+        self.took_s = time.monotonic() - self.started_at
         self._abort_upstream()
-        head.date, head.fields = http_date(), self._auth_cookies + head.fields
+        head.date = http_date()
+        head.fields = self._auth_cookies + head.fields
         self._downstream.respond(head)
         if body and has_body(self.request.method, head.status):
             self._downstream.write(body)
@@ -570,7 +591,8 @@ class HttpExchange:
             upstream.reset()
 
     def _finish(self) -> None:
-        self.is_finished, self._deadline = True, NEVER
+        self.is_finished = True
+        self._deadline = NEVER
         self._buffered_body.clear()
         self._connecting = None
         self._context.on_finished(self)

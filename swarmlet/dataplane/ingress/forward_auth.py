@@ -38,10 +38,12 @@ class ForwardAuthClient:
     def __init__(self, auth: AuthService, dispatcher: Dispatcher, original_hosts: Iterable[str] = ()) -> None:
         """Create a client. `dispatcher` leads to the auth service."""
         self._original_hosts = [host.encode() for host in original_hosts]
-        self._service, self._dispatcher = auth.service, dispatcher
+        self._service = auth.service
+        self._dispatcher = dispatcher
         self._authority = f"{auth.service.partition('.')[2]}:{auth.port}".encode()
         path, mark, query = auth.target.encode().partition(b"?")
-        self._path, self._query = path, mark + query
+        self._path = path
+        self._query = mark + query
         self._sent_names = {name.lower().encode() for name in auth.request_headers}
         self._copied_names = {name.lower().encode() for name in auth.response_headers}
 
@@ -58,7 +60,8 @@ class ForwardAuthClient:
     async def _request_approval(
         self, exchange: HttpExchange, forwarded: ForwardingInfo, host: bytes, path: bytes
     ) -> Fields:
-        request, response = self._build_request(exchange.request, forwarded, host, path), _BufferedResponse()
+        request = self._build_request(exchange.request, forwarded, host, path)
+        response = _BufferedResponse()
         subrequest = exchange.start_subrequest(self._dispatcher, request, response)
         try:
             async with asyncio.timeout(TIMEOUT_S):
@@ -97,7 +100,8 @@ class _BufferedResponse(DiscardingDownstream):
 
     def __init__(self) -> None:
         self.head: ResponseHead | None = None
-        self.body, self.has_ended = bytearray(), asyncio.Event()
+        self.body = bytearray()
+        self.has_ended = asyncio.Event()
 
     def respond(self, head: ResponseHead) -> None:
         self.head = head  # the final response replaces interim ones

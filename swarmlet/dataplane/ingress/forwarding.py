@@ -17,7 +17,8 @@ from swarmlet.dataplane.protocol.callers import parse_client_ip
 
 Networks = Collection[IPv4Network | IPv6Network]
 
-_process, _requests = os.urandom(8).hex(), count()
+_process = os.urandom(8).hex()
+_requests = count()
 REQUEST_ID_MAX = 128
 CLIENT_ADDRESS_HEADERS = frozenset({b"forwarded", b"x-forwarded-for", b"x-real-ip"})
 

@@ -61,7 +61,8 @@ class _HostRules(Generic[T]):
         matched_bytes = len(path)
         for length, entries in self.strings.items():
             if length > matched_bytes and (longer := entries.get(whole[:length])) is not None:
-                entry, matched_bytes = longer, length
+                entry = longer
+                matched_bytes = length
         return entry
 
 

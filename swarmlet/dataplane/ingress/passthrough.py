@@ -47,7 +47,8 @@ class ServerNameReader:
 
         Raises `OSError`.
         """
-        loop, readable = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        readable = asyncio.Event()
         accepted.setblocking(False)
         loop.add_reader(accepted.fileno(), readable.set)
         try:
@@ -65,7 +66,8 @@ class ServerNameReader:
 
     def _parse(self, hello: bytes) -> str | None:
         """Return the server name, or None if the message is incomplete."""
-        incoming, self._name = ssl.MemoryBIO(), ""
+        incoming = ssl.MemoryBIO()
+        self._name = ""
         incoming.write(hello)
         try:
             self._context.wrap_bio(incoming, ssl.MemoryBIO(), server_side=True).do_handshake()

@@ -78,7 +78,8 @@ def _parse_url_host(url: bytes) -> str:
 
 
 def _substitute(pattern: str, replacement: str, text: bytes, budget: CpuBudget) -> bytes | None:
-    now, started_s = time.monotonic(), time.thread_time()
+    now = time.monotonic()
+    started_s = time.thread_time()
     if budget.is_exhausted(now):
         raise IngressGeneratedResponse(503, "the patterns of this stack's routes use too much CPU time")
     try:

@@ -34,7 +34,9 @@ class RequestPolicies:
 
     def __init__(self, rule: Rule, internal: Networks, budget: CpuBudget) -> None:
         """Create the checks. `internal` holds the internal networks, and `budget` pays for the rule's patterns."""
-        self._rule, self._internal, self._budget = rule, internal, budget
+        self._rule = rule
+        self._internal = internal
+        self._budget = budget
         self._allowed = [ip_network(network, strict=False) for network in rule.allow_from]
         self._rates = RateLimiter(rule.rate) if rule.rate is not None else None
 
@@ -110,7 +112,8 @@ def _rate_limit_key(address: str) -> str:
 
 def order_backends_for_client(backends: Sequence[T], shares: Sequence[int], client: str) -> list[T]:
     """Order backends with the client's weighted choice first. The choice is stable while the shares are unchanged."""
-    drawn, number = crc32(client.encode()) % sum(shares), 0
+    drawn = crc32(client.encode()) % sum(shares)
+    number = 0
     while drawn >= shares[number]:
         drawn -= shares[number]
         number += 1

@@ -39,7 +39,8 @@ IDLE_CONNECTIONS_MAX = 64
 """Idle connections per task."""
 OWNED_CONNECTIONS_MAX = 256
 WARNING_INTERVAL_S = 10.0
-POOL_IDLE_TIMEOUT_S, NON_IDEMPOTENT_IDLE_MAX_S = 4.0, 1.0
+POOL_IDLE_TIMEOUT_S = 4.0
+NON_IDEMPOTENT_IDLE_MAX_S = 1.0
 
 log = structlog.get_logger()
 
@@ -60,7 +61,8 @@ class UpstreamPool:
 
     def __init__(self, shared: PoolResources, service: str, route: Route, first_turn: int) -> None:
         """Create a pool. `service` is the display name."""
-        self._shared, self.service = shared, service
+        self._shared = shared
+        self.service = service
         self._endpoints = EndpointConnector(route, first_turn, shared.tasks)
         self._idle: dict[tuple[EndpointLoad, type[TaskConnection]], list[TaskConnection]] = {}
         """Idle connections by endpoint and protocol, most recently used last."""
@@ -135,7 +137,8 @@ class UpstreamPool:
             owned.close()
         now = asyncio.get_running_loop().time()
         if load is None:
-            choose, client = self._endpoints.balancer.select_endpoint, exchange.client.address
+            choose = self._endpoints.balancer.select_endpoint
+            client = exchange.client.address
             load = choose(now, tried, client, has_waited=False) or choose(now, (), client, has_waited=False)
         kept = self._take_idle(load, exchange, now) if load is not None else None
         if kept is None:
@@ -147,7 +150,8 @@ class UpstreamPool:
 
     def _send(self, exchange: HttpExchange, connection: TaskConnection) -> None:
         if exchange.request.authenticates_connection:
-            connection.is_authenticated, connection.owner = True, exchange.client_connection
+            connection.is_authenticated = True
+            connection.owner = exchange.client_connection
         connection.size_reads_for(exchange.account)
         exchange.send(connection.upstream(), self.service)
 
@@ -155,7 +159,8 @@ class UpstreamPool:
         is_repeatable = exchange.request.method in IDEMPOTENT_METHODS
         limit_s = POOL_IDLE_TIMEOUT_S if is_repeatable else NON_IDEMPOTENT_IDLE_MAX_S
         idle = self._idle.get((load, _connection_class(exchange)), [])
-        position, tls = len(idle), exchange.task_tls
+        position = len(idle)
+        tls = exchange.task_tls
         while position and idle[position - 1].idle_since + limit_s >= now:
             position -= 1
             if idle[position].tls != tls:
@@ -175,7 +180,8 @@ class UpstreamPool:
             result = await self._open_connection(load, exchange, timeout_s)
             if isinstance(result, UnverifiedBackend):
                 # Neither retried nor penalized, because a client may have chosen a host that no task is certified for.
-                exchange.service, exchange.task = self.service, load.endpoint.task
+                exchange.service = self.service
+                exchange.task = load.endpoint.task
                 raise result
             if isinstance(result, Exception):
                 return result

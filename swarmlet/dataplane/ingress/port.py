@@ -73,7 +73,9 @@ class IngressPort(TcpPort):
     ) -> None:
         """Create the port. `tls` is the TLS context, or None for plain HTTP."""
         super().__init__(account, counters)
-        self._context, self._passthrough, self._tls = context, passthrough, tls
+        self._context = context
+        self._passthrough = passthrough
+        self._tls = tls
         self._memory = memory
         self._clients: dict[HttpClient, DescriptorReservation] = {}
         self._server_names = ServerNameReader()

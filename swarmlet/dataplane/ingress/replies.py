@@ -22,7 +22,10 @@ class IngressGeneratedResponse(SwarmletError):
     def __init__(self, status: int, reason: str, *fields: tuple[bytes, bytes], body: bytes = b"") -> None:
         """Create a reply. `body`, if given, replaces the error page."""
         super().__init__(reason)
-        self.status, self.reason, self.fields, self.body = HTTPStatus(status), reason, fields, body
+        self.status = HTTPStatus(status)
+        self.reason = reason
+        self.fields = fields
+        self.body = body
 
 
 class RelayedResponse(IngressGeneratedResponse):
@@ -58,9 +61,11 @@ def render_reply(
     details = {"reason": reply.reason, "route": route, "request": request_id}
     details = {name: detail for name, detail in details.items() if detail}
     if b"json" in accept:
-        kind, text = b"application/json", json.dumps({"status": status, "error": status.phrase, **details})
+        kind = b"application/json"
+        text = json.dumps({"status": status, "error": status.phrase, **details})
     else:
-        kind, text = b"text/plain; charset=utf-8", f"{status.value} {status.phrase}"
+        kind = b"text/plain; charset=utf-8"
+        text = f"{status.value} {status.phrase}"
         text += "".join(f"\n{name}: {detail}" for name, detail in details.items())
     body = text.encode() + b"\n"
     fields: Fields = [(b"Content-Type", kind), (b"Cache-Control", b"no-store"), *reply.fields]

@@ -11,7 +11,8 @@ from swarmlet.dataplane.ingress.heads import (
 from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
 from swarmlet.dataplane.ingress.targets import parse_host, parse_request_target
 
-HTTP_1_0, HTTP_1_1 = "1.0", "1.1"
+HTTP_1_0 = "1.0"
+HTTP_1_1 = "1.1"
 
 
 def build_request_head(

@@ -32,7 +32,9 @@ class RouteCounters:
     __slots__ = ("by_status", "by_time", "certificate_problem", "seconds")
 
     def __init__(self) -> None:
-        self.by_status, self.by_time, self.seconds = [0] * 5, [0] * (len(LATENCY_BUCKETS_S) + 1), 0.0
+        self.by_status = [0] * 5
+        self.by_time = [0] * (len(LATENCY_BUCKETS_S) + 1)
+        self.seconds = 0.0
         self.certificate_problem = ""
 
     def count(self, status: int, took_s: float, certificate_problem: str = "") -> None:

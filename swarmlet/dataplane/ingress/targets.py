@@ -56,7 +56,8 @@ def parse_request_target(method: bytes, target: bytes, host: bytes) -> tuple[byt
         match = URI.fullmatch(target)
         if match is None:
             raise IngressGeneratedResponse(400, "invalid path")
-        host, target = match[1], match[2]
+        host = match[1]
+        target = match[2]
         if target[:1] != b"/":
             target = b"/" + target
     if INVALID_IN_TARGET.search(target):

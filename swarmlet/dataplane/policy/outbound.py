@@ -20,7 +20,8 @@ def render_ipv6_rules(subnet: str, tasks: Mapping[str, ServiceEntry], *, is_open
 
     `subnet` and the keys of `tasks` are IPv4.
     """
-    bridge, own = bridge_name(subnet), task_ipv6(subnet)
+    bridge = bridge_name(subnet)
+    own = task_ipv6(subnet)
     # The proxy takes a client with such an address for an IPv4 client (`unmap_ipv4`).
     spoofed = f'iifname != "{TASK_BRIDGE_PREFIX}*" iif != "lo" ip6 saddr {{ {TASK_IPV6_RANGE}, ::ffff:0:0/96 }} drop'
     if not is_open:
@@ -61,7 +62,8 @@ def render_path_rules(subnet: str) -> str:
     fails at once, so that the program tries its other address family. The kernel rate-limits its ICMP errors and
     would leave most attempts to time out, so all but an occasional one are reset.
     """
-    bridge, clamp = bridge_name(subnet), "tcp flags & syn == syn tcp option maxseg size set rt mtu"
+    bridge = bridge_name(subnet)
+    clamp = "tcp flags & syn == syn tcp option maxseg size set rt mtu"
     unroutable = "ct status ! dnat fib daddr type != local fib daddr . mark oif missing"
     return f"""
   chain clamp {{

@@ -38,7 +38,8 @@ class RelayPolicyChecker:
     def update_services(self, stamp: StateVersion, is_certain: bool, services: tuple[tuple[Any, ...], ...]) -> None:
         """Replace the service directory, unless the update is older than the current one."""
         if should_accept_version(self._stamp, stamp, is_certain):
-            self._stamp, self._services = stamp, {fields[0]: ServiceEntry(*fields) for fields in services}
+            self._stamp = stamp
+            self._services = {fields[0]: ServiceEntry(*fields) for fields in services}
 
     def update_local_tasks(self, clients: Mapping[str, ServiceId], is_whole: bool) -> None:
         """Merge or, with `is_whole`, replace the mapping of local task IPs to services."""

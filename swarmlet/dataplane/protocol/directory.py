@@ -21,7 +21,8 @@ from swarmlet.model.ids import ServiceId
 DOMAIN = "swarmlet.internal"
 """RFC 9476 and ICANN reserve `.internal` for private use."""
 
-NODES, ALL_TASKS = "node", "tasks"
+NODES = "node"
+ALL_TASKS = "tasks"
 COMPOSE_CONTAINER = re.compile(r"(.+)([-_])([0-9]+)")
 """`STACK-SERVICE-1`, or `STACK_SERVICE_1` before Compose 2."""
 TASK_ID = re.compile(r"(?:.+\.)?([0-9a-f]{12})")

@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 from swarmlet.model.ids import ServiceId
 
 DNS_PORT = 53
-ANY_NODE, OWN_NODE = "", "own"
+ANY_NODE = ""
+OWN_NODE = "own"
 
 
 class AllowedNodePort(NamedTuple):

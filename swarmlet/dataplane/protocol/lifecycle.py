@@ -43,4 +43,5 @@ class DataPlaneLifecycle:
     def start_draining(self, now: float) -> None:
         """Start draining, if the process is still serving."""
         if self.stage is LifecycleStage.SERVING:
-            self.stage, self._draining_since = LifecycleStage.DRAINING, now
+            self.stage = LifecycleStage.DRAINING
+            self._draining_since = now

@@ -16,7 +16,8 @@ import msgpack
 
 from swarmlet.model.ids import Address, NodeId, ServiceId, TaskId
 
-TCP, UDP = "tcp", "udp"
+TCP = "tcp"
+UDP = "udp"
 
 
 class PublishedAddress(NamedTuple):
@@ -260,7 +261,9 @@ class RoutingTable:
             for address in before:
                 if address not in owned and owners.get(address) == published:
                     del owners[address]
-        self.stamp, self.routes, self.service_ip_by_task_ip = update.stamp, routes, owners
+        self.stamp = update.stamp
+        self.routes = routes
+        self.service_ip_by_task_ip = owners
         return True
 
     def as_update(self) -> RoutingUpdate:

@@ -75,14 +75,16 @@ class EndpointLoad:
         """Deficit counter: grows by the relative weight on each turn, and a connection costs 1."""
         self.last_selected = 0
         """Sequence number of the last selection."""
-        self.responded_at, self.silences = float("-inf"), 0
-        """When the last HTTP response began, and how often the endpoint has been penalized for silence since."""
+        # When the last HTTP response began, and how often the endpoint has been penalized for silence since.
+        self.responded_at = float("-inf")
+        self.silences = 0
 
     def record_response(self, now: float) -> None:
         """Record an HTTP response, which ends a penalty for silence."""
         self.responded_at = now
         if self.silences:
-            self.silences, self.penalized_until = 0, float("-inf")
+            self.silences = 0
+            self.penalized_until = float("-inf")
 
     def penalize_silence(self, since: float, now: float) -> bool:
         """Avoid the endpoint if it has sent no HTTP response since a given time, and return whether that is so."""
@@ -102,8 +104,9 @@ class Balancer:
         self._first_turn = first_turn
         self._loads: dict[EndpointKey, EndpointLoad] = {}
         self._selections = self._connected_to_removed = 0
-        self._choice, self._is_initialized = DEFAULT_BALANCING, False
-        """`_is_initialized` is set by the first update. Endpoints that appear later get slow start."""
+        # `_is_initialized` is set by the first update. Endpoints that appear later get slow start.
+        self._choice = DEFAULT_BALANCING
+        self._is_initialized = False
 
     def __len__(self) -> int:
         return len(self._loads)
@@ -133,7 +136,9 @@ class Balancer:
             if existing is not None and existing.endpoint.local_address == load.endpoint.local_address:
                 if existing.endpoint.is_unready and not load.endpoint.is_unready:
                     # Failures from before it was ready are irrelevant.
-                    existing.penalized_until, existing.consecutive_failures, existing.added_at = float("-inf"), 0, now
+                    existing.penalized_until = float("-inf")
+                    existing.consecutive_failures = 0
+                    existing.added_at = now
                 existing.endpoint = load.endpoint
                 fresh[key] = existing
             elif not self._selections:
@@ -144,7 +149,8 @@ class Balancer:
             if existing is None and self._is_initialized:
                 load.added_at = now
         self._connected_to_removed = self.connected - sum(load.connected for load in fresh.values())
-        self._loads, self._is_initialized = fresh, True
+        self._loads = fresh
+        self._is_initialized = True
 
     def endpoint_loads(self) -> Collection[EndpointLoad]:
         """Return the state of all endpoints."""
@@ -201,7 +207,8 @@ class Balancer:
         return chosen
 
     def _weight(self, load: EndpointLoad, now: float) -> float:
-        age_s, grows_s = now - load.added_at, self._choice.slow_start_s
+        age_s = now - load.added_at
+        grows_s = self._choice.slow_start_s
         return load.endpoint.weight * (1.0 if age_s >= grows_s else max(age_s / grows_s, WEIGHT_MIN))
 
     def is_port_closed(self, now: float, wall_time: float) -> bool:

@@ -19,7 +19,8 @@ from swarmlet.dataplane.protocol.messages import ControlKind, write_message
 ADDRESSES_MAX = 512
 RECORDS_PER_ADDRESS_MAX = 32
 """Limit per kind of record. The least recently updated one is evicted."""
-MESSAGE_BYTES_MAX, HEADER_BYTES = 512, 12
+MESSAGE_BYTES_MAX = 512
+HEADER_BYTES = 12
 ANSWERS_MAX = 8
 
 Reason = Literal["no_tasks", "unreachable", "not_allowed", "over_limit", "no_service"]
@@ -91,7 +92,8 @@ class TaskNetworkLogClient:
     """The agent's client for fetching tasks' DNS lookups and refused connections from the data plane."""
 
     def __init__(self, process: Callable[[], asyncio.StreamWriter | None]) -> None:
-        self._process, self._numbers = process, count()
+        self._process = process
+        self._numbers = count()
         self._waiting: dict[int, asyncio.Future[CallRecords]] = {}
 
     async def fetch_records(self, address: str, since: float) -> CallRecords | None:

@@ -24,7 +24,8 @@ class RelayDetours:
     """Tracks which nodes are not directly reachable, and through which nodes to relay instead."""
 
     def __init__(self, own: NodeId, rng: Random) -> None:
-        self._own, self._rng = own, rng
+        self._own = own
+        self._rng = rng
         self._failures: dict[NodeId, tuple[int, float]] = {}
         """Consecutive failure count and time of the last failure, by node."""
         self._last_intermediate: dict[NodeId, NodeId] = {}

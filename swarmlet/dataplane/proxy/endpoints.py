@@ -52,7 +52,8 @@ class EndpointConnector:
 
     def __init__(self, route: Route, first_turn: int, tasks: TaskConnector, port: int = 0) -> None:
         """Create a connector. If `port` is set, refusals are recorded as calls to that port."""
-        self._tasks, self._port = tasks, port
+        self._tasks = tasks
+        self._port = port
         self._loop = asyncio.get_running_loop()  # cached, because each lookup costs a system call
         self.balancer = Balancer(first_turn)
         self._changed = asyncio.Event()

@@ -36,7 +36,8 @@ class FailureLog:
         recent = [failure for failure in self._failures if now - failure.at <= FAILURE_AGE_MAX_S]
         if not recent:
             return PortFailures()
-        resets, total = sum(failure.is_reset for failure in recent), connected + self._unserved
+        resets = sum(failure.is_reset for failure in recent)
+        total = connected + self._unserved
         since = total - recent[-1].connections
         connections = max(total - recent[0].connections + 1, len(recent) + since)  # concurrent ones share a count
         return PortFailures(len(recent) - resets, resets, connections, since, recent[-1].at)

@@ -14,7 +14,9 @@ class IdleTimer:
     """A timer that calls `on_idle` when a TCP connection has carried no data for `idle_s`."""
 
     def __init__(self, client: HasDescriptor, idle_s: float, on_idle: Callable[[], None]) -> None:
-        self._client, self._idle_s, self._on_idle = client, idle_s, on_idle
+        self._client = client
+        self._idle_s = idle_s
+        self._on_idle = on_idle
         self._timer = asyncio.get_running_loop().call_later(idle_s, self._check)
 
     def cancel(self) -> None:

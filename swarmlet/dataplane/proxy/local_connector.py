@@ -30,9 +30,11 @@ from swarmlet.model.task_addresses import task_ipv6
 IP_BIND_ADDRESS_NO_PORT = 24
 """linux/in.h: defer the choice of the source port until `connect`."""
 IPV6_TRANSPARENT = 75
-TRANSPARENT_TIMEOUT_S, FALLBACK_TIMEOUT_S = 1.5, 0.05
-"""A busy local task may drop a SYN, which the kernel retransmits after one second."""
-CONSECUTIVE_FALLBACKS_MAX, FALLBACK_PERIOD_S = 3, 300.0
+# A busy local task may drop a SYN, which the kernel retransmits after one second.
+TRANSPARENT_TIMEOUT_S = 1.5
+FALLBACK_TIMEOUT_S = 0.05
+CONSECUTIVE_FALLBACKS_MAX = 3
+FALLBACK_PERIOD_S = 300.0
 RECENT_SUCCESS_S = 30.0
 """A source-preserving connection that succeeded this recently proves that no firewall is blocking them."""
 
@@ -49,7 +51,8 @@ class LocalTaskConnector:
         self._has_ipv6 = False
         self._tasks = range(0)
         """The cluster's task IP range, as integers."""
-        self._as_node_until, self._consecutive_fallbacks = 0.0, 0
+        self._as_node_until = 0.0
+        self._consecutive_fallbacks = 0
         self._answered_at = float("-inf")
         """When a source-preserving connection last succeeded."""
 
@@ -83,7 +86,8 @@ class LocalTaskConnector:
         try:
             async with asyncio.timeout(TRANSPARENT_TIMEOUT_S):
                 await _connect_socket(sock, address)
-            self._consecutive_fallbacks, self._answered_at = 0, time.monotonic()
+            self._consecutive_fallbacks = 0
+            self._answered_at = time.monotonic()
         except TimeoutError:
             sock.close()
             sock = await self._connect_as_node(address)
@@ -128,7 +132,9 @@ class LocalTaskConnector:
         now = time.monotonic()
         self._consecutive_fallbacks += now >= self._answered_at + RECENT_SUCCESS_S
         if self._consecutive_fallbacks >= CONSECUTIVE_FALLBACKS_MAX and self._subnet_prefix:
-            self._subnet_prefix, self._as_node_until, self._consecutive_fallbacks = "", now + FALLBACK_PERIOD_S, 0
+            self._subnet_prefix = ""
+            self._as_node_until = now + FALLBACK_PERIOD_S
+            self._consecutive_fallbacks = 0
             log.warning(
                 "client_ip_not_preserved",
                 task=str(address),
@@ -212,7 +218,8 @@ async def _connect_socket(sock: socket.socket, address: Address) -> None:
 
 
 async def _wait_until_connected(sock: socket.socket) -> None:
-    loop, writable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    writable = asyncio.Event()
     loop.add_writer(sock, writable.set)
     try:
         await writable.wait()

@@ -26,7 +26,9 @@ class NodeConnector:
 
     def __init__(self, own: NodeId, living: Callable[[], Collection[NodeId]]) -> None:
         """Create the connector. `living` returns the nodes that have serving tasks."""
-        self._detours, self._living = RelayDetours(own, Random()), living  # nosec B311 # no secret
+        # nosec B311 # no secret
+        self._detours = RelayDetours(own, Random())
+        self._living = living
         self.addresses: dict[NodeId, Address] = {}
         """Each node's relay address. Removed nodes stay in it, at a few bytes each."""
         self.open_direct_relay: OpenRelay

@@ -117,7 +117,8 @@ class Pipe(WatchedConnection):
         """
         super().__init__()
         self._on_lost = on_lost
-        self._waits_for, self._proxy_header = waits_for, greeting
+        self._waits_for = waits_for
+        self._proxy_header = greeting
         self._other: Pipe | None = None
         self._early_data: list[bytes] = []
         """One or two reads that arrived before reading was paused, kept until the join."""
@@ -239,7 +240,8 @@ def join_pipes(one: Pipe, two: Pipe) -> None:
         one.reset()
         two.reset()
         return
-    one._other, two._other = two, one
+    one._other = two
+    two._other = one
     for transport in (one.transport, two.transport):
         if not transport.is_closing():
             transport.resume_reading()

@@ -28,8 +28,9 @@ from swarmlet.model.ids import Address
 
 NEXT_PROBE_S = 0.25
 """How long a silent task delays the probe of the next task."""
-OPENED_MAX, CLOSED_MAX = 4_096, 256
-"""How many ports are remembered. A forgotten port only changes how long its next refusal takes."""
+# How many ports are remembered. A forgotten port only changes how long its next refusal takes.
+OPENED_MAX = 4_096
+CLOSED_MAX = 256
 
 ValueT = TypeVar("ValueT")
 
@@ -38,7 +39,8 @@ class PortChecker:
     """The check whether any task listens behind a port of a service IP or task IP."""
 
     def __init__(self, find_route: Callable[[PublishedAddress], Route | None], tasks: TaskConnector) -> None:
-        self._find_route, self._tasks = find_route, tasks
+        self._find_route = find_route
+        self._tasks = tasks
         self._opened: dict[PublishedAddress, None] = {}
         self._closed: dict[PublishedAddress, Route] = {}
         """The refused ports, each with its route at that time."""
@@ -51,7 +53,8 @@ class PortChecker:
 
     async def is_open(self, destination: Address, client: str) -> bool:
         """Return whether to accept a connection from the local task with the IP `client`."""
-        port, started_at = PublishedAddress(*destination), time.monotonic()
+        port = PublishedAddress(*destination)
+        started_at = time.monotonic()
         recorded: Reason | None = None
         with subscribe_to_signals(self._routes_changed) as changed:
             while (route := self._find_route(port)) is not None:

@@ -100,9 +100,11 @@ class Proxy:
         """The service IP for each task IP."""
         self.client_at: Callable[[str], ServiceEntry | None] = lambda _address: None
         """Returns the service of the local task with a given IP address."""
-        self._inherited, self._shared = dict(inherited or {}), shared
+        self._inherited = dict(inherited or {})
+        self._shared = shared
         self._listeners: dict[PublishedAddress, Listener] = {}
-        self._published_slots, self._service_ip_slots = SharedLimit(LISTENERS_MAX), SharedLimit(LISTENERS_MAX)
+        self._published_slots = SharedLimit(LISTENERS_MAX)
+        self._service_ip_slots = SharedLimit(LISTENERS_MAX)
         self._slots: dict[PublishedAddress, tuple[SharedLimit, str]] = {}
         """The limit and stack that each listener is charged to."""
         self._draining: list[Listener] = []
@@ -482,5 +484,6 @@ def _covers(listening: str, host: str) -> bool:
 
     Endpoints use loopback or their own IP, so the node's other addresses need not be known.
     """
-    bound, destination = ipaddress.ip_address(listening), ipaddress.ip_address(host)
+    bound = ipaddress.ip_address(listening)
+    destination = ipaddress.ip_address(host)
     return bound == destination or (bound.is_unspecified and destination.is_loopback)

@@ -153,7 +153,8 @@ class RelayServer:
         that cannot reach their destination.
         """
         self._open_relay = open_relay
-        self._local_endpoint, self._local_connector = local_endpoint, tasks_here or LocalTaskConnector()
+        self._local_endpoint = local_endpoint
+        self._local_connector = tasks_here or LocalTaskConnector()
         self._account = budget.relays
         self._memory = budget.memory
         self._near_side = UdpRelayResources(self._local_connector, budget.datagrams, self._count_dropped_reply)

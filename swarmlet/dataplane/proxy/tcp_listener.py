@@ -78,7 +78,8 @@ class TcpPort(ABC):
 
     def __init__(self, account: DescriptorQuota, counters: ProxyCounters) -> None:
         """Create a port whose clients are charged to the descriptor budget `account`."""
-        self._account, self._counters = account, counters
+        self._account = account
+        self._counters = counters
         self._loop = asyncio.get_running_loop()  # cached, because each lookup costs a system call
         self._acceptor: Acceptor | None = None
         self._grant: DescriptorReservation | None = None
@@ -89,7 +90,8 @@ class TcpPort(ABC):
         self, listener: socket.socket, grant: DescriptorReservation, hand_out: OffloadClient, client_at: ServiceLookup
     ) -> None:
         """Start accepting clients on a socket. `grant` is the socket's descriptor reservation."""
-        self.listening_socket, self._grant = listener, grant
+        self.listening_socket = listener
+        self._grant = grant
 
         def on_accepted(accepted: socket.socket, source: tuple[str, int]) -> None:
             if self.route.callers is not None and not self._may_call(accepted, unmap_ipv4(source[0]), client_at):
@@ -118,7 +120,8 @@ class TcpPort(ABC):
         self, accepted: socket.socket, descriptors: int, stack: str = "", left: int = 0
     ) -> DescriptorReservation | None:
         """Reserve descriptors for a client, leaving `left` for others, or reset it and return None."""
-        now, held = self._loop.time(), descriptors * self.client_count
+        now = self._loop.time()
+        held = descriptors * self.client_count
         if self._account.has_capacity(descriptors + left, stack, held):
             grant = self._account.reserve(descriptors, now, stack, held)
         else:
@@ -174,7 +177,8 @@ class ProxyListener(TcpPort):
         port: int = 0,
     ) -> None:
         super().__init__(account, counters)
-        self._tasks, self._scope = tasks, scope
+        self._tasks = tasks
+        self._scope = scope
         self._memory = memory
         self._endpoints = EndpointConnector(route, first_turn, tasks, port)
         self._clients: dict[Pipe, DescriptorReservation] = {}

@@ -35,7 +35,8 @@ RETRY_DELAY_S = 0.2
 """Retry delay, the same as for TCP connections."""
 FLOW_BYTES = 3 << 10
 """The objects of one flow."""
-WAITING_MAX, WAKE_TIMEOUT_S = 1_000, 60.0
+WAITING_MAX = 1_000
+WAKE_TIMEOUT_S = 60.0
 SendReply = Callable[[bytes, DatagramOrigin], None]
 """Sends a reply datagram to a client. Raises `OSError`."""
 
@@ -63,7 +64,8 @@ class DatagramClient:
         end: Callable[[DatagramOrigin], None],
     ) -> None:
         """Create a client. `end` removes it from its forwarder."""
-        self.origin, self.grant = origin, grant
+        self.origin = origin
+        self.grant = grant
         self.account = memory.open_account(self, allowance_bytes=2 * FLOW_BYTES)
         self._end = end
         self.load: EndpointLoad | None = None
@@ -101,8 +103,11 @@ class UdpForwarder:
         counters: ProxyCounters,
     ) -> None:
         """Create a forwarder whose clients are charged to the descriptor budget `account`."""
-        self._send_back, self._tasks, self._scope = answer, tasks, scope
-        self._account, self._counters = account, counters
+        self._send_back = answer
+        self._tasks = tasks
+        self._scope = scope
+        self._account = account
+        self._counters = counters
         self._memory = memory
         self._balancer = Balancer(first_turn)
         self._clients: UdpFlowTable[DatagramOrigin, DatagramClient] = UdpFlowTable()
@@ -120,7 +125,8 @@ class UdpForwarder:
 
     def update(self, route: Route) -> None:
         """Apply a new route and retry the clients that are waiting for a task."""
-        self.route, self._clients.idle_s = route, route.choice.udp_idle_s
+        self.route = route
+        self._clients.idle_s = route.choice.udp_idle_s
         self._balancer.update(route.endpoints, self._loop.time(), route.choice)
         waiting, self._waiting = self._waiting, {}
         for client in waiting:
@@ -200,11 +206,13 @@ class UdpForwarder:
             client.flow.send(client.unanswered)
 
     def _find_task(self, client: DatagramClient) -> None:
-        now, host = self._loop.time(), unmap_ipv4(client.origin.client[0])
+        now = self._loop.time()
+        host = unmap_ipv4(client.origin.client[0])
         while client.flow is None and (load := self._balancer.select_endpoint(now, client.tried, host)) is not None:
             client.tried.add(load)
             with suppress(OSError):  # try the next endpoint
-                on_answer, on_refused = partial(self._on_reply, client), partial(self._on_refused, client, load)
+                on_answer = partial(self._on_reply, client)
+                on_refused = partial(self._on_refused, client, load)
                 client.flow = self._open_flow(load.endpoint, host, on_answer, on_refused)
                 client.load = load
                 load.active += 1

@@ -52,7 +52,9 @@ def _follow(chains: Mapping[str, str], name: str, packet: _Packet, jumps_left: i
         rule = _RULE.fullmatch(_NOISE.sub("", line).strip())
         if rule is None or _excludes(rule[1], packet):
             continue
-        conditions, verdict, target = rule[1], rule[2], rule[3]
+        conditions = rule[1]
+        verdict = rule[2]
+        target = rule[3]
         is_for_tasks = (
             target or not conditions or re.search(f'ip6? saddr|dport|iifname !=|"{TASK_BRIDGE_PREFIX}', conditions)
         )

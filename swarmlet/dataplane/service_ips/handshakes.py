@@ -35,15 +35,22 @@ from swarmlet.dataplane.host.conntrack import (
 from swarmlet.dataplane.service_ips.kernel import ACCEPT_MARK, REFUSE_MARK
 from swarmlet.model.ids import Address, stack_of
 
-RAW_SOCKET, LOG_SOCKET = Address("raw", 0), Address("nflog", 0)
-"""The keys of the two sockets among the listeners that a successor inherits."""
-CHECKS_MAX, SYNS_PER_CHECK_MAX = 1_024, 512
+# The keys of the two sockets among the listeners that a successor inherits.
+RAW_SOCKET = Address("raw", 0)
+LOG_SOCKET = Address("nflog", 0)
+CHECKS_MAX = 1_024
+SYNS_PER_CHECK_MAX = 512
 READ_BATCH_SIZE = 64
 LOG_BUFFER_BYTES = 8 << 20
 """The kernel charges about 8 kB for each logged packet."""
-LOG_PACKET, LOG_CONFIG = 4 << 8, 4 << 8 | 1
-CONFIG_COMMAND, CONFIG_MODE, BIND, COPY_PACKET, PAYLOAD = 1, 2, 1, 2, 9
-"""linux/netfilter/nfnetlink_log.h"""
+LOG_PACKET = 4 << 8
+LOG_CONFIG = 4 << 8 | 1
+# linux/netfilter/nfnetlink_log.h
+CONFIG_COMMAND = 1
+CONFIG_MODE = 2
+BIND = 1
+COPY_PACKET = 2
+PAYLOAD = 9
 SO_RCVBUFFORCE = 33
 SYN_BYTES_MAX = 120
 """The largest IPv4 header plus the largest TCP header. Data in a SYN is dropped, and TCP sends it again."""
@@ -66,7 +73,9 @@ class HandshakeGate:
         self, known: DiscoveryState, group: int, check_port: CheckPort, inherited: Mapping[Address, socket.socket]
     ) -> None:
         """Create the gate for the nfnetlink_log group `group`."""
-        self._discovery, self._group, self._check_port = known, group, check_port
+        self._discovery = known
+        self._group = group
+        self._check_port = check_port
         self.sockets = dict(inherited)
         self.is_open = False
         self._problem = ""
@@ -161,7 +170,8 @@ def extract_syn(packet: bytes) -> bytes | None:
     header_bytes = (segment[12] >> 4) * 4 if len(segment) >= 20 else 0
     if not 20 <= header_bytes <= len(segment):
         return None
-    before, after = segment[:16], segment[18:header_bytes]
+    before = segment[:16]
+    after = segment[18:header_bytes]
     total = int.from_bytes(packet[12:20] + before + after) + socket.IPPROTO_TCP + header_bytes
     return b"\x45" + packet[1:20] + before + (-total % 0xFFFF).to_bytes(2) + after
 

@@ -105,7 +105,9 @@ class NftablesReconciler:
         `virtual` and `containers` are the service and container IP ranges, and `port` is the data plane's redirect
         port.
         """
-        self._virtual, self._containers, self._port = virtual, containers, port
+        self._virtual = virtual
+        self._containers = containers
+        self._port = port
         self._bridge = ""
         """The MAC address of the task bridge, or empty while there is none."""
         self._are_bridges_filtered = self._writes_isolation = self._has_ipv6 = False
@@ -131,7 +133,8 @@ class NftablesReconciler:
         """Reconcile the kernel's rules, and return whether another program had changed them."""
         if desired.subnet and not _is_within(desired.subnet, self._containers):
             desired = desired._replace(subnet="")  # the container range has changed
-        before, self._desired = (self._desired, self._bridge, self._are_bridges_filtered, self._has_ipv6), desired
+        before = (self._desired, self._bridge, self._are_bridges_filtered, self._has_ipv6)
+        self._desired = desired
         self._has_ipv6 = bool(desired.subnet) and has_ipv6_route()
         with suppress(OSError):  # the bridge was just removed with its last container
             self._are_bridges_filtered = are_bridges_filtered()
@@ -196,10 +199,8 @@ class NftablesReconciler:
         try:
             ruleset = self._nftables.list_ruleset()
         except NftablesError as error:
-            self.firewall_problem, self.check_problem = (
-                "",
-                f"can't check whether a firewall on this node blocks tasks: {error}",
-            )
+            self.firewall_problem = ""
+            self.check_problem = f"can't check whether a firewall on this node blocks tasks: {error}"
             return
         subnet = (self._desired.subnet if self._desired is not None else "") or "10.88.0.0/16"
         self.check_problem = ""
@@ -221,7 +222,9 @@ class NftablesReconciler:
         return kernel_table
 
     def _desired_tables(self, desired: DesiredRules) -> Iterator[_Table]:
-        subnet, tasks, port = desired.subnet, desired.tasks, self._port if desired.is_listening else 0
+        subnet = desired.subnet
+        tasks = desired.tasks
+        port = self._port if desired.is_listening else 0
         if not subnet and not desired.knows_all and self.table("ip", "_foreign").exists():
             return  # keep the rules of the predecessor, which knew the subnet
         names = render_redirect_rules(self._virtual, port, desired.datagrams, self._containers, subnet)
@@ -265,7 +268,8 @@ class NftablesReconciler:
         yield IPV6_PROBLEM, "ip6", "_tasks", rules, NO_PARTS
 
     def _isolation_tables(self, desired: DesiredRules, tasks: Mapping[str, ServiceEntry]) -> Iterator[_Table]:
-        subnet, others = desired.subnet, set()
+        subnet = desired.subnet
+        others = set()
         if any(not _is_in(subnet, address) for address in tasks):  # older tasks on the engine's own network
             routes = ROUTES.read_text()
             others = {find_host_network(address, routes) for address in tasks if not _is_in(subnet, address)} - {None}

@@ -26,12 +26,14 @@ from swarmlet.dataplane.host.conntrack import (
 from swarmlet.dataplane.service_ips.firewalls import IPTABLES, find_blocking_chain
 from swarmlet.model.task_addresses import TASK_BRIDGE_PREFIX, TASK_IPV6_RANGE, task_ipv6
 
-GET_GENERATION, GENERATION_ID = 10 << 8 | 16, 1
-"""NFT_MSG_GETGEN of NFNL_SUBSYS_NFTABLES, and NFTA_GEN_ID"""
+# NFT_MSG_GETGEN of NFNL_SUBSYS_NFTABLES, and NFTA_GEN_ID
+GET_GENERATION = 10 << 8 | 16
+GENERATION_ID = 1
 TASK_INTERFACES = ("lo", f"{TASK_BRIDGE_PREFIX}*", "podman*", "cni-podman*")
 """Traffic to the data plane's redirect ports is dropped unless it arrives on one of these interfaces."""
-ACCEPT_MARK, REFUSE_MARK = 0x537A, 0x537B
-"""The packet marks with which `handshakes` releases a held SYN."""
+# The packet marks with which `handshakes` releases a held SYN.
+ACCEPT_MARK = 0x537A
+REFUSE_MARK = 0x537B
 ACCEPTED_MS = 1_500
 """Longer than a client takes to retransmit its SYN, so that it also connects if a firewall drops the released SYN."""
 
@@ -201,7 +203,8 @@ class NftablesTable:
     """An nftables table owned by swarmlet, kept equal to the rules last written to it."""
 
     def __init__(self, nftables: Nftables, family: str, name: str) -> None:
-        self._nftables, self._name = nftables, f"{family} {name}"
+        self._nftables = nftables
+        self._name = f"{family} {name}"
         self._rules: str | None = None
         """The rules last written, or None before the first write."""
         self._parts = NO_PARTS
@@ -225,7 +228,9 @@ class NftablesTable:
             if rules:
                 commands += [f"table {self._name} {{\n{rules}\n}}", *self._changes("add", _elements(parts))]
             self._nftables.run("\n".join(commands))
-            self._rules, self._parts, self._has_parts = rules, parts, bool(parts)
+            self._rules = rules
+            self._parts = parts
+            self._has_parts = bool(parts)
             self._expected_listing = self._list_table()
         return is_known
 
@@ -238,7 +243,8 @@ class NftablesTable:
 
     def _update_elements(self, parts: frozenset[SetElementGroup]) -> bool:
         """Add and delete the changed set elements. Returns False if the table was modified externally."""
-        before, after = _elements(self._parts - parts), _elements(parts - self._parts)
+        before = _elements(self._parts - parts)
+        after = _elements(parts - self._parts)
         changes = *self._changes("delete", before - after), *self._changes("add", after - before)
         try:
             self._nftables.run("\n".join(changes))

@@ -26,7 +26,10 @@ class ServiceIpTcpListener:
 
     def __init__(self, known: DiscoveryState, names: DnsServer, name_server: str, take: ForwardConnection) -> None:
         """Create the listener. `take` forwards an accepted client to the service at an address."""
-        self._discovery, self._dns_server, self._name_server, self._forward = known, names, name_server, take
+        self._discovery = known
+        self._dns_server = names
+        self._name_server = name_server
+        self._forward = take
         self._scope = TaskScope("service IPs")
         self._acceptor: Acceptor | None = None
 
@@ -45,7 +48,8 @@ class ServiceIpTcpListener:
         await self._scope.close()
 
     def _on_accepted(self, accepted: socket.socket, source: tuple[str, int]) -> None:
-        destination, is_own = original_destination(accepted), ip_address(accepted.getsockname()[0]).is_loopback
+        destination = original_destination(accepted)
+        is_own = ip_address(accepted.getsockname()[0]).is_loopback
         if destination is None:
             reject_connection(accepted)  # not redirected, or already disconnected
             return

@@ -31,7 +31,10 @@ class ServiceIpUdpListener:
 
         `take` forwards a datagram to its service. `shared` lists the UDP ports that the predecessor process shares.
         """
-        self._discovery, self._at, self._forward, self._shared = known, at, take, shared
+        self._discovery = known
+        self._at = at
+        self._forward = take
+        self._shared = shared
         self._scope = TaskScope("service IPs, datagrams")
         self._conntrack: Conntrack | None = None
         self._socket: UdpListenSocket | None = None

@@ -29,10 +29,12 @@ TAKEOVER_S = 2 * RENEW_S
 """How long a stopping holder lingers after its release. It may be the leader, and a new leader would wait a full lease.
 """
 STOP_WITHIN_S = 2.0
-ANNOUNCE_FIRST, ANNOUNCE_EVERY = 5, 20
-"""Counted in grants. Announcements are repeated because they get lost and routers forget them (metallb/metallb#259)."""
+# Counted in grants. Announcements are repeated because they get lost and routers forget them (metallb/metallb#259).
+ANNOUNCE_FIRST = 5
+ANNOUNCE_EVERY = 20
 PROBLEM_CHARS_MAX = 200
-DRAINED, NO_INGRESS = "the node is drained", "the node serves no ingress"
+DRAINED = "the node is drained"
+NO_INGRESS = "the node serves no ingress"
 
 log = structlog.get_logger()
 
@@ -59,8 +61,11 @@ class FloatingIpController:
         publish: Callable[[str, FloatingIpStatus], None],
     ) -> None:
         """`why_unhealthy` and `publish` are called with the floating IP."""
-        self._address, self._binding, self._calls = address, binding, calls
-        self._why_unhealthy, self._publish = why_unhealthy, publish
+        self._address = address
+        self._binding = binding
+        self._calls = calls
+        self._why_unhealthy = why_unhealthy
+        self._publish = publish
         self._lessee = LeaseClient(address, secrets.token_hex(8))
         self._thread = ThreadPoolExecutor(1, "vip")
         """A dedicated thread, so that a renewal never queues behind slow disk I/O."""
@@ -68,7 +73,8 @@ class FloatingIpController:
         self._grants = 0
         """The number of grants since this node acquired the IP."""
         self._status: FloatingIpStatus | None = None
-        self._stop, self._stopped = asyncio.Event(), asyncio.Event()
+        self._stop = asyncio.Event()
+        self._stopped = asyncio.Event()
 
     async def run(self) -> None:
         """Compete for the lease and renew it until `stop` is called."""
@@ -134,7 +140,8 @@ class FloatingIpController:
     async def _unbind(self) -> None:
         if self._needs_unbind:
             await self._in_thread(self._binding.unbind)
-            self._needs_unbind, self._grants = False, 0
+            self._needs_unbind = False
+            self._grants = 0
 
     async def _release(self, reason: str) -> None:
         self._publish_status(FloatingIpStatus(problem=reason[:PROBLEM_CHARS_MAX]))

@@ -21,10 +21,12 @@ class FloatingIpFence:
     """The nftables rules that block a floating IP when its lease expires. Methods block and raise `NftablesError`."""
 
     def __init__(self, address: IPv4Address | IPv6Address, nftables: Nftables) -> None:
-        self._address, self._nftables = address, nftables
+        self._address = address
+        self._nftables = nftables
         name = f"swarmlet_vip_{address.packed.hex()}"
         self._tables = {f"{family} {name}": hooks for family, hooks in MATCHES[address.version].items()}
-        self._active, self._spare = "lease_a", "lease_b"
+        self._active = "lease_a"
+        self._spare = "lease_b"
 
     def start_timer(self, lease_s: float) -> None:
         """Start the timeout of the next lease in an unused nftables set, without affecting traffic yet."""

@@ -20,8 +20,14 @@ from pyroute2.netlink.rtnl.ifaddrmsg import IFA_F_NODAD, IFA_F_NOPREFIXROUTE
 from pyroute2.netlink.rtnl.ifinfmsg import IFF_NOARP, IFF_RUNNING
 
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
-ETH_P_IP, ETH_P_ARP, ARPHRD_ETHER, ARPOP_REQUEST = 0x800, 0x806, 1, 1
-NEIGHBOR_ADVERT, OVERRIDE, TARGET_LINK_ADDRESS, NDP_HOPS = 136, 0x20, 2, 255
+ETH_P_IP = 0x800
+ETH_P_ARP = 0x806
+ARPHRD_ETHER = 1
+ARPOP_REQUEST = 1
+NEIGHBOR_ADVERT = 136
+OVERRIDE = 0x20
+TARGET_LINK_ADDRESS = 2
+NDP_HOPS = 255
 LIFETIME_S = 3
 """The kernel removes the address of a dead agent after this long, or up to a second later."""
 
@@ -48,7 +54,8 @@ def list_addresses(version: int) -> Iterator[InterfaceAddress]:
         messages = list(kernel.addr("dump", family=FAMILIES[version]))
     for message in messages:
         if message["family"] == FAMILIES[version]:  # a kernel without IPv6 returns all other families
-            address, bits = ip_address(message.get("IFA_LOCAL") or message.get("IFA_ADDRESS")), message["prefixlen"]
+            address = ip_address(message.get("IFA_LOCAL") or message.get("IFA_ADDRESS"))
+            bits = message["prefixlen"]
             is_floating = bits == address.max_prefixlen and message.get("IFA_CACHEINFO")["ifa_valid"] <= LIFETIME_S
             yield InterfaceAddress(message["index"], address, bits, is_floating)
 

@@ -99,7 +99,9 @@ class LeaseClient:
 
     def __init__(self, address: str, name: str) -> None:
         """`name` must be unique for each start of each agent."""
-        self._address, self._name, self._releases = address, name, 0
+        self._address = address
+        self._name = name
+        self._releases = 0
         self._requested_at = self._ends_at = -inf
         self._is_free = False
         self.next_request_at = -inf
@@ -118,7 +120,9 @@ class LeaseClient:
             if self._is_free
             else LeaseOperation.QUERY
         )
-        self._requested_at, self.next_request_at, self._is_free = now, now + RENEW_S, False
+        self._requested_at = now
+        self.next_request_at = now + RENEW_S
+        self._is_free = False
         return self._request(verb)
 
     def handle_response(self, request: LeaseRequest, wait_s: float, now: float) -> bool:
@@ -132,14 +136,16 @@ class LeaseClient:
         if request.wants_grant and not wait_s and is_in_time:
             self._ends_at = self._requested_at + LEASE_S
             return True
-        self._is_free, self.next_request_at = not wait_s, min(self.next_request_at, now + wait_s)
+        self._is_free = not wait_s
+        self.next_request_at = min(self.next_request_at, now + wait_s)
         return False
 
     def release(self) -> LeaseRequest:
         """Give up the lease and return the release request. The caller must have unbound the IP first."""
         request = self._request(LeaseOperation.RELEASE)
         self._releases += 1
-        self._ends_at, self._is_free = -inf, False
+        self._ends_at = -inf
+        self._is_free = False
         return request
 
     def _request(self, verb: LeaseOperation) -> LeaseRequest:

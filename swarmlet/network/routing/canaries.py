@@ -29,7 +29,9 @@ class CanaryReporter:
         nodes: Callable[[], int],
     ) -> None:
         """`poll` receives the tasks with their latency limits. The responses must be passed to `add_counts`."""
-        self._poll, self._publish, self._nodes = poll, publish, nodes
+        self._poll = poll
+        self._publish = publish
+        self._nodes = nodes
         self._tasks: dict[TaskId, ServiceId] = {}
         self._counts: dict[ServiceId, CanaryCounts] = {}
         self._unpublished: set[ServiceId] = set()

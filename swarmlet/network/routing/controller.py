@@ -64,12 +64,12 @@ class DataPlaneController:
         """The source of TLS certificates for the ingress."""
         self.ingress_ports: tuple[int, ...] = ()
         """The cluster's ingress ports, even if this node does not serve them."""
-        self._setup, self._contexts, self._lineage = setup, contexts, lineage
-        self._routes, self._egress, self._sources = (
-            NodeRoutes(setup),
-            EgressPolicyBuilder(setup.node),
-            AllowedRelaySources(),
-        )
+        self._setup = setup
+        self._contexts = contexts
+        self._lineage = lineage
+        self._routes = NodeRoutes(setup)
+        self._egress = EgressPolicyBuilder(setup.node)
+        self._sources = AllowedRelaySources()
         self._headers = HeaderDecryptor(texts)
         self._feeder: RoutingTableSender | None = None
         self._is_serving = self._is_caught_up = False
@@ -110,7 +110,8 @@ class DataPlaneController:
 
         Only with the whole committed state (`is_caught_up`) may they replace newer ones of a previous run.
         """
-        self._is_serving, self._is_caught_up = True, is_caught_up
+        self._is_serving = True
+        self._is_caught_up = is_caught_up
         self._needs_pass.notify()
 
     async def wait_for_firewall_rules(self) -> None:
@@ -160,7 +161,8 @@ class DataPlaneController:
 
     def problems(self) -> list[str]:
         """Return the current problems of the data plane process, its ports and its routes."""
-        missing, table = self.supervisor.problem(), self._routes.table
+        missing = self.supervisor.problem()
+        table = self._routes.table
         others = *self.reports.port_problems, *table.conflicts, *table.faults, *self.reports.problems
         return [*([missing] if missing else ()), *map(str, others), *self._headers.problems(), *self._loops.problems()]
 
@@ -186,7 +188,8 @@ class DataPlaneController:
 
     def on_disconnected(self) -> None:
         """Discard the state of the lost connection to the data plane."""
-        self._feeder, self.reports.ingress_metrics_at = None, None
+        self._feeder = None
+        self.reports.ingress_metrics_at = None
 
     # Reconciliation
 
@@ -202,7 +205,8 @@ class DataPlaneController:
     def _send_tables(
         self, feeder: RoutingTableSender, update: RoutesUpdate, state: ClusterState, observed: ObservedState
     ) -> None:
-        stamp, is_caught_up = StateVersion(self._lineage(), state.revision), self._is_caught_up
+        stamp = StateVersion(self._lineage(), state.revision)
+        is_caught_up = self._is_caught_up
         feeder.send_peers(observed.nodes)
         if self._is_serving:
             feeder.send_if_changed(ControlKind.RELAY_RESTRICTIONS, *self._sources.derive_relay_restrictions(state))
@@ -226,7 +230,8 @@ class DataPlaneController:
             feeder.send_node_names(observed.nodes.values())
 
     def _send_ingress(self, feeder: RoutingTableSender, stamp: StateVersion, state: ClusterState) -> None:
-        table, certificates = self._routes.table, []
+        table = self._routes.table
+        certificates = []
         if self.certificates is not None and table.rules:
             # Sign first, which takes a while: the rules open the port, and handshakes fail without certificates.
             certificates = [

@@ -40,14 +40,16 @@ class EgressPolicyBuilder:
     """Builder of a node's egress policy. It caches the result, since most gossip does not affect it."""
 
     def __init__(self, local: NodeId) -> None:
-        self._local, self._policy = local, EgressPolicy()
+        self._local = local
+        self._policy = EgressPolicy()
         self._derived_from: tuple[object, ...] = ()
 
     def update(
         self, state: ClusterState, observed: ObservedState, table: RouteTable, ingress_ports: tuple[int, ...]
     ) -> EgressPolicy:
         """Return the current egress policy. `table` must be this node's routes for the same state."""
-        nodes, agent_ports = set[str](), set[int]()
+        nodes = set[str]()
+        agent_ports = set[int]()
         foreign: dict[tuple[str, ...], tuple[int, ...]] = {}
         for id_, node in observed.nodes.items():
             if node.liveness is Liveness.ALIVE or id_ in state.nodes:
@@ -62,7 +64,8 @@ class EgressPolicyBuilder:
                 foreign[node.address.host, node.route.host, *ipv6, *held, *own] = node.ports.foreign
         derived_from = state.revision, nodes, foreign, agent_ports, ingress_ports, table
         if derived_from != self._derived_from:
-            self._derived_from, nodes = derived_from, set(filter(_is_routable, nodes))
+            self._derived_from = derived_from
+            nodes = set(filter(_is_routable, nodes))
             # Further addresses are only closed: admission does not know them, so `extra_hosts` must not open them.
             further = {host for hosts in foreign for host in hosts if ":" in host and _is_routable(host)}
             closed = nodes | further
@@ -89,7 +92,8 @@ def _is_routable(host: str) -> bool:
 def _egress_by_service(
     state: ClusterState, local: NodeId, table: RouteTable, nodes: Collection[str]
 ) -> dict[ServiceId, ServiceEgress]:
-    on_hosts, fixed = _host_network_ports(table, nodes), _fixed_addresses(state, table)
+    on_hosts = _host_network_ports(table, nodes)
+    fixed = _fixed_addresses(state, table)
     services: dict[ServiceId, ServiceEgress] = {}
     for tasks in _group_by_pod_or_service(state, local):
         networks = sorted({name for task in tasks for name in state.services[task.service].value.networks})

@@ -31,7 +31,8 @@ class HeaderDecryptor:
         """The rules that `_served` was made from. None forces another attempt."""
         self._served: tuple[Rule, ...] = ()
         self._plaintexts: dict[str, str | None] = {}
-        self._is_incomplete, self._failure = asyncio.Event(), ""
+        self._is_incomplete = asyncio.Event()
+        self._failure = ""
 
     def decrypt(self, rules: tuple[Rule, ...]) -> tuple[Rule, ...]:
         """Return the rules to serve, and have `run` fetch the values that are missing."""

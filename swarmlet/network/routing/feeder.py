@@ -32,7 +32,8 @@ class RoutingTableSender:
     """
 
     def __init__(self, writer: asyncio.StreamWriter, node: NodeId) -> None:
-        self._writer, self._node = writer, node
+        self._writer = writer
+        self._node = node
         self._sent: dict[ControlKind, tuple[object, ...]] = {}
         self._routes: RoutesByPort | None = None
         self._nodes: Mapping[NodeId, ObservedNode] = {}
@@ -75,7 +76,8 @@ class RoutingTableSender:
     def send_services(self, table: RouteTable, stamp: StateVersion, *, is_caught_up: bool) -> None:
         """Send the service discovery records if they have changed."""
         if table.named is not self._services:
-            self._services, self._packed_services = table.named, tuple(map(trim_default_fields, table.named))
+            self._services = table.named
+            self._packed_services = tuple(map(trim_default_fields, table.named))
         if self._record(ControlKind.SERVICES, is_caught_up, self._packed_services):
             self.send(ControlKind.SERVICES, stamp, is_caught_up, self._packed_services)
 

@@ -120,7 +120,8 @@ def _intersect_users(users: Iterable[tuple[str, str]], others: Mapping[str, str]
 def _prepend_middleware(rule: Rule, middleware: HttpMiddleware) -> Rule:
     """Return the rule with a middleware that runs before its current settings. The rule's own headers win."""
     denial = "this route denies all requests" if middleware.is_denied else rule.denial
-    allowed, users = rule.allow_from or middleware.allow_from, rule.users or tuple(middleware.users.items())
+    allowed = rule.allow_from or middleware.allow_from
+    users = rule.users or tuple(middleware.users.items())
     if rule.allow_from and middleware.allow_from:
         allowed = intersect_ranges(rule.allow_from, middleware.allow_from)
         denial = denial if allowed else NO_CLIENT_ALLOWED

@@ -22,8 +22,9 @@ from swarmlet.network.routing.routes import RouteTable, RouteTableBuilder, build
 
 FAULT_RETRY_S = 5.0
 FULL_PASS_EVERY_S = 60.0
-SERVICES_PER_BATCH, BATCH_EVERY_S = 20, 0.1
-"""A batch of a full pass occupies the event loop for a few milliseconds."""
+# A batch of a full pass occupies the event loop for a few milliseconds.
+SERVICES_PER_BATCH = 20
+BATCH_EVERY_S = 0.1
 
 log = structlog.get_logger()
 
@@ -44,7 +45,8 @@ class NodeRoutes:
         """The route that lists every task on this node."""
         self.clients: tuple[dict[str, ServiceId], bool, str] = {}, False, ""
         """The service of each local task address, whether this mapping is complete, and the tasks' subnet."""
-        self._setup, self._builder = setup, RouteTableBuilder(setup.node)
+        self._setup = setup
+        self._builder = RouteTableBuilder(setup.node)
         self._local_inputs: tuple[object, ...] = ()
         self._full_pass_at = time.monotonic() + FULL_PASS_EVERY_S
         self._remaining: list[ServiceId] = []
@@ -63,8 +65,10 @@ class NodeRoutes:
         """Recompute the node's routing table. `statuses` are those of this node's tasks."""
         now = time.monotonic()
         if now >= self._full_pass_at:
-            self._full_pass_at, self._remaining = now + FULL_PASS_EVERY_S, list(state.services)
-        batch, self._remaining = self._remaining[:SERVICES_PER_BATCH], self._remaining[SERVICES_PER_BATCH:]
+            self._full_pass_at = now + FULL_PASS_EVERY_S
+            self._remaining = list(state.services)
+        batch = self._remaining[:SERVICES_PER_BATCH]
+        self._remaining = self._remaining[SERVICES_PER_BATCH:]
         before, self.table = self.table, self._builder.update(state, observed, batch)
         for fault in set(self.table.faults) - set(before.faults):
             log.error("routes_not_derived", service=fault.service, problem=fault.reason)
@@ -82,7 +86,8 @@ class NodeRoutes:
         inputs = state.revision, observed.nodes.get(node), statuses, is_serving
         if inputs == self._local_inputs:
             return
-        self._local_inputs, self.local_route = inputs, build_local_route(state, observed, node)
+        self._local_inputs = inputs
+        self.local_route = build_local_route(state, observed, node)
         if self._setup.virtual:
             clients, is_complete = map_local_task_ips(state, statuses, node)
             self.clients = clients, is_complete and is_serving, get_node_subnet(state, node, self._setup.containers)

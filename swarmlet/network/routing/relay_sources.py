@@ -29,7 +29,8 @@ class AllowedRelaySources:
             has_workers = any(identity.value.role is NodeRole.NODE for identity in state.identities.values())
             nodes = _CallerNodes(state)
             guarded = (_guarded_tasks(state, stored.value, nodes) for stored in state.services.values() if has_workers)
-            self._revision, self._guarded = state.revision, tuple(filter(None, guarded))
+            self._revision = state.revision
+            self._guarded = tuple(filter(None, guarded))
         return self._guarded
 
 

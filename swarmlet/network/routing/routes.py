@@ -133,7 +133,9 @@ class RouteTableBuilder:
 
         The services in `again` are derived even if they are unchanged.
         """
-        dirty, faults, has_changed = self._dirty.pop_changes(state, observed), dict(self._faults), False
+        dirty = self._dirty.pop_changes(state, observed)
+        faults = dict(self._faults)
+        has_changed = False
         gone = self._claims.keys() - state.services.keys()
         for service in {
             *dirty.services,
@@ -156,7 +158,8 @@ class RouteTableBuilder:
         """Yield the services affected by nodes whose liveness or labels changed."""
         for id_ in nodes:
             is_alive = observed.liveness(id_) is Liveness.ALIVE
-            before, current = self._node_states.get(id_), (is_alive, state.is_down(id_), _labels(id_, state, observed))
+            before = self._node_states.get(id_)
+            current = (is_alive, state.is_down(id_), _labels(id_, state, observed))
             if current == before:
                 continue
             self._node_states[id_] = current
@@ -234,7 +237,8 @@ def _build_service_routes(
     service: ServiceId, state: ClusterState, observed: ObservedState, local: NodeId
 ) -> dict[PublishedAddress, Route]:
     spec = state.services[service].value.spec
-    addresses, ports = state.tables[ADDRESSES].by["service"].get(service, {}), ingress_ports(spec)
+    addresses = state.tables[ADDRESSES].by["service"].get(service, {})
+    ports = ingress_ports(spec)
     tasks = [stored.value for stored in state.tasks_of(service)]
     if not (addresses or ports or spec.template.ports or any(task.template.ports for task in tasks)):
         return {}
@@ -250,7 +254,8 @@ def _build_service_routes(
         if allow_from is None
         else tuple(AllowedCaller(*(getattr(caller, name) for name in AllowedCaller._fields)) for caller in allow_from)
     )
-    routes, locality = {}, _choose_locality(spec, running)
+    routes = {}
+    locality = _choose_locality(spec, running)
     can_wake = spec.idle_s > 0 and not state.services[service].value.is_stopped
     for published, (plain, targets) in _build_published_routes(service, spec, running, observed, local).items():
         route = _apply_balancing(plain, spec.balancing, locality, state, observed, local)
@@ -337,7 +342,8 @@ def _zone(node: NodeId, state: ClusterState, observed: ObservedState) -> str:
 
 
 def _labels(node: NodeId, state: ClusterState, observed: ObservedState) -> Mapping[str, str]:
-    seen, stored = observed.nodes.get(node), state.nodes.get(node)
+    seen = observed.nodes.get(node)
+    stored = state.nodes.get(node)
     own = (
         seen.facts.self_declared_labels(is_worker=bool(stored and stored.value.is_worker))
         if seen and seen.facts
@@ -369,7 +375,8 @@ def _build_published_routes(
     for task in running:
         status = observed.status(task.node, task.id)
         served = {endpoint.target_port: endpoint for endpoint in reversed(status.endpoints)} if status else {}
-        is_doubtful, has_reported = observed.liveness(task.node) is not Liveness.ALIVE, _has_reported(status)
+        is_doubtful = observed.liveness(task.node) is not Liveness.ALIVE
+        has_reported = _has_reported(status)
         expects = task.template.proxy_protocol
         for published, target in _map_targets(task.template).items():
             targets[published].add(target)
@@ -407,7 +414,8 @@ def _build_service_ip_route(
             for port, target in targets.items():
                 here = target if task.node == local else None
                 routed = RoutedEndpoint(task.node, task.id, port, here, is_doubtful, own, task.slot if own else 0)
-                expects, ready_at = task.template.proxy_protocol, int(status.changed_at) if status.ready else 0
+                expects = task.template.proxy_protocol
+                ready_at = int(status.changed_at) if status.ready else 0
                 routed = routed._replace(is_unready=not status.ready, proxy_protocol_ports=expects, ready_at=ready_at)
                 endpoints.append(routed._replace(hostname=hostname))
     return Route(service, tuple(endpoints), tuple(unreported))

@@ -14,8 +14,9 @@ from swarmlet.model.ids import NodeId, ServiceId
 from swarmlet.model.observed import ServiceUseCounts
 from swarmlet.workloads.controllers.scaling.scale_to_zero import build_scale_from_zero
 
-REPORT_INTERVAL_S, REPORTS_PER_IDLE_TIMEOUT = 10.0, 4
-"""Activity is reported at this interval, and at least `REPORTS_PER_IDLE_TIMEOUT` times per idle timeout."""
+# Activity is reported at this interval, and at least `REPORTS_PER_IDLE_TIMEOUT` times per idle timeout.
+REPORT_INTERVAL_S = 10.0
+REPORTS_PER_IDLE_TIMEOUT = 4
 
 log = structlog.get_logger()
 
@@ -32,7 +33,8 @@ class ServiceWaker:
     """Reporter of this node's traffic to scale-to-zero services, which also wakes them on demand."""
 
     def __init__(self, consensus: Consensus, publish: Callable[[ServiceUseCounts], None]) -> None:
-        self._consensus, self._publish = consensus, publish
+        self._consensus = consensus
+        self._publish = publish
         self._counts: dict[ServiceId, int] = {}
         self._publish_timer: asyncio.TimerHandle | None = None
         self._published_at = 0.0
@@ -71,12 +73,14 @@ class ServiceWaker:
     def _publish_counts(self) -> None:
         services = self._consensus.replica.state.services
         self._counts = {id_: count for id_, count in self._counts.items() if id_ in services}
-        self._publish_timer, self._published_at = None, asyncio.get_running_loop().time()
+        self._publish_timer = None
+        self._published_at = asyncio.get_running_loop().time()
         self._publish(ServiceUseCounts(counts=dict(self._counts)))
 
     async def _wake(self, service: ServiceId) -> None:
         """Ask the leader to wake a service. After a failure, the waiting client triggers a retry within a second."""
-        consensus, request = self._consensus, _WakeRequest(service)
+        consensus = self._consensus
+        request = _WakeRequest(service)
         try:
             if consensus.may_lead(consensus.node_id):
                 await self.handle_wake_request(consensus.node_id, request)

@@ -12,7 +12,8 @@ class ProxyStatsRpc:
     """The RPC client and server for a node's proxy statistics."""
 
     def __init__(self, data_plane: DataPlaneController, network: PeerNetwork) -> None:
-        self._data_plane, self._network = data_plane, network
+        self._data_plane = data_plane
+        self._network = network
         network.serve(PORT_STATS, self._handle_query)
 
     async def fetch_ports(self, node: NodeId) -> list[PortStats]:

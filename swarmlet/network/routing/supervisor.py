@@ -75,7 +75,10 @@ class DataPlaneSupervisor:
         """The connection to a process that understands this agent's messages."""
         self.pid = 0
         self.start_problem = ""
-        self._directory, self._setup, self._contexts, self._listener = directory, setup, contexts, listener
+        self._directory = directory
+        self._setup = setup
+        self._contexts = contexts
+        self._listener = listener
         self._outdated: asyncio.StreamWriter | None = None
         """The connection to a process that needs a successor. It may be the same as `writer`."""
         self._has_new_message = self._expects_heartbeats = False
@@ -104,7 +107,8 @@ class DataPlaneSupervisor:
     def reconfigure(self, setup: DataPlaneConfig) -> None:
         """Replace the process if the configuration has changed. One that is not connected is checked when it is."""
         if setup != self._setup:
-            self._setup, self._outdated = setup, self._outdated or self.writer
+            self._setup = setup
+            self._outdated = self._outdated or self.writer
             self.replace_if_outdated()
 
     def replace_if_outdated(self) -> None:
@@ -124,8 +128,10 @@ class DataPlaneSupervisor:
     async def _stay_connected(self) -> None:
         while True:
             reader, writer = await self._connect()
-            self.start_problem, connected_at = "", time.monotonic()
-            self.pid, self._expects_heartbeats = _peer_pid(writer), True
+            self.start_problem = ""
+            connected_at = time.monotonic()
+            self.pid = _peer_pid(writer)
+            self._expects_heartbeats = True
             try:
                 async for kind, fields in read_messages(reader):
                     self._has_new_message = True
@@ -138,7 +144,8 @@ class DataPlaneSupervisor:
                 await asyncio.sleep(START_RETRY_S)
             finally:
                 self.writer = self._outdated = None
-                self._expects_heartbeats, self._disconnected_at = False, time.monotonic()
+                self._expects_heartbeats = False
+                self._disconnected_at = time.monotonic()
                 self._listener.on_disconnected()
                 writer.close()
             log.warning("data_plane_disconnected", hint=GONE_HINT)
@@ -161,7 +168,8 @@ class DataPlaneSupervisor:
             self._has_new_message = False
             if checks >= SILENT_CHECKS_MAX:
                 log.error("data_plane_unresponsive", pid=self.pid, hint="killing and restarting it")
-                checks, self._expects_heartbeats = 0, False
+                checks = 0
+                self._expects_heartbeats = False
                 with suppress(ProcessLookupError):
                     os.kill(self.pid, signal.SIGKILL)
 

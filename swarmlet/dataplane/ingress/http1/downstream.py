@@ -64,7 +64,10 @@ class _PendingRequest:
     def __init__(
         self, exchange: HttpExchange, *, is_last: bool, is_old: bool, refusal: IngressGeneratedResponse | None = None
     ) -> None:
-        self.exchange, self.is_last, self.is_http10, self.refusal = exchange, is_last, is_old, refusal
+        self.exchange = exchange
+        self.is_last = is_last
+        self.is_http10 = is_old
+        self.refusal = refusal
 
 
 class Http1Downstream(Http1Connection):
@@ -73,7 +76,8 @@ class Http1Downstream(Http1Connection):
     def __init__(self, port: Http1Port, context: ExchangeContext, account: MemoryAccount) -> None:
         """Create the protocol, which takes over `account` once it is connected."""
         super().__init__()
-        self._port, self._context = port, context
+        self._port = port
+        self._context = context
         self.account = account
         self._peer = ClientInfo("", is_secure=False, port=0)
         self._parser = HttpRequestParser(self)
@@ -89,21 +93,26 @@ class Http1Downstream(Http1Connection):
         self._waiting: deque[_PendingRequest] = deque()
         self._incoming: _PendingRequest | None = None
         """The request still being received."""
-        self._lacks_body, self._is_new = False, True
-        self._is_switching, self._rest = False, b""
-        """Whether an upgrade was requested, and the bytes received after that request."""
+        self._lacks_body = False
+        self._is_new = True
+        # Whether an upgrade was requested, and the bytes received after that request.
+        self._is_switching = False
+        self._rest = b""
         self._discards_input = self._is_held = self._is_full = False
         """Input is discarded; reading is paused for queued requests; the write buffer is full."""
         self._idle_deadline = time.monotonic() + limits.HEAD_TIMEOUT_S
         """The deadline that applies while no request is being answered."""
-        self._has_progressed, self._stalled_since, self._unsent_bytes = False, self._idle_deadline, 0
+        self._has_progressed = False
+        self._stalled_since = self._idle_deadline
+        self._unsent_bytes = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Take over the account and identify the client."""
         super().connection_made(transport)
         assert self.transport is not None
         self.account.hand_over(self)
-        peer, own = self.transport.get_extra_info("peername"), self.transport.get_extra_info("sockname")
+        peer = self.transport.get_extra_info("peername")
+        own = self.transport.get_extra_info("sockname")
         if peer and own:
             is_secure = self.transport.get_extra_info("ssl_object") is not None
             self._peer = ClientInfo(unmap_ipv4(peer[0].partition("%")[0]), is_secure, own[1])
@@ -166,7 +175,9 @@ class Http1Downstream(Http1Connection):
         starts_request = self._bytes_since_progress == len(data) and line.startswith(self._parser.get_method() + b" ")
         if not starts_request or line.isascii() or len(line) > limits.TARGET_BYTES_MAX:
             return False
-        self._parser, self._target, self._bytes_since_progress = HttpRequestParser(self), b"", 0
+        self._parser = HttpRequestParser(self)
+        self._target = b""
+        self._bytes_since_progress = 0
         self._parse(encode_non_ascii(line) + newline + rest)
         return True
 
@@ -200,8 +211,13 @@ class Http1Downstream(Http1Connection):
 
     def on_headers_complete(self) -> None:
         """Validate the request header section and queue an exchange for it."""
-        parser, target, fields, apart = self._parser, self._target, self._fields, self._control_headers
-        self._target, self._fields, self._control_headers = b"", [], {}
+        parser = self._parser
+        target = self._target
+        fields = self._fields
+        apart = self._control_headers
+        self._target = b""
+        self._fields = []
+        self._control_headers = {}
         if self._lacks_body:
             self._lacks_body = False  # this is the synthetic head that llhttp needs before a body
             return
@@ -222,7 +238,8 @@ class Http1Downstream(Http1Connection):
         )
         self._waiting.append(self._incoming)
         if parser.should_upgrade():
-            self._lacks_body, self._is_switching = head.body_bytes != 0, head.upgrade != b""
+            self._lacks_body = head.body_bytes != 0
+            self._is_switching = head.upgrade != b""
 
     def on_body(self, data: bytes) -> None:
         """Pass a chunk of the request body to its exchange."""
@@ -236,8 +253,11 @@ class Http1Downstream(Http1Connection):
         if self._lacks_body or self._incoming is None:
             return
         incoming, self._incoming = self._incoming, None
-        trailers, self._fields, self._control_headers = self._fields, [], {}
-        self._bytes_since_progress, self._discards_input = 0, incoming.is_last
+        trailers = self._fields
+        self._fields = []
+        self._control_headers = {}
+        self._bytes_since_progress = 0
+        self._discards_input = incoming.is_last
         if trailers:
             self.account.charge_later(FIELD_BYTES * len(trailers))
         incoming.exchange.end_request(trailers)
@@ -254,7 +274,8 @@ class Http1Downstream(Http1Connection):
             exchange = HttpExchange(self._context, self, self._peer, RequestHead.placeholder(), self.account)
             self._waiting.append(_PendingRequest(exchange, is_last=True, is_old=False, refusal=reply))
             return
-        incoming.is_last, incoming.refusal = True, reply
+        incoming.is_last = True
+        incoming.refusal = reply
         if incoming is self._current:
             incoming.exchange.send_local_reply(reply)
 
@@ -295,10 +316,12 @@ class Http1Downstream(Http1Connection):
         turns = self._list_turns()
         self._current = self._incoming = None
         self._waiting.clear()
-        self._discards_input, self._is_switching = True, False
+        self._discards_input = True
+        self._is_switching = False
         self._parser = HttpRequestParser(None)  # the old parser's callbacks would keep this object in a cycle
         self._target = self._rest = b""
-        self._fields, self._control_headers = [], {}
+        self._fields = []
+        self._control_headers = {}
         for turn in turns:
             turn.exchange.client_lost(error)
 
@@ -370,7 +393,9 @@ class Http1Downstream(Http1Connection):
         return lines
 
     def _complete_upgrade(self, exchange: HttpExchange) -> None:
-        self._is_upgraded, rest, self._rest = True, self._rest, b""
+        self._is_upgraded = True
+        rest = self._rest
+        self._rest = b""
         self.flush()
         self.resume_reading()  # before writing, which may pause reading again
         if rest:
@@ -395,7 +420,9 @@ class Http1Downstream(Http1Connection):
             asyncio.get_running_loop().call_soon(self._resume_after_declined_upgrade)
 
     def _resume_after_declined_upgrade(self) -> None:
-        self._is_switching, rest, self._rest = False, self._rest, b""
+        self._is_switching = False
+        rest = self._rest
+        self._rest = b""
         self.resume_reading()
         if rest and self.transport is not None:
             self.data_received(rest)
@@ -429,7 +456,8 @@ class Http1Downstream(Http1Connection):
         if has_all:
             self.close()
             return
-        self._discards_input, self._idle_deadline = True, time.monotonic() + limits.LINGER_S
+        self._discards_input = True
+        self._idle_deadline = time.monotonic() + limits.LINGER_S
         self.resume_reading()
         if self.transport.can_write_eof() and not self.transport.is_closing():
             self.transport.write_eof()
@@ -475,7 +503,8 @@ class Http1Downstream(Http1Connection):
                 self._refuse(IngressGeneratedResponse(408, f"no data received for {limits.STALL_TIMEOUT_S:g} s"))
             else:
                 self.reset()
-        self._has_progressed, self._unsent_bytes = False, unsent_bytes
+        self._has_progressed = False
+        self._unsent_bytes = unsent_bytes
 
 
 def _size(fields: Fields) -> int:

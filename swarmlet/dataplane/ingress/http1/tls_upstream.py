@@ -23,7 +23,8 @@ CONTEXTS_MAX = 256
 def _client_context(ca_pem: str, skips_verification: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if skips_verification:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
     elif ca_pem:
         context.load_verify_locations(cadata=ca_pem)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # a listed intermediate or leaf needs no root
@@ -41,10 +42,12 @@ class TlsUpstream(Http1Upstream):
 
     def __init__(self, pool: ConnectionPool, load: EndpointLoad, grant: DescriptorReservation, greeting: bytes) -> None:
         super().__init__(pool, load, grant, greeting)
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._handshake_ended = asyncio.Event()
-        self._has_started, self._rejection = False, ""
-        """Whether `_tls` exists, and why the task's certificate was not accepted."""
+        # Whether `_tls` exists, and why the task's certificate was not accepted.
+        self._has_started = False
+        self._rejection = ""
         self._largest_read_bytes = self._largest_write_bytes = 0
 
     def measure_memory(self) -> int:
@@ -77,7 +80,8 @@ class TlsUpstream(Http1Upstream):
 
     def flush(self) -> None:
         """Encrypt and send the buffered data."""
-        plain, self._write_buffer = b"".join(self._write_buffer), []
+        plain = b"".join(self._write_buffer)
+        self._write_buffer = []
         self._largest_write_bytes = max(self._largest_write_bytes, len(plain))
         try:
             if plain:
@@ -92,7 +96,8 @@ class TlsUpstream(Http1Upstream):
         self._largest_read_bytes = max(self._largest_read_bytes, len(data))
         if not self._has_started:
             return
-        chunks, has_ended = [], True
+        chunks = []
+        has_ended = True
         try:
             if not self._handshake_ended.is_set():
                 self._tls.do_handshake()

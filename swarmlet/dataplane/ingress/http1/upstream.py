@@ -45,8 +45,9 @@ class Http1Upstream(TaskConnection, Http1Connection):
         self._is_reusable = self._is_ended_by_close = False
         self._bytes_since_progress = 0
         """Bytes received since the parser last completed an element."""
-        self._unparsed_head, self._is_lenient = b"", False
-        """The bytes from the start of the current head, to be repaired if the strict parser rejects them."""
+        # The bytes from the start of the current head, to be repaired if the strict parser rejects them.
+        self._unparsed_head = b""
+        self._is_lenient = False
 
     def upstream(self) -> "Http1Upstream":
         """Return this connection, since HTTP/1 has no streams."""
@@ -144,8 +145,10 @@ class Http1Upstream(TaskConnection, Http1Connection):
                     str(error.__context__) if isinstance(error.__context__, InvalidUpstreamResponse) else problem,
                 )
             else:
-                self._is_lenient, self._parser = True, HttpResponseParser(self)
-                self._fields, self._control_headers = [], {}
+                self._is_lenient = True
+                self._parser = HttpResponseParser(self)
+                self._fields = []
+                self._control_headers = {}
                 self._parse(exchange, b"")
         else:
             if self._bytes_since_progress > HEAD_BYTES_MAX:
@@ -199,12 +202,14 @@ class Http1Upstream(TaskConnection, Http1Connection):
             raise InvalidUpstreamResponse("unrequested protocol upgrade")
         self._is_reusable = self._parser.should_keep_alive() and not self._is_lenient
         self._unparsed_head = b"" if head.is_final else HEAD_END.split(self._unparsed_head, 1)[-1]
-        self._is_final, self._is_upgraded = head.is_final, head.status == 101
+        self._is_final = head.is_final
+        self._is_upgraded = head.status == 101
         self._is_ended_by_close = head.body_bytes == UNKNOWN_LENGTH and b"transfer-encoding" not in apart
         exchange.on_response_head(head)
         if self._is_final and exchange.request.method == b"HEAD":
             # llhttp does not know that the method was HEAD, and would wait for a body.
-            self._is_response_complete, self._parser = True, HttpResponseParser(self)
+            self._is_response_complete = True
+            self._parser = HttpResponseParser(self)
 
     def on_body(self, data: bytes) -> None:
         """Pass a chunk of the response body to the exchange."""
@@ -216,7 +221,9 @@ class Http1Upstream(TaskConnection, Http1Connection):
     def on_message_complete(self) -> None:
         """Record the end of a response and its trailers."""
         self._is_response_complete = self._is_final and not self._is_upgraded
-        self._trailers, self._fields, self._control_headers = self._fields, [], {}
+        self._trailers = self._fields
+        self._fields = []
+        self._control_headers = {}
 
     def _end_response(self) -> None:
         exchange = self._detach_exchange()

@@ -25,8 +25,9 @@ from swarmlet.dataplane.ingress.http2.streams import Http2Connection, Http2Strea
 from swarmlet.dataplane.ingress.replies import IngressGeneratedResponse
 from swarmlet.dataplane.proxy.pipe import WRITE_OVERHEAD_BYTES
 
-SLICE_BYTES, TIME_SLICE_S = 4_096, 0.005
-"""One read can contain 25,000 frames, so it is handled in slices with other clients served in between."""
+# One read can contain 25,000 frames, so it is handled in slices with other clients served in between.
+SLICE_BYTES = 4_096
+TIME_SLICE_S = 0.005
 
 
 class Http2Port(Protocol):
@@ -48,23 +49,29 @@ class Http2Downstream(Http2Connection["ClientStream"]):
         account.hand_over(self)
         self.heads_bytes = 0
         """The size of the open streams' request headers."""
-        self.session, self.flood_guard = Http2Session(is_client=False), FloodGuard(is_client=False)
+        self.session = Http2Session(is_client=False)
+        self.flood_guard = FloodGuard(is_client=False)
         self._last_stream_id = 0
         self._is_start_scheduled = False
-        self._port, self.context, self.peer = port, context, peer
-        self._is_draining, self._unread = False, b""
+        self._port = port
+        self.context = context
+        self.peer = peer
+        self._is_draining = False
+        self._unread = b""
         self._idle_deadline = time.monotonic() + limits.HEAD_TIMEOUT_S
         """The deadline that applies while there is no stream."""
 
     def data_received(self, data: bytes) -> None:
         """Buffer received bytes and handle them in time-limited slices."""
-        is_waiting, self._unread = bool(self._unread), self._unread + data
+        is_waiting = bool(self._unread)
+        self._unread = self._unread + data
         if not is_waiting:
             self._process_slices()
         self.account.charge(len(data))
 
     def _process_slices(self) -> None:
-        until, done = time.monotonic() + TIME_SLICE_S, 0
+        until = time.monotonic() + TIME_SLICE_S
+        done = 0
         while self.transport is not None and not self.transport.is_closing():
             if done >= len(self._unread):
                 self._unread = b""
@@ -86,7 +93,8 @@ class Http2Downstream(Http2Connection["ClientStream"]):
         # A block with an old ID is the trailers of a stream that was just refused or reset.
         if not isinstance(event, events.HeadersReceived) or event.stream_id <= self._last_stream_id:
             return None
-        self._last_stream_id, refusal = event.stream_id, None
+        self._last_stream_id = event.stream_id
+        refusal = None
         if self.heads_bytes + event.size_bytes > limits.HEADS_BYTES_MAX:
             self.reset_stream(event.stream_id, ErrorCode.REFUSED_STREAM)
             return None
@@ -98,7 +106,9 @@ class Http2Downstream(Http2Connection["ClientStream"]):
             self.reset_stream(event.stream_id, ErrorCode.PROTOCOL_ERROR)
             return None
         except IngressGeneratedResponse as reply:
-            head, refusal = RequestHead.placeholder(), reply.with_traceback(None)  # its frames hold the headers
+            # its frames hold the headers
+            head = RequestHead.placeholder()
+            refusal = reply.with_traceback(None)
         grant = None if self._is_draining else self._port.reserve_stream(is_first=not self.streams)
         if grant is None:
             self.reset_stream(event.stream_id, ErrorCode.REFUSED_STREAM)
@@ -192,12 +202,17 @@ class ClientStream(Http2Stream):
         head_bytes: int,
     ) -> None:
         super().__init__(connection, stream_id)
-        self._connection, self._grant, self._refusal = connection, grant, refusal
+        self._connection = connection
+        self._grant = grant
+        self._refusal = refusal
         self._exchange = HttpExchange(connection.context, self, connection.peer, head, connection.account)
         self._head_bytes = head_bytes
-        self._announced_bytes, self._has_final_head = head.body_bytes, True
-        self._has_started, self._lingers_until = False, NEVER
-        self._progress, self._stalled_since = (0, 0), self._exchange.started_at
+        self._announced_bytes = head.body_bytes
+        self._has_final_head = True
+        self._has_started = False
+        self._lingers_until = NEVER
+        self._progress = (0, 0)
+        self._stalled_since = self._exchange.started_at
 
     @property
     def is_streaming_freely(self) -> bool:
@@ -228,7 +243,8 @@ class ClientStream(Http2Stream):
         if now > self._lingers_until:
             self.close()
         elif progress != self._progress or not (self.queue or owes_body):
-            self._progress, self._stalled_since = progress, now
+            self._progress = progress
+            self._stalled_since = now
         elif now > self._stalled_since + limits.STALL_TIMEOUT_S:
             if self.queue:
                 self.fail(TimeoutError("the client is not reading"))

@@ -12,12 +12,16 @@ from collections.abc import Iterable
 from swarmlet.dataplane.ingress import limits
 from swarmlet.dataplane.ingress.http2.events import DataReceived, Event, HeadersReceived, StreamClosed
 
-INITIAL_CREDIT, CREDIT_MAX, CREDIT_PER_SECOND = 2_000, 20_000, 400
+INITIAL_CREDIT = 2_000
+CREDIT_MAX = 20_000
+CREDIT_PER_SECOND = 400
 STREAM_RESET_COST = 7
 """In addition to the frame's cost. A browser that leaves a page resets a hundred streams at once."""
 CREDIT_PER_SENT_FRAME = 3
 """A peer may respond to a frame with two WINDOW_UPDATE frames and a PING."""
-CLIENT_PREFACE_BYTES, FRAME_HEADER_BYTES, FRAME_BYTES_MAX = 24, 9, 16 << 10
+CLIENT_PREFACE_BYTES = 24
+FRAME_HEADER_BYTES = 9
+FRAME_BYTES_MAX = 16 << 10
 
 
 class FloodGuard:
@@ -47,9 +51,12 @@ class FloodGuard:
         self._credit = min(self._credit + credit, CREDIT_MAX)
 
     def _count_frames(self, data: bytes) -> int:
-        data, position, count = self._partial_header + data, self._next_frame_at, 0
+        data = self._partial_header + data
+        position = self._next_frame_at
+        count = 0
         while position + FRAME_HEADER_BYTES <= len(data):
             position += FRAME_HEADER_BYTES + int.from_bytes(data[position : position + 3])
             count += 1
-        self._partial_header, self._next_frame_at = data[position:], max(0, position - len(data))
+        self._partial_header = data[position:]
+        self._next_frame_at = max(0, position - len(data))
         return count

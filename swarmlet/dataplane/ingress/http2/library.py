@@ -9,11 +9,15 @@ from functools import cache
 
 from swarmlet.errors import SwarmletError
 
-LIBRARY_NAME, PACKAGE_NAME = "libnghttp2.so.14", "libnghttp2-14"
+LIBRARY_NAME = "libnghttp2.so.14"
+PACKAGE_NAME = "libnghttp2-14"
 
 FATAL_RESULT = -900
 """After a result below this one, the session may only be freed."""
-CALLBACK_FAILURE, BAD_CLIENT_MAGIC, FLOODED, TOO_MANY_CONTINUATIONS = -902, -903, -904, -905
+CALLBACK_FAILURE = -902
+BAD_CLIENT_MAGIC = -903
+FLOODED = -904
+TOO_MANY_CONTINUATIONS = -905
 DATA_FLAG_EOF = 1
 
 
@@ -99,7 +103,8 @@ def load_library() -> ctypes.PyDLL:
         library = ctypes.PyDLL(LIBRARY_NAME)  # keeps the GIL: no call blocks, and most call back into Python
         for name, (result, parameters) in _SIGNATURES.items():
             function = getattr(library, f"nghttp2_{name}")
-            function.restype, function.argtypes = result, parameters
+            function.restype = result
+            function.argtypes = parameters
     except (OSError, AttributeError) as error:
         raise LibraryUnavailable(f"the ingress cannot use HTTP/2 or gRPC without libnghttp2 ({error})") from error
     return library

@@ -40,7 +40,8 @@ def parse_request_block(block: HeaderBlock, *, has_ended: bool) -> RequestHead:
     Raises `MalformedMessage` and `IngressGeneratedResponse`.
     """
     pseudo, fields, apart = _split(block, REQUEST_PSEUDO_HEADERS, REQUEST_CONTROL_HEADERS)
-    method, target = pseudo.get(b":method", b""), pseudo.get(b":path", b"")
+    method = pseudo.get(b":method", b"")
+    target = pseudo.get(b":path", b"")
     is_whole = pseudo.get(b":scheme") in (b"http", b"https") and (target[:1] == b"/" or target == b"*")
     if not METHOD.fullmatch(method) or not (is_whole or method == b"CONNECT"):
         raise MalformedMessage("a request needs a method, a scheme and a path")

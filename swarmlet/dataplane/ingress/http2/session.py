@@ -25,9 +25,17 @@ from swarmlet.dataplane.ingress.http2 import events, library
 from swarmlet.dataplane.ingress.http2.events import ErrorCode
 from swarmlet.errors import SwarmletError
 
-DATA, HEADERS, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 4, 6, 7, 8
+DATA = 0
+HEADERS = 1
+SETTINGS = 4
+PING = 6
+GOAWAY = 7
+WINDOW_UPDATE = 8
 END_STREAM = ACK = 1
-ENABLE_PUSH, MAX_CONCURRENT_STREAMS, INITIAL_WINDOW_SIZE, MAX_HEADER_LIST_SIZE = 2, 3, 4, 6
+ENABLE_PUSH = 2
+MAX_CONCURRENT_STREAMS = 3
+INITIAL_WINDOW_SIZE = 4
+MAX_HEADER_LIST_SIZE = 6
 GOAWAY_FRAME = struct.Struct("!xHBBIII")
 FIELD_OVERHEAD_BYTES = 32
 """What a field adds to the size of its header block (RFC 9113, 6.5.2)."""
@@ -57,7 +65,8 @@ class Http2Session:
 
     def __init__(self, *, is_client: bool) -> None:
         """Create the session and queue its preface. Raises `LibraryUnavailable`."""
-        self._library, self._is_client = library.load_library(), is_client
+        self._library = library.load_library()
+        self._is_client = is_client
         self.last_stream_id = 0
         """The newest stream that the client has opened."""
         self.output = bytearray()
@@ -69,7 +78,8 @@ class Http2Session:
         self._header_bytes = 0
         self._unframed_bytes = 0
         """Bytes received since the last complete frame, which the library may hold as an unfinished header."""
-        self._sending_stream_id, self._unsent_body = 0, memoryview(b"")
+        self._sending_stream_id = 0
+        self._unsent_body = memoryview(b"")
         self._callback_error: BaseException | None = None
         self._frame_address = ctypes.c_void_p()
         self._pointer = ctypes.c_void_p()
@@ -118,7 +128,8 @@ class Http2Session:
 
     def receive(self, data: bytes) -> list[events.Event]:
         """Parse received bytes into events. After a protocol error, `is_finished` is true and `output` has a GOAWAY."""
-        self._events, self._interim_bytes = [], 0
+        self._events = []
+        self._interim_bytes = 0
         self._unframed_bytes += len(data)
         self._submit(self._library.nghttp2_session_mem_recv, data, len(data))
         received, self._events = self._events, []
@@ -143,10 +154,12 @@ class Http2Session:
         )
         if room <= 0:  # the library would hold back even an empty frame
             return None
-        self._sending_stream_id, self._unsent_body = stream_id, data[:room]
+        self._sending_stream_id = stream_id
+        self._unsent_body = data[:room]
         flags = END_STREAM if is_last and len(data) <= room else 0
         self._submit(self._library.nghttp2_submit_data, flags, stream_id, _BODY_PROVIDER)
-        self._sending_stream_id, self._unsent_body = 0, memoryview(b"")
+        self._sending_stream_id = 0
+        self._unsent_body = memoryview(b"")
         return min(room, len(data))
 
     def acknowledge_data(self, stream_id: int, size_bytes: int) -> None:
@@ -204,7 +217,9 @@ class Http2Session:
     # Callbacks
 
     def _on_begin_headers(self, _frame: Any) -> int:
-        self._block, self._block_bytes = [], 0  # the previous block is unfinished if its stream was reset meanwhile
+        # the previous block is unfinished if its stream was reset meanwhile
+        self._block = []
+        self._block_bytes = 0
         return 0
 
     def _on_header(self, _frame: int, name: bytes, name_bytes: int, value: bytes, value_bytes: int, _flags: int) -> int:
@@ -223,7 +238,9 @@ class Http2Session:
     def _on_frame(self, frame: Any) -> int:
         header = frame.contents
         self._unframed_bytes = 0
-        kind, stream_id, flags = header.type, header.stream_id, header.flags
+        kind = header.type
+        stream_id = header.stream_id
+        flags = header.flags
         if kind == HEADERS:
             # One read can hold thousands of compressed interim responses. The number of streams limits other blocks.
             if any(name == b":status" and value.startswith(b"1") for name, value in self._block[:1]):
@@ -250,7 +267,8 @@ class Http2Session:
     def _read_body(self, stream_id: int, address: int, room: int, flags: Any, _source: int) -> int:
         if stream_id != self._sending_stream_id:
             return library.CALLBACK_FAILURE  # the library has held a frame back, which must not get another's data
-        chunk, self._unsent_body = bytes(self._unsent_body[:room]), self._unsent_body[room:]
+        chunk = bytes(self._unsent_body[:room])
+        self._unsent_body = self._unsent_body[room:]
         ctypes.memmove(address, chunk, len(chunk))
         if not self._unsent_body:
             flags[0] = library.DATA_FLAG_EOF
@@ -284,7 +302,9 @@ _BODY_PROVIDER = library.DataProvider(None, library.ReadCallback(_as_callback(Ht
 @cache
 def _configure_library() -> tuple[ctypes.c_void_p, ctypes.c_void_p]:
     """Create the callback table and the options that all sessions share."""
-    nghttp2, callbacks, options = library.load_library(), ctypes.c_void_p(), ctypes.c_void_p()
+    nghttp2 = library.load_library()
+    callbacks = ctypes.c_void_p()
+    options = ctypes.c_void_p()
     _require_memory(nghttp2.nghttp2_session_callbacks_new(callbacks))
     for name, callback in _CALLBACKS.items():
         getattr(nghttp2, f"nghttp2_session_callbacks_set_{name}_callback")(callbacks, callback)

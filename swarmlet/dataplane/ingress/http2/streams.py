@@ -43,7 +43,8 @@ class Http2Connection(HttpConnection, ABC, Generic[S]):
         self.streams: dict[int, S] = {}
         self.is_full = False
         """True while the socket's write buffer is full."""
-        self._loop, self._is_write_scheduled = asyncio.get_running_loop(), False
+        self._loop = asyncio.get_running_loop()
+        self._is_write_scheduled = False
 
     def data_received(self, data: bytes) -> None:
         """Parse received frames and dispatch their events to the streams."""
@@ -93,7 +94,9 @@ class Http2Connection(HttpConnection, ABC, Generic[S]):
             self._loop.call_soon(self._write)
 
     def _write(self) -> None:
-        data, self.session.output, self._is_write_scheduled = self.session.output, bytearray(), False
+        data = self.session.output
+        self.session.output = bytearray()
+        self._is_write_scheduled = False
         if data:
             self.write_to_transport(data)
 
@@ -136,14 +139,18 @@ class Http2Stream(ABC):
     """Base class for an HTTP/2 stream as one side of an exchange (`exchange.ExchangeSide`)."""
 
     def __init__(self, connection: "Http2Connection[S]", stream_id: int) -> None:
-        self._wire, self._session, self.id = connection, connection.session, stream_id
+        self._wire = connection
+        self._session = connection.session
+        self.id = stream_id
         self.queue: deque[Fields | memoryview] = deque()
         """Header blocks and body chunks waiting to be sent."""
         self.frames = 0
         """Number of frames sent."""
         self.is_closed = self._is_paused = self._is_holding = False
         self._has_ended_locally = self._has_peer_ended = self._has_final_head = False
-        self._announced_bytes, self._body_bytes, self._unacknowledged_bytes = UNKNOWN_LENGTH, 0, 0
+        self._announced_bytes = UNKNOWN_LENGTH
+        self._body_bytes = 0
+        self._unacknowledged_bytes = 0
         self._trailers: Fields = []
 
     def measure_queue(self) -> int:
@@ -185,7 +192,8 @@ class Http2Stream(ABC):
 
     def _send_next(self) -> int:
         """Send the first queued item, and return the number of frames, which is 0 if a window is closed."""
-        first, is_last = self.queue[0], self._has_ended_locally and len(self.queue) == 1
+        first = self.queue[0]
+        is_last = self._has_ended_locally and len(self.queue) == 1
         if isinstance(first, list):
             self._session.send_headers(self.id, first, is_last=is_last)
             self.queue.popleft()

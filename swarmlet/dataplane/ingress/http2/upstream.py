@@ -29,7 +29,8 @@ class Http2Upstream(TaskConnection, Http2Connection["TaskStream"]):
 
     def __init__(self, pool: ConnectionPool, load: EndpointLoad, grant: DescriptorReservation, greeting: bytes) -> None:
         super().__init__(pool, load, grant, greeting)
-        self.session, self.flood_guard = Http2Session(is_client=True), FloodGuard(is_client=True)
+        self.session = Http2Session(is_client=True)
+        self.flood_guard = FloodGuard(is_client=True)
         self._has_received_frame = False
 
     def upstream(self) -> "TaskStream":
@@ -74,7 +75,8 @@ class TaskStream(Http2Stream):
 
     def __init__(self, connection: Http2Upstream, stream_id: int) -> None:
         super().__init__(connection, stream_id)
-        self._connection, self.load = connection, connection.load
+        self._connection = connection
+        self.load = connection.load
         self._sent: bytearray | None = bytearray()
 
     @property

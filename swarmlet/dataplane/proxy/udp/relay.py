@@ -26,8 +26,9 @@ REFUSED = 0xFFFF
 """An impossible length that signals that the task is not listening."""
 FLOW_NUMBER_LIMIT = 1 << 32
 ADDRESS_BYTES = 4
-WAITING_MAX, WAITING_BYTES_MAX = 2_000, 1 << 20
-"""Datagrams queued while the relay opens. All clients arrive at once after a task stops or scales from zero."""
+# Datagrams queued while the relay opens. All clients arrive at once after a task stops or scales from zero.
+WAITING_MAX = 2_000
+WAITING_BYTES_MAX = 1 << 20
 TICK_S = 5.0
 
 
@@ -62,7 +63,8 @@ class DatagramFraming(asyncio.Protocol):
             self.on_datagram(number, datagram)
 
     def _parse_frames(self, data: bytes) -> Iterator[tuple[int, bytes | None]]:
-        arrived, at = self._rest + bytes(data), 0
+        arrived = self._rest + bytes(data)
+        at = 0
         while len(arrived) - at >= HEAD.size:
             number, length = HEAD.unpack_from(arrived, at)
             end = at + HEAD.size + (0 if length == REFUSED else length)
@@ -158,7 +160,8 @@ class UdpRelayClient(DatagramFraming):
         except (OSError, SwarmletError):
             self._end()
             return
-        waiting, self._waiting = self._waiting or [], None
+        waiting = self._waiting or []
+        self._waiting = None
         for queued in waiting:
             self.send(*queued)
 
@@ -181,9 +184,11 @@ class RemoteUdpFlow:
         on_answer: Callable[[bytes], None],
         on_refused: Callable[[], None],
     ) -> None:
-        self._task, self._number = task, number
+        self._task = task
+        self._number = number
         self._address = socket.inet_aton(pseudo_ipv4(client) if ":" in client else client)
-        self.on_answer, self.on_refused = on_answer, on_refused
+        self.on_answer = on_answer
+        self.on_refused = on_refused
 
     def send(self, data: bytes) -> None:
         """Send a datagram to the task."""
@@ -232,7 +237,10 @@ class UdpRelayServer(DatagramFraming):
         client address may start a flow. Flows are charged to `stack`.
         """
         super().__init__(side.on_dropped)
-        self._side, self._find, self._admits, self._stack = side, find, admits, stack
+        self._side = side
+        self._find = find
+        self._admits = admits
+        self._stack = stack
         self._flows: UdpFlowTable[int, LocalUdpFlow] = UdpFlowTable(idle_s)
         self._timer: asyncio.TimerHandle | None = None
 
@@ -254,7 +262,8 @@ class UdpRelayServer(DatagramFraming):
         if datagram is None or len(datagram) < ADDRESS_BYTES:
             return  # only the task's end sends refusals
         now = asyncio.get_running_loop().time()
-        address, flow = self._find(), self._flows.touch(number, now)
+        address = self._find()
+        flow = self._flows.touch(number, now)
         if flow is not None and flow.address != address:
             self._close_flow(number)
             flow = None

@@ -18,14 +18,16 @@ READ_BATCH_SIZE = 32
 BUFFER_BYTES = 1 << 20
 """Size of the kernel's receive buffer."""
 LINGER_S = 1.0
-DISCARD_ADDRESS, DISCARD_ADDRESS_V6 = ("127.0.0.1", 9), ("::1", 9)
-"""The discard port, from which nothing is sent (RFC 863)."""
+# The discard port, from which nothing is sent (RFC 863).
+DISCARD_ADDRESS = ("127.0.0.1", 9)
+DISCARD_ADDRESS_V6 = ("::1", 9)
 IP_PKTINFO = 8
 """linux/in.h; Python has no name for it."""
 ANCILLARY_BYTES = socket.CMSG_SPACE(20)
 IPV4_INFO = slice(4, 8)
 """Position of the local address in `struct in_pktinfo`."""
-IPV6_ADDRESS, MAPPED_IPV4_ADDRESS = slice(0, 16), slice(12, 16)
+IPV6_ADDRESS = slice(0, 16)
+MAPPED_IPV4_ADDRESS = slice(12, 16)
 
 
 class DatagramOrigin(NamedTuple):
@@ -74,8 +76,11 @@ class UdpListenSocket:
     def __init__(
         self, opened: socket.socket, on_datagram: Callable[[bytes, DatagramOrigin], None], on_closed: Callable[[], None]
     ) -> None:
-        self._opened, self._on_datagram, self._on_closed = opened, on_datagram, on_closed
-        self._listens, self._is_shared = True, False
+        self._opened = opened
+        self._on_datagram = on_datagram
+        self._on_closed = on_closed
+        self._listens = True
+        self._is_shared = False
         asyncio.get_running_loop().add_reader(opened, self._on_readable)
 
     def send_reply(self, data: bytes, origin: DatagramOrigin) -> None:
@@ -155,7 +160,9 @@ class UdpTaskSocket:
         self, connected: socket.socket, on_answer: Callable[[bytes], None], on_refused: Callable[[], None]
     ) -> None:
         """Start reading replies. `on_refused` is called if the task is not listening."""
-        self._socket, self._on_answer, self._on_refused = connected, on_answer, on_refused
+        self._socket = connected
+        self._on_answer = on_answer
+        self._on_refused = on_refused
         asyncio.get_running_loop().add_reader(self._socket, self._on_readable)
 
     def send(self, data: bytes) -> None:
